@@ -92,16 +92,15 @@ impl Backup {
         })
     }
 
-    /// Returns the newest failure of any member that no later attempt has made up for, or else this member's
-    /// last failure. Members take turns, so the one that is asked may not have made the attempt.
+    /// Returns the newest failure of any member, preferring one that no later attempt has made up for.
+    /// Members take turns, so the one that is asked may not have made the attempt.
     async fn last_failure(&self) -> Result<Option<FailedAction>> {
         let statuses = members::ask_all(&self.member, StandingRequest::default()).await?;
         let state = self.state();
         let failures = statuses.iter().filter_map(|peer| {
             let failure = peer.answer.as_ref().ok()?.backup_failure.as_ref()?;
             let is_current = failure.seconds >= last_success(&state, &failure.action);
-            let is_own = peer.member.id == self.member.member_id.0;
-            (is_current || is_own).then_some((is_current, failure, &peer.member))
+            Some((is_current, failure, &peer.member))
         });
         let newest = failures.max_by_key(|(is_current, failure, _)| (*is_current, failure.seconds));
         Ok(newest.map(|(_, failure, member)| FailedAction {

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use kvd_state::datadir::identity;
+use kvd_state::datadir::{directories, identity, log_location};
 use kvd_telemetry::audit;
 use rustix::fs::Access;
 
@@ -41,7 +41,10 @@ pub fn run(settings: &Settings) -> Result<String> {
     let has_data = identity::path(config).try_exists().with_context(|| {
         format!("cannot read {data_dir}; check --data-dir, and run this as the member's user")
     })?;
+    directories::check(config)?;
     if has_data {
+        // Without the store, this assumes peers that could replace a deleted log.
+        log_location::check(config, None, true)?;
         return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

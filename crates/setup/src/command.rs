@@ -98,8 +98,10 @@ pub fn prepare(
 fn note_ignored(file: &mut Assignments, command_line: &Assignments, environment: &Environment) {
     let flags = command_line.written().map(|name| (format!("--{name}"), name));
     for (ignored, name) in flags.chain(env::given(environment)) {
-        if matches!(name, "restore-from" | "follow") && file.get(name).is_empty() {
-            // Without these, the member would serve an empty store in place of the expected data.
+        if matches!(name, "restore-from" | "follow" | "backup-key-file")
+            && file.get(name).is_empty()
+        {
+            // Without these, the member would serve an empty store, or write a backup that is not encrypted.
             file.note_misspelled(&ignored, &format!("{name} in the config file"));
         } else if !matches!(name, "config-file" | "config" | "check-config") {
             file.note(move || {

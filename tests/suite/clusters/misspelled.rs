@@ -206,3 +206,20 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
     }
     Ok(())
 }
+
+#[test]
+fn check_config_finds_what_would_stop_a_start_or_weaken_it() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    fs::create_dir_all(folder.path().join("old/member/snap"))?;
+    fs::write(folder.path().join("old/member/snap/db"), "")?;
+    let (is_valid, output) = check_config(folder.path(), "data-dir: old")?;
+    ensure!(!is_valid && output.contains("this is etcd data"), "{output}");
+
+    fs::write(folder.path().join("check.yaml"), "data-dir: new")?;
+    let mut command = Command::new(binary("kvd")?);
+    command.current_dir(folder.path()).args(["--check-config", "--config-file=check.yaml"]);
+    let output = process::run_with(command.env("KVD_BACKUP_KEY_FILE", "key"), "")?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(!output.status.success() && errors.contains("backup-key-file in the"), "{output:?}");
+    Ok(())
+}

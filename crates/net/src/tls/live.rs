@@ -145,12 +145,15 @@ impl Live {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Updates the metrics of expiry times.
+    /// Updates the metrics of expiry times, and warns about certificates that have expired.
     fn show(&self) {
         for (flag, not_after) in &self.material.load().expiries {
             let labels = [self.port.name(), flag];
             let gauge = &self.metrics.tls_certificate_expiry;
             gauge.with_label_values(&labels).set(*not_after);
+            if *not_after < unix_seconds() {
+                warn!(port = self.port.name(), flag, "a certificate has expired: replace its file");
+            }
         }
         self.metrics.tls_reload_failing.with_label_values(&[self.port.name()]).set(0);
     }

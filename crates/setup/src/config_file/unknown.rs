@@ -50,6 +50,8 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
         }
         if let Some(correct) = correct_spelling(&key) {
             assignments.note_misspelled(&key, &correct);
+        } else if key == "ca-file" && has_value(entry.value) && accepts_any_client(assignments) {
+            assignments.note_misspelled(&key, "client-transport-security.trusted-ca-file");
         }
     }
     let correct = key
@@ -60,6 +62,11 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
         warn!(key, "use-instead" = correct, "ignoring an unknown key in the config file");
     });
     Ok(())
+}
+
+/// Returns true if the client port has a certificate, but no CA to check those of clients.
+fn accepts_any_client(assignments: &Assignments) -> bool {
+    !assignments.get("cert-file").is_empty() && assignments.get("trusted-ca-file").is_empty()
 }
 
 fn has_value(value: &Value) -> bool {
@@ -134,6 +141,9 @@ fn check_tls_key(
         if correct == inner {
             // Only a key of the document with a dot in it has a correct name here.
             "write it inside the map, as a nested key instead of a dotted name".to_owned()
+        } else if correct == "client-cert-auth" {
+            "did you mean client-cert-auth? It also requires cert-file and trusted-ca-file"
+                .to_owned()
         } else {
             format!("did you mean {correct}?")
         }

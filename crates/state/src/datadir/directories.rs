@@ -41,6 +41,19 @@ pub fn prepare(config: &Config) -> Result<()> {
     create(&[&config.data_dir, &member_dir])
 }
 
+/// Fails if [`prepare`] would fail for lack of permission, or because of etcd's data. Changes nothing.
+pub fn check(config: &Config) -> Result<()> {
+    if !identity::path(config).exists() {
+        refuse_etcd_data(config)?;
+    }
+    for dir in [&config.member_dir(), &config.wal_path()] {
+        let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+        check_access(existing)
+            .map_err(|source| Error::Io { path: dir.clone(), source: explain(dir, source) })?;
+    }
+    Ok(())
+}
+
 /// Creates `dirs` and missing directories above them, with mode 0700. As in etcd, warns if one
 /// exists with another mode (`fileutil.CheckDirPermission`).
 ///

@@ -119,10 +119,16 @@ impl Endpoints {
             problem = format!("{problem}; {}", failure.problem);
         }
         let serving = groups.iter().filter(|group| group.iter().any(|it| it.is_serving()));
-        let remedy = if serving.count() == 1 { REPLACE_STRAY } else { CHOOSE_DATA };
+        // A member that serves alone may be the stray one, for example after it was reinstalled.
+        let remedy = match Vec::from_iter(serving)[..] {
+            [group] if group.iter().any(|it| it.members.len() > 1) => REPLACE_STRAY,
+            _ => CHOOSE_DATA,
+        };
         Some(Finding {
             problem,
-            remedy: format!("If --endpoints lists the wrong addresses, correct it. {remedy}"),
+            remedy: format!(
+                "If --endpoints lists the wrong addresses, correct it. Start any stopped members first. {remedy}"
+            ),
             runbook: Some(RUNBOOK.to_owned()),
         })
     }

@@ -119,6 +119,12 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
                 "{START_MISSING} If they are permanently lost, run this command again with all \
                  surviving members in --endpoints."
             )
+        } else if client.endpoints().count() < all {
+            format!(
+                "First run this command with all members in --endpoints: if the others have a leader, they \
+                 are serving, and a recovery would lose their writes. {}",
+                copies::remedy(&survivors, None)
+            )
         } else {
             copies::remedy(&survivors, None)
         },
