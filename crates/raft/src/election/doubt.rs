@@ -39,6 +39,9 @@
 //! Older versions report no memberships, so the last two rules require that a member with the newest log
 //! reports them. Without evidence the doubt remains.
 //!
+//! The last two rules also assume that no new voter has campaigned before its addition was committed. The
+//! Spin model in `crates/raft/model` shows a lost write for each of them without that assumption.
+//!
 //! The request is a pre-vote for term 0, which changes no state and which older versions also respond to.
 //!
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
