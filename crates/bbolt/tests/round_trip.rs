@@ -108,7 +108,7 @@ fn content_that_differs_from_its_plan_is_refused() {
     writer.bucket(b"a").unwrap();
     writer.put(b"k", &[0; 5_000]).unwrap();
     let error = writer.finish().unwrap_err().to_string();
-    assert!(error.contains("has changed"), "{error}");
+    assert!(error.contains("changed while"), "{error}");
 }
 
 #[test]

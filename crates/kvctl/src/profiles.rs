@@ -122,7 +122,7 @@ mod tests {
         let read = Profiles::read(&path).unwrap();
         assert_eq!(read.find(Some("prod")).unwrap(), Some(&flags));
         assert_eq!(read.find(None).unwrap(), None);
-        assert!(read.find(Some("test")).unwrap_err().message.contains("there are: prod"));
+        assert!(read.find(Some("test")).unwrap_err().message.contains("profiles: prod"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(Profiles::read(&path).unwrap_err().message.contains("chmod 600"));
     }

@@ -351,7 +351,7 @@ mod tests {
         let deep = refusal("[".repeat(20_000));
         assert!(deep.contains("100 levels deep"), "{deep}");
         let value = refusal(format!("heartbeat-interval: {}", "x".repeat(500_000)));
-        assert!(value.contains("heartbeat-interval cannot be"), "{value}");
+        assert!(value.contains("heartbeat-interval must be"), "{value}");
         let value = refusal(format!("initial-cluster-state: {}", "x".repeat(500_000)));
         assert!(value.contains("for initial-cluster-state"), "{value}");
         refusal(format!("data-dir{}: x", "x".repeat(500_000)));
@@ -616,7 +616,7 @@ mod tests {
             assert_eq!(parsed(&text).expect(&text).misspelled(), []);
             let text = format!("peer-transport-security: {{{key}, {tls}}}");
             let error = parsed(&text).expect_err(&text).to_string();
-            assert!(error.ends_with(&format!("did you mean {correct}?")), "{error}");
+            assert!(error.contains(&format!("did you mean {correct}?")), "{error}");
         }
         for (keys, is_accepted) in [
             ("peer-cert-file: c, cert-file: c", true),

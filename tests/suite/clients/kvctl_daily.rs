@@ -350,7 +350,7 @@ async fn a_profile_has_the_endpoints_unless_a_flag_says_otherwise() -> Result<()
     let listed = String::from_utf8(run("profile list")?.stdout)?;
     assert_eq!(listed, format!("* away  127.0.0.1:1\n  here  {url}\n"));
     let unknown = run("--profile=nowhere get a")?;
-    ensure!(String::from_utf8_lossy(&unknown.stderr).contains("there are: away, here"));
+    ensure!(String::from_utf8_lossy(&unknown.stderr).contains("profiles: away, here"));
     Ok(())
 }
 

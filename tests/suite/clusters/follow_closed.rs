@@ -86,7 +86,7 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     ensure!(status.starts_with("copying"), "{status}");
     cluster.members[0].terminate(DEADLINE).await?;
     let refusal = format!("{:?}", super::follow_last_copy::save_offline(&cluster));
-    ensure!(refusal.contains("only a part"), "{refusal}");
+    ensure!(refusal.contains("still copying"), "{refusal}");
     Ok(())
 }
 

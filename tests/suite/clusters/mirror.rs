@@ -320,7 +320,8 @@ async fn an_interrupted_or_outdated_handover_moves_no_client() -> Result<()> {
     running.wait_log("no longer exist in etcd", SOON).await?;
     drop(running);
 
-    // An empty etcd with the same names has the same cluster ID.
+    // An empty etcd with the same names and token has the same cluster ID.
+    etcd.members[0].add_arguments(&["--initial-cluster-token=etcd-cluster"]);
     etcd.members[0].kill()?;
     std::fs::remove_dir_all(etcd.members[0].data_dir())?;
     etcd.start_all().await?;

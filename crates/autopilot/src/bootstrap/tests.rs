@@ -123,7 +123,7 @@ fn at_most_the_wanted_members_begin() {
     assert_eq!(alone.names(), "db-0");
     for desired in [0, 3, 5] {
         let waits = text(decide(&first, &round_for(vec![], desired)));
-        assert!(waits.contains("db-1, db-2 of 3"), "{desired}: {waits}");
+        assert!(waits.contains("db-1, db-2 (of 3"), "{desired}: {waits}");
     }
     // The first one is restarting just now. The others do not begin without it.
     let waits = text(decide(&own("db-1", "b"), &round_for(vec![empty("db-2", "c")], 3)));

@@ -36,7 +36,7 @@ async fn members_leave_although_the_source_fails_and_is_then_slow() -> Result<()
         set.members[index].signal(Signal::TERM)?;
     }
     wait::until("a failed request", DEADLINE, || async {
-        ensure!(set.members[2].log().contains("answered 503"));
+        ensure!(set.members[2].log().contains("returned 503"));
         Ok(())
     })
     .await?;

@@ -58,6 +58,6 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
     bucket.set(Behavior::RefusesAbove(0));
     member.put("color", "green").await?;
     let refusal = format!("{:?}", printed::succeed(&mut get));
-    ensure!(refusal.contains("the backup ends with revision 2 of 2"), "{refusal}");
+    ensure!(refusal.contains("the backup ends with revision 2 (written at 2"), "{refusal}");
     Ok(())
 }
