@@ -44,7 +44,8 @@ use crate::store::Store;
 use crate::transfer::edits::WAIT_MAX;
 
 impl Store {
-    /// Returns true if a running compaction is past waiting for the backup, and still has records to remove.
+    /// Returns true while a compaction is removing old revisions. Returns false while it is only waiting for
+    /// the continuous backup to upload them.
     pub fn is_removing_records(&self) -> bool {
         let parts = self.parts();
         let finished = jobs::decode_revision(self.table_get(Table::Meta, FINISHED));
@@ -219,8 +220,8 @@ fn hash_recent(
     Some(checksum)
 }
 
-/// Returns the checksum of the uncompacted records below the revision `end`, which starts the compaction's
-/// `HashKV`. They must already be in the segment files. Returns `None` if the compaction was interrupted.
+/// Returns the first part of a compaction's `HashKV`: the checksum of the records below revision `end` that
+/// survive it. They must already be in the segment files. Returns `None` if the compaction was interrupted.
 fn hash_older(parts: &StoreParts, end: Revision, pacer: &mut Pacer<'_>) -> Option<Checksum> {
     let segments = parts.records.write_back.segments();
     let mut checksum = Checksum::of_bucket();
@@ -269,7 +270,8 @@ fn report(parts: &StoreParts, step: CompactionStep) {
     }
 }
 
-/// Compacts the index when no reader holds an older revision. Returns `None` if the job was interrupted.
+/// Waits until no reader is using a revision below `revision`, and then compacts the key index. Returns
+/// `None` if the compaction was interrupted.
 fn compact_index(parts: &StoreParts, revision: i64, pacer: &mut Pacer<'_>) -> Option<Compacted> {
     while !parts.index.holds.admit_compaction(revision) {
         if parts.queue.pause(HOLD_POLL) {
@@ -305,9 +307,9 @@ fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
     true
 }
 
-/// Returns true if a compaction at `revision` should wait for the continuous backup. That includes the case
-/// where the backup has already missed revisions and something is reading the whole store: that reader may be
-/// a new full backup, and it blocks the compaction anyway.
+/// Returns true if a compaction at `revision` should wait for the continuous backup. It also waits if the
+/// backup has already missed revisions and a reader is scanning the whole store. That reader may be a new
+/// full backup, and it blocks the compaction anyway.
 fn may_be_needed(parts: &StoreParts, revision: i64) -> bool {
     parts.edits.has_gap() && parts.records.compaction_held() || parts.edits.needs(revision)
 }
@@ -330,8 +332,8 @@ fn set_meta_revision(parts: &StoreParts, name: &'static [u8], revision: Option<i
     });
 }
 
-/// Marks the compaction at `revision` as finished in memory. Returns the metadata change that the caller must
-/// write with the last removals to make that durable.
+/// Marks the compaction at `revision` as finished, in memory only. To make that durable, the caller must
+/// write the returned table change together with the last batch of removed records.
 fn finish(parts: &StoreParts, revision: i64) -> TableChange {
     let key = Bytes::from_static(FINISHED);
     let value = encode_revision(revision);

@@ -24,7 +24,6 @@ pub enum Error {
     /// A read inside [`cached_only`](crate::cached_only) would have to wait for the disk.
     #[error("the read would wait for the disk")]
     NotCached,
-    /// Stored bytes are damaged.
     #[error("corrupt data in {place}: {problem}")]
     Corrupt {
         /// The file, table or key that is damaged.
@@ -45,7 +44,6 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// The directory cannot be written.
     #[error("{} cannot be written: {source}", path.display())]
     ReadOnly {
         path: PathBuf,
@@ -65,7 +63,6 @@ pub enum Error {
         needed: u64,
         free: u64,
     },
-    /// Another process has the directory open.
     #[error("{} is in use by another process", path.display())]
     Locked { path: PathBuf },
     /// The directory or snapshot was written by a newer release.

@@ -99,7 +99,7 @@ pub(crate) struct VisitLimits {
     pub(crate) counted: Option<usize>,
 }
 
-/// The totals that a scan of a key range returns.
+/// The key count and store revision that a scan of a key range reports, as in etcd's `RangeResponse`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Visited {
     /// Number of keys in the range, including those beyond the limit on returned keys.
@@ -330,8 +330,9 @@ impl Index {
         })
     }
 
-    /// Adds a put, which readers see only after `publish`, and returns the key's previous state. `revision`
-    /// must be the newest. `length` computes the size of the encoded key-value pair from the previous state.
+    /// Adds a put at `revision`, which must be the newest, and returns the key's previous state. Readers see
+    /// the put only after `publish`. The `length` callback receives the previous state and returns the
+    /// encoded size of the new key-value pair.
     pub(crate) fn put(
         &self,
         key: &[u8],

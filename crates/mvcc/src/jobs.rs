@@ -19,8 +19,8 @@ pub(crate) const FINISHED: &[u8] = b"finishedCompactRev";
 /// Key in [`Table::Meta`] that exists while a compaction waits for the continuous backup to upload the
 /// revisions that it will remove. Its value is the compaction's revision.
 pub(crate) const WAITING: &[u8] = b"waitingCompactRev";
-/// Key in [`Table::Meta`]: the revision of the last compaction that kept a key which one transaction deleted
-/// and put again at exactly that revision.
+/// Key in [`Table::Meta`]. Its value is the revision of the last compaction that kept a key which was deleted
+/// and put again within exactly that revision. etcd has a bug that loses such a key.
 pub(crate) const REPLACED: &[u8] = b"replacedCompactRev";
 
 /// How often a blocked compaction checks whether readers or the backup still block it.
@@ -40,12 +40,12 @@ pub(crate) fn encode_revision(revision: i64) -> Bytes {
     Bytes::copy_from_slice(Revision::new(revision, 0).key().as_bytes())
 }
 
-/// Decodes a value of [`encode_revision`].
 pub(crate) fn decode_revision(value: Option<Bytes>) -> Result<Option<i64>> {
     value.map(|value| Ok(RevKey::decode(&value)?.revision().main)).transpose()
 }
 
-/// Returns the revision that `tables` have under [`SCHEDULED`] or [`FINISHED`].
+/// Looks up the `Meta` table entry `name` ([`SCHEDULED`] or [`FINISHED`]), and decodes it as a compaction's
+/// revision. Returns `None` if there is no such entry.
 pub(crate) fn stored_revision(tables: &Entries, name: &[u8]) -> Result<Option<i64>> {
     let entry = tables.iter().find(|(table, key, _)| *table == Table::Meta && key == name);
     decode_revision(entry.map(|(_, _, value)| value.clone()))
@@ -115,7 +115,7 @@ impl Queue {
         }
     }
 
-    /// Like [`wait`](Queue::wait), but polls `is_held` and stops waiting once it returns true.
+    /// Like [`wait`](Queue::wait), but calls `is_held` periodically and gives up once it returns true.
     pub(crate) fn wait_unless(&self, revision: i64, mut is_held: impl FnMut() -> bool) {
         let _waiter = self.add_waiter();
         let mut state = self.state.lock();

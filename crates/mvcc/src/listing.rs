@@ -34,11 +34,13 @@ pub enum Listing {
     Long(LongRange),
 }
 
-/// A key range that is too large to read at once. It lists the records, which the caller reads in pieces.
+/// A key range that is too large to read at once. It holds only the revision and size of each key-value pair;
+/// the caller reads the pairs a few at a time.
 pub struct LongRange {
     records: Records,
     revisions: Vec<Revision>,
-    /// The encoded size of each key-value pair, in bytes, or 0 if there is no pair at that index.
+    /// The encoded size of each key-value pair, in bytes. In a list of watch events' previous values, 0 means
+    /// that the event has none.
     pub lengths: Vec<u32>,
     /// Number of keys in the range, whatever the limit.
     pub count: i64,
@@ -113,12 +115,12 @@ pub(crate) fn measure(
     Ok(size)
 }
 
-/// Lists the previous key-value pair (`prev_kv`) of each event, without reading it. An event's length is 0 if
-/// there was no previous pair, or if a compaction may be removing it.
+/// Finds the previous key-value pair (`prev_kv`) of each watch event, without reading the values. The pair's
+/// entry in `lengths` is 0 if there was none, or if a compaction may be removing it.
 pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     let revision = events.first().map_or(0, |event| event.mod_revision() - 1);
     let hold = parts.index.holds.hold(revision);
-    // Pairs replaced after `floor` are safe from compaction. Use the lower of the two values, because
+    // A previous value is safe from compaction if its event is newer than `floor`. Take the minimum, because
     // installing a snapshot may have lowered the compacted revision.
     let floor = parts.index.holds.floor().min(parts.index.compacted());
     let (revisions, lengths) = events
@@ -140,7 +142,8 @@ pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     }
 }
 
-/// Lists a range. The caller must take `hold` first, so that every record found in the index stays readable.
+/// Reads a key range into memory if it has at most `whole_bytes` bytes, and otherwise returns a handle for
+/// reading it in parts. `hold` keeps compaction from removing the records in the meantime.
 pub(crate) fn list(
     parts: &StoreParts,
     view: View,

@@ -24,7 +24,8 @@ pub(crate) struct StoreParts {
     pub(crate) hashes: CompactionHashes,
     pub(crate) hub: Hub,
     pub(crate) recent_digests: RecentDigests,
-    /// Held while the index is compacted or replaced, and while a hash collects its revisions from the index.
+    /// Keeps `HashKV` from collecting revisions from the key index while a compaction or a snapshot
+    /// installation is changing that index.
     pub(crate) keep_gate: Mutex<()>,
     pub(crate) options: Options,
 }

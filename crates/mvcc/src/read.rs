@@ -17,8 +17,8 @@ use crate::storage::records::Records;
 
 /// Number of attempts to read a range while compaction is removing its records.
 const ATTEMPTS: usize = 8;
-/// Number of attempts to scan the index at the current revision if compactions keep passing that revision.
-/// The last attempt holds the index lock throughout, so it cannot fail.
+/// Maximum attempts to scan the index at the current revision, which a concurrent compaction can make
+/// unreadable. The last attempt holds the index lock throughout, so it cannot fail.
 const VISITS: usize = 4;
 
 /// A range with more key-value pairs than this bypasses the value cache, so that it cannot evict hot entries.
@@ -92,7 +92,8 @@ pub(crate) enum View {
 }
 
 impl View {
-    /// Folds the range's keys into a new `T` by calling `each` for every key, up to the given limits.
+    /// Scans the keys in `range`, up to `limits`, and lets `each` accumulate them in a `T::default()`.
+    /// Returns that value with the key count and the store's revision.
     pub(crate) fn visit<T: Default>(
         self,
         index: &Index,
@@ -132,7 +133,7 @@ impl View {
     }
 }
 
-/// Reads `range`, with the revisions from `index` and their content from `records`.
+/// Serves a range request: looks up the keys' revisions in `index`, and reads their values from `records`.
 ///
 /// Fails with [`Error::Compacted`] or [`Error::FutureRevision`] if the revision cannot be read, with
 /// [`Error::TooLong`] if the result is too large, or on a storage error.
@@ -189,7 +190,6 @@ pub(crate) struct Pairs {
 }
 
 impl Pairs {
-    /// Total size of the encoded key-value pairs.
     pub(crate) fn bytes(&self) -> u64 {
         self.lengths.iter().map(|length| u64::from(*length)).sum()
     }
@@ -223,7 +223,8 @@ fn pairs(
     fetch(pairs, visited, records)
 }
 
-/// Reads the key-value pairs from `records`.
+/// Reads the values for the revisions that an index scan found. The inner result is `Err` if one of them has
+/// been compacted since the scan.
 pub(crate) fn fetch(
     Pairs { revisions, .. }: Pairs,
     Visited { count, current }: Visited,

@@ -139,10 +139,10 @@ impl Store {
         }
     }
 
-    /// Rereads the records that need repair, and returns those that are still damaged. Blocks on the disk.
+    /// Rereads the damaged records, and returns those that still need a good copy from a peer. Blocks on the
+    /// disk.
     ///
-    /// Calls [`give_up`](Store::give_up), and fails like it, if their replacements would take too much
-    /// memory.
+    /// If the copies would take too much memory, calls [`give_up`](Store::give_up) and returns its error.
     pub fn wanted_records(&self) -> Result<Vec<Summary>> {
         let segments = self.write_back().segments();
         if segments.damage.lock().is_too_large() {

@@ -37,7 +37,8 @@ impl Revision {
         Revision { main, sub }
     }
 
-    /// Returns the next revision, or `None` after the last one.
+    /// Returns the smallest possible revision after this one, normally the next sub-revision. Returns `None`
+    /// on overflow.
     pub(crate) fn next(self) -> Option<Self> {
         match self.sub.checked_add(1) {
             Some(sub) => Some(Revision::new(self.main, sub)),
@@ -105,7 +106,6 @@ impl RevKey {
         if self.is_tombstone() { &self.0 } else { &self.0[..LEN] }
     }
 
-    /// The revision, without the tombstone marker.
     pub fn revision(&self) -> Revision {
         Revision::new(integer(&self.0[..8]), integer(&self.0[9..LEN]))
     }

@@ -277,7 +277,7 @@ impl Store {
         records.waiting_bytes() + records.flush_room()
     }
 
-    /// Size of the live data in bytes.
+    /// Like `size`, but excludes space that can be reclaimed, such as compacted records.
     pub fn size_in_use(&self) -> u64 {
         self.parts().records.size_in_use()
     }
@@ -474,8 +474,8 @@ impl Store {
         watch::encode_with_prev(self.parts(), event, bytes_max.max(1))
     }
 
-    /// Loads the values that the first `events` replaced into the value cache, up to `bytes_max` bytes in
-    /// total. Blocks on the disk.
+    /// Prefetches the previous values (`prev_kv`) of watch events into the value cache, in order, until they
+    /// total `bytes_max` bytes. Blocks on the disk.
     ///
     /// Fails only on a storage error.
     pub fn cache_previous_pairs(&self, events: &[Arc<Event>], bytes_max: usize) -> Result<()> {

@@ -29,7 +29,6 @@ use crate::store::Store;
 /// The metadata of the key-value pair that a put replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrevKv {
-    /// The revision that created the key.
     pub create_revision: i64,
     /// The revision of the previous change.
     pub mod_revision: i64,
@@ -101,7 +100,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Schedules the removal of records after the compacted revision was raised from `previous`.
+    /// Saves `revision` as the requested compaction, and queues its background job for the next commit.
+    /// `previous` is the compacted revision before this compaction.
     pub(crate) fn schedule(&mut self, revision: i64, previous: i64) {
         let parts = &self.store.parts;
         let scheduled = parts.ledger.get(Table::Meta, SCHEDULED);

@@ -86,7 +86,7 @@ impl NodeContext {
         &self.raft
     }
 
-    /// Returns the member `id`, or `None` if it is not in the membership.
+    /// Returns the client for calling the member `id`, or `None` if the cluster has no such member.
     pub(crate) fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
         let receiver = self.raft.server_metrics();
         let metrics = receiver.borrow_watched();
@@ -138,8 +138,8 @@ impl NodeContext {
         });
     }
 
-    /// Passes a vote request to openraft as part of a leadership transfer. openraft would reject an ordinary
-    /// request while the current leader's lease lasts.
+    /// Passes the vote request of a leadership transfer to openraft, and bypasses the leader lease. Without
+    /// that, openraft rejects all candidates for a while after it has heard from the current leader.
     pub(crate) async fn vote_despite_lease(
         &self,
         mut request: VoteRequest<TypeConfig>,
@@ -148,7 +148,8 @@ impl NodeContext {
             let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
             request.leadership_transfer_from = Some(own_vote);
             let reply = self.raft.vote(request.clone()).await?;
-            // Retry if this member's vote changed between the two calls.
+            // Return the reply, unless the request was rejected and this member's stored vote has changed
+            // since `own_vote` was read. In that case, retry.
             if reply.vote_granted || reply.vote == own_vote {
                 return Ok(reply);
             }
@@ -168,7 +169,7 @@ impl NodeContext {
         !limit.is_zero() && (self.log.busy_for() > limit || self.hung_call().is_some())
     }
 
-    /// See [`Node::hung_call`](crate::Node::hung_call).
+    /// Returns a write or sync that has been pending for so long that the disk is considered hung, if any.
     pub(crate) fn hung_call(&self) -> Option<PendingCall> {
         if Bug::OverlookedHang.is_planted() { None } else { self.options.disk_watch.hung() }
     }

@@ -72,7 +72,6 @@ impl Error {
         Error::Unusable(format!("cannot read the store's log position: {why}"))
     }
 
-    /// Wraps an I/O error with the operation that failed.
     pub(crate) fn io(what: impl Into<String>, source: std::io::Error) -> Error {
         Error::Io { what: what.into(), source }
     }

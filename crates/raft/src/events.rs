@@ -42,7 +42,6 @@ pub trait Events: kvd_wal::Events {
     fn proposals_failed(&self, _count: u64) {}
 }
 
-/// Ignores every event.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoEvents;
 

@@ -13,11 +13,9 @@ const ELECTION_MS_MAX: u64 = 50_000;
 /// The kind of traffic on a connection to a peer. Each kind has a separate connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
-    /// Log entries.
     Append,
     /// Heartbeats, votes, leadership transfer, probes.
     Control,
-    /// Whole snapshots.
     Snapshot,
     /// Proposals and read indexes, forwarded to the leader.
     Forward,
@@ -74,9 +72,10 @@ impl Limits {
         self.election * 5 / 4 + round_trip.min(self.round_trip_max())
     }
 
-    /// Returns how long a follower waits for a leader that still responds to probes to reopen its broken
-    /// connection. It replaces [`Limits::failover`] in that case. It is under two election timeouts, because
-    /// after those a follower no longer asks for an early election.
+    /// Returns how long a follower waits before it asks for an early election, if the leader's connection
+    /// broke but the leader still responds to probes. This is longer than [`Limits::failover`], so that the
+    /// leader can reconnect. It is under two election timeouts, after which a follower no longer asks for an
+    /// early election.
     pub(crate) fn reconnection(self, round_trip: Duration) -> Duration {
         self.failover(round_trip) + self.election * 2 / 5
     }

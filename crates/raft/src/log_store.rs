@@ -43,7 +43,7 @@ const BLANK: u8 = 0;
 const COMMANDS: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// openraft's view of a member's log. Clones share the log.
+/// The Raft log storage that openraft uses, backed by the write-ahead log. Clones share the same log.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore {
     wal: Wal,
@@ -69,13 +69,12 @@ impl LogStore {
         })
     }
 
-    /// Returns true if the entry at `index` is known to be committed.
     pub(crate) fn is_committed(&self, index: u64) -> bool {
         index < self.commit_end.load(Ordering::Acquire)
     }
 
-    /// If `entry` changes the membership, records the new membership in the vote files too, where it survives
-    /// the loss of the log.
+    /// If `entry` changes the membership, saves a copy of the new configuration next to the Raft vote, where
+    /// it survives the loss of the log.
     pub(crate) fn copy_membership(&self, entry: &Entry) -> io::Result<()> {
         let EntryPayload::Membership(membership) = &entry.payload else {
             return Ok(());
@@ -125,9 +124,9 @@ impl LogStore {
         Ok(self.save_space(applied)?)
     }
 
-    /// Checks whether this member has lost data that a peer saw it store: a vote in `term`, and the log up to
-    /// entry ID `last` from that term's leader. Returns a description of what is missing. Returns `None` if
-    /// nothing is missing, or if this member already knows that it may have lost that data.
+    /// Checks whether this member has lost data that a peer saw it store. The peer saw it vote in `term`, and
+    /// acknowledge the entries up to `last` in that term. Returns a description of what is missing. Returns
+    /// `None` if nothing is missing, or if this member already knows of the possible loss.
     pub(crate) fn lost(&self, term: u64, last: Option<LogId>) -> Option<String> {
         // Read `doubt` (what the log already knows it may have lost) before the entries. It is cleared only
         // after the missing entries have arrived, so this order cannot report a false loss.
@@ -167,8 +166,8 @@ impl LogStore {
         self.wal.doubt()
     }
 
-    /// Records that the log can have lost entries only up to `bound`, and waits until that record is durable.
-    /// `None` declares that nothing was lost.
+    /// Narrows the range of entries that this log may have lost, so that it ends at `bound`, and waits until
+    /// the change is durable. `None` declares that nothing was lost.
     pub(crate) async fn limit_doubt(&self, bound: Option<wal::LogId>) -> io::Result<()> {
         durably(|done| self.wal.limit_doubt(bound, done)).await
     }
@@ -227,7 +226,7 @@ impl LogStore {
         self.wal.has_room()
     }
 
-    /// Waits until half of the write queue is free.
+    /// Waits until the queue of data to be written to the log's disk is at most half full.
     pub(crate) async fn wait_for_half_room(&self) {
         self.wal.wait_for_half_room().await;
     }
@@ -244,7 +243,6 @@ impl LogStore {
         if is_tight && self.segment_count() > 1 { self.wal.purge(applied) } else { Ok(()) }
     }
 
-    /// Returns the number of files in the log.
     pub(crate) fn segment_count(&self) -> usize {
         self.wal.segment_count()
     }
@@ -254,8 +252,8 @@ impl LogStore {
         self.wal.fault()
     }
 
-    /// Appends `payload` as the entry that follows the ID `last`, in the newest term, and waits until it is
-    /// durable.
+    /// Appends `payload` directly after the entry whose ID is `last`, and waits until it is durable. The new
+    /// entry gets the newest term that this member knows.
     pub(crate) async fn append_and_sync(
         &self,
         last: LogId,
@@ -312,7 +310,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(bounds(&range), usize::MAX).await
     }
 
-    /// Returns no entry if the one at `start` has been purged, because the rest would leave a gap.
+    /// Returns an empty list if the entry at `start` has been purged, because the caller expects the entries
+    /// to begin at that index.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let bytes_max = self.wal.options().read_bytes_max;
         let mut entries = self.entries(start..end, bytes_max).await?;

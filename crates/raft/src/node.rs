@@ -500,16 +500,16 @@ async fn open_log(
 }
 
 /// Returns true if this member is the only voter, in which case no other member could supply lost entries.
-/// Consults both the membership that the store has applied (`position`) and the memberships in the vote
-/// files.
+/// Checks both the membership configuration that the store has applied (in `position`) and the copies saved
+/// next to the Raft vote.
 fn is_sole_voter(
     options: &Options,
     wal: &wal::Options,
     position: Option<AppliedState>,
 ) -> Result<bool> {
     let copy = doubt::copy::decode(wal::saved_memberships(wal)?);
-    // If the vote files hold no memberships, assume that the peers in `options.known_peers` are voters. The
-    // store's membership may be from before they were added.
+    // If no membership configuration was saved next to the Raft vote, assume that `options.known_peers` are
+    // voters. The store's configuration may be from before they were added.
     if copy.is_none() && !options.known_peers.is_empty() {
         return Ok(false);
     }

@@ -17,7 +17,6 @@ use crate::membership::Member;
 use crate::transport::Dialer;
 use crate::wal::StallLimits;
 
-/// Settings for [`Node::start`](crate::Node::start).
 #[derive(Clone)]
 pub struct Options {
     /// IDs are never reused, even after a member is removed.
@@ -41,7 +40,6 @@ pub struct Options {
     pub snapshot_dir: PathBuf,
     /// Returns the free bytes on the disk that holds a directory, or `None` if they cannot be measured.
     pub free_bytes: fn(&Path) -> Option<u64>,
-    /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// Election timeout. A follower that hears nothing from the leader for this long, or up to
     /// twice as long, starts an election.
@@ -101,10 +99,10 @@ pub struct Options {
 /// reported although its command was applied before, or will be.
 pub type OnFailed = Arc<dyn Fn(&[u64], ProposeFailure) + Send + Sync>;
 
-/// See [`Options::is_removed`]. Must not block.
+/// Returns true if the given member was removed from the cluster. Must not block.
 pub type IsRemoved = Arc<dyn Fn(MemberId) -> bool + Send + Sync>;
 
-/// See [`Options::protocol_level`]. Must not block.
+/// Returns the version of kvd's internal protocol that all members must support. Must not block.
 pub type ProtocolLevel = Arc<dyn Fn() -> u32 + Send + Sync>;
 
 /// Why a proposal will not get its result through the state machine.

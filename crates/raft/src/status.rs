@@ -40,7 +40,7 @@ pub struct Status {
     /// Descriptions of the damage that was found and repaired at startup in the log and the vote files. This
     /// includes an incomplete last write after a crash.
     pub log_findings: Vec<String>,
-    /// Which data is damaged, if damage is the cause of `fault`.
+    /// Says whether the Raft log or the store is damaged, if corrupt data is what stopped the node.
     pub damage: Option<Damage>,
     /// True until the node stops.
     pub running: bool,
@@ -61,7 +61,6 @@ impl Status {
     }
 }
 
-/// Identifies which of a member's data is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Damage {
     /// A file of the log. The next start repairs it.
@@ -71,14 +70,12 @@ pub enum Damage {
     Store,
 }
 
-/// A member's role in the current term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {
     Leader,
     /// Follows a leader, or waits for one.
     #[default]
     Follower,
-    /// Is campaigning in an election.
     Candidate,
     /// Follows without a vote.
     Learner,

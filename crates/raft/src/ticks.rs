@@ -26,8 +26,8 @@ const SLOT: u64 = 64_000;
 const SHORTEST_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// True if a request timeout was set on this thread since `keep_timer_armed` last woke up. That task
-    /// exits after a period without any.
+    /// True if a request timeout was set on this thread since the `keep_timer_armed` task last woke up. The
+    /// task exits if it finds this false.
     static HAS_LIMITS: Cell<bool> = const { Cell::new(false) };
     /// True while the `keep_timer_armed` task is running on this thread.
     static HAS_TIMER_TASK: Cell<bool> = const { Cell::new(false) };

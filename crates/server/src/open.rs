@@ -94,7 +94,8 @@ fn repair_records_at_start(
     let task = AbortOnDropHandle::new(tokio::spawn(records::run_at_start(fetcher, store.clone())));
     async move {
         task.abort();
-        // The store notifies only one task of damage, so this task must exit before its successor starts.
+        // Wait for the aborted task to exit. The store reports damage to only one task, and the running
+        // member starts its own repair task next.
         let _aborted = task.await;
     }
 }

@@ -36,7 +36,6 @@ pub enum Ending {
     Failed(String),
     /// The member has found damage. Its next start repairs it.
     Damaged(Damage),
-    /// The member was removed from the cluster.
     Removed,
 }
 
@@ -72,7 +71,6 @@ impl Supervisor {
         self.ending.wait().await.clone()
     }
 
-    /// Returns the reason why the member must stop, if there is one.
     pub(crate) fn ending(&self) -> Option<Ending> {
         self.ending.get().cloned()
     }

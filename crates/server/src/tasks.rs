@@ -80,7 +80,7 @@ async fn back_up_while_complete(features: Arc<Features>) {
         store.set_backup_paused(!following.is_complete());
         following.wait_for_complete(true).await;
         store.set_backup_paused(false);
-        // The member has the sender, so these waits cannot fail.
+        // The waits below cannot fail, because the member keeps the channel's sender alive.
         let mut is_tied = features.member.tie.is_on.subscribe();
         drop(is_tied.wait_for(|is_tied| !is_tied).await);
         tokio::select! {
@@ -149,7 +149,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
             setting.spawn(set_cluster_version(Arc::clone(&member)));
         }
         let changed = if is_deaf {
-            // Poll, because the transfer may finish without changing the status.
+            // Use a timeout, because receiving the snapshot may finish without any change to the Raft status.
             tokio::time::timeout(RETRY, status.changed()).await.unwrap_or(Ok(()))
         } else {
             status.changed().await

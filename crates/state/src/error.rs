@@ -57,7 +57,6 @@ pub enum Error {
     /// The error returned by another member to which the request was forwarded.
     #[error("{}", .0.message())]
     Peer(Box<Status>),
-    /// A file could not be read or written.
     #[error("{}: {source}", path.display())]
     Io {
         path: PathBuf,

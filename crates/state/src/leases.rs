@@ -36,8 +36,9 @@ use renewal_times::{LeaderTerms, Recalled, RenewalTimes};
 #[derive(Default)]
 pub struct Leases {
     state: Mutex<LeaseState>,
-    /// Held from choosing which remaining TTLs to write to the Raft log (checkpoints) until they are applied.
-    /// A renewal must reset its lease's checkpoint, and this lock keeps it from overtaking one in flight.
+    /// Orders the writes of remaining TTLs to the Raft log (checkpoints). It is held from choosing the TTLs
+    /// until they are applied, so that a renewal cannot reset a lease's checkpoint while an older one is
+    /// still in flight.
     pub checkpoints: tokio::sync::Mutex<()>,
     /// The term of the last applied entry, cached so that a term change can be detected without the lock.
     term: AtomicU64,
@@ -47,15 +48,16 @@ struct LeaseState {
     lessor: Lessor,
     /// When each lease was last renewed, as far as this member has been told.
     renewal_times: RenewalTimes,
-    /// The term of the latest new leader that has asked this member for its lease renewal times. Renewals
-    /// from earlier terms are rejected, because the new leader would never learn of them.
+    /// The highest term whose leader has collected this member's lease renewal times. Renewals reported by
+    /// earlier leaders are rejected, because the new leader would never learn of them.
     asked_by: Term,
     leader_terms: LeaderTerms,
     /// The lease deadlines. Set only while this member is the leader and manages the leases.
     primary: Option<Primary>,
     /// One semaphore per user, which enforces `--max-leases-per-user`.
     free_permits: HashMap<Arc<str>, Arc<Semaphore>>,
-    /// The permit from its user's `--max-leases-per-user` semaphore that each lease holds, by lease ID.
+    /// Maps a lease ID to the semaphore permit that counts the lease against its user's
+    /// `--max-leases-per-user`.
     permits: HashMap<i64, OwnedSemaphorePermit>,
 }
 
@@ -75,8 +77,8 @@ impl Default for LeaseState {
 
 struct Primary {
     term: Term,
-    /// True if a quorum must record the time of each renewal in memory before the client gets its response.
-    /// This lets the next leader keep each lease's remaining time.
+    /// True if each renewal is acknowledged only after a quorum of members has saved its time in memory. This
+    /// lets the next leader keep each lease's remaining time.
     has_notes: bool,
     /// The lease deadlines. They are measured by `clock`, which pauses while the leader is stalled.
     expiry: Expiry,
@@ -114,7 +116,7 @@ pub enum Renewal {
     Renewed {
         /// The TTL in seconds.
         ttl: i64,
-        /// True if a quorum must record the renewal before the client gets its response.
+        /// True if the caller must send the renewal to a quorum of members before it responds to the client.
         to_note: bool,
     },
 }
@@ -199,8 +201,8 @@ impl Leases {
         granted
     }
 
-    /// Records the term of an entry that is about to be applied. A new leader uses the sequence of terms to
-    /// decide whether the renewal times recorded under its predecessor are complete.
+    /// Must be called with the term of each entry before it is applied. From the sequence of terms, a new
+    /// leader can tell which leader preceded it, and thus whether the members know of every lease renewal.
     pub fn enter(&self, term: Term) {
         if self.term.swap(term.0, Ordering::Relaxed) != term.0 {
             self.state.lock().leader_terms.enter(term);
@@ -213,8 +215,9 @@ impl Leases {
         self.state.lock().renewal_times = RenewalTimes::new(Instant::now());
     }
 
-    /// Applies a log entry in which the leader of `term` announces whether it has a quorum record the time of
-    /// every lease renewal. Only if it does can the next leader rely on those times.
+    /// Applies a log entry in which the leader of `term` announces whether it replicates the time of every
+    /// lease renewal to a quorum. The next leader can rely on the members' renewal times only after such a
+    /// promise.
     pub fn declare(&self, term: Term, renewals: Renewals) {
         let mut state = self.state.lock();
         match renewals {
@@ -262,14 +265,14 @@ impl Leases {
         Some((reply, state.leader_terms))
     }
 
-    /// Returns the current term if this member is the leader and waits for a quorum to record each lease
-    /// renewal. Otherwise returns `None`.
+    /// Returns the current term if this member is the leader and replicates each lease renewal to a quorum
+    /// before acknowledging it. Otherwise returns `None`.
     pub fn noting_term(&self) -> Option<Term> {
         let state = self.state.lock();
         state.primary.as_ref().filter(|primary| primary.has_notes).map(|primary| primary.term)
     }
 
-    /// Sets whether a quorum must record each lease renewal before it is acknowledged. Does nothing unless
+    /// Sets whether each lease renewal must reach a quorum before it is acknowledged. Does nothing unless
     /// this member tracks the lease deadlines as the leader of `term`.
     pub fn set_notes(&self, term: Term, has_notes: bool) {
         let primary = &mut self.state.lock().primary;
@@ -409,8 +412,9 @@ impl Leases {
         });
     }
 
-    /// Advances the [`clock`] for lease deadlines, which pauses unless this is called regularly, so that a
-    /// stalled leader does not expire leases. Returns how long it had been paused, or zero.
+    /// Advances the [`clock`] that measures lease deadlines. That clock pauses unless this is called
+    /// regularly, so a leader that stalls does not expire leases. Returns how long the clock had been paused,
+    /// or zero.
     pub fn tick_clock(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
         let LeaseState { lessor, primary: Some(primary), renewal_times, .. } = &mut *state else {

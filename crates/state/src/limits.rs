@@ -16,13 +16,14 @@ pub const INLINE_RANGE_KEYS: usize = 2_000;
 pub const INLINE_RANGE_BYTES: usize = 1024 * 1024;
 /// Maximum number of watch events that a command may trigger while it runs on the consensus thread.
 pub const INLINE_DELIVERIES: usize = 100_000;
-/// Size of the pieces in which a large response is sent, in bytes.
+/// A large response is sent in chunks of this many bytes.
 pub const PIECE_BYTES: usize = 4 * 1024 * 1024;
 /// Estimated memory use of a busy member in bytes, excluding its key index.
 pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
 /// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.
 pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
-/// The lease clock advances at most this far per tick, so a stalled leader does not expire leases.
+/// The clock that measures lease deadlines advances at most this far between two of the leader's timer ticks.
+/// Time during which the leader is stalled therefore does not expire leases.
 pub const LEASE_TICK_MAX: Duration = Duration::from_millis(250);
 /// If the leader stalls for at least this long, it logs the stall. It also corrects v2 TTLs, which unlike
 /// ordinary leases must not be extended by a stall.

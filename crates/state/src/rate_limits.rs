@@ -133,7 +133,6 @@ impl RateLimits {
         self.is_any.store(!buckets.is_empty(), Ordering::Relaxed);
     }
 
-    /// Returns true if any client has a limit.
     pub fn is_any(&self) -> bool {
         self.is_any.load(Ordering::Relaxed)
     }

@@ -39,8 +39,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the allocator to return freed memory before a large range response is rejected as too
 /// big for this member.
 const RELEASE_WAIT: Duration = Duration::from_millis(1500);
-/// A client may normally reserve only as much memory as it leaves free for others. For the first reservation
-/// on each of its connections, it may hold this many times as much.
+/// To keep one client from taking all memory, a reservation must leave as many bytes free as the client
+/// already holds. A connection's first reservation needs to leave only `1 / CLIENT_FACTOR` of that.
 const CLIENT_FACTOR: u64 = 16;
 /// Largest range response that counts as a [`Purpose::Page`], in reserved bytes. Larger ones count as lists.
 pub const PAGE_MAX: u64 = 8 << 20;
@@ -172,8 +172,8 @@ impl Budget {
             if let Ok(reservation) = timeout(RELEASE_WAIT, &mut waiting).await {
                 return reservation;
             }
-            // Reject the response only if no other large one is in progress. Until then `idle`, the estimated
-            // size of the process without reservations, may be too high, because it can include freed memory.
+            // Give up only if no other large response is in progress. While one is, `idle` (the estimated
+            // process size without reservations) may be too high, because it can include freed memory.
             let state = self.state.lock();
             let is_only_list = state.balance(Account::Held(None, kind)) == 0;
             is_too_large = kind == Purpose::List
@@ -215,9 +215,9 @@ impl Budget {
         if state.reserved == 0 || resident < state.idle {
             state.idle = resident;
         }
-        // A connection's first reservation is granted more easily. Watch responses always count as first:
-        // they have no deadline, so one unread watch could otherwise stall the connection's other watches
-        // forever.
+        // A connection's first reservation may leave less memory free for others than its later ones. Watch
+        // responses always count as first, because they wait without a deadline: one unread watch could
+        // otherwise stall the connection's other watches forever.
         let is_first = state.balance(Account::Held(Some(id), kind)) == 0 || kind == Purpose::Events;
         let held = state.balance(Account::Held(Some(id.whole()), kind));
         let kept_free = if is_first { held / CLIENT_FACTOR } else { held };
@@ -303,11 +303,11 @@ impl Budget {
     }
 }
 
-/// Limits the memory of one connection's buffers. Their bytes are already received or encoded, so they cannot
-/// wait for a reservation.
+/// Limits the memory of one connection's buffers. Buffered bytes have already been received or encoded, so
+/// unlike a request they cannot wait for a memory reservation.
 ///
-/// Long calls and short calls draw on separate allowances. Otherwise thousands of connections that make short
-/// calls would leave too small a share for any long call.
+/// Buffers for long calls and for short calls have separate allowances. Otherwise thousands of connections
+/// that make short calls would leave too small a share for any long call.
 pub struct Buffers {
     budget: Arc<Budget>,
     kind: usize,

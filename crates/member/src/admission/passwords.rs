@@ -39,7 +39,7 @@ const ABANDONED_MAX: usize = 1_024;
 /// Remembers hashes of correct passwords whose clients timed out during the slow bcrypt check, so that a
 /// retried login succeeds at once.
 struct AbandonedLogins {
-    /// A random salt, so that a digest is useless outside of this process.
+    /// A random salt, so that the remembered password hashes are useless outside of this process.
     salt: [u8; 32],
     /// The salted SHA-256 hash of each remembered password and when it was added, oldest first.
     digests: Mutex<VecDeque<([u8; 32], Instant)>>,
@@ -72,7 +72,6 @@ impl AbandonedLogins {
         }
     }
 
-    /// Removes `digest`. Returns true if it was there.
     fn take(&self, digest: &[u8; 32]) -> bool {
         let mut digests = self.digests.lock();
         digests.retain(|(_, since)| since.elapsed() < ABANDONED_LIFETIME);
@@ -161,7 +160,7 @@ impl Passwords {
             return Err(Overload::Passwords.into_error().into());
         }
         let permit = self.semaphore.acquire(client, 1, 1).await;
-        // The work continues if the caller gives up, so the closure holds the permit.
+        // Move the permit into the closure, because bcrypt keeps using a CPU even if the caller gives up.
         let done = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work()

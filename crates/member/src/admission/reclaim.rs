@@ -103,8 +103,8 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Takes the resource back if its client is still too slow. The client may have caught up in the
-    /// meantime.
+    /// Drops the memory or old revisions that the stream holds, unless its client has resumed reading since
+    /// it was found to be slow.
     pub(crate) fn reclaim(&self) {
         let mut slot = self.slot.lock();
         if slot.overdue_since().is_some() {
@@ -112,7 +112,7 @@ impl Registration {
         }
     }
 
-    /// Takes the resource back even if its client is not slow.
+    /// Drops the memory or old revisions that the stream holds, even if its client is not slow.
     pub fn revoke(&self) {
         self.end(&mut self.slot.lock());
     }
@@ -233,8 +233,8 @@ impl ClientResources {
         self.register(Resource::WatchHistory(revision), Vec::from_iter(hold))
     }
 
-    /// Waits until the member reclaims `resource`, which the caller must then release. Returns the error for
-    /// the client.
+    /// Waits until the member takes `resource` back because the client is too slow. Returns the error to send
+    /// to the client. The caller must then release the resource.
     pub async fn reclaimed(self, resource: Resource) -> Status {
         let (mut sender, receiver) = oneshot::channel::<()>();
         let _reclaimable = self.register(resource, receiver);
@@ -280,7 +280,6 @@ impl ClientResources {
     }
 }
 
-/// Cuts `bytes` into slices of up to `most` bytes.
 pub fn slices(bytes: Bytes, most: usize) -> impl Stream<Item = Bytes> {
     stream::iter((0..bytes.len()).step_by(most))
         .map(move |start| bytes.slice(start..bytes.len().min(start + most)))

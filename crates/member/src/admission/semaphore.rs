@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use super::ClientId;
 use super::queue::FairQueue;
 
-/// Grants permits up to a total weight. The last permit may exceed the capacity, so any weight is admitted
-/// eventually.
+/// A semaphore with weighted permits that serves waiting clients fairly. It grants a permit whenever any
+/// capacity is free, so even a weight above the capacity is admitted eventually.
 pub struct FairSemaphore(Mutex<SemaphoreState>);
 
 struct SemaphoreState {

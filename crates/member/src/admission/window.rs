@@ -24,7 +24,8 @@ use crate::limits;
 
 /// The lowest limit on the bytes of proposals in flight: the size of one full Raft log entry.
 const WINDOW_MIN: u64 = limits::BATCH_BYTES_MAX as u64;
-/// The target write throughput, 200 MB/s. The limit on bytes in flight is this times a proposal's round trip.
+/// The target write throughput, 200 MB/s. The limit on the bytes of proposals in flight is this rate
+/// multiplied by a proposal's measured latency.
 const BYTES_PER_MICROSECOND: u128 = 200;
 /// A proposal's latency is used as a round-trip sample only if fewer than this many bytes were in flight
 /// ahead of it.
@@ -60,8 +61,8 @@ impl WriteWindow {
         max_wait: Duration,
     ) -> Result<(Permit, RoundTrip<'_>)> {
         let cost = bytes as u64 + if is_heavy { WINDOW_MIN } else { FIXED_COST };
-        // Never let one proposal use the whole limit, so that the next can be sent while this one is being
-        // synced.
+        // Cap the weight below the smallest limit on bytes in flight, so that the next proposal can be sent
+        // while this one is being synced to disk.
         let weight = cost.min(WINDOW_MIN - 1);
         let permit = match self.semaphore.try_acquire(weight) {
             Some(permit) => permit,

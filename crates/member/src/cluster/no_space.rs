@@ -36,8 +36,9 @@ const SETTLING: Duration = Duration::from_secs(2);
 /// NOSPACE is disarmed only while the store and the in-memory key index are below this percentage of their
 /// limits.
 const ROOM_PERCENT: u64 = 90;
-/// Deleted keys that no compaction can remove yet count towards the key index's size only up to this
-/// percentage of its memory limit. Otherwise they could keep NOSPACE raised forever.
+/// Some deleted keys stay in the in-memory key index until after the next write, which NOSPACE refuses. So
+/// that the alarm can be disarmed, they count towards the index's size only up to this percentage of its
+/// limit.
 const EXCUSED_PERCENT: u64 = 80;
 /// After measuring the key index's memory use, which visits every key, the next measurement waits this many
 /// times as long as that took.
@@ -207,8 +208,8 @@ impl Monitor {
     }
 
     fn has_room(&self, member: &MemberContext, shortage: Shortage) -> bool {
-        // One large write can raise the alarm although the store is well below its quota. Require room for
-        // that write too, unless a compaction has happened since.
+        // A store well below its quota can raise NOSPACE by refusing one large write. Disarm the alarm only
+        // if that write would fit now, unless a compaction has happened since.
         let size = if member.store.compacted_revision() > shortage.compacted_revision {
             member.store.size()
         } else {

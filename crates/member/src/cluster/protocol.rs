@@ -83,7 +83,8 @@ fn is_finalized(store: &Store) -> bool {
     apply::protocol_level(store) >= PROTOCOL_LEVEL
 }
 
-/// On the leader, finalizes the upgrade once every member has been up for its auto-finalize delay.
+/// On the leader, finalizes an upgrade by raising the cluster's protocol level (feature version), once every
+/// member has been running for its auto-finalize delay.
 async fn finalize_when_due(member: &MemberContext) {
     let Some(wait) = member.config.auto_finalize_after else {
         return;
@@ -149,8 +150,8 @@ async fn serve_requests(member: Arc<MemberContext>) {
         let level = *requests.borrow_and_update();
         if level > apply::protocol_level(&member.store) {
             let raised = match members::statuses(&member).await {
-                // In a new cluster, a command may need the level before `start_at_newest` has set it. Skip
-                // `raise`, which would log that as an upgrade.
+                // In a new cluster, a command may need a protocol level before `start_at_newest` has set it.
+                // Propose the level directly, because `raise` would log the change as an upgrade.
                 Ok(statuses) if member.level_requests.is_founder => {
                     propose_level(&member, &statuses, level).await
                 }
@@ -159,7 +160,7 @@ async fn serve_requests(member: Arc<MemberContext>) {
             };
             *member.level_requests.obstacle.lock() = raised.err().map(|error| error.to_string());
         }
-        // `member` has the sender, so this cannot fail.
+        // This cannot fail, because `member` keeps the channel's sender alive.
         let _ = requests.changed().await;
     }
 }

@@ -7,7 +7,7 @@ use kvd_state::datadir::{identity, remedies};
 
 use crate::replica::context::MemberContext;
 
-/// Logs that this member was removed from the cluster, and marks its data.
+/// Logs that this member was removed from the cluster, and records the removal in its data directory.
 pub async fn removed(member: &Arc<MemberContext>) {
     tracing::warn!(
         local_member_id = format!("{:x}", member.member_id),

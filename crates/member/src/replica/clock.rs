@@ -13,8 +13,9 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Returns the timestamp to put in a command: `now`, or 0 if this second is already recorded. Only
-    /// commands that write record their time, so `now` is returned until the store's `revision` has advanced.
+    /// Returns the timestamp to put in a command: `now`, or 0 if an earlier command has already given the
+    /// store a timestamp for this second. That is assumed once the store's `revision` has advanced during the
+    /// second.
     #[inline]
     pub(super) fn stamp(&self, now: i64, revision: i64) -> i64 {
         if self.second.swap(now, Ordering::Relaxed) != now {

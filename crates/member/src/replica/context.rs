@@ -203,8 +203,8 @@ impl MemberContext {
         };
         let applied =
             tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.raft.wait_applied(index));
-        // Boxed to keep this rare wait out of every call's future. After a timeout, `identify` reports the
-        // error.
+        // Box this rare wait, so that it does not enlarge the future of every call. A timeout can be ignored,
+        // because `identify` below then rejects the token.
         drop(Box::pin(applied).await);
         Ok(self.auth.identify(credentials, index)?)
     }
@@ -430,7 +430,7 @@ impl MemberContext {
     /// Waits until shutdown requires open-ended streams to close.
     pub async fn stopped(&self) {
         let mut stopping = self.requests.stopping.subscribe();
-        // `self` has the sender, so this cannot fail.
+        // This cannot fail, because `self` keeps the channel's sender alive.
         drop(stopping.wait_for(|stopping| *stopping).await);
     }
 

@@ -70,13 +70,13 @@ impl MemberContext {
         Err(WireError::NoSpace.into())
     }
 
-    /// Returns true if the store's files have reached the quota.
     pub(crate) fn is_over_quota(&self) -> bool {
         self.passes_quota(self.store.size(), 0)
     }
 
-    /// Returns how much of the store's `size` counts against the quota. Tombstones do not count: removing the
-    /// last ones takes another write and a compaction, and a full store accepts no writes.
+    /// Returns how much of the store's `size` counts against the quota. Tombstones are excluded, or they
+    /// could keep a store full forever: removing the newest ones needs another write, which a full store
+    /// refuses.
     #[inline]
     pub(crate) fn counted_bytes(&self, size: u64) -> u64 {
         size.saturating_sub(self.store.tombstone_bytes())

@@ -153,8 +153,8 @@ impl MemberContext {
     /// Returns why this member is not ready even if it can serve reads: its Raft log may have lost
     /// acknowledged entries, or its disk hangs.
     pub fn unready_reason(&self) -> Option<String> {
-        // A member whose log may have lost entries restricts its votes, so a rolling restart must wait for
-        // it.
+        // A member whose Raft log may have lost entries does not vote freely in elections. Report it as not
+        // ready, so that a rolling restart does not stop the next member yet.
         self.status().doubt.or_else(|| self.describe_hung_disk())
     }
 

@@ -11,8 +11,9 @@ use super::off_thread::off_thread;
 use super::upstream::Freshness;
 
 impl MemberContext {
-    /// Returns the lease of `key` at a `revision` that this member has already acknowledged, or 0 if it had
-    /// none. Fails if the revision is compacted or the store cannot be read.
+    /// Returns the ID of the lease that `key` had at `revision`, or 0 if it had none. This member must
+    /// already have acknowledged that revision. Fails if the revision is compacted or the store cannot be
+    /// read.
     pub async fn lease_at(&self, key: Bytes, revision: i64) -> Result<i64> {
         self.wait_readable(Freshness::Serializable).await?;
         let options = RangeOptions { revision, ..RangeOptions::default() };

@@ -46,7 +46,7 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     threads.expect("a runtime without drivers asks the system for nothing")
 });
 
-/// Cancels a job that is still waiting for its permit when the caller goes away.
+/// Aborts a task when dropped, so that a job that is still queued never runs once its caller has gone away.
 struct AbortOnDrop<T>(Task<T>);
 
 impl<T> Drop for AbortOnDrop<T> {

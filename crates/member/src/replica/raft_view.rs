@@ -21,7 +21,6 @@ impl RaftView {
         self.status.clone()
     }
 
-    /// Returns the ID of the leader, or `None` if this member knows none.
     #[inline]
     pub fn leader(&self) -> Option<MemberId> {
         self.status.borrow().leader

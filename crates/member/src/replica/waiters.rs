@@ -29,12 +29,11 @@ type Shard = Mutex<HashMap<u64, Waiter, BuildHasherDefault<IdHasher>>>;
 
 struct Waiter {
     sender: oneshot::Sender<Result<Reply>>,
-    /// A queue that delivers many results to the caller's thread with one wake-up. `None` if that thread has
-    /// none.
+    /// The queue through which the caller's thread receives results in batches, with one wake-up per batch.
+    /// `None` if that thread has no such queue.
     lane: Option<Arc<Lane<Delivery>>>,
 }
 
-/// A result together with the channel of the caller that waits for it.
 struct Delivery(oneshot::Sender<Result<Reply>>, Result<Reply>);
 
 impl Parcel for Delivery {

@@ -103,7 +103,6 @@ impl Page {
     /// The default limits for long scans.
     pub(crate) const USUAL: Page = Page { pairs: 1000, bytes: 4 << 20 };
 
-    /// A page of up to `pairs` entries of any size.
     pub fn pairs(pairs: usize) -> Self {
         Page { pairs, bytes: usize::MAX }
     }
@@ -176,7 +175,7 @@ pub fn open(kind: EngineKind, dir: &Path, cache_bytes: usize) -> Result<Box<dyn 
     Ok(Box::new(engine))
 }
 
-/// Passes all entries with `from <= key < to` to `each`, page by page.
+/// Scans the entries with `from <= key < to` in order, and calls `each` once for every page of results.
 pub(crate) fn each_page(
     engine: &dyn Backend,
     (from, to): (&[u8], &[u8]),

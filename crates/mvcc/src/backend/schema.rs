@@ -80,7 +80,6 @@ impl Table {
         Table::RateLimits,
     ];
 
-    /// Returns the table with the stored number `number`.
     pub fn from_number(number: u8) -> Option<Table> {
         Table::ALL.into_iter().find(|table| *table as u8 == number)
     }
@@ -126,7 +125,6 @@ pub(crate) fn current_name(key: &[u8]) -> Option<Bytes> {
     }
 }
 
-/// Decodes the key of a table's entry.
 pub(crate) fn decode_table_key(key: &Bytes) -> Result<(Table, Bytes)> {
     let table = key.get(1).and_then(|&number| Table::from_number(number)).ok_or_else(|| {
         Error::corrupt(
@@ -149,7 +147,8 @@ pub(crate) struct DurablePosition {
     pub(crate) entries: Digest,
 }
 
-/// Adds the writes that store `durable`, a Raft log position with content checksums, to `batch`.
+/// Adds two entries to `batch`: the last durable Raft log position, and the checksums of the data at that
+/// position.
 pub(crate) fn put_position(batch: &mut Batch, durable: &DurablePosition) {
     let position = seal(POSITION, &encode_position(durable));
     let mut digests = position[..CRC].to_vec();
@@ -174,8 +173,8 @@ pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> boo
     true
 }
 
-/// Returns one database entry's contribution to a `Digest`. `sealed` is the value with its CRC prefix. The
-/// counted size excludes the CRC and the key's first byte.
+/// Returns the count (1), size and CRC of one database entry, to add to the totals that detect lost entries.
+/// `sealed` is the value with its CRC prefix. The size excludes the CRC and the key's first byte.
 pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
     let crc = sealed.first_chunk().copied().map_or(0, u32::from_be_bytes);
     Digest {
@@ -185,7 +184,7 @@ pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
     }
 }
 
-/// Returns the CRC that is stored with a record.
+/// Returns the CRC that is stored with a put or deletion. It covers the revision and the content.
 pub(crate) fn record_crc(key: &RevKey, value: &[u8]) -> u32 {
     let key = key.as_bytes();
     let mut name = [RECORD; 1 + size_of::<RevKey>()];
@@ -264,7 +263,7 @@ pub(crate) fn open_record(key: &Bytes, sealed: &Bytes) -> Result<(RevKey, Bytes)
     Ok((decode_record_key(key)?, unseal(key, sealed)?))
 }
 
-/// Describes an engine key for an error.
+/// Returns a readable name for what is stored under a database key, for use in error messages.
 pub(crate) fn describe(key: &[u8]) -> String {
     match key {
         [RECORD, rest @ ..] => match RevKey::decode(rest) {

@@ -200,7 +200,8 @@ impl Sled {
         self.guarded(action, || call(&db).or_else(|_| call(&db)))
     }
 
-    /// Adds to the bytes written and scanned. Returns true if sled should be reopened to free its memory.
+    /// Adds to the count of bytes written and scanned since sled was last reopened. Returns true once the
+    /// count is high enough that sled should be reopened to free its memory.
     fn count(&self, pairs: usize, bytes: usize) -> bool {
         let bytes = (bytes + pairs * PAIR_OVERHEAD) as u64;
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -327,7 +328,8 @@ impl Drop for Sled {
     }
 }
 
-/// Returns the number of a metadata file whose name begins with `kind`.
+/// Parses the hexadecimal number in the name of a sled metadata file. Returns `None` unless the name is the
+/// prefix `kind` followed by such a number.
 fn numbered(name: &str, kind: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(kind)?, 16).ok()
 }

@@ -13,7 +13,7 @@ use crate::revision::Revision;
 /// examined, because the tree has cached counts for the rest.
 const EDGE_KEYS: usize = 64;
 
-/// Identifies a past state of the index, so that it can be read repeatedly.
+/// Identifies the keyspace as it was at one moment, so that several reads can see the same data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HistoryPoint {
     /// The state includes all changes before this revision.
@@ -28,9 +28,9 @@ impl Index {
         self.state.read().keys.get(key)?.get(at)
     }
 
-    /// Estimates the cost of reading `limit` key-value pairs of `range` at revision `at` and counting the
-    /// rest. Returns `None` if that visits more than `max` keys. A compacted or future revision costs
-    /// nothing.
+    /// Estimates the cost of a range request that returns `limit` key-value pairs at revision `at` and counts
+    /// the remaining keys. Returns `None` if the request would examine more than `max` keys. A request for a
+    /// compacted or future revision has zero cost.
     pub(crate) fn weigh(
         &self,
         range: KeyRange<'_>,

@@ -15,8 +15,8 @@ pub(crate) struct IndexContent {
     pub(super) compacted: i64,
     pub(super) digest: u64,
     pub(super) meters: Meters,
-    /// Stored records that are obsolete but belong to no key's history in the index. They arise when the
-    /// store is loaded or copied from partly compacted data. The next compaction removes them.
+    /// Obsolete records on disk that no key in the index refers to. They arise when the store is loaded or
+    /// copied from partly compacted data. The next compaction removes them.
     pub(super) orphans: Vec<RecordId>,
 }
 
@@ -77,7 +77,8 @@ impl IndexContent {
         self.keys.get(key).and_then(KeyIndex::latest).map_or(0, |(_, lease)| lease)
     }
 
-    /// Raises the current revision to at least `revision`, even if all its records are compacted.
+    /// Raises the current revision to at least `revision`. Needed when compaction has removed the newest
+    /// records, so that the remaining ones would give too low a revision.
     pub(crate) fn raise_current(&mut self, revision: i64) {
         self.current = self.current.max(revision);
     }

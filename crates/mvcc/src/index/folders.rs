@@ -6,7 +6,8 @@ use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange};
 use crate::store::Store;
 
-/// How often a count is attempted in total if compactions keep removing the revision that it reads.
+/// Maximum number of attempts to count keys. An attempt fails if a compaction removes the revision that it
+/// reads.
 const ATTEMPTS: usize = 4;
 
 impl Store {

@@ -31,8 +31,8 @@ pub(crate) struct Compacted {
 /// The records that a compaction removes. Iterates over them in revision order.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
-    /// Sorted batches that the iterator merges. Each tuple is a batch's oldest record and its other records,
-    /// newest first.
+    /// Sorted batches of records, which the iterator merges. Each tuple holds a batch's oldest record, which
+    /// orders the heap, and then the rest of the batch from newest to oldest.
     runs: BinaryHeap<Reverse<(RecordId, Vec<RecordId>)>>,
 }
 
@@ -66,7 +66,8 @@ impl Iterator for Garbage {
 }
 
 impl Compacted {
-    /// Compacts one key, and verifies that its visible value survives. Returns false if no revision is left.
+    /// Compacts one key at revision `at`, and sets `lacks_value` if that would lose the value visible at
+    /// `at`. Returns false if the key has no revisions left.
     fn compact_key(&mut self, entry: &mut KeyIndex, at: i64, removed: &mut Vec<RecordId>) -> bool {
         let visible = entry.get(at);
         self.replaced_keys += i64::from(visible.is_some() && entry.keep(at).is_none());

@@ -120,7 +120,7 @@ impl KeyIndex {
         KeyIndex(packed.unwrap_or_else(|| Form::Many(Box::new(History::new(changes)))))
     }
 
-    /// Passes a uniform view of the key's changes to `read`, whichever representation they are stored in.
+    /// Calls `read` with the key's puts and tombstones, unpacked from whichever compact form stores them.
     #[inline]
     fn read<T>(&self, read: impl FnOnce(Changes<'_>) -> T) -> T {
         let (oldest, newest, count, liveness) = match &self.0 {
@@ -166,8 +166,9 @@ impl KeyIndex {
         self.unpack().put(Change::new(revision, length), lease);
     }
 
-    /// Adds a put while the store is loaded. It must be the key's newest. If its version skips ahead, the
-    /// puts in between were compacted, so the older history is obsolete and its records move to `orphans`.
+    /// Adds a put while the store is being loaded. The put must be the key's newest. A gap in the versions
+    /// means that a compaction was removing the earlier puts, so those that remain are moved to `orphans` for
+    /// the next compaction to remove.
     pub(crate) fn restore(&mut self, key_state: KeyState, lease: i64, orphans: &mut Vec<RecordId>) {
         let (created, version) = match self.latest() {
             Some((latest, _)) => (latest.created, latest.version + 1),
@@ -238,14 +239,14 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the lease that the key had in `key_state`, or `None` if it has changed since.
+    /// Returns the key's lease ID if `key_state` is still its newest state, and otherwise `None`: the index
+    /// keeps only the current lease.
     #[inline]
     pub(crate) fn lease_of(&self, key_state: KeyState) -> Option<i64> {
         let (latest, lease) = self.latest()?;
         (latest.modified == key_state.modified).then_some(lease)
     }
 
-    /// Returns true if the key exists after its newest change.
     #[inline]
     pub(crate) fn exists(&self) -> bool {
         match &self.0 {
@@ -282,7 +283,7 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the size of all revisions of the key, without tombstones.
+    /// Returns the total encoded size, in bytes, of the key's uncompacted puts.
     pub(crate) fn history_bytes(&self) -> u64 {
         self.read(|changes| changes.puts.iter().map(|put| u64::from(put.length)).sum())
     }

@@ -29,7 +29,6 @@ const GROWTH: usize = WIDTH / 4;
 
 pub(crate) type Key = Box<[u8]>;
 
-/// The start and end bounds of a key range.
 pub(crate) type Span<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// Cached totals for all keys below a node, which let counts and compactions skip the node.
@@ -50,7 +49,8 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Adds a new or changed key to these totals. The caller must update the `changed` field itself.
+    /// Includes one key in the subtree's `live` count and `compaction_due` revision. The caller must update
+    /// the `changed` revision itself.
     fn add(&mut self, entry: &KeyIndex) {
         self.live += i64::from(entry.exists());
         self.compaction_due = self.compaction_due.min(entry.compaction_due());
@@ -80,7 +80,7 @@ struct Child {
     node: Node,
 }
 
-/// A key's entry in the tree, or the vacancy for it. Passed to the callback of [`KeyTree::change`].
+/// The result of looking up a key for [`KeyTree::change`]: its existing entry, or the place to insert it.
 pub(crate) enum KeySlot<'a> {
     /// The tree has an entry for the key, though the key may be deleted.
     Taken(&'a mut KeyIndex),
@@ -138,7 +138,6 @@ impl Default for KeyTree {
 }
 
 impl KeyTree {
-    /// Returns the revisions of `key`.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
         let mut node = &self.root;
         loop {
@@ -434,7 +433,6 @@ impl Child {
         Child::new(first, node)
     }
 
-    /// Merges the right sibling `next` into this node.
     fn append(&mut self, next: Child) {
         match (&mut self.node, next.node) {
             (Node::Leaf(entries), Node::Leaf(mut others)) => entries.append(&mut others),
@@ -546,7 +544,7 @@ fn join_small(children: &mut Vec<Child>) {
     trim(children);
 }
 
-/// Makes room for one more item. `Vec` alone would double its memory.
+/// Grows a full vector by a few items, so that the next insert does not double its capacity.
 fn make_room<T>(items: &mut Vec<T>) {
     if items.len() == items.capacity() {
         items.reserve_exact(GROWTH);

@@ -30,8 +30,8 @@ pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
     Ok(loader.finish())
 }
 
-/// Completes a newly built index: restores the compacted revision and counts the quota prefixes. Returns the
-/// unfinished compaction that must run again, if any.
+/// Completes a newly built index: restores the compacted revision, and counts the keys and bytes under each
+/// prefix that has a quota. Returns the unfinished compaction that must run again, if any.
 pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Option<Job>> {
     let finished = jobs::stored_revision(tables, FINISHED)?;
     let scheduled = jobs::stored_revision(tables, SCHEDULED)?;

@@ -42,8 +42,8 @@ impl Store {
 }
 
 impl Writer {
-    /// Counts the next few thousand keys of `prefix`, which must not be empty. Returns true once all are
-    /// counted. From then on, the store keeps the prefix's usage up to date.
+    /// Counts the next few thousand keys under `prefix`, which must not be empty, towards its quota. Returns
+    /// true once all are counted. From then on, every write updates the prefix's key and byte counts.
     pub fn count_prefix(&mut self, prefix: &[u8]) -> bool {
         self.parts().index.count_prefix(prefix)
     }

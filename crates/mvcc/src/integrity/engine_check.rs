@@ -57,8 +57,8 @@ pub(crate) fn read_remains(engine: &dyn Backend) -> Stored {
     verifier.stored
 }
 
-/// Reads and verifies a database in the old format 1 or 2. Passes the records that belong to its last durable
-/// commit, or to earlier ones, to `sink`. `is_clean` is true if the store was shut down cleanly.
+/// Reads and verifies a database in the old format 1 or 2, and passes its puts and deletions to `sink`. Skips
+/// those newer than the last durable commit. `is_clean` is true if the store was shut down cleanly.
 ///
 /// Fails with [`Error::Corrupt`] at the first damage, or with the error of `sink`.
 pub(crate) fn read_former(
@@ -183,8 +183,8 @@ impl Verifier {
         }
     }
 
-    /// Returns the collected entries. Fails if their count, size or CRCs differ from the last commit's
-    /// totals.
+    /// Returns the entries that were read. Fails if their count, size or CRC sum differs from the value saved
+    /// with the last commit, which means that entries were lost or altered.
     fn finish(self) -> Result<Stored> {
         match &self.stored.durable {
             None if self.entries.count > 0 => return Err(wrong_position()),

@@ -38,8 +38,8 @@ pub struct HashKv {
     pub revision: i64,
     /// The store's current revision at the time of the request.
     pub current_revision: i64,
-    /// True if any key exists at the hashed revision, not counting keys that this revision deleted and put
-    /// again.
+    /// True if at least one key exists at the hashed revision. A key that was deleted and put again within
+    /// that very revision does not count.
     pub has_keys: bool,
 }
 
@@ -92,7 +92,6 @@ impl CompactionHashes {
         self.0.lock().clone()
     }
 
-    /// Returns the hash of the compaction at `revision`.
     pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
         self.0.lock().iter().find(|hash| hash.revision == revision).copied()
     }

@@ -14,14 +14,12 @@ use crate::storage::directory::{self, Condition, Directory};
 use crate::storage::generation::{Generation, open_engine, reload_engine};
 use crate::storage::ledger::Entries;
 
-/// Maximum number of reported problems.
 const PROBLEMS_MAX: usize = 100;
 
 /// The result of an offline check of a store's files.
 #[derive(Clone, Debug)]
 pub struct Inspection {
     pub engine: EngineKind,
-    /// True if the store was closed properly.
     pub is_clean: bool,
     /// The log position up to which the store is durable, or `None` for a new store.
     pub position: Option<Position>,
@@ -65,7 +63,8 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
     })
 }
 
-/// Locks the store in `dir`, and returns the options that open it.
+/// Locks the store directory `dir`. Also returns whether it was shut down cleanly, and the options to open it
+/// with: read-only, unless its format must be converted.
 fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
     let engine = directory::engine_of(dir)?.ok_or_else(|| {
         Error::corrupt(dir.display().to_string(), "the directory contains no store")
@@ -90,7 +89,8 @@ fn open_files(
     }
 }
 
-/// Verifies all segments, adds their damage to `problems`, and returns the durable position.
+/// Verifies all segment files, adds a message to `problems` for any damage, and closes the database. Returns
+/// the last durable Raft log position.
 fn check(generation: Generation, problems: &mut Vec<String>) -> Result<Option<DurablePosition>> {
     let segments = &generation.segments;
     segments.check(&mut || true)?;

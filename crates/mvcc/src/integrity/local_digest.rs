@@ -11,7 +11,8 @@ use crate::backend::schema;
 use crate::error::{Error, Result};
 use crate::revision::RevKey;
 
-/// The revision, checksum and length of a stored put or deletion. They are in memory, unlike its content.
+/// The revision, checksum and length of a stored put or deletion. These are kept in memory, so they are
+/// available without reading the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Summary {
     /// The record's revision, and whether it is a tombstone.

@@ -40,8 +40,8 @@ pub struct LogicalDigest {
     pub history: u64,
 }
 
-/// The state hashes after recent Raft log entries, by log index. Their `history` field is not stored, but
-/// computed on demand.
+/// The hashes of the replicated state after recent Raft log entries, by log index. `LogicalDigest::history`,
+/// the checksum of the uncompacted revisions, is left unset here and computed on request.
 #[derive(Debug, Default)]
 pub(crate) struct RecentDigests(Mutex<VecDeque<(u64, LogicalDigest)>>);
 

@@ -71,8 +71,8 @@ impl Expiry {
         expired
     }
 
-    /// Returns up to `limit` leases whose checkpoint is due, with their remaining time. The next
-    /// checkpoint of each is one interval later.
+    /// Returns up to `limit` leases whose remaining TTL is due to be written to the Raft log, each with that
+    /// TTL. Schedules their next checkpoint one interval later, unless they expire first.
     pub fn take_checkpoints(&mut self, now: Instant, limit: usize) -> Vec<(i64, Duration)> {
         let due = self.checkpoints.range(..=(now, i64::MAX));
         let ids: Vec<i64> = due.take(limit).map(|(_, id)| *id).collect();

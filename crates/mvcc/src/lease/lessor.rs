@@ -31,7 +31,8 @@ impl Lease {
         self.remaining_ttl
     }
 
-    /// The TTL, in seconds, that a new leader must allow if it has no information about recent renewals.
+    /// The TTL in seconds that a new leader gives the lease: the checkpointed remaining TTL if there is one,
+    /// and otherwise the full TTL.
     pub fn ttl_to_grant(&self) -> i64 {
         if self.remaining_ttl > 0 { self.remaining_ttl } else { self.granted_ttl }
     }
@@ -42,7 +43,6 @@ impl Lease {
     }
 }
 
-/// All leases, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lessor {
     leases: HashMap<i64, Lease>,

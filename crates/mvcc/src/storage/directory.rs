@@ -234,7 +234,8 @@ impl Directory {
         self.dir_of(self.generation)
     }
 
-    /// Marks a new directory as a valid store by removing `CREATING`. The engine's files must already exist.
+    /// Marks a new directory as a valid store by removing its `CREATING` marker file. The database files must
+    /// already exist.
     pub(crate) fn finish_creation(&self) -> Result<()> {
         sync_dir(&self.generation_dir())?;
         let marker = self.path("CREATING");
@@ -297,8 +298,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Creates an empty store. `CREATING` is created first and removed last. So an interrupted
-    /// creation starts again, and a missing file in any other case is damage.
+    /// Starts creating an empty store. The `CREATING` marker file exists until the store is complete, so that
+    /// the next start can tell an interrupted creation from a store that has lost files.
     fn create(&mut self, engine: EngineKind) -> Result<()> {
         self.generation = 1;
         if let Some(parent) = self.root.parent().filter(|parent| parent.parent().is_some()) {
@@ -400,7 +401,6 @@ fn with_checksum(content: &str) -> String {
     format!("{content}{CHECKSUM}{checksum:08x}\n")
 }
 
-/// Parses the format version from the content of the `FORMAT` file.
 fn version_of(text: &str) -> Option<u32> {
     text.lines().next()?.strip_prefix(FORMAT_NAME)?.trim().parse().ok()
 }
@@ -439,7 +439,6 @@ pub(crate) fn engine_files(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(entries.iter().map(fs::DirEntry::path).filter(|path| !path.ends_with(SEGMENTS)).collect())
 }
 
-/// Returns the number of bytes that are free on the disk of `path`.
 pub(crate) fn free_bytes(path: &Path) -> Result<u64> {
     Ok(DiskSpace::of(path).map_err(io_at(path))?.free)
 }

@@ -12,7 +12,6 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Measures the file system that contains `path`.
     pub fn of(path: &Path) -> io::Result<DiskSpace> {
         let counts = rustix::fs::statvfs(path)?;
         let size = Some(counts.f_blocks.saturating_mul(counts.f_frsize)).filter(|size| *size > 0);

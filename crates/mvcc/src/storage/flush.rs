@@ -40,8 +40,8 @@ enum Task {
 }
 
 impl WriteBack {
-    /// Runs `change` on the queue of unwritten changes, and wakes the flush thread if it has new work.
-    /// `change` returns true if it completed a group of changes, which makes that group ready to write.
+    /// Calls `change` on the queue of unwritten changes. If it returns true, meaning that it queued something
+    /// that is ready to write, wakes the flush thread when necessary.
     pub(crate) fn change_and_wake(&self, change: impl FnOnce(&mut Tail) -> bool) {
         let wake = {
             let mut tail = self.tail.write();
@@ -113,7 +113,6 @@ impl WriteBack {
         }
     }
 
-    /// Runs the flush thread until the store closes or fails.
     pub(crate) fn run_flush_thread(&self) {
         if let Err(error) = catch_panic("flush", || self.write_and_flush()) {
             self.fail(&error);
@@ -183,8 +182,7 @@ impl WriteBack {
         }
     }
 
-    /// Writes all changes that the writer has committed, and makes them durable whenever enough bytes
-    /// accumulate.
+    /// Writes all queued batches to the segment files, and syncs whenever enough bytes have accumulated.
     fn write_closed(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
         while self.tail.read().written_count() < count {
@@ -254,8 +252,9 @@ fn is_due(tail: &Tail) -> bool {
     tail.closed_changes() >= WRITE_CHANGES || tail.closed_bytes() >= WRITE_BYTES
 }
 
-/// Returns when to sync the changes that have waited since `first`. If they are few and small, `last` is the
-/// time of the newest one, and each new change postpones the sync up to a limit.
+/// Returns when to sync: one `interval` after `first`, the time of the oldest unsynced change. For a slow
+/// stream of small changes, the caller passes the newest one's time as `last`, and the interval counts from
+/// there, up to `TRICKLE_INTERVALS` intervals after `first`.
 fn flush_deadline(first: Instant, last: Option<Instant>, interval: Duration) -> Instant {
     (last.unwrap_or(first) + interval).min(first + interval * TRICKLE_INTERVALS)
 }

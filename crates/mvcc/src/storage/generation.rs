@@ -35,7 +35,8 @@ use crate::storage::tail::Chunk;
 /// Bytes that an engine needs for an entry besides its key and value.
 const ENTRY_OVERHEAD: u64 = 16;
 
-/// One complete set of the store's files, with the state of the thread that writes to them.
+/// One complete set of the store's files (a metadata database and segment files), with the writes to them
+/// that are not yet durable.
 pub(crate) struct Generation {
     pub(crate) engine: Arc<dyn Backend>,
     pub(crate) segments: Arc<Segments>,
@@ -199,7 +200,8 @@ impl Generation {
         Ok(true)
     }
 
-    /// Returns the pending changes as a batch, and the checksum totals that the database will have after it.
+    /// Drains the pending metadata writes into a batch. Also returns the count, size and CRC sum that the
+    /// database's entries will have after the batch, for detecting lost entries.
     fn take_pending(&mut self) -> Result<(Batch, Digest)> {
         let mut digest = self.committed.as_ref().map(|it| it.entries).unwrap_or_default();
         let keys: Vec<Bytes> = self.pending.keys().cloned().collect();

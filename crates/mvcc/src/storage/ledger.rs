@@ -48,7 +48,8 @@ impl LedgerContent {
 }
 
 impl Ledger {
-    /// Replaces all tables and the position, and wakes the threads that wait for a committed state.
+    /// Replaces all metadata tables and the applied Raft log position. Wakes the threads that are waiting for
+    /// a commit.
     pub(crate) fn replace(&self, entries: Entries, applied: Option<Position>) {
         let mut state = LedgerContent { applied, ..LedgerContent::default() };
         for (table, key, value) in entries {
@@ -112,14 +113,15 @@ impl Ledger {
         }
     }
 
-    /// Waits until there are no uncommitted changes, and then calls the closure `and` before the writer can
-    /// make another. Returns all tables, the Raft log position of the last commit, and the closure's result.
+    /// Takes a consistent copy of all metadata tables and the applied Raft log position, first waiting until
+    /// the writer has committed. The callback `and` runs before the writer can continue, so its result, which
+    /// is also returned, reflects the same state.
     pub(crate) fn committed<T>(&self, and: impl FnOnce() -> T) -> (Entries, Option<Position>, T) {
         self.committed_unless(and, |_| false)
     }
 
-    /// Like [`committed`](Ledger::committed), but omits the tables if `skip` returns true for the value that
-    /// the closure `and` produced.
+    /// Like [`committed`](Ledger::committed), but saves copying the tables when they are not needed: they are
+    /// returned empty if `skip` returns true for the callback's result.
     pub(crate) fn committed_unless<T>(
         &self,
         and: impl FnOnce() -> T,

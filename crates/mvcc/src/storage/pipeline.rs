@@ -52,8 +52,8 @@ pub(crate) struct WriteBack {
     pub(crate) failed: AtomicBool,
     pub(crate) purgeable: Arc<AtomicU64>,
     pub(crate) engine_bytes: AtomicU64,
-    /// The part of `engine_bytes` that contains live entries. The next field is its peak since the database
-    /// files were last shrunk.
+    /// Estimated bytes that the metadata database's entries use, without its free space. `entry_bytes_peak`
+    /// is the highest value since the database files were last shrunk.
     pub(crate) entry_bytes: AtomicU64,
     pub(crate) entry_bytes_peak: AtomicU64,
     segment_bytes: AtomicU64,
@@ -77,8 +77,8 @@ pub(crate) struct WriteBack {
     pub(crate) installs_waiting: AtomicUsize,
     /// "compaction" or "rewrite", if one was abandoned because it would have lost a record.
     pub(crate) abandoned: Mutex<Option<&'static str>>,
-    /// Wakes the member's task that [repairs](crate::repair) records. `patient_readers` counts the reads that
-    /// are blocked until it succeeds.
+    /// Wakes the task that fetches good copies of damaged records from peers; see [repairs](crate::repair).
+    /// `patient_readers` counts the reads that are waiting for those copies.
     pub(crate) repair_task: Mutex<Option<Waker>>,
     pub(crate) patient_readers: AtomicUsize,
     pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
@@ -94,12 +94,12 @@ impl Drop for RebuildGuard {
     }
 }
 
-/// Requests to the flush thread, and its progress. Both are measured in `Writer::commit` batches ("flush
-/// units") since the store was opened.
+/// Requests to the flush thread, and its progress. The counters count the batches of changes ("flush units",
+/// one per `Writer::commit`) since the store was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
-    /// Callers are waiting until this many committed batches are written. `flush_wanted` is the same for
-    /// durability.
+    /// The flush thread must write until this many batches are in the files, because a caller is waiting for
+    /// them. `flush_wanted` is the number that must also be synced.
     pub(crate) write_wanted: u64,
     pub(crate) flush_wanted: u64,
     /// Number of committed batches that have become durable since the store was opened.
@@ -107,7 +107,6 @@ pub(crate) struct Control {
     /// True if the thread that reclaims disk space by rewriting segment files has work.
     pub(crate) is_rewrite_wanted: bool,
     pub(crate) closing: bool,
-    /// True once the flush thread has exited.
     pub(crate) ended: bool,
     /// The first fatal error, after which nothing is written.
     pub(crate) failure: Option<String>,
@@ -214,8 +213,8 @@ impl WriteBack {
         }
     }
 
-    /// Resets the write queue, the cache and the sizes after a snapshot's `generation` has been installed.
-    /// The caller must hold the generation's lock.
+    /// Switches readers to the files of a newly installed snapshot, and resets the write queue, the value
+    /// cache and the cached sizes. The caller must hold the lock on `self.generation`.
     pub(crate) fn replaced(&self, generation: &Generation) -> Result<()> {
         let durable = generation.committed.clone().unwrap_or_default();
         self.installs.fetch_add(1, Ordering::AcqRel);
@@ -279,7 +278,8 @@ impl WriteBack {
         Ok(())
     }
 
-    /// Refreshes the cached sizes of the segments. Unlike the engine's size, they need no system call.
+    /// Refreshes the cached sizes of the segment files. This is cheap: unlike measuring the metadata
+    /// database, it needs no system call.
     pub(crate) fn update_segment_sizes(&self, generation: &Generation) {
         let segments = &generation.segments;
         self.tombstone_bytes.store(segments.tombstone_bytes(), Ordering::Relaxed);

@@ -397,9 +397,9 @@ impl Records {
         }
     }
 
-    /// Returns the first records with `from <= revision <= to`. Calls `stored` to read them from the segment
-    /// files. If it finds none, takes up to `limit` unwritten records from memory and converts them with
-    /// `recent`.
+    /// Returns the next page of records with `from <= revision <= to`. Older records come from the segment
+    /// files, through the `stored` callback. After those, up to `limit` unwritten records come from memory,
+    /// and the `recent` callback converts each to a `T`.
     fn page<T, E>(
         &self,
         (mut from, to): (Revision, Revision),
@@ -465,7 +465,7 @@ impl Records {
         self.write_back.disk_bytes() + self.waiting_bytes()
     }
 
-    /// Like [`Self::size`], but without compacted records and the engine's free space.
+    /// Like [`Self::size`], but excludes compacted records and the free space in the metadata database.
     pub(crate) fn size_in_use(&self) -> u64 {
         let entries = self.write_back.entry_bytes.load(Ordering::Relaxed);
         self.write_back.live_bytes.load(Ordering::Relaxed) + entries + self.waiting_bytes()

@@ -136,7 +136,6 @@ impl WriteBack {
         Ok(plan::emptiest(&sizes, allowed))
     }
 
-    /// Runs the rewrite thread until the store closes or fails.
     pub(crate) fn run_rewrite_thread(self: &Arc<Self>) {
         while self.wait_for_request() {
             match catch_panic("rewrite", || self.rewrite_next()) {

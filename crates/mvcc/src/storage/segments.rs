@@ -52,7 +52,7 @@ use segment::{Segment, Slot};
 const PARTS: u64 = 64;
 /// Size at which a segment of a large store is full. A rewrite needs about as much free disk space.
 pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of records in a segment file. `KEY_BYTES_MAX` likewise limits their keys, because the keys
+/// Maximum number of records in a segment file. `KEY_BYTES_MAX` limits the total size of their keys, which
 /// stay in memory until the file is full.
 pub(crate) const RECORDS_MAX: u64 = 32_768;
 const KEY_BYTES_MAX: usize = 16 << 20;
@@ -216,7 +216,8 @@ impl Segments {
         Ok(count)
     }
 
-    /// Writes records to the segment's file until it is full, and indexes them in the segment and in `keys`.
+    /// Appends records to a segment's file, stopping when the file is full. Adds each written record to the
+    /// segment's in-memory index, and its key to `keys`.
     fn write_records(
         &self,
         added: &mut Segment,
@@ -252,7 +253,6 @@ impl Segments {
         added.file.write(added.end - encoded.len() as u64, &encoded)
     }
 
-    /// Returns the size at which a segment is full.
     pub(crate) fn bytes_limit(&self) -> u64 {
         (self.bytes() / PARTS).max(self.bytes_min).clamp(1, SEGMENT_BYTES_MAX)
     }
@@ -428,8 +428,8 @@ impl List {
         self.segments.last().filter(|segment| segment.is_open())
     }
 
-    /// Adds newly written records. `added` is either a new segment, or more records for the last segment's
-    /// file.
+    /// Makes newly written records readable: merges them into the last segment if that is still being
+    /// appended to, and otherwise adds them as a new segment.
     fn extend(&mut self, added: Segment) {
         match self.segments.last_mut() {
             Some(open) if open.is_open() => open.extend(added),

@@ -180,8 +180,8 @@ impl Tail {
         has_changes
     }
 
-    /// Queues an empty batch ahead of any uncommitted changes, to force the flush thread to make a durable
-    /// commit.
+    /// Queues an empty batch, so that the flush thread syncs and commits even though no data has changed. The
+    /// writer's uncommitted changes are not included.
     pub(crate) fn close_empty(&mut self) {
         self.enqueue(Pending::default());
     }
@@ -258,9 +258,9 @@ impl Tail {
         (chunk.changes > 0 || chunk.units > 0).then_some(chunk)
     }
 
-    /// Fills `chunk` with the first records of `unit`, the oldest queued batch, to write a large batch in
-    /// parts. If all its records fit, returns false and leaves `chunk` empty, and the caller adds the whole
-    /// batch.
+    /// Splits a batch that is too large for one write: copies its first records into `chunk`, up to `limit`,
+    /// and returns true. If all its records fit, leaves `chunk` empty and returns false. `unit` must be the
+    /// oldest queued batch.
     fn part_of_unit(&self, unit: &Pending, limit: ChunkLimit, chunk: &mut Chunk) -> bool {
         for (key, value) in self.records.range(..unit.records) {
             if chunk.changes >= limit.changes || chunk.bytes >= limit.bytes {

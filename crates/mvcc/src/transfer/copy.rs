@@ -12,10 +12,11 @@ use crate::revision::RevKey;
 use crate::write::Writer;
 
 impl Writer {
-    /// Adds another store's records unchanged. They must be whole revisions above the current one, in order.
+    /// Adds records copied from another store, keeping their revisions. They must be whole revisions above
+    /// the current one, in order.
     ///
-    /// Watchers get the events at once. With `is_partial` they get none until [`Writer::end_copy`],
-    /// because the store lacks revisions that are compacted at the source.
+    /// Watchers get the events at once, unless `is_partial` says that the source has compacted some of the
+    /// revisions. Events then resume at [`Writer::end_copy`].
     ///
     /// Returns the revisions that look like a lease's expiry: those that only delete keys of a single lease.
     ///
@@ -41,9 +42,9 @@ impl Writer {
         }
     }
 
-    /// Catches up with a source store that has compacted revisions which this copy lacks. `records` are those
-    /// that the source still has up to its compacted revision. Readers see all of them at once, and a watcher
-    /// that would miss events is cancelled.
+    /// Skips ahead to revision `compacted`, when the store being copied has compacted revisions that this
+    /// store has not received. `records` are the source's surviving records up to that revision. Readers see
+    /// all of them at once, and a watcher that would miss events is cancelled.
     ///
     /// Fails like [`Writer::copy`].
     pub fn copy_gap(&mut self, records: &[(RevKey, Bytes)], compacted: i64) -> Result<()> {

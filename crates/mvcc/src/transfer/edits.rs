@@ -147,7 +147,8 @@ impl Edits {
         }
     }
 
-    /// Sets the Unix time that the backup records for the next revision, even if a later command creates it.
+    /// Sets the Unix time that the continuous backup will give the next revision. If the current command
+    /// creates no revision, the time carries over to later commands.
     pub(crate) fn set_command_time(&self, seconds: i64) {
         if self.is_on {
             // Overwrite instead of keeping the maximum, so that one fast clock does not misdate all later
@@ -209,8 +210,8 @@ impl Edits {
             let size = edit.size();
             let index = edit.index;
             state.bytes -= size;
-            // The changes up to `index` were just discarded, so a request that starts earlier must be told
-            // so.
+            // The changes up to `index` are gone, so a later request that includes them must get `None`
+            // instead of an incomplete list.
             state.complete_after = state.complete_after.max(index);
             state.closed.pop_front();
         }

@@ -22,7 +22,6 @@ pub struct SnapshotReader {
     content: Content,
     stage: Stage,
     frames: Frames,
-    /// Encoded bytes that were not returned yet.
     ready: Bytes,
     records_count: u64,
     tables_count: u64,

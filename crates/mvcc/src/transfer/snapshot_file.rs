@@ -263,7 +263,8 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Takes the first record from `body`, and extends `crc` by it.
+    /// Removes and decodes the first record in a frame's `body`, and adds its bytes to the running checksum
+    /// `crc`.
     fn record(&self, body: &mut Bytes, crc: &mut u32) -> Result<(Summary, Bytes)> {
         let key_end = 1 + usize::from(body[0]);
         let fields = self.take(body, key_end + size_of::<u32>())?;

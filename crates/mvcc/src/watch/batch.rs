@@ -32,8 +32,8 @@ enum Part {
 }
 
 impl Batch {
-    /// Returns a batch for a single large revision. Once its events use `bytes` of memory, watchers with
-    /// further events read them from the store instead.
+    /// Creates a batch for a single large revision, with a memory limit of `bytes`. A watcher whose events do
+    /// not fit reads them from the store instead.
     pub(crate) fn within(bytes: usize) -> Batch {
         Batch { parts: HashMap::new(), bytes_left: Some(bytes) }
     }

@@ -58,7 +58,6 @@ impl Group {
         }
     }
 
-    /// Calls `each` with every watcher of `key`.
     pub(crate) fn each_watching(&self, key: &[u8], mut each: impl FnMut(&Arc<Watcher>)) {
         if let Some(watchers) = self.keys.get(key) {
             watchers.iter().for_each(&mut each);
@@ -72,12 +71,10 @@ impl Group {
         self.all.values().for_each(each);
     }
 
-    /// Returns the watchers for which `is_wanted` returns true.
     pub(crate) fn filtered(&self, is_wanted: impl Fn(&Watcher) -> bool) -> Vec<Arc<Watcher>> {
         self.all.values().filter(|watcher| is_wanted(watcher)).cloned().collect()
     }
 
-    /// Removes and returns all watchers.
     pub(crate) fn take_all(&mut self) -> Vec<Arc<Watcher>> {
         std::mem::take(self).all.into_values().collect()
     }

@@ -17,11 +17,9 @@ use super::watcher::{SyncState, Watcher};
 use crate::lanes::ParcelBatch;
 use crate::revision::RevKey;
 
-/// Counts of watchers and waiting events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchStats {
     pub streams: i64,
-    /// Number of watchers of all streams.
     pub watchers: i64,
     /// Number of watchers that are behind and are reading past events from the store.
     pub slow: i64,
@@ -42,7 +40,7 @@ pub struct WatchLag {
     pub watchers: [(i64, i64); LAG_STEPS.len()],
 }
 
-/// The facts about a stream's watchers that are needed to send a progress notification for the whole stream.
+/// What is checked about a stream's watchers before a progress notification is sent for the whole stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamState {
     /// The highest start revision of any watcher in the stream.
@@ -151,7 +149,8 @@ impl Hub {
         self.synced_count() > 0
     }
 
-    /// Collects the events of the first records of a large revision. [`Self::publish`] sends them.
+    /// Collects watch events for part of a large transaction that is still running. [`Self::publish`] sends
+    /// them when it ends.
     pub(crate) fn stage(&self, records: &[(RevKey, Bytes)]) {
         let state = &mut *self.state.lock();
         let staged = state.staged.get_or_insert_with(|| Staged {
@@ -254,9 +253,9 @@ impl Hub {
         }
     }
 
-    /// Registers a watcher, and returns it with the current revision. `build` creates it from a unique
-    /// sequence number and its first revision. If that revision is past, the watcher first catches up from
-    /// the store.
+    /// Registers a watcher that starts at revision `start`, and returns it with the store's current revision.
+    /// The `build` callback creates the watcher from a unique serial number and its first revision. A watcher
+    /// that starts in the past first catches up from the store.
     pub(crate) fn register(
         &self,
         current: impl FnOnce() -> i64,
@@ -308,8 +307,8 @@ impl Hub {
         }
     }
 
-    /// Continues live events after `revision`, when the store has skipped ahead, as with a snapshot. All
-    /// watchers catch up by reading the store.
+    /// Restarts live events after `revision`, when the store has jumped ahead, for example by installing a
+    /// snapshot. All watchers must then catch up by reading the store.
     pub(crate) fn reset(&self, revision: i64) {
         let mut state = self.state.lock();
         self.unsync_all(&mut state);
@@ -444,7 +443,7 @@ impl Hub {
         outboxes.into_iter().filter_map(|outbox| outbox.upgrade())
     }
 
-    /// Checks the queue of every stream for waiting events.
+    /// Counts streams, watchers and queued events. Locks every stream's queue in turn.
     pub(crate) fn stats(&self) -> WatchStats {
         let pending: usize = self.each_outbox().map(|outbox| outbox.pending()).sum();
         WatchStats {

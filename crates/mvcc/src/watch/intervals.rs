@@ -77,7 +77,6 @@ impl<T> Intervals<T> {
         self.root = merge(merge(left, Some(node)), right);
     }
 
-    /// Removes exactly this range.
     pub(crate) fn remove(&mut self, start: &Bytes, end: &End) -> Option<T> {
         remove(&mut self.root, start, end)
     }

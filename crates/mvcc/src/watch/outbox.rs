@@ -28,8 +28,8 @@ pub(crate) struct EventBudget {
 }
 
 impl EventBudget {
-    /// Returns the bytes of memory that one revision's events may use. Further events are read from the store
-    /// later.
+    /// Returns how many bytes of one revision's events may be kept in memory. Events beyond that are read
+    /// back from the store when they are sent.
     pub(crate) fn for_revision(&self) -> usize {
         match self.bytes.load(Ordering::Relaxed) {
             0 => BYTES_MAX,
@@ -73,8 +73,9 @@ pub enum Delivery {
     },
 }
 
-/// A queued message, with the `Watcher::serial` that tells whether its watcher has since been cancelled. A
-/// message for the whole stream has the serial of the stream's newest watcher, or 0 if there is none.
+/// A queued watch response, tagged with `Watcher::serial` so that it can be dropped if its watcher is
+/// cancelled. A progress notification for the whole stream is tagged with the stream's newest watcher, or 0
+/// if there is none.
 #[derive(Debug)]
 pub(crate) struct QueuedDelivery {
     pub(crate) serial: u64,
@@ -179,7 +180,8 @@ impl Outbox {
         }
     }
 
-    /// Adds each watcher's oldest queued revision to `oldest`, keyed by the watcher's serial number.
+    /// For each watcher with queued events, inserts its serial number and the revision of its oldest queued
+    /// event into the map.
     pub(crate) fn oldest(&self, oldest: &mut HashMap<u64, i64>) {
         for (item, _) in &self.queue.lock().items {
             let revision = match &item.delivery {
@@ -207,13 +209,12 @@ impl Outbox {
         events.take(limit).cloned().collect()
     }
 
-    /// Number of waiting events.
     pub(crate) fn pending(&self) -> usize {
         self.queue.lock().items.iter().map(|(item, _)| item.delivery.events()).sum()
     }
 
-    /// Returns true if the queue is not full. If it is full, [`Self::poll_pop`] reports when it is half empty
-    /// again.
+    /// Returns true if the queue is not full. Otherwise requests a wake-up: once the queue is half empty,
+    /// [`Self::poll_pop`] tells its caller to wake the catch-up thread.
     pub(crate) fn has_room(&self) -> bool {
         let mut queue = self.queue.lock();
         let full = queue.is_full();

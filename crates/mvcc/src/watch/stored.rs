@@ -26,7 +26,8 @@ pub struct StoredEvents {
 }
 
 impl StoredEvents {
-    /// Starts with `count` events, the oldest at `first`. The caller must [add](Self::add) at least one more.
+    /// Creates a list that covers `count` events of `watcher`, starting at revision `first`. The end of the
+    /// list is set only by [`add`](Self::add), so the caller must add at least one more event.
     pub(super) fn new(watcher: &Watcher, first: Revision, count: usize) -> StoredEvents {
         StoredEvents {
             keys: watcher.keys.clone(),
@@ -44,12 +45,10 @@ impl StoredEvents {
         self.remaining += 1;
     }
 
-    /// The revision of all these events.
     pub fn revision(&self) -> i64 {
         self.last.main
     }
 
-    /// Number of events that are not read yet.
     pub fn remaining(&self) -> usize {
         self.remaining
     }

@@ -15,7 +15,6 @@ use crate::index::KeyRange;
 use crate::parts::StoreParts;
 use crate::read::{self, RangeOptions, View};
 
-/// The reason why a watcher was not created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// `range_end` is not above `key`.
@@ -37,9 +36,7 @@ pub struct WatchOptions {
     pub start_revision: i64,
     /// The watcher's ID, or 0 to let the stream choose.
     pub id: i64,
-    /// Ignores puts.
     pub no_put: bool,
-    /// Ignores deletions.
     pub no_delete: bool,
 }
 

@@ -16,7 +16,6 @@ pub(crate) enum End {
     Unbounded,
 }
 
-/// The watched keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Keys {
     One(Bytes),
@@ -43,7 +42,6 @@ pub(crate) enum SyncState {
     Gone = 2,
 }
 
-/// One watcher of a stream.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     /// A unique number, in order of creation, for the life of the store.

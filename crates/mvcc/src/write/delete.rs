@@ -114,8 +114,8 @@ impl WriteTxn<'_> {
         self.delete_slice(slice, |_, _, _| {});
     }
 
-    /// Deletes those keys in the batch that exist, and calls `deleted` with the tombstone, the previous state
-    /// and the lease of each.
+    /// Deletes the keys in `slice` that exist. For each, calls `deleted` with the new tombstone record and
+    /// the key's previous state and lease ID.
     fn delete_slice(&mut self, slice: Slice, mut deleted: impl FnMut(&Bytes, KeyState, i64)) {
         let parts = self.writer.parts();
         let keys = slice.tombstones.iter().map(|it| record_key(it));

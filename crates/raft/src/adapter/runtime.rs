@@ -16,7 +16,7 @@ use openraft::{AsyncRuntime, Instant};
 type Tokio = openraft::impls::TokioRuntime;
 type TokioInstant = <Tokio as AsyncRuntime>::Instant;
 
-/// Sleeps shorter than this do not start a timer.
+/// A sleep shorter than this only yields to other tasks, instead of starting a timer.
 const SHORTEST: Duration = Duration::from_micros(50);
 
 pub(crate) struct Runtime(Tokio);
@@ -27,7 +27,7 @@ impl fmt::Debug for Runtime {
     }
 }
 
-/// A timer, or a single yield to other tasks.
+/// The future that openraft awaits when it sleeps. A very short sleep only yields once to other tasks.
 pub(crate) enum Sleep {
     Timer(Pin<Box<<Tokio as AsyncRuntime>::Sleep>>),
     Yield { done: bool },

@@ -55,7 +55,7 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::from(term), index)
 }
 
-/// A member's data in the Raft membership, besides its ID.
+/// What Raft's membership configuration stores about each member, besides its ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PeerNode {
     pub(crate) name: String,

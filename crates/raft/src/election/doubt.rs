@@ -178,8 +178,8 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
         has_lost_memberships: !known.is_complete,
         ..Response::default()
     };
-    // Read this member's own memberships a second time, after `own.last` was read, so that they include every
-    // membership change up to that entry.
+    // Merge this member's Raft membership configurations again. They must be read after its last log ID
+    // (`own.last`), so that they include every membership change up to that entry.
     memberships.merge(&context.log.memberships.get().memberships);
     let mut responses = BTreeMap::from([(asker, own)]);
     for (id, reply) in others.into_keys().zip(replies) {

@@ -236,8 +236,8 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
     }
 }
 
-/// Returns true if this member is fit to lead, and has not recently supported a successor of `leader` or
-/// campaigned itself.
+/// Returns true if this member may start an election to replace `leader`. It must be fit to lead, and must
+/// not have just started or supported such an election.
 fn may_campaign(context: &NodeContext, leader: &Vote) -> bool {
     let granted = *context.failover.granted.lock();
     let defers = granted.is_some_and(|(term, at)| {

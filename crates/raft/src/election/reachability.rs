@@ -80,8 +80,9 @@ fn successor(context: &NodeContext) -> Option<MemberId> {
     choose(&reports, voters.len(), (me, is_fit), candidates)
 }
 
-/// Returns the candidate that is best connected, if it is better connected than the leader. The flag next to
-/// each ID says whether that member is fit to lead. Among equal candidates, the last one wins.
+/// Chooses a new leader: the candidate that can connect to the most voters, provided that it reaches a
+/// majority and more voters than the current leader. The `bool` next to each ID says whether that member is
+/// fit to lead, and fit candidates are preferred. Among equal candidates, the last one wins.
 fn choose(
     reports: &Reports,
     voters: usize,

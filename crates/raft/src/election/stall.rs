@@ -28,9 +28,8 @@ pub(crate) async fn run(context: Arc<NodeContext>, stalled: watch::Receiver<bool
     tokio::join!(watch_log(&context, stalled), watch_hangs(&context));
 }
 
-/// Logs when a disk hangs or recovers, and hands over leadership while one hangs. The handover is needed for
-/// the store's disk. It is skipped while the log's disk is marked as stalled, which triggers its own
-/// handover.
+/// Logs when a disk hangs or recovers, and hands over leadership while one hangs. Skips the handover while
+/// the Raft log's disk is marked as stalled, because `watch_log` already handles that case.
 async fn watch_hangs(context: &NodeContext) {
     let mut ticks = ticks(HANG_INTERVAL);
     let mut was_hung = false;

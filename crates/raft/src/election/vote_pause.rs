@@ -34,8 +34,8 @@ impl VotePause {
         outcome
     }
 
-    /// Suppresses campaigning for a random time between `took` and `3 * took`, where `took` is the time that
-    /// saving a vote has taken.
+    /// Suppresses campaigning for a random time between `took` and `3 * took`. `took` is how long it took to
+    /// write a vote to disk.
     pub(crate) fn extend(&self, took: Duration) {
         let pause = took.min(VOTE_TIME_MAX).mul_f64(rand::random_range(1.0..3.0));
         self.pause_for(pause);

@@ -15,7 +15,7 @@ use kvd_base::ids::MemberId;
 /// that is slow but not hung completes a sync in this time.
 const PATIENCE: Duration = HUNG_AFTER;
 
-/// A follower that lacks entries which are due to be purged.
+/// The replication progress of a follower that still needs entries which the leader wants to purge.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     pub(super) id: MemberId,

@@ -25,8 +25,8 @@ use crate::context::NodeContext;
 /// A purge must remove more than `snapshot_count / PURGE_FRACTION` entries. Smaller purges are not worth the
 /// work.
 const PURGE_FRACTION: u64 = 10;
-/// While disk space is short, entries are kept for lagging followers only in this many of the newest log
-/// files. If it were 1, a healthy follower would need a snapshot whenever a new file begins.
+/// While disk space is short, the leader keeps at most this many log files for lagging followers. With only
+/// one file, even a healthy follower would need a snapshot whenever a new file begins.
 const SEGMENTS_WHEN_SHORT: usize = 2;
 
 /// Triggers a snapshot once enough entries have been applied, and purges the entries that are no longer

@@ -23,7 +23,8 @@ use crate::wal::{self, Wal};
 /// The term in which a restored cluster starts, before its first election.
 const TERM: u64 = 1;
 
-/// The record of its last applied entry that the state machine stores with its data, in decoded form.
+/// The last log entry that the state machine has applied, and the members at that entry. The state machine
+/// stores this with its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredPosition {
     /// The index of the last entry applied.
@@ -34,7 +35,8 @@ pub struct StoredPosition {
     pub members: Vec<Member>,
 }
 
-/// Reads a position as [`StateMachine::position`](crate::StateMachine::position) returned it.
+/// Decodes the last applied entry and the members from the bytes that
+/// [`StateMachine::position`](crate::StateMachine::position) returned.
 ///
 /// Fails with [`Error::Unusable`] if the bytes are malformed.
 pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
@@ -46,8 +48,8 @@ pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
     })
 }
 
-/// Returns true if `bytes` is a position created by [`seed_log`], which means that the store has applied
-/// nothing since it was restored.
+/// Returns true if the store has applied nothing since it was restored. `bytes` is the store's encoded log
+/// position, which in that case is still the one that [`seed_log`] created.
 pub fn is_seeded(bytes: Bytes) -> bool {
     decode_position(bytes).is_ok_and(|(applied, stored)| {
         let seeded = Some(log_id(TERM, stored.membership().nodes().count() as u64));

@@ -92,9 +92,9 @@ pub(crate) async fn change(
     Ok(index)
 }
 
-/// After the membership change at `index`, a member that is still catching up may become able to vote without
-/// raising the quorum. If so, waits up to an election timeout until it has been made a voter. The caller may
-/// stop this leader next, and the remaining members could then need that vote.
+/// Waits up to an election timeout for a new member to become a voter, if the membership change at `index`
+/// lets it vote without raising the quorum. The caller may stop this leader next, and the remaining members
+/// could then need that vote to elect another.
 async fn wait_for_due_vote(context: &NodeContext, index: LogIndex) {
     let wait = context.raft().wait(Some(context.options.election));
     let vote_committed = wait.metrics(
@@ -172,10 +172,10 @@ fn find_node(membership: &Membership, id: MemberId) -> Result<PeerNode> {
         .ok_or_else(|| Error::Membership(format!("member {id:x} does not exist")))
 }
 
-/// Called before another voter is added. If a member is pending (listed as a voter, but unable to vote until
-/// it has caught up), gives that member its vote first. Otherwise two pending members plus one of three real
-/// voters would look like a majority in the member list, but be unable to elect a leader. Does nothing if
-/// there is only one voter, because that voter has the only copy of the data.
+/// Makes a pending member a voter before another voter is added. A pending member is listed as a voter, but
+/// cannot vote until it has caught up. With two pending members, the member list could show a running
+/// majority that is unable to elect a leader. Does nothing if there is only one voter, because that voter has
+/// the only copy of the data.
 ///
 /// Fails with [`Error::Superseded`] if a member was pending. That member stays pending if giving it a vote
 /// would cost the cluster its quorum.
@@ -191,7 +191,8 @@ async fn settle_pending_vote(context: &NodeContext, stored: &StoredMembership) -
     Err(Error::Superseded)
 }
 
-/// Counts this leader plus the connected voters that have replicated the log entry which created `stored`.
+/// Counts the voters that are connected and have replicated the membership configuration in `stored`,
+/// including this leader.
 fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usize {
     let progress =
         context.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();

@@ -14,8 +14,8 @@ use crate::log_store::LogStore;
 use crate::membership::{self, Member};
 use crate::proposal::apply::Applier;
 
-/// Makes `member` the only member, unless it already is. `stored` is the state machine's
-/// membership.
+/// For `--force-new-cluster`: makes `member` the cluster's only member, unless it already is. `stored` is the
+/// membership configuration that the state machine has applied.
 ///
 /// Fails if the log is empty, or cannot be read or written.
 pub(crate) async fn make_sole_member(
@@ -63,8 +63,8 @@ pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()
     log.save_committed(Some(last)).await.map_err(failed)?;
     applier.replay(log).await?;
     applier.fork(log_id(last.leader_id.term, last.index + 1)).map_err(failed)?;
-    // A crash before this call is safe: the next start would find the store ahead of the log, and would make
-    // the same call.
+    // Move the Raft log up to the store's last applied entry. A crash before this call is safe, because the
+    // next start would find the store ahead of the log and do the same.
     log.reconcile(applier.applied())
 }
 

@@ -42,8 +42,8 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     }
 }
 
-/// Decides when a new member has caught up and may vote. It remembers the leader's recent commit indexes, and
-/// the member must reach the one from about an election timeout ago.
+/// Decides when a new member has caught up and may vote. The member must have all entries that the leader had
+/// committed about an election timeout ago.
 #[derive(Default)]
 struct Promoter {
     commits: VecDeque<(Instant, Option<LogId>)>,

@@ -79,7 +79,7 @@ pub(crate) struct Applier {
 }
 
 impl Applier {
-    /// Wraps a state machine, and resumes from its stored position.
+    /// Wraps a state machine, and resumes after the last entry that it has applied.
     pub(crate) fn new(
         machine: Box<dyn StateMachine>,
         status: Arc<watch::Sender<Status>>,
@@ -109,9 +109,9 @@ impl Applier {
         Ok(applier)
     }
 
-    /// Applies the entries that are known to be committed, and then updates the copy of the membership in the
-    /// vote files. This replaces openraft's own replay at startup, which reads 64 entries into memory at a
-    /// time, however large they are.
+    /// Applies the entries that are known to be committed, and then updates the copy of the membership that
+    /// is saved next to the Raft vote. This replaces openraft's own replay at startup, which reads 64 entries
+    /// into memory at a time, however large they are.
     ///
     /// Fails with [`Error::Stopped`] if an entry cannot be read or applied.
     pub(crate) async fn replay(&mut self, log: &mut LogStore) -> Result<()> {
@@ -148,7 +148,6 @@ impl Applier {
         self.serving = true;
     }
 
-    /// Returns the last entry that the state machine has applied.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied
     }
@@ -164,8 +163,8 @@ impl Applier {
         &self.membership
     }
 
-    /// Records the applied membership in the vote files too, where it survives the loss of the log or the
-    /// store.
+    /// Saves a copy of the applied membership configuration next to the Raft vote, where it survives the loss
+    /// of the log or the store.
     fn copy_membership(&self) -> io::Result<()> {
         let copy = &self.log.memberships;
         copy.update(|it| it.commit(self.applied, &self.membership)).map_err(wal::Error::into_io)
@@ -240,7 +239,8 @@ impl Applier {
         });
     }
 
-    /// Logs and publishes a fault. Returns the error that makes openraft stop.
+    /// Logs a fatal error of the state machine, and sets it in the node's status. Returns the error that
+    /// makes openraft stop.
     fn fault(&self, fault: &Fault) -> io::Error {
         tracing::error!(%fault, "the state machine has failed: this member is stopping");
         self.status.send_modify(|status| status.fail(fault.to_string()));

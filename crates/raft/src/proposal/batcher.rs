@@ -54,7 +54,7 @@ impl Proposer {
     }
 }
 
-/// The task that takes proposals out of the queue.
+/// The task that groups queued proposals into batches, and proposes each batch as one Raft log entry.
 pub(crate) struct Batcher {
     context: Arc<NodeContext>,
     queue: mpsc::UnboundedReceiver<Proposal>,

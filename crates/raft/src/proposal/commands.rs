@@ -15,7 +15,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 /// Size of the header before each command in an entry: an 8-byte request ID and a 4-byte length.
 pub(crate) const FRAME_HEADER_BYTES: usize = 8 + 4;
 
-/// Framed commands of one entry, in the order in which they were proposed.
+/// The commands of one log entry, in the order in which they were proposed. Each is stored as a frame: a
+/// request ID, a length and the command's bytes.
 ///
 /// [`Commands::decode`] validates the frames of untrusted bytes, so iterating never fails.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -52,7 +53,6 @@ impl Commands {
         CommandIter { rest: self.framed.clone() }
     }
 
-    /// Returns true if this is exactly one command.
     pub(crate) fn is_single(&self) -> bool {
         let mut commands = self.iter();
         commands.next().is_some() && commands.next().is_none()
@@ -107,7 +107,6 @@ impl Iterator for CommandIter {
     }
 }
 
-/// Builds [`Commands`] by appending one frame per command.
 #[derive(Default)]
 pub(crate) struct CommandsBuilder {
     framed: BytesMut,

@@ -64,8 +64,8 @@ pub(crate) struct Batch {
     pub(crate) _permit: OwnedSemaphorePermit,
 }
 
-/// Delays the retry of a batch that `leader` refused, until the time `end` or until another leader is
-/// elected.
+/// The delay before a batch that the leader refused is retried. It lasts until `end`, or until another leader
+/// is elected.
 pub(crate) struct Pause {
     pub(crate) leader: Leader,
     pub(crate) end: Instant,
@@ -250,8 +250,9 @@ async fn read_reply(
             ProposeFailure::ConnectionLost
         }
     };
-    // Wait while a new leader may still commit the batch. If the old leader runs an older version of kvd, the
-    // log cannot show what became of the batch, so wait only once.
+    // Keep waiting while the leader is silent or has changed, because a new leader may still commit the
+    // batch. If the old leader runs an older version of kvd, the log cannot reveal the batch's outcome, so
+    // give up after the first sleep.
     let wait = context.options.election / 2;
     loop {
         sleep(wait).await;

@@ -30,8 +30,8 @@ struct LeaderState {
 }
 
 /// A follower that requests a read index, with the term of its last vote. If that is the leader's term, the
-/// request itself confirms the leadership. The confirmation is valid only for the reads in this request,
-/// because the follower looked up the term after they arrived.
+/// leader counts the follower towards the quorum that confirms its leadership. This holds only for the reads
+/// in this request, which all began before the follower looked up its term.
 #[derive(Clone, Copy)]
 pub(crate) struct Witness {
     pub(crate) id: MemberId,

@@ -22,7 +22,7 @@ const MANY: usize = 16;
 const GATHER_DELAY: Duration = Duration::from_micros(500);
 
 struct Schedule<T> {
-    /// True while a caller makes a request for itself alone, on its own task.
+    /// True while a caller makes an unshared request on its own task, bypassing the background task.
     inline: bool,
     /// True while a background task makes shared requests for the waiting callers.
     running: bool,

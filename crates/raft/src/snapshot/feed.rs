@@ -24,7 +24,7 @@ const KEPT_BYTES: u64 = 12 << 20;
 /// connection. Dropping it releases the view of the store that the snapshot is read from.
 pub(crate) struct Feed {
     unsent: mpsc::Receiver<Part>,
-    /// The most recently sent parts, each with its byte offset in the snapshot.
+    /// The most recently sent chunks, kept for resending, each with its byte offset in the snapshot.
     sent: VecDeque<(u64, Part)>,
     sent_bytes: u64,
     /// Notified whenever a part is sent for the first time.

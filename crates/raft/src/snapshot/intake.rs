@@ -9,8 +9,8 @@ use tokio::task::JoinError;
 
 /// Maximum number of chunks that have been received but not yet written to the disk.
 const CHUNKS_AHEAD: usize = 8;
-/// Receiving a snapshot requires some free disk space beyond the snapshot's size, so that the old state and
-/// the log can keep growing. This is the most that is required.
+/// Upper limit on the free disk space that is required, beyond a snapshot's own size, to receive it. The
+/// extra space lets the old state and the log keep growing during the transfer.
 const MARGIN_MAX: u64 = 64 << 20;
 
 /// Returns the free bytes that a disk needs to receive a snapshot of about `size_hint` bytes.

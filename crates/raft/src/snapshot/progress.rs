@@ -53,7 +53,7 @@ impl TransferProgress {
         }
     }
 
-    /// Resumes the transfer at `offset`.
+    /// Records that the transfer resumes at the byte `offset`, after an interruption.
     pub(crate) fn skip(&mut self, offset: u64) {
         (self.bytes, self.skipped) = (offset, offset);
     }

@@ -98,7 +98,8 @@ impl Receiver {
         Err(format!("snapshot: the disk needs {wanted} free bytes and has {free}"))
     }
 
-    /// See [`Node::room_for_snapshot`](crate::Node::room_for_snapshot).
+    /// Returns the free bytes that this member needs, if it has recently refused a snapshot for lack of disk
+    /// space.
     pub(crate) fn needed_space(&self) -> Option<u64> {
         let (at, wanted) = (*self.refusal.lock())?;
         (at.elapsed() < REFUSAL_KEPT).then_some(wanted)
@@ -114,7 +115,8 @@ impl Receiver {
         (latest.id == transfer_id).then_some(latest)
     }
 
-    /// Receives a stream. If that completes the snapshot, installs it and returns this member's vote.
+    /// Receives snapshot chunks from one gRPC stream. If they complete the snapshot, installs it and returns
+    /// this member's Raft vote, which tells the sender the current term.
     pub(crate) async fn receive(
         &self,
         mut parts: Streaming<pb::SnapshotPart>,
@@ -211,10 +213,11 @@ fn refuse_malformed(error: codec::Malformed) -> Status {
     peer_malformed(error.0)
 }
 
-/// The receiver's side of a transfer.
+/// An incoming snapshot transfer, which can resume after a broken connection.
 struct Download {
     id: u64,
-    /// `None` once the transfer is discarded or being installed. Stays locked while waiting for the disk.
+    /// The partly loaded snapshot, or `None` once it is discarded or being installed. The lock is held while
+    /// waiting for the disk.
     partial: tokio::sync::Mutex<Option<Partial>>,
     /// Total size of the chunks received so far.
     bytes: AtomicU64,

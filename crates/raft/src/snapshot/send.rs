@@ -66,13 +66,13 @@ pub(crate) async fn send(
     }
 }
 
-/// The sender's side of a transfer.
+/// An outgoing snapshot transfer, which can resume after a broken connection.
 struct Upload<'a> {
     peer: &'a Peer,
     header: pb::SnapshotHeader,
     feed: Feed,
-    /// Set once the peer accepts the first part of the snapshot. From then on it postpones purging the Raft
-    /// log, because the peer will need the entries that follow the snapshot.
+    /// A guard that postpones purging the Raft log, because the peer will need the entries that follow the
+    /// snapshot. It is created once the peer accepts the first chunk.
     transfer: Arc<OnceLock<Transfer>>,
 }
 

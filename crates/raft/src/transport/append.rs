@@ -106,7 +106,8 @@ struct Pending {
     sent: Instant,
 }
 
-/// One of openraft's replication streams, carried over the peer's long-lived [`Link`].
+/// One `stream_append` call from openraft, which sends append requests to a peer and yields the replies.
+/// Successive calls share one long-lived gRPC stream, the [`Link`].
 pub(crate) struct Session<'s, S> {
     peer: &'s Arc<Peer>,
     purpose: Purpose,
@@ -119,8 +120,8 @@ pub(crate) struct Session<'s, S> {
     /// The last log ID covered by the most recent request that expects a reply.
     last_sent: Option<LogId>,
     notices: Notices<AppendEntriesRequest<TypeConfig>>,
-    /// The index up to which the leader wants to purge its log. New values arrive on `purge_indexes`. That
-    /// field is `None` if this stream carries only heartbeats.
+    /// The index up to which the leader wants to purge its log. Updates arrive on `purge_indexes`, unless
+    /// this stream carries only heartbeats.
     purge_index: u64,
     purge_indexes: Option<BoxStream<'static, u64>>,
 }

@@ -36,7 +36,7 @@ pub(crate) type Client = pb::peer_client::PeerClient<Channel>;
 /// HTTP/2 flow-control window of one stream.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// The destination of a channel. The peer's URLs change with the membership.
+/// The peer that a gRPC channel connects to. Its URLs may change with the membership.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) id: MemberId,
@@ -52,8 +52,8 @@ pub(crate) struct PeerChannel {
     client: Client,
     /// Cancelling this token closes the current connection.
     current: Arc<Mutex<CancellationToken>>,
-    /// True once a probe has succeeded on the current connection. The connection owns the flag, so the flag
-    /// disappears when it closes.
+    /// True once a probe has succeeded on the current connection. Only the connection holds a strong
+    /// reference to the flag, so a closed connection never counts as verified.
     is_verified: Arc<Mutex<Weak<AtomicBool>>>,
     pub(super) hints: Hints,
 }
@@ -140,7 +140,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Captures the current runtime, on which the task of `channel` runs too.
+    /// Must be called on the tokio runtime that runs `channel`, because background calls are spawned there.
     pub(crate) fn new(channel: &PeerChannel, metadata: &MetadataMap) -> Route {
         Route { client: channel.client(), metadata: metadata.clone(), runtime: Handle::current() }
     }

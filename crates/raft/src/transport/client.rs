@@ -73,7 +73,6 @@ impl Peers {
         }
     }
 
-    /// Returns the tracker of outgoing snapshot transfers.
     pub(crate) fn transfers(&self) -> &Transfers {
         &self.transfers
     }
@@ -186,7 +185,6 @@ impl Peers {
         Some(self.by_id.lock().get(&id)?.evidence.clone())
     }
 
-    /// Returns true if a peer has responded to any request since `then`.
     pub(crate) fn has_responded_since(&self, id: MemberId, then: Instant) -> bool {
         self.current(id).is_some_and(|peer| peer.responded_since(then))
     }
@@ -245,7 +243,7 @@ pub(crate) struct Peer {
     pub(crate) backlog: Arc<Backlog>,
     /// The stream on which this member, as leader, asks the peer to confirm its leadership.
     pub(crate) questions: Questions,
-    /// Forwards proposals and read index requests while the peer is the leader.
+    /// Forwards this member's proposals and read index requests to the peer, while the peer is the leader.
     pub(crate) forwards: Forwards,
     /// Set when the peer has a write or read that is waiting to learn this leader's commit index.
     pub(crate) notice_wanted: NoticeWanted,
@@ -361,7 +359,8 @@ impl Peer {
         }
     }
 
-    /// Logs that a process at `sender` is running with an old copy of the peer's data.
+    /// Logs that a second process, at the address `sender`, claims to be this peer but has an old copy of its
+    /// data.
     pub(crate) fn has_clone(&self, sender: Option<SocketAddr>) {
         if self.log_limit.allows("clone") {
             tracing::error!(
@@ -389,7 +388,8 @@ impl Peer {
         }
     }
 
-    /// See [`Peers::note_process`].
+    /// Records the random process ID in a message from this peer. A new ID means that the peer has restarted,
+    /// so the connections to it are replaced.
     fn note_process(&self, process: u64) {
         if self.processes.lock().has_changed(process) {
             tracing::info!(
@@ -425,7 +425,6 @@ impl Peer {
         self.report()?.election_timeout_ms.map(Duration::from_millis)
     }
 
-    /// Returns the peer's last response to a probe.
     pub(crate) fn report(&self) -> Option<pb::ProbeReply> {
         self.report.lock().clone()
     }
@@ -478,8 +477,8 @@ impl Peer {
         let Some(report) = self.report() else {
             return level == 0;
         };
-        // Older releases do not report their protocol level, so infer it: the one with level 3 sets
-        // `checks_terms`, and the others count as level 0.
+        // Older releases do not report their protocol level, so infer it. A peer that sets `checks_terms`
+        // supports level 3, and any other counts as level 0.
         let theirs = report.protocol_level.unwrap_or(if report.checks_terms { 3 } else { 0 });
         if theirs < level && self.log_limit.allows("level") {
             tracing::warn!(
@@ -501,7 +500,6 @@ impl Peer {
         self.connected_since.lock().is_some()
     }
 
-    /// Returns true if the peer has responded to any request since `then`.
     pub(crate) fn responded_since(&self, then: Instant) -> bool {
         self.last_response.lock().is_some_and(|at| at >= then)
     }

@@ -125,7 +125,8 @@ pub(crate) fn append_out(
     }
 }
 
-/// Reads a request. Its entries must follow `prev` without a gap, because openraft relies on it.
+/// Decodes an append request. Fails unless its entries have consecutive indexes after the previous log ID
+/// (`prev`), because openraft relies on that.
 pub(crate) fn append_in(pb: pb::AppendRequest) -> Read<AppendEntriesRequest<TypeConfig>> {
     let prev_log_id = pb.prev.map(log_id_in);
     let entries = pb.entries.into_iter().map(entry_in).collect::<Read<Vec<Entry>>>()?;

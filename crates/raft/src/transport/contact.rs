@@ -30,7 +30,6 @@ impl Contact {
         self.last.swap(now.max(1), Ordering::Relaxed) == 0
     }
 
-    /// Records that a stream from the leader has closed.
     pub(crate) fn note_close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
     }

@@ -73,8 +73,8 @@ impl Forwards {
         Forwards { route, period }
     }
 
-    /// Proposes framed commands through the peer. If `term` is given, the peer appends them only in that
-    /// term.
+    /// Forwards a batch of encoded commands to the peer, which should be the leader. If `term` is given, the
+    /// peer appends them only in that term.
     pub(crate) async fn propose(
         &self,
         commands: Bytes,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The addresses of one peer, which its channels share.
+/// The network addresses at which one peer was last seen. All connections to that peer share them.
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
     /// The `host:port` from the peer's URL, and the address at which the peer last accepted a probe.
@@ -56,9 +56,8 @@ impl Hints {
         (verified_name == name).then_some(address)
     }
 
-    /// Returns an address to dial last, because another process may have taken it over: it accepted the
-    /// previous connection, but no probe succeeded there. Returns `None` unless this channel carries the
-    /// probes.
+    /// Returns the address of the last connection on which no probe has succeeded. It should be dialled last,
+    /// because another process may be listening there. Returns `None` unless this channel carries the probes.
     pub(super) fn suspect(&self) -> Option<SocketAddr> {
         let address = self.peer.lock().unverified.as_ref()?.1;
         self.is_for_probes.then_some(address)

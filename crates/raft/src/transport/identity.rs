@@ -18,7 +18,7 @@ const TO: &str = "kvd-to";
 const ORIGIN: &str = "kvd-origin";
 const LEVEL: &str = "kvd-level";
 
-/// This member's own IDs.
+/// The IDs that identify this member and its cluster in requests between peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) cluster_id: u64,
@@ -26,7 +26,6 @@ pub(crate) struct Identity {
     pub(crate) origin: Option<u64>,
 }
 
-/// Why a peer's request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("the request does not name its cluster, sender and receiver")]

@@ -48,7 +48,6 @@ impl PeerService {
     }
 }
 
-/// Returns the member ID of a request's sender.
 fn sender<T>(request: &Request<T>) -> Result<MemberId, Status> {
     let sender = request.extensions().get::<Sender>();
     sender.map(|it| it.0).ok_or_else(|| {
@@ -353,8 +352,8 @@ impl Drop for Replies {
     }
 }
 
-/// Tells a leader whether this member has voted in a later term. openraft saves a vote before granting it, so
-/// the log knows every vote that another leader may have received.
+/// Answers a leader's check of its leadership, by reporting whether this member has voted in a later term.
+/// Reading the vote from the log is enough, because openraft saves every vote before granting it.
 fn confirm_leader(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight, Status> {
     use pb::append_reply::Result::{HigherVote, Success};
     let leader = codec::vote_in(request.vote).map_err(malformed)?;
@@ -386,8 +385,8 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         return Err(peer_unavailable(fault));
     }
     Ok(Box::pin(async move {
-        // Note whether the log may have lost entries before appending, because that may change while the
-        // reply waits for the disk.
+        // Check now, before appending, whether this member's log may have lost entries. The answer may change
+        // while the reply waits for the disk.
         let in_doubt = context.log.doubt().is_some();
         // Record that the leader was heard from before waiting for the disk, so that a slow local disk is not
         // mistaken for a silent leader.

@@ -131,8 +131,8 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
     let membership = metrics.membership_config.membership();
-    // Keep all peers while the log may have lost entries, because this member then also asks voters that its
-    // log does not list.
+    // Forget no peer while the log may have lost entries. To recover them, this member also contacts voters
+    // that are missing from its own membership configuration.
     if context.log.doubt().is_none() {
         context.peers.forget_others(|id| membership.get_node(&id).is_some());
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 /// others include CPU scheduling delays.
 const PROBES: usize = 10;
 
-/// The most recent round-trip times to one peer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RoundTrips {
     last: VecDeque<Duration>,

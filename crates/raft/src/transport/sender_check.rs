@@ -26,8 +26,9 @@ use crate::transport::identity::{Refusal, SENDER_HEADER, check_level};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sender(pub(crate) MemberId);
 
-/// A service that refuses requests for another member or cluster. It also refuses members that were removed,
-/// were restored from another state, or are below the cluster's protocol level.
+/// Wraps a gRPC service, and refuses requests meant for another member or cluster. It also refuses senders
+/// that were removed, were restored from different data, or run a version of kvd that is too old for the
+/// cluster.
 #[derive(Clone)]
 pub struct SenderCheck<S> {
     pub(crate) context: Arc<NodeContext>,

@@ -75,8 +75,8 @@ impl Lessor for PeerPort {
         let LeaseRecallRequest { address, term, index } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         let term = Term(term);
-        // Catch up first: the reply depends on log entries that say which leaders had their lease renewals
-        // recorded.
+        // Catch up with the Raft log first. The reply depends on log entries in which earlier leaders
+        // announced whether they sent their lease renewal times to a quorum.
         self.member.raft.wait_applied(LogIndex(index)).await?;
         Ok(Response::new(match self.member.leases.recall(term, Instant::now()) {
             Some((reply, _)) if self.is_current(term).await => reply,

@@ -64,7 +64,7 @@ impl Count {
 
     /// Records a request that a rate limit has refused.
     pub(super) fn note_throttled(&mut self, call: &Call, about: impl FnOnce() -> About) {
-        // Report a size of 0, because the member did no work for these bytes.
+        // Report a size of 0, because the member did not process the refused request.
         self.note_about(call, || (about().brief(), 0));
     }
 

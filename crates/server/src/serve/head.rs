@@ -115,7 +115,6 @@ impl Head {
         ClientId::new(caller.as_ref().map(|caller| &*caller.user), peer)
     }
 
-    /// Fails if the request uses an unsupported compression.
     pub(super) fn check_encoding(&self) -> Result<(), Status> {
         self.unsupported.clone().map_or(Ok(()), Err)
     }

@@ -32,8 +32,8 @@ impl Head {
         if is_free(call, message) {
             return Ok(());
         }
-        // A login's user name is not authenticated yet, so only check that it is not blocked, and do not
-        // charge it.
+        // Refuse a login if a rate limit blocks its user entirely. Do not count the login against that user's
+        // rate, because the password has not been checked yet.
         call.member
             .rate_limiter
             .check_not_shut_out(|| Sender { user: login_name(call, message), address: None })?;

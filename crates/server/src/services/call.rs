@@ -145,5 +145,4 @@ impl Call {
     }
 }
 
-/// The requests that a client sends on a stream.
 pub type Requests<T> = BoxStream<'static, Result<T, Status>>;

@@ -73,7 +73,8 @@ async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Payload<R
     if is_small
         && let Some(response) = read_within(call, &request, limits::SHORT_RESPONSE_BYTES).await?
     {
-        // The size limit does not apply to a keys-only read, so check the size of its response here.
+        // `read_within` does not enforce its size limit on a keys-only read, so check that response's size
+        // here.
         if !request.keys_only || response.encoded_len() <= limits::SHORT_RESPONSE_BYTES {
             return Ok(Payload::Whole(response, None));
         }

@@ -75,7 +75,6 @@ impl Alarms {
         result
     }
 
-    /// Returns true if any member has an alarm of this kind.
     pub fn is_active(&self, kind: AlarmType) -> bool {
         self.kinds.load(Ordering::Acquire) & bit(kind as i32) != 0
     }
@@ -119,8 +118,9 @@ impl Alarms {
                 if is_new {
                     writer.table_put(Table::Alarm, alarm.encode_to_vec().into(), Bytes::new());
                 }
-                // A NOSPACE alarm clears itself only if a `Shortage` (the reason for it) is stored with it.
-                // An alarm that an operator raised must stay, so never add a reason to an existing alarm.
+                // A NOSPACE alarm clears itself only if its cause (a `Shortage`) is stored with it. An alarm
+                // that an operator raised has no cause and must stay, so never add a cause to an existing
+                // alarm.
                 if is_new || request.shortage.is_none() {
                     set_shortage(writer, &alarm, request.shortage);
                 }

@@ -43,7 +43,6 @@ pub trait Answers: Send + Sync {
 
 /// The state that an [`Applier`] changes, and the callbacks through which it reports progress.
 pub struct ApplierParts {
-    /// The only writer of the store.
     pub writer: Writer,
     /// The read-only handle of the store that `writer` changes.
     pub store: Store,
@@ -73,8 +72,8 @@ pub struct Applier {
     /// The Unix time, in seconds, to record as the creation time of the revision that `forced_bump` creates.
     forced_seconds: i64,
     durations: Durations,
-    /// The keys and bytes touched so far in the current call of [`StateMachine::apply`]. Once they grow
-    /// large, the remaining commands run off the Raft thread, so that they do not delay heartbeats.
+    /// The keys and bytes that the current batch of entries has touched so far. When these counts grow large,
+    /// the remaining commands run off the Raft thread, so that they do not delay heartbeats.
     work: Workload,
     /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
     results: Vec<(u64, Result<Reply, Error>)>,
@@ -137,7 +136,7 @@ impl Applier {
         self.parts.writer.end_command(index.0);
         let took = started.elapsed();
         let is_compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
-        // As in etcd, a compaction below the compacted revision counts as success.
+        // As in etcd, the duration metric counts a "revision has been compacted" error as a success.
         self.durations.observe(row, result.is_ok() || is_compacted, took);
         self.parts.metrics.applied(row.name, index, took);
         if let Ok(applied) = &result {
@@ -151,8 +150,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Estimates the size of a command. Returns when to read the data for its response (now, later or never),
-    /// and true if the command is quick enough to run on the Raft thread.
+    /// Decides how to run a command, based on how many keys and bytes it touches. Returns when to read the
+    /// data for its response, and whether the command is quick enough to run on the Raft thread.
     fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
         let ApplierParts { store, leases, .. } = &self.parts;
         let mut work =
@@ -305,7 +304,6 @@ impl StateMachine for Applier {
     }
 }
 
-/// Converts Raft's log position to the store's equivalent type.
 pub(crate) fn store_position(position: Position) -> kvd_mvcc::Position {
     kvd_mvcc::Position { index: position.index.0, bytes: position.bytes }
 }

@@ -15,13 +15,13 @@ use crate::error::{Error, Result};
 
 const KEY: &[u8] = b"backup";
 /// Key prefix in [`Table::Meta`] that records which backups this store's data came from. The rest of the key
-/// names a backup history (one cluster's series of backups). The value is the restore flags that were used,
-/// or a [`Fork`] if `--force-new-cluster` split the store from that history.
+/// names a backup history (one cluster's series of backups). The value holds the command-line flags of the
+/// restore. If `--force-new-cluster` ended that series instead, the value is a [`Fork`].
 pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
 
 /// Returns the names of the backup histories (each one cluster's series of backups) that this store's data
-/// came from, oldest first. The [`Fork`] is set if `--force-new-cluster`, rather than a restore, split the
-/// store from that history.
+/// came from, oldest first. A name has a [`Fork`] if the store stopped continuing that series because of
+/// `--force-new-cluster`, and `None` if the store was restored from it.
 pub fn ancestors(store: &Store) -> Vec<(String, Option<Fork>)> {
     store
         .table_scan(Table::Meta)
@@ -42,8 +42,8 @@ pub fn backup(store: &Store) -> Result<BackupState> {
         .map_err(|error| Error::Internal(format!("the stored backup state is damaged: {error}")))
 }
 
-/// Stores how far the continuous backup has progressed. Ignores `next` unless its sequence number is above
-/// the stored one, which means that another member's update came first.
+/// Stores how far the continuous backup has progressed. Ignores the update if its sequence number is not
+/// above the stored one, because another member's update then came first.
 pub(super) fn set(writer: &mut Writer, store: &Store, next: &BackupState) -> Outcome<Applied> {
     // Allow gaps in the sequence numbers, because a member that ran an older kvd has skipped some updates.
     let is_next = next.number > backup(store).map_err(Failure::fault)?.number;
@@ -64,8 +64,8 @@ pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -
         return Ok(false);
     }
     let ancestor = [RESTORED_FROM, state.history.as_bytes()].concat();
-    // If `--force-new-cluster` is used twice before an upload, keep the revision recorded the first time:
-    // later revisions are not in the old backup.
+    // Keep an existing entry. It exists if `--force-new-cluster` is used twice without a backup upload in
+    // between, and the revisions written between the two uses are not in the old backup.
     if store.table_get(Table::Meta, &ancestor).is_none() {
         let fork = Fork { revision, noted_index: state.index };
         writer.table_put(Table::Meta, ancestor.into(), fork.to_string().into());

@@ -60,10 +60,12 @@ impl Scope {
 pub struct Row {
     kind: Kind,
     pub name: &'static str,
-    /// The protocol level that all members must support before the command may be proposed.
+    /// The protocol level (kvd's feature version) that all members must support before the command may be
+    /// proposed.
     pub level: u32,
     pub scope: Scope,
-    /// True if the proposer adds its clock time, which is recorded for the revision that the command creates.
+    /// True if the proposing member attaches its wall-clock time to the command. That time is stored as the
+    /// timestamp of the revision that the command creates.
     pub is_timed: bool,
 }
 
@@ -85,7 +87,7 @@ macro_rules! commands {
             kind: Kind::$command, name: $name, level: $level, scope: Scope::$scope, is_timed: $timed,
         },)*];
 
-        /// Looks up the fixed properties of a command, such as its name and protocol level.
+        /// Looks up the properties that all commands of this kind share, such as the name used in metrics.
         pub fn row(request: &Request) -> &'static Row {
             match request { $(Request::$command(_) => &ROWS[Kind::$command as usize],)* }
         }
@@ -211,8 +213,8 @@ commands! {
             None => Ok(cluster::set_version(writer, message.version)),
         },
     }
-    // This command raises the cluster's protocol level, so it cannot require a level itself. Instead, its
-    // proposer first asks every member whether it supports the new level.
+    // This command raises the cluster's protocol level (the feature version that all members support), so it
+    // cannot require a level itself. Its proposer first asks every member whether it supports the new level.
     SetProtocolLevel {
         name: "ProtocolLevelSet", level: 0, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),

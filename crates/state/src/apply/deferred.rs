@@ -26,9 +26,9 @@ pub(super) enum Reads {
 /// A postponed read, whose key-value pairs must be added to a response before it is sent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Deferred {
-    /// The index of the operation that receives the pairs, counted depth first through nested transactions.
+    /// Which operation of the request the read belongs to. Operations are numbered depth first through nested
+    /// transactions.
     pub op: usize,
-    /// Selects the key-value pairs to read.
     pub request: RangeRequest,
     /// A view of the store as the operation saw it, kept readable until the read has run.
     pub pin: Pin,
@@ -75,8 +75,8 @@ pub(super) fn read_of(request: &Request) -> Option<RangeRequest> {
     }
 }
 
-/// Narrows a range so that it excludes the keys in which the v2 API stores its data. Transactions do this
-/// even if `v2_keys_visible` is set, because members with different settings must compute the same result.
+/// Narrows a range so that it excludes the keys in which the v2 API stores its data. Transactions hide these
+/// keys even on a member that is configured to show them, because all members must compute the same result.
 pub(super) fn without_v2(request: &RangeRequest) -> RangeRequest {
     let mut request = request.clone();
     v2::hide(&request.key, &mut request.range_end);

@@ -47,8 +47,8 @@ use crate::leases::Leases;
 use crate::limits;
 
 const KEY: &[u8] = b"follow";
-/// Maximum number of summaries of copied revisions that wait for [`Following::take_arrivals`]. When the queue
-/// is full, the oldest are dropped.
+/// Maximum length of the queue that holds a summary of each revision copied from a migration's source
+/// cluster. [`Following::take_arrivals`] empties the queue. When it is full, the oldest are dropped.
 const ARRIVALS_MAX: usize = 1 << 16;
 /// [`key_prefix`] truncates its result to this many bytes.
 const PREFIX_BYTES_MAX: usize = 128;
@@ -79,7 +79,7 @@ fn stored_state(store: &Store) -> Result<FollowState> {
         .map_err(|error| Error::Internal(format!("the stored migration state is damaged: {error}")))
 }
 
-/// Returns true if this cluster is following a source cluster, or has done so in the past.
+/// Returns true if this cluster is copying another cluster's data (`--follow`), or has done so in the past.
 pub fn has_followed(store: &Store) -> Result<bool> {
     Ok(stored_state(store)?.phase() != Phase::None)
 }
@@ -234,7 +234,8 @@ impl Following {
         }
     }
 
-    /// Waits until the data copied by a migration is complete, or with `is_complete` false, incomplete.
+    /// With `is_complete` true, waits until a migration has copied all keys and leases from its source
+    /// cluster. With false, waits until some are missing.
     pub async fn wait_for_complete(&self, is_complete: bool) {
         let mut states = self.state.subscribe();
         // This cannot fail, because `self` keeps the sender alive.
@@ -242,7 +243,8 @@ impl Following {
     }
 
     /// Returns true from the start of a migration until its cutover. Unlike [`Following::owner`], this
-    /// ignores the member's `--follow` flag, so it is the same on all members and safe to use while applying.
+    /// depends only on replicated state and not on the member's `--follow` flag, so the result of a command
+    /// may depend on it.
     fn accepts_copies(&self) -> bool {
         !matches!(self.phase(), Phase::None | Phase::Open)
     }
@@ -306,9 +308,9 @@ impl Following {
                 match (state.phase(), next.phase()) {
                     (Phase::Copying, _) => writer.end_copy(),
                     (phase, Phase::Open) => {
-                        // A normal cutover first blocks writes on the source cluster (`Fencing`) and lists
-                        // its leases. In any other phase the source is lost, so add the leases copied
-                        // earlier.
+                        // The cutover needs the source cluster's leases. In a normal cutover (from
+                        // `Fencing`), the command lists all of them. From any other phase the source is lost,
+                        // so also use the leases that were copied earlier.
                         let listed = match phase {
                             Phase::Fencing => follow.leases,
                             _ => [follow.leases, stored_leases(store)].concat(),
@@ -338,9 +340,9 @@ impl Following {
         Ok(Applied::Followed { accepted })
     }
 
-    /// Records a fact about the migration without changing its phase. Before the cutover, that is that the
-    /// copied data differs from the source cluster's. After it, either that the source accepted writes
-    /// although it was blocked, or that the migration is finished.
+    /// Stores one of three facts about a migration, without changing its phase. Before the cutover: the
+    /// copied data differs from the source cluster's. After the cutover: the source accepted writes that
+    /// should have been blocked, or the migration is finished.
     pub(super) fn amend(&self, writer: &mut Writer, amendment: AmendFollowState) -> Applied {
         let mut state = self.state();
         let accepted = if amendment.finish || amendment.slipped_revision > 0 {
@@ -380,8 +382,8 @@ impl Following {
         Applied::Followed { accepted }
     }
 
-    /// Returns true if the users already copied are newer than `users`, which can happen because several
-    /// members may copy at the same time.
+    /// Returns true if the users and roles already copied from the source cluster are newer than `users`.
+    /// That can happen because several members may copy at the same time.
     fn has_newer(&self, auth: &Auth, users: &FollowUsers) -> bool {
         self.phase() != Phase::Copying && auth.view().revision() > users.revision.max(1)
     }
@@ -443,8 +445,8 @@ impl Following {
     }
 }
 
-/// Queues one [`Arrival`] per revision in `records`. `expired` lists, in order, the revisions that look like
-/// lease expiries.
+/// Queues a summary ([`Arrival`]) of each revision in `records`, which were copied from the source cluster.
+/// `expired` lists, in order, the revisions that look like lease expiries.
 fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], expired: &[i64]) {
     for (key, pair) in records {
         let revision = key.revision().main;

@@ -22,8 +22,8 @@ pub(super) fn fork(
 ) -> Result<bool> {
     let ApplierParts { writer, store, following, on_applied, .. } = parts;
     let is_copy = follow::is_copy(store)?;
-    // `shared_revision` is the last revision known to match the old backup. A standby only copies its source
-    // cluster, so all of its revisions match, including future ones.
+    // `shared_revision` is the last revision at which this store matches the backups made before
+    // `--force-new-cluster`. A standby only copies its source cluster, so even its future revisions match.
     let shared_revision = if is_copy { i64::MAX } else { store.current_revision() };
     if bump > 0 && is_copy {
         tracing::warn!(

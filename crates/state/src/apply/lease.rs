@@ -96,8 +96,8 @@ pub(super) fn forget(writer: &mut Writer, leases: &Leases, id: i64) {
 
 /// Revokes a lease that has expired according to the leader's clock.
 ///
-/// Fails with [`WireError::LeaderChanged`] if the expiry was proposed in a term other than the entry's
-/// `term`, because the new leader may have renewed the lease.
+/// Fails with [`WireError::LeaderChanged`] if the leader that saw the expiry is not the leader of `term`, in
+/// which the entry was logged. The new leader may have renewed the lease.
 pub(super) fn expire(
     writer: &mut Writer,
     leases: &Leases,

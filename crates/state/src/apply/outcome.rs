@@ -35,7 +35,6 @@ pub enum Applied {
         /// The current revision, which a compaction does not change.
         revision: i64,
     },
-    /// Alarms were listed, raised or cleared.
     Alarm(AlarmResponse),
     LeaseGranted {
         id: i64,
@@ -56,14 +55,14 @@ pub enum Applied {
     Published,
     /// The cluster version or the protocol level was set.
     ClusterVersionSet,
-    /// A report of how far the continuous backup has progressed was applied.
+    /// The command reported the progress of the continuous backup.
     BackupNoted {
         /// True if the backup progress was stored. False if another member had stored newer progress first.
         is_next: bool,
     },
     /// A downgrade job was started or cancelled.
     DowngradeSet,
-    /// A step of a migration from a source cluster was processed.
+    /// The command was a step in a live migration from another cluster, such as copying keys or cutting over.
     Followed {
         /// False if the step was outdated and had no effect.
         accepted: bool,
@@ -79,7 +78,6 @@ pub enum Applied {
     V2(V2Reply),
 }
 
-/// The reason why a command failed.
 #[derive(Debug)]
 pub(super) enum Failure {
     /// The command was rejected. Every member rejects it in the same way, and the caller receives the error.

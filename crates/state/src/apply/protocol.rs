@@ -15,13 +15,15 @@ use crate::error::{Result, StartError};
 
 const KEY: &[u8] = b"protocolLevel";
 
-/// Returns the protocol level that all members are known to support, or 0 if none was ever recorded.
+/// Returns the cluster's protocol level: the kvd feature version that all members are known to support.
+/// Returns 0 if none was ever stored.
 pub fn protocol_level(store: &Store) -> u32 {
     let record = store.table_get(Table::Cluster, KEY);
     record.map_or(0, |record| record.first_chunk().map_or(0, |level| u32::from_be_bytes(*level)))
 }
 
-/// Returns the table, key and value that record `level` as the cluster's protocol level.
+/// Returns the table, key and value that store `level` as the cluster's protocol level (the kvd feature
+/// version that all members support).
 pub(crate) fn level_entry(level: u32) -> (Table, Bytes, Bytes) {
     let record = Bytes::copy_from_slice(&level.to_be_bytes());
     (Table::Cluster, Bytes::from_static(KEY), record)

@@ -88,8 +88,8 @@ pub fn range(view: &(impl View + ?Sized), request: &RangeRequest) -> Result<Rang
     range_within(view, request, RangeOptions::default())
 }
 
-/// Like [`range`], but fails with [`Error::TooLong`] if the result exceeds `bounds.bytes_max`. Also stops
-/// counting keys beyond the limit at `bounds.count_max`. The other fields of `bounds` are ignored.
+/// Like [`range`], but fails with [`Error::TooLong`] if the result exceeds `bounds.bytes_max`. Keys beyond
+/// the request's `limit` are counted only up to `bounds.count_max`. The other fields of `bounds` are ignored.
 pub fn range_within(
     view: &(impl View + ?Sized),
     request: &RangeRequest,
@@ -122,10 +122,11 @@ pub fn range_within(
     Ok(RangeResponse { header, kvs, more, count })
 }
 
-/// Returns true if the limit can be applied while reading the store in ascending key order.
+/// Returns true if the request's `limit` selects the first keys in ascending order, so that reading can stop
+/// there.
 ///
-/// That includes a request with a sort target but no order: like etcd, kvd applies the limit to it
-/// first and sorts afterwards.
+/// That includes a request with a sort target but no sort order: like etcd, kvd then applies the limit first
+/// and sorts afterwards.
 pub fn is_default_order(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32
@@ -144,7 +145,6 @@ fn filter(request: &RangeRequest) -> RevisionFilter {
     }
 }
 
-/// Translates a range request into the options for reading the store.
 pub fn options_at_store(request: &RangeRequest) -> RangeOptions {
     RangeOptions {
         revision: request.revision,
@@ -171,8 +171,8 @@ fn limit_at_store(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(usize::MAX).saturating_add(1)
 }
 
-/// Estimates how many bytes `request` reads from a key range whose totals are `size`. Values are left out if
-/// the request does not need them.
+/// Estimates how many bytes `request` reads. `size` gives the number and size of the key-value pairs in its
+/// range. Values are left out if the request does not need them.
 pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
     /// Upper bound on the encoded size of a key-value pair's revisions, version and lease ID.
     const NUMBERS: u64 = 48;
@@ -183,7 +183,8 @@ pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
     }
 }
 
-/// Returns the smallest key that sorts after the key of the pair `encoded`. Used to start the next page.
+/// Decodes a key-value pair, and returns the smallest key that sorts after its key. The next page starts
+/// there.
 pub fn key_after(encoded: &Bytes) -> Result<Bytes> {
     let mut key = BytesMut::from(&decode(encoded)?.key[..]);
     key.put_u8(0);

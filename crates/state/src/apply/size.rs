@@ -38,7 +38,8 @@ impl Workload {
         Workload { is_awaited: false, keys: 0, bytes: 0 }
     }
 
-    /// Adds to the totals. Returns true if the request is still small enough to stay on the current thread.
+    /// Adds to the request's key and byte counts. Returns true if the request is still small enough to stay
+    /// on the current thread.
     pub(super) fn add(&mut self, keys: usize, bytes: u64) -> bool {
         self.keys += keys;
         self.bytes += bytes;
@@ -49,8 +50,8 @@ impl Workload {
         self.keys <= limits::INLINE_RANGE_KEYS && self.bytes <= limits::INLINE_RANGE_BYTES as u64
     }
 
-    /// Returns true if the work is quick enough for the Raft thread, where it delays heartbeats. Assumes the
-    /// worst case: every key changes, and every watcher receives every event.
+    /// Returns true if the request is quick enough to run on the Raft thread without holding up heartbeats.
+    /// Assumes the worst case: every key changes, and every watcher receives every event.
     pub(super) fn is_brief(&self, store: &Store) -> bool {
         self.keys == 0
             || (self.is_small() && self.keys * store.synced_watchers() <= limits::INLINE_DELIVERIES)
@@ -70,7 +71,8 @@ impl Workload {
         })
     }
 
-    /// Adds the work of visiting every key in a range. Values count only if `reads_values` is set.
+    /// Counts the keys in a range and their bytes, including values only if `reads_values` is set. Returns
+    /// true if the request is still small enough to stay on the current thread.
     fn keys(&mut self, store: &Store, key: &[u8], range_end: &[u8], reads_values: bool) -> bool {
         if range_end.is_empty() && !reads_values {
             return self.add(1, 0);
@@ -115,7 +117,8 @@ impl Workload {
             })
     }
 
-    /// Adds the work of deleting all keys attached to lease `id`.
+    /// Counts the keys that revoking lease `id` would delete. Returns true if the request is still small
+    /// enough to stay on the current thread.
     pub(super) fn lease(&mut self, leases: &Leases, id: i64) -> bool {
         self.add(leases.keys_count(id), 0)
     }

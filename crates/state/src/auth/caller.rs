@@ -18,14 +18,15 @@ const AUTHORIZATION: &str = "authorization";
 pub struct Caller {
     /// The user's name. The user may have been deleted since.
     pub user: Arc<str>,
-    /// Permission checks reject the caller as outdated once users or roles have changed after this revision.
+    /// The auth revision at which the user was identified. If users or roles change after it, permission
+    /// checks reject the caller as outdated.
     pub revision: u64,
     /// The token that the client sent, if it was issued by the cluster being migrated from. Otherwise `None`.
     pub adopted_token: Option<Arc<str>>,
 }
 
 impl Caller {
-    /// Creates a caller from credentials of this cluster, as opposed to a token issued by a source cluster.
+    /// Creates a caller who logged in at this cluster, rather than at the source cluster of a migration.
     pub fn new(user: Arc<str>, revision: u64) -> Caller {
         Caller { user, revision, adopted_token: None }
     }
@@ -63,8 +64,8 @@ impl Credentials {
 
     /// Returns the common name of the client's certificate, if it may be used as a user name.
     ///
-    /// That requires `--client-cert-auth`. Through the HTTP gateway it applies only under `/v1/kv`, because
-    /// on etcd's routes the certificate may belong to a proxy.
+    /// That requires `--client-cert-auth`. For HTTP requests, the name is used only under `/v1/kv`: on the
+    /// etcd-compatible routes, the certificate may belong to a proxy.
     pub fn name(peer: &PeerInfo, by_certificate: bool) -> Option<Arc<str>> {
         let is_user_name = by_certificate && (!peer.gateway || peer.logs_in_by_certificate);
         peer.common_name.as_ref().filter(|name| is_user_name && !name.is_empty()).cloned()

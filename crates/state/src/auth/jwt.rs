@@ -37,7 +37,6 @@ pub struct JwtSettings {
     pub lifetime: Duration,
 }
 
-/// Issues and verifies JSON web tokens.
 pub struct Jwt {
     algorithm: Algorithm,
     keys: Keys,

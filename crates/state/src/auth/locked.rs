@@ -13,7 +13,6 @@ use prost::Message;
 use super::store::ENABLED;
 use super::view::{ROOT_ROLE, View};
 
-/// The name of the role in which a locked standby keeps its last known users. The key of each permission in
 /// A standby cluster that cannot fetch its source cluster's users locks all clients out by emptying its user
 /// table. It saves the users in a role with this name, each encoded as the key of one permission.
 const HOLDER: &str = "\0locked users";

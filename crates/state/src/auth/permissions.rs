@@ -63,7 +63,7 @@ pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || is_open(range_end) || key < range_end)
 }
 
-/// Returns true if a range has no upper end.
+/// Returns true if `range_end` is etcd's marker for a range without an upper bound.
 fn is_open(range_end: &[u8]) -> bool {
     range_end == [0]
 }

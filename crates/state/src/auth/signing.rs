@@ -39,7 +39,6 @@ pub enum Algorithm {
     Ed,
 }
 
-/// The hash function of a signing method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hash {
     Sha256,
@@ -105,7 +104,6 @@ pub enum Keys {
     Pair { private: Option<Box<Private>>, public: UnparsedPublicKey<Vec<u8>> },
 }
 
-/// A private key that signs tokens.
 pub enum Private {
     /// RSA, with its padding.
     Rsa(rsa::KeyPair, &'static dyn signature::RsaEncoding),
@@ -159,7 +157,6 @@ impl Keys {
         }
     }
 
-    /// Returns true if `signature` is a signature of `message` by this key.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match self {
             Keys::Secret(key) => hmac::verify(key, message, signature).is_ok(),

@@ -28,7 +28,7 @@ const SECRET_LETTERS: usize = 16;
 /// Number of separately locked parts of the token table, so that concurrent requests seldom contend.
 const SHARDS: usize = 16;
 
-/// The stored hash of a token's secret.
+/// The SHA-256 of a login token's random part. Members keep this hash instead of the token.
 pub type Digest = [u8; SHA256_OUTPUT_LEN];
 
 struct Token {

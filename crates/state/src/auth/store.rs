@@ -67,7 +67,8 @@ enum Tokens {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unidentified {
     Invalid,
-    /// The token contains this Raft log index, which this member has not applied yet. It may become valid.
+    /// The token was created by the Raft log entry at this index, which this member has not applied yet. The
+    /// token may become valid once the member catches up.
     NotApplied(LogIndex),
 }
 
@@ -278,7 +279,6 @@ impl Auth {
         self.token_tables().for_each(SimpleTokens::clear);
     }
 
-    /// Removes expired tokens.
     pub fn sweep(&self) {
         self.token_tables().for_each(|tokens| tokens.sweep(Instant::now()));
     }

@@ -175,10 +175,11 @@ impl View {
 
     // The permission checks below allow everything while authentication is off.
 
-    /// Checks that the caller is an existing user, identified since the last change to users or roles.
+    /// Checks that the caller is an existing user, and that no user or role has changed since the caller was
+    /// identified.
     ///
-    /// Differs from etcd: refuses a name without a user, such as the name in a certificate or that
-    /// of a deleted user. etcd does not look the name up here.
+    /// Differs from etcd: rejects a name that belongs to no user, such as an unknown certificate name or a
+    /// deleted user. etcd does not look the name up here.
     ///
     /// Fails with [`WireError::UserNameIsEmpty`], [`WireError::RevisionOfAuthStoreIsOld`],
     /// [`WireError::PermissionDenied`].

@@ -17,9 +17,10 @@ pub(super) struct CompactedRecords {
     /// B-tree because resizing a hash table could allocate more at once than the memory limit allows.
     latest: BTreeMap<[u64; 2], usize>,
     hashers: [RandomState; 2],
-    /// Overwritten or deleted puts, as (revision that replaced the put, its position in `is_removed`).
+    /// Puts that were later overwritten or deleted. Each item holds the revision that replaced the put, and
+    /// the put's sequence number among the backup's records.
     replaced: VecDeque<(i64, usize)>,
-    /// Deletions, as (revision, position in `is_removed`).
+    /// The revision of each deletion, and its sequence number among the backup's records.
     tombstones: VecDeque<(i64, usize)>,
 }
 
@@ -58,7 +59,8 @@ impl CompactedRecords {
         self.compact(i64::MAX);
     }
 
-    /// Returns a flag for each record, in order, which is true if the record is removed.
+    /// Returns one flag per put or deletion, in the order in which they were added. True means that
+    /// compaction has removed the record, so that a restore can skip it.
     pub(super) fn finish(self) -> Vec<bool> {
         self.is_removed
     }

@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 /// The TTL in seconds for a lease that a restored key refers to, but whose record is not in the backup.
 const UNKNOWN_TTL: i64 = 10;
 
-/// Restores the continuous backup `history`, as of `target`, into the data directory that `restore`
+/// Restores a continuous backup to the point in time `target`, creating the data directory that `restore`
 /// describes. Blocks, using `runtime` to download. The result contains the restored metadata, such as leases
 /// and users.
 ///
@@ -35,9 +35,9 @@ pub fn restore(
     restore_chosen(history, target, restore, runtime, "", 0)
 }
 
-/// Like [`restore`], with two additions. `choice`, the command-line flags that selected the restore point, is
-/// recorded in the new store. A requested revision bump counts from `highest`, if that is above the restored
-/// revision.
+/// Like [`restore`], with two additions. The command-line flags that selected the restore point (`choice`)
+/// are saved in the new store. If a revision bump is requested, it is added to the larger of the restored
+/// revision and `highest`.
 pub fn restore_chosen(
     history: &History,
     target: Target,
@@ -85,7 +85,8 @@ fn cause(error: &Error) -> Option<&kvd_backup::Error> {
     }
 }
 
-/// A point in time of the backup, which is downloaded page by page as it is restored or hashed.
+/// Reads the data that a continuous backup holds for one point in time. It downloads the data page by page,
+/// to restore or hash it.
 pub struct Point {
     history: String,
     choice: String,
@@ -155,14 +156,14 @@ impl Point {
         Ok(records)
     }
 
-    /// Computes the `HashKV` that a store restored from this point would have, without writing anything, so
-    /// that it can be compared with the running member's hash, `own`. Returns `None` if the backup and the
-    /// member are compacted at different revisions.
+    /// Computes the `HashKV` that a store restored from this point would have, without writing anything. The
+    /// caller compares it with the running member's hash, `own`. Returns `None` if the backup and the member
+    /// are compacted at different revisions.
     ///
-    /// Records above the compacted revision are always hashed. Of the others, the hash covers the latest put
-    /// of each key if `own.has_keys` is set, or else the puts that survived the compaction. It skips a key
-    /// that was deleted and put again within the cutoff revision: the restored revision in the first case,
-    /// and the compacted revision in the second.
+    /// Records above the compacted revision are always hashed. Of the older records, only each key's latest
+    /// put as of a cutoff is hashed. The cutoff is the restored revision if `own.has_keys` is set, and
+    /// otherwise the compacted revision. A key that was deleted and put again in the cutoff revision itself
+    /// is skipped.
     pub fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
         let compacted = own.compact_revision;
         // If nothing was ever compacted, every record is hashed. Skip the search for compacted records then,

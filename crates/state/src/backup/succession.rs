@@ -41,14 +41,15 @@ pub struct Summary {
     /// True if at least one full backup is complete, meaning that the backup storage lists all of its files.
     pub has_full: bool,
     ancestors: HashMap<String, Bytes>,
-    /// Set to the reason if no full backup can be read, in which case `ancestors` is unknown.
+    /// The error text if no full backup in this series can be read. It is then unknown which earlier series
+    /// this one was restored from.
     pub unreadable: Option<String>,
 }
 
 impl Summary {
-    /// Returns true if this backup history may hold newer writes than the history named `other`. It must
-    /// contain keys, and either have begun after the Unix time `since`, or descend from `other` and have been
-    /// written to since then.
+    /// Returns true if this series of backups may hold newer writes than the series named `other`. It must
+    /// contain keys, and meet one of two conditions: it began after the Unix time `since`, or its cluster's
+    /// data came from `other` and it has had an upload since that time.
     pub fn may_continue(&self, other: &str, since: i64) -> bool {
         let is_successor = self.ancestors.contains_key(other) && self.last_written >= since;
         self.revision > 1 && (is_successor || self.first_written > since)
@@ -60,8 +61,8 @@ impl Summary {
 
     fn replaces(&self, old: &Summary) -> bool {
         let is_successor = match self.fork_from(old) {
-            // `--force-new-cluster` split `self` from `old` without `old`'s last revisions. `self` then
-            // supersedes `old` only if an operator has since chosen it in a restore.
+            // `--force-new-cluster` started this series of backups on a member that lacked the last revisions
+            // of `old`. It then supersedes `old` only if an operator has since chosen it in a restore.
             Some(fork) if fork.revision < old.revision => {
                 self.ancestors.iter().any(|(name, flags)| {
                     old.unreadable.is_none()
@@ -138,8 +139,9 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Returns the names of the backup histories that a store's data came from. Each maps to the restore flags
-/// that were used, or to the point at which `--force-new-cluster` split the store from that history.
+/// Returns the names of the backup histories (each one cluster's series of backups) that a store's data came
+/// from. Each name maps to the command-line flags of the restore, or to the point at which
+/// `--force-new-cluster` ended that series.
 pub fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
     tables
         .iter()
@@ -166,15 +168,16 @@ pub async fn summaries(destination: &Location, repository: &Repository) -> Resul
     Ok(summaries)
 }
 
-/// Returns the backup histories that are candidates for a restore: they contain keys, and no later history
-/// has replaced them. A history is not replaced if its cluster kept uploading after the later one began.
+/// Returns the backup histories (each one cluster's series of backups) that are candidates for a restore:
+/// they contain keys, and no later series has superseded them. A series is not superseded if its cluster kept
+/// uploading after the later one began.
 pub fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     histories
         .iter()
         .filter(|old| old.revision > 1 && !histories.iter().any(|new| new.replaces(old)))
 }
 
-/// Returns the name of the only backup history that is [a candidate for a restore](current), or `None` if
+/// Returns the name of the only series of backups that is [a candidate for a restore](current), or `None` if
 /// there are none or several.
 pub fn newest(histories: &[Summary]) -> Option<&str> {
     let mut current = current(histories);
@@ -182,9 +185,9 @@ pub fn newest(histories: &[Summary]) -> Option<&str> {
     current.next().is_none().then_some(&only.name)
 }
 
-/// Returns the name of the backup history that replaces all others at `destination`, because its cluster
-/// split from each of them through `--force-new-cluster`. Returns `None` if there is no such history, or if
-/// there are no others.
+/// Returns the name of the series of backups that supersedes all others at `destination`, because its cluster
+/// was created from each of their clusters with `--force-new-cluster`. Returns `None` if there is no such
+/// series, or if there are no others.
 ///
 /// Fails if the destination is unreachable.
 pub fn forced_successor<'a>(
@@ -204,8 +207,8 @@ pub fn forced_successor<'a>(
     })
 }
 
-/// Chooses which backup history to restore among `own`, which all have the same `--backup-owner`. Returns
-/// `None` if none has data.
+/// Chooses which series of backups to restore, among those that have this cluster's `--backup-owner` label.
+/// Returns `None` if none has data.
 ///
 /// Fails if several contain keys and none has superseded the others.
 pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
@@ -225,9 +228,10 @@ pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
     })
 }
 
-/// Refuses to restore the backup history `chosen` if a newer history exists but cannot be read. The newer one
-/// may come from an earlier restore with the same flags (`choice`), and restoring again would discard its
-/// writes. The operator can confirm with the `--restore-at` value that the error suggests.
+/// Refuses to restore the series of backups named `chosen` if a newer series exists but cannot be read. The
+/// newer series may come from an earlier restore with the same command-line flags (`choice`), and restoring
+/// again would discard its writes. The operator can confirm with the `--restore-at` value that the error
+/// suggests.
 pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     // If the chosen backup is itself unreadable, pass this check: the restore will report that error.
     let older =
@@ -256,9 +260,9 @@ pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> R
     )).into())
 }
 
-/// Detects restore flags that were left in place after a recovery. Fails if the flags in `choice` already
-/// produced one of `histories`, because restoring again would discard the writes made since. The error
-/// suggests flags that restore the newest data.
+/// Detects `--restore-*` flags (`choice`) that were left in place after a recovery. Fails if the backups show
+/// that a cluster was already restored with these flags, because restoring again would discard its later
+/// writes. The error suggests flags that restore the newest data.
 pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     let written = histories
         .iter()

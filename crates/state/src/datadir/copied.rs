@@ -25,8 +25,8 @@ fn path(config: &Config) -> PathBuf {
     config.member_dir().join("copied")
 }
 
-/// Returns true if the member has [begun](accept) to start from a data directory that was copied while in
-/// use, and has not [finished](finish) that start.
+/// Returns true if a start from a data directory that was copied while in use is still in progress:
+/// [`accept`] has been called, but [`finish`] has not.
 pub fn is_pending(config: &Config) -> bool {
     path(config).exists()
 }

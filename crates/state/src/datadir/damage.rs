@@ -44,7 +44,6 @@ impl fmt::Display for DamageKind {
     }
 }
 
-/// Damage that was found in this member's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
     pub kind: DamageKind,
@@ -53,7 +52,7 @@ pub struct Damage {
     /// The last index purged from the Raft log, or 0 if unknown. A store that replaces the damaged one must
     /// have applied at least this index, because the log cannot replay it.
     pub purged_index: u64,
-    /// True if a read or a checksum failed. Such a fault can be transient, so a second check may pass.
+    /// True if a read or a checksum failed. Such a failure can be transient, so a second check may pass.
     #[serde(default)]
     pub is_of_read: bool,
 }
@@ -103,14 +102,14 @@ impl Marker {
         config.member_dir().join(MARKER)
     }
 
-    /// Reads the damage marker, or returns `None` if there is none. An unreadable marker still counts as
-    /// damage.
+    /// Reads `member/damaged`, the file that tells a start to repair the store. Returns `None` if it does not
+    /// exist. An unreadable file still counts as damage.
     pub fn load(member_dir: &Path) -> Option<Marker> {
         let path = member_dir.join(MARKER);
         path.exists().then(|| sealed::load(&path).unwrap_or_default())
     }
 
-    /// Durably writes the marker. Fails on an I/O error.
+    /// Durably writes `member/damaged`, which the next start reads to decide on a repair.
     pub fn save(&self, config: &Config) -> Result<()> {
         sealed::save(&Marker::path(config), self)
     }
@@ -245,8 +244,8 @@ pub fn count_finding(config: &Config, kind: DamageKind) {
 /// Repairs `member/identity` and `member/origin` if they differ from [their backup copies](spare).
 pub fn restore_files(config: &Config) -> Result<()> {
     if let Some(path) = spare::unreadable(&config.member_dir()) {
-        // Only warn for now: `member/spare` is rewritten after the member has started. The read error may be
-        // transient, and repairing the store needs the peer URLs in that file.
+        // `member/spare` holds backup copies of files and the peers' URLs. Leave it in place until the member
+        // has started: the read error may be transient, and repairing the store needs those URLs.
         tracing::warn!(path = %path.display(), "replacing a damaged file");
         count_finding(config, DamageKind::File);
     }

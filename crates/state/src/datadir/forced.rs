@@ -81,8 +81,8 @@ pub(super) fn is_pending(config: &Config) -> bool {
 pub fn record(config: &Config) -> Result<()> {
     if config.force_new_cluster {
         identity::write_durably(&path(config), b"")?;
-        // `member/armed` means that the flag may act. Remove it, so that the flag cannot act again on a
-        // healthy cluster if `member/forced`, which records its use, is lost.
+        // The file `member/armed` permits `--force-new-cluster` to take effect. Remove it, so that the flag
+        // cannot act again on a healthy cluster even if `member/forced`, the record of its use, is lost.
         let path = armed_path(config);
         return match fs::remove_file(&path) {
             Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Io { path, source }),
@@ -106,8 +106,8 @@ pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Resu
     let voters = members.iter().filter(|member| !member.is_learner);
     let (this, others): (Vec<&Member>, Vec<&Member>) = voters
         .partition(|member| member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url)));
-    // An empty `this` means that no voter has this member's peer URLs. The data was then copied to another
-    // address, so `--force-new-cluster` must take effect.
+    // If no voter has this member's peer URLs (`this` is empty), the data was copied to another address.
+    // `--force-new-cluster` must then take effect.
     if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
         return Ok(());
     }

@@ -180,7 +180,8 @@ pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
     Ok(Resolved { identity, bootstrap: Some(members) })
 }
 
-/// Returns true if the data in `data_dir` is marked as that of a removed member.
+/// Returns true if `data_dir` contains `member/removed`, the file that stops a member from starting with this
+/// data.
 pub fn is_removed(data_dir: &Path) -> bool {
     data_dir.join("member").join("removed").exists()
 }
@@ -201,8 +202,9 @@ pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
     write_durably(&removed_path(config), why.as_bytes())
 }
 
-/// Builds the error message for a member whose data is an older copy. `lost` describes what is missing, and
-/// the message explains how to replace the member.
+/// Builds the error message for a member that has lost acknowledged writes, for example because its disk was
+/// restored from an old image. `lost` describes what is missing. The message explains how to replace the
+/// member.
 pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
     let remedy = if config.rejoins_by_itself {
         "at its next start the member sets this data aside and joins the cluster again".to_owned()
@@ -297,8 +299,9 @@ pub(crate) fn of_name(members: &[Member], name: &str, token: &str) -> Result<Ide
     })
 }
 
-/// Returns the founding members if `identity` was derived from them, so that an interrupted first start can
-/// be repeated. Returns `None` for a member that joined a running cluster.
+/// Returns the members in `--initial-cluster` if the stored IDs in `identity` were computed from them, so
+/// that an interrupted first start can be repeated. Returns `None` for a member that joined a running
+/// cluster.
 fn interrupted(config: &Config, identity: &Identity) -> Option<Vec<Member>> {
     let members = first_members(&config.initial_cluster, &identity.token).ok()?;
     let is_same = cluster_id(&members) == identity.cluster_id
@@ -362,7 +365,7 @@ fn parse(text: &str) -> Option<Identity> {
     Some(Identity { cluster_id, member_id, token, peers: peers.collect::<Option<_>>()? })
 }
 
-/// Durably writes the identity file at `path`.
+/// Durably writes the member and cluster IDs to `path`, normally `member/identity`.
 pub fn write(path: &Path, identity: &Identity) -> Result<()> {
     let mut text = format!(
         "{HEADER}\ncluster_id={:016x}\nmember_id={:016x}\ntoken={}\n",

@@ -65,8 +65,8 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
         // The first start was interrupted before it created the log.
         return Ok(());
     }
-    // Tell a deleted log from an unmounted disk. The disk must be mounted if the log belongs inside the data
-    // directory, or if its lock file or vote file is still there.
+    // Decide whether the write-ahead log was deleted, or its disk is merely not mounted. The disk is known to
+    // be mounted if the log belongs inside the data directory, or if its lock file or vote file is there.
     let is_mounted = (config.wal_dir.is_none() && !here.is_symlink())
         || ["LOCK", wal::VOTE_FILE].iter().any(|name| here.join(name).exists());
     let is_in_place = recorded.as_ref().is_some_and(|dir| is_same(dir, &here));
@@ -129,8 +129,8 @@ pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
     identity::write_durably(&path, &line)
 }
 
-/// Checks a write-ahead log whose directory has changed since the last start, which used `before`. Fails if
-/// the log in the new directory is an outdated copy.
+/// Fails if the write-ahead log in the configured directory is an outdated copy. Called when that directory
+/// differs from the one that the last start used (`before`).
 fn check_moved(
     config: &Config,
     identity: &Identity,
@@ -179,7 +179,7 @@ fn read_log_end(identity: &Identity, dir: &Path) -> Option<(Term, LogIndex)> {
     ))
 }
 
-/// Returns advice for the operator on how to start with the log in `dir`.
+/// Returns advice for the operator on how to make the member use the write-ahead log that is in `dir`.
 fn advice_for(dir: &Path, config: &Config) -> String {
     if is_same(dir, &config.member_dir().join(DEFAULT_DIR)) {
         "start without --wal-dir, or move that log to the configured directory".to_owned()

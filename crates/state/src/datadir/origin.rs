@@ -25,9 +25,11 @@ const FILE: &str = "origin";
 const EMPTY: u64 = 0;
 
 /// Returns a hash of the data that this member first started with, or `None` if it is unknown. Members
-/// compare it to detect that they were restored from different data. If `member/origin` lacks it, it is
-/// computed and saved for a new, empty member and for one restored by an older kvutl. `founders` is set if
-/// this start creates the cluster.
+/// compare these hashes to detect that they were restored from different data.
+///
+/// The hash is kept in `member/origin`. If that file is missing, it is created for a new, empty member, or
+/// for one that an older kvutl restored. `founders` lists the initial members if this start creates the
+/// cluster.
 pub async fn resolve(
     config: &Config,
     store: &Store,

@@ -37,8 +37,8 @@ use parking_lot::Mutex;
 
 use crate::limits::WAL_SEGMENT_BYTES;
 
-/// The most disk space that is kept free for deletions and compactions on the store's disk. The next constant
-/// is the same for a separate write-ahead log disk.
+/// Upper limit, in bytes, on the space that is kept free for deletions and compactions on the store's disk.
+/// `LOG_RESERVE_MAX` is the limit for a separate write-ahead log disk.
 const STORE_RESERVE_MAX: u64 = 256 << 20;
 const LOG_RESERVE_MAX: u64 = 64 << 20;
 /// The space kept free on the store's disk is `min(disk size / STORE_DIVISOR, STORE_RESERVE_MAX)`.
@@ -52,8 +52,9 @@ const LOG_DIVISOR: u64 = 16;
 const RESERVE_FILE_MAX: u64 = 64 << 20;
 const RESERVE_FILE_DIVISOR: u64 = 8;
 
-/// The Raft log stops keeping entries for lagging members at least this many bytes before the disk counts as
-/// full. That leaves room for one more log file, and for writes that arrive before the log is purged.
+/// When a disk is this close to being too full for puts, the Raft log stops keeping entries for lagging
+/// members. This minimum margin, in bytes, covers one more log file and the writes that arrive before the log
+/// is purged.
 const SHORT_MARGIN_MIN: u64 = WAL_SEGMENT_BYTES + WAL_SEGMENT_BYTES / 4;
 
 /// How long a file system may take to free the blocks of a deleted file.
@@ -65,8 +66,9 @@ pub struct Space {
     /// One disk if the store and the write-ahead log share it. Otherwise the store's disk, then the log's.
     disks: Vec<Disk>,
     wal_dir: PathBuf,
-    /// The size of the write-ahead log files that could be deleted, which counts as free space. The time is
-    /// when that size was first seen to drop: the old size is kept briefly, until the disk frees the blocks.
+    /// The size of the write-ahead log files that could be deleted, which counts as free space. After files
+    /// are deleted, the old size is kept briefly, because the file system frees their blocks late. The
+    /// `Instant` is when the deletion was first noticed.
     surplus: Mutex<(Surplus, Option<Instant>)>,
     /// A preallocated file that is deleted to make room for starting on a full disk.
     reserve_file: PathBuf,
@@ -84,9 +86,9 @@ pub struct Space {
     temporary_bytes: Arc<AtomicU64>,
 }
 
-/// A guard that makes a temporary copy of the store count as free disk space, so that taking a backup does
-/// not raise NOSPACE. At most half of the disk's reserved space is discounted in this way, because a disk
-/// that really fills up stops the member.
+/// While this guard exists, a temporary copy of the store counts as free disk space, so that taking a backup
+/// does not raise NOSPACE. A disk that really fills up stops the member, so the amount is capped at half of
+/// the space that is kept free for deletions and compactions.
 #[derive(Debug)]
 pub struct PassingCopy {
     temporary_bytes: Arc<AtomicU64>,
@@ -185,8 +187,9 @@ impl Space {
         PassingCopy { temporary_bytes: Arc::clone(&self.temporary_bytes), bytes }
     }
 
-    /// Checks whether the store's disk has room for a temporary copy of size `bytes`. Returns the disk's free
-    /// space if it does not: twice the space reserved for deletions and compactions must remain.
+    /// Checks whether the store's disk has room for a temporary copy of the store that takes `bytes`. After
+    /// the copy, twice the space reserved for deletions and compactions must still be free. Returns `None` if
+    /// there is room, or else the measured free space.
     pub fn lacks_for_copy(&self, bytes: u64) -> Option<Room> {
         let room = self.disks.first()?.room().ok()?;
         let needed = room.reserve.saturating_mul(2).saturating_add(bytes);
@@ -300,8 +303,9 @@ impl Space {
         self.has_less_than(100)
     }
 
-    /// Measures the free space and updates the `tight` and `short` flags. `waiting` is the number of bytes
-    /// accepted but not written yet, which count as used. Returns a disk that is too full for puts, if any.
+    /// Measures the free space and updates the low-space flags that the Raft log reads. `waiting` is the
+    /// number of bytes accepted but not written yet, which count as used. Returns a disk that is too full for
+    /// puts, if any.
     pub fn measure(&self, waiting: u64) -> Option<Room> {
         self.measure_with(waiting, || self.log_surplus())
     }

@@ -73,9 +73,10 @@ impl RenewalTimes {
 pub struct LeaderTerms {
     /// The term of the last applied entry.
     pub last: Term,
-    /// The term of the leader before the one in `last`, counting only leaders that had an entry applied.
+    /// The term of the previous leader. Leaders that had no entry applied do not count.
     pub before: Term,
-    /// The last term whose leader announced that a quorum records its lease renewals, or 0 if there is none.
+    /// The last term whose leader promised to replicate every lease renewal to a quorum, or 0 if there is
+    /// none.
     pub noted: Term,
 }
 
@@ -87,9 +88,9 @@ impl LeaderTerms {
         }
     }
 
-    /// Returns true if `noted` is the term of the current leader or of its direct predecessor, so that no
-    /// other leader can have renewed leases in between. It is the current term if this leader lost its quorum
-    /// for a while.
+    /// Returns true if the lease renewal times saved in term `noted` are still current, because no other
+    /// leader can have renewed leases since. That holds for the previous leader's term, and also for the
+    /// current term, which matters when a leader regains a lost quorum.
     pub fn follows(&self, noted: Term) -> bool {
         noted != Term(0) && (noted == self.before || noted == self.last)
     }
@@ -99,7 +100,7 @@ impl LeaderTerms {
 pub struct Recalled {
     /// The renewal times from each member that responded.
     pub by_member: Vec<RenewalTimes>,
-    /// True if these times cover every renewal, because the previous leader had a quorum record each one.
+    /// True if no renewal is missing, because the previous leader replicated each one to a quorum.
     pub is_whole: bool,
 }
 

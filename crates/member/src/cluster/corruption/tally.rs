@@ -18,7 +18,8 @@ pub(super) enum Refusal {
     Compacted,
     /// The peer has not reached the revision.
     Future,
-    /// The peer's hash differs, but that proves nothing: in this state, healthy members can differ too.
+    /// The peer's hash differs, but that does not prove corruption, because healthy members can compute
+    /// different hashes for a store like this one.
     Incomparable,
     /// The peer could not be reached, for the given reason.
     Silent(String),
@@ -34,8 +35,8 @@ pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<MemberId> 
     others.map(|peer| peer.id).collect()
 }
 
-/// Returns the first peer that is ahead of the leader or has a different hash, with the reason. `first` is
-/// the leader's hash from before it asked the peers, and `then` is its hash from afterwards.
+/// Returns the first peer that is ahead of the leader or has a different hash, with the reason. The leader
+/// hashes its own data twice: `first` before it asks the peers, and `then` afterwards.
 pub(super) fn suspect(
     first: &HashKv,
     then: &HashKv,

@@ -60,8 +60,8 @@ pub(super) enum DigestVerdict {
     },
     Majority,
     Minority,
-    /// As many members have another hash as have this member's. `is_checked` is true if every peer that
-    /// replied has verified the checksums of its own files.
+    /// This member's hash and a different hash are each reported by equally many members. `is_checked` is
+    /// true if every peer that replied has verified the checksums of its own files.
     Tie {
         is_checked: bool,
     },
@@ -103,8 +103,8 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                 DigestVerdict::Unknown
             });
             let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
-            // If the members disagreed without a majority last time, one round without replies does not clear
-            // that.
+            // The data is in dispute if no hash has a majority. An existing dispute also outlasts one round
+            // in which no comparison was possible.
             let is_tied = matches!(
                 (previous, verdict),
                 (_, DigestVerdict::Tie { .. })

@@ -21,8 +21,8 @@ use crate::replica::off_thread::blocking;
 /// Time limit for the first chunk of a store download. `CHUNK_LIMIT` applies to each later chunk.
 const FIRST_CHUNK_LIMIT: Duration = Duration::from_secs(4);
 const CHUNK_LIMIT: Duration = Duration::from_secs(60);
-/// A broken transfer is retried for as long as it has already run, but at least this long. After that, the
-/// repair asks another member.
+/// Shortest time for which a broken store download tries to resume before the repair asks another member. A
+/// download that has run for longer keeps trying for as long as it has run.
 const RESUME_WAIT_MIN: Duration = Duration::from_secs(5);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 

@@ -56,8 +56,8 @@ impl Monitor {
         Checks::update(&self.member.config, |checks, now| {
             let mut in_memory = self.checks.lock();
             if checks.findings + checks.repairs <= in_memory.findings + in_memory.repairs {
-                // Start from the in-memory counts unless the file's are higher: the file may have been
-                // deleted.
+                // The `member/checks` file may have been deleted, so continue from the in-memory counts of
+                // damage and repairs unless the file's counts are higher.
                 checks.clone_from(&in_memory);
             }
             change(checks, now);

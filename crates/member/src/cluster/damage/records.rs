@@ -25,8 +25,8 @@ use crate::replica::off_thread::{blocking, off_thread};
 
 /// If no peer supplies any damaged record for this long, the member stops for a full repair.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between attempts to fetch damaged records from peers. A leader that cannot apply an entry because of
-/// such a record also hands over leadership within this time.
+/// Pause between attempts to fetch intact copies of damaged records from peers. It is also how soon a leader
+/// hands over leadership if a damaged record keeps it from applying an entry.
 const RETRY: Duration = Duration::from_millis(250);
 /// Each peer is asked this much later than the previous one, so that usually only one sends the records.
 const STAGGER: Duration = Duration::from_millis(50);
@@ -82,7 +82,8 @@ pub async fn run_at_start(fetcher: Fetcher, store: Store) {
     }
 }
 
-/// Logs the damage and repairs that the store has found, and adds them to the member's counts. Blocks.
+/// Logs the damage that the store has found and the repairs that it has made since the last call, and adds
+/// them to the counts in the `member/checks` file. Blocks.
 fn record(monitor: &Monitor, store: &Store) {
     let findings = store.take_findings();
     if findings.problems.is_empty() && findings.repairs == 0 {
@@ -126,7 +127,8 @@ async fn hand_over_while_stuck(member: &MemberContext) {
 }
 
 impl Fetcher {
-    /// Returns once no damaged record remains. Never returns after a failure, because the member then exits.
+    /// Replaces the store's damaged records with copies from peers, and returns once none remains. If that
+    /// fails, this logs the error and never returns, because the member is about to exit.
     async fn repair_records(&self, store: &Store) {
         if let Err(error) = self.try_repair_records(store).await {
             tracing::error!(%error, "no other member could supply the damaged records");

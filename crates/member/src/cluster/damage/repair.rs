@@ -210,7 +210,8 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Rechecks the local files and fetches their damaged records. Returns true if that completes the store.
+    /// Verifies this member's store files again, and fetches intact copies of their damaged records from
+    /// peers. Returns true if no record is missing afterwards.
     async fn repair_own_files(&mut self) -> Result<bool> {
         let started = Instant::now();
         if started >= self.next_recheck {

@@ -56,7 +56,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
     })
 }
 
-/// Returns the damage that a scrub's error reveals, or `None` for other errors.
+/// Returns the data corruption that an error from verifying the files reports, or `None` for any other error.
 pub(super) fn finding(error: &Error) -> Option<Damage> {
     match error {
         Error::Raft(kvd_raft::Error::Wal(error @ wal::Error::Corrupt { .. })) => {

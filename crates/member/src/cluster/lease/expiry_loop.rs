@@ -87,15 +87,17 @@ async fn tick_clock(leases: &Leases) {
     }
 }
 
-/// Lease renewals bypass the Raft log, but a quorum can record their times in memory. This tracks whether
-/// that happens under this leader, and whether a log entry announces it. The next leader trusts the recorded
-/// times only after such an entry.
+/// Lease renewals bypass the Raft log. So that they survive a failover, the leader can have a quorum of
+/// members remember each renewal's time in memory. The next leader trusts those times only if a log entry has
+/// announced that they were being kept. This enum tracks how far the current leader has got.
 enum RenewalRecording {
-    /// A quorum records lease renewals, but the Raft log entry that announces this is not committed yet.
+    /// A quorum remembers lease renewal times, but no Raft log entry has announced this to future leaders
+    /// yet.
     ToDeclare(Renewals),
-    /// A quorum records lease renewals, and a Raft log entry has announced this to future leaders.
+    /// A quorum remembers lease renewal times, and a Raft log entry has announced this to future leaders.
     Declared,
-    /// No quorum is known to record lease renewals. The leader tries again some time after this instant.
+    /// No quorum is known to remember lease renewal times. Holds when the leader found that out, so that it
+    /// can ask again after a pause.
     Missing(Instant),
 }
 
@@ -108,8 +110,8 @@ impl RenewalRecording {
         }
     }
 
-    /// If a quorum records lease renewals, announces that in the Raft log. Otherwise periodically asks the
-    /// members again, because an upgrade can make them able to record renewals.
+    /// Once a quorum remembers lease renewal times, announces that to future leaders in the Raft log. Until
+    /// then, asks the members again periodically, because an upgrade can give them that ability.
     async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: Term) {
         match *self {
             RenewalRecording::Declared if member.leases.noting_term().is_some() => {}
@@ -162,7 +164,7 @@ async fn revoke_expired(member: &MemberContext, term: Term) {
             let expire = LeaseExpire { id, term: term.0 };
             match member.propose(command::Request::LeaseExpire(expire)).await {
                 Ok(_) => member.metrics.debugging_server_lease_expired.inc(),
-                // A client has revoked it first.
+                // A client revoked the lease before it could be expired.
                 Err(Error::Wire(WireError::RequestedLeaseNotFound)) => {}
                 Err(error) => {
                     let lease_id = format!("{id:016x}");

@@ -126,8 +126,8 @@ fn out_of_time(raft: &RaftView) -> Error {
 pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderReply<i64>> {
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
-    // If a quorum will record this renewal, its replies also confirm the leadership, so no separate round
-    // trip is needed for that.
+    // If the renewal's time will be sent to a quorum, their replies also confirm that this member leads, so
+    // no separate leadership check is needed.
     let noting = if is_known && has_others { member.leases.noting_term() } else { None };
     let term = match noting {
         Some(term) => Some(term),
@@ -163,11 +163,11 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderRe
     }
 }
 
-/// Asks a quorum to record a renewal. Returns false if the caller must retry, because this member is no
-/// longer the leader or too few members responded.
+/// Asks a quorum to remember when lease `id` was renewed, so that the renewal survives a failover. Returns
+/// false if the caller must retry, because this member no longer leads or too few members responded.
 ///
-/// If too many members run a version that cannot record renewals, this writes a Raft log entry that tells
-/// future leaders not to rely on recorded times, and returns true.
+/// If too many members run a version without that ability, this writes a Raft log entry that tells future
+/// leaders not to rely on remembered times, and returns true.
 async fn note(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<bool> {
     match renewals::note(member, term, id).await {
         Noted::Yes => Ok(true),

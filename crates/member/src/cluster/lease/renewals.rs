@@ -64,8 +64,8 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> No
     receiver.await.unwrap_or(Noted::No)
 }
 
-/// Takes all pending renewals as one batch. Returns `None` if there are none, and the calling task must then
-/// exit, because the next renewal starts a new one.
+/// Takes all pending lease renewals as one batch. Returns `None` if there are none. The calling task must
+/// then exit, because the next renewal spawns a new task.
 fn take(lease_link: &LeaseLink) -> Option<PendingRenewals> {
     let mut waiting = lease_link.waiting();
     let is_running = !waiting.callers.is_empty();

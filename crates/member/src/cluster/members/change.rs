@@ -72,8 +72,8 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
     }
 }
 
-/// Waits until this member has applied a change, so that the client sees it here. A removed member
-/// never applies its own removal.
+/// Waits briefly until this member has applied the membership change at `index`, so that the client's next
+/// request sees the change. Returns early if this member was removed, because it never applies its removal.
 async fn wait_until_applied(raft: &RaftView, index: LogIndex) {
     let mut status = raft.subscribe();
     tokio::select! {

@@ -19,7 +19,6 @@ use crate::replica::context::MemberContext;
 /// A membership change that has been committed and applied.
 #[derive(Clone, Debug)]
 pub struct CommittedChange {
-    /// Index of the change's log entry.
     pub index: LogIndex,
     /// The member list after the change.
     pub members: Vec<Member>,
@@ -102,8 +101,8 @@ async fn commit_picked(
     }
 }
 
-/// Returns Raft's current membership. A change commits only if the membership is still the same. On return,
-/// the member list in the store is at least as recent.
+/// Returns Raft's current membership configuration, on which a proposed change is made conditional. First
+/// waits until the member list in the store has caught up with that configuration.
 async fn current_basis(member: &MemberContext) -> Result<Basis> {
     member.read_barrier().await?;
     let basis = member.node.basis()?;
@@ -122,7 +121,7 @@ pub(super) fn check_quorum(
     let view = View {
         members: &rules::counted(members, &member.status().learners, change),
         local_id: member.member_id,
-        // A member whose disk hangs is connected, but acknowledges no entry.
+        // Treat a member whose disk hangs as disconnected, because it cannot acknowledge log entries.
         connected_since: &|id| {
             if member.node.is_working(id) { member.node.connected_since(id) } else { None }
         },

@@ -36,8 +36,8 @@ impl View<'_> {
 
     fn connected_for(&self, id: MemberId, now: Instant) -> bool {
         let since = (self.connected_since)(id);
-        // Allow some slack: kvd times a connection from its first response, whereas etcd times it from its
-        // start.
+        // Accept slightly less than etcd's `HealthInterval`, because kvd measures a connection's age from its
+        // first response, whereas etcd measures it from when it was opened.
         let enough = limits::HEALTH_INTERVAL.saturating_sub(limits::HEALTH_SLACK);
         since.is_some_and(|since| now.saturating_duration_since(since) >= enough)
     }

@@ -53,7 +53,6 @@ fn to_message(change: &Change) -> Message {
     }
 }
 
-/// Converts a peer's message to the membership change that it requests.
 pub fn from_message(message: Message) -> Change {
     match message {
         Message::Add(add) => Change::Add(kvd_raft::Member {

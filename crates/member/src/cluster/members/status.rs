@@ -158,7 +158,7 @@ fn explain(status: &Status) -> String {
     if kvd_raft::was_not_sent(status) {
         return "cannot connect".to_owned();
     }
-    // Until it has joined, a member serves only plain HTTP on its peer port.
+    // A 404 means that the member has not joined the cluster: until then, its peer port serves no gRPC.
     if status.message().contains("404 Not Found") {
         return kvd_api::error::NotServing::NotJoined.message().to_owned();
     }

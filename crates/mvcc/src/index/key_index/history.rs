@@ -16,7 +16,8 @@ pub(crate) struct Change {
 }
 
 impl Change {
-    /// Panics if a transaction has more than 4 billion changes, which no memory can hold.
+    /// Panics if the sub-revision exceeds 32 bits. A transaction with that many changes would not fit into
+    /// memory.
     #[inline]
     pub(super) fn new(revision: Revision, length: u32) -> Self {
         Change {
@@ -59,15 +60,14 @@ impl RecordId {
 pub(super) struct Changes<'a> {
     pub(super) puts: &'a [Change],
     pub(super) tombstones: &'a [Change],
-    /// The `create_revision` of the oldest remaining put, and below it that put's version. Both are stored
-    /// because earlier puts may have been compacted.
+    /// The `create_revision` of the oldest remaining put; `version` is that put's version. Neither can be
+    /// derived from the other changes, because earlier puts may have been compacted.
     pub(super) created: i64,
     pub(super) version: i64,
     /// The lease of the last put, if the key exists.
     pub(super) lease: i64,
 }
 
-/// Returns the number of `changes` below `bound`.
 fn count_below(changes: &[Change], bound: Revision) -> usize {
     // Most reads are at the current revision, so check the last change before searching.
     match changes.last() {
@@ -158,7 +158,7 @@ impl<'a> Changes<'a> {
             .unwrap_or(end)
     }
 
-    /// Adds the records of the changes below `bound` to `records`.
+    /// Appends the IDs of the puts and tombstones older than revision `bound` to `records`.
     pub(super) fn list_below(&self, bound: Revision, records: &mut Vec<RecordId>) {
         let puts = &self.puts[..count_below(self.puts, bound)];
         records.extend(puts.iter().map(|put| put.record(false)));
@@ -241,7 +241,6 @@ impl History {
         debug_assert!(newest.all(|it| it.revision() < change.revision()), "revisions ascend");
     }
 
-    /// Estimates the memory on the heap.
     pub(super) fn memory_bytes(&self) -> usize {
         let lists = [self.puts.capacity(), self.tombstones.capacity()]
             .into_iter()

@@ -42,13 +42,14 @@ impl Damage {
         }
     }
 
-    /// Records damage to a compacted record, which needs a rewrite of its segment but no copy.
+    /// Marks the segment file `id` for a rewrite because an already compacted record in it is damaged. Nobody
+    /// needs that record, so no copy is requested from a peer.
     pub(super) fn note_garbage(&mut self, id: u64, error: &Error) {
         self.note_file(id, format!("{error}; the record is already compacted, so no data is lost"));
     }
 
-    /// Records damage to a live record in the segment `id`. Returns a good copy if there is one, and
-    /// otherwise marks the record as needing repair.
+    /// Notes that an uncompacted record in the segment file `id` is damaged. Returns a good copy if one has
+    /// been supplied, and otherwise adds the record to those to fetch from a peer.
     pub(super) fn note(&mut self, id: u64, summary: Summary, error: &Error) -> Option<Bytes> {
         self.note_file(id, error.to_string());
         let patch = self.patches.get(&summary).cloned();
@@ -108,8 +109,8 @@ impl Segments {
         }
     }
 
-    /// Returns the content of a record, live or dead, from a repaired copy or the disk. Returns `None` unless
-    /// it is intact.
+    /// Returns a record's content, even if it is compacted, from a peer's good copy or from the disk. Returns
+    /// `None` if the record is missing or damaged.
     pub(crate) fn read_intact(&self, summary: Summary) -> Option<Bytes> {
         if let Some(patch) = self.damage.lock().patches.get(&summary) {
             return Some(patch.clone());

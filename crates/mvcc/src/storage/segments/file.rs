@@ -147,7 +147,6 @@ impl Folder {
         Ok(self.segment_file(id, path, file))
     }
 
-    /// Removes a file if it exists.
     pub(super) fn remove(&self, id: u64) -> Result<()> {
         if self.is_on_disk() {
             remove_file(&self.path_of(id))?;

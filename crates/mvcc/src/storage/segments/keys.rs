@@ -60,7 +60,6 @@ impl KeyList {
         self.entries.len()
     }
 
-    /// Total length of the keys.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -124,7 +123,8 @@ impl Cursor<'_> {
         }
     }
 
-    /// Decodes an entry. Returns true if its record is live, and `None` if it is malformed.
+    /// Decodes the next entry of the segment's key list into the cursor. Returns `Some(false)` if its record
+    /// is compacted, `Some(true)` if not, and `None` if the entry is malformed.
     fn decode(&mut self) -> Option<bool> {
         let mut rest = &self.frame[..];
         let slot_index = decode_size(&mut rest)?;

@@ -30,7 +30,8 @@ const WINDOW_EXTENTS: usize = 32;
 /// Maximum number of bytes that one reader has in flight, unless a single record is larger.
 const WINDOW_BYTES: u64 = 512 << 10;
 
-/// Number of cached checksums, each for a block of records, that `HashKV` combines per lock acquisition.
+/// Maximum number of blocks of records whose checksums `HashKV` combines before it releases the lock on the
+/// segment list.
 const BLOCKS_AT_ONCE: usize = 16;
 
 /// Where a read may get its bytes.
@@ -46,7 +47,8 @@ pub(crate) enum Source {
 #[derive(Default)]
 pub(super) struct Plan {
     extents: Vec<Extent>,
-    /// For each record: the caller's index for it, its file offset and its summary.
+    /// For each record: its index in the caller's request, its file offset, and its revision, checksum and
+    /// length.
     records: Vec<(usize, u64, Summary)>,
 }
 
@@ -100,11 +102,11 @@ impl Plan {
         }
     }
 
-    /// Performs the reads, and passes each record's index, summary and content to `each`. Skips damaged
-    /// records that are already compacted.
+    /// Performs the planned disk reads, and calls `each` with every record's index in the request, its
+    /// metadata and its content. Skips damaged records that are already compacted.
     ///
-    /// Fails with [`Error::Corrupt`] if live records are damaged. They are then marked for repair, and `each`
-    /// has received all the others.
+    /// Fails with [`Error::Corrupt`] if uncompacted records are damaged. Those are marked for repair, and
+    /// `each` still receives all intact ones.
     pub(super) fn read(
         self,
         segments: &Segments,
@@ -261,7 +263,8 @@ impl Segments {
         Ok(records)
     }
 
-    /// Returns the summaries of the first `limit` live records with `from <= revision <= to`. Reads no file.
+    /// Returns the revision, checksum and length of the first `limit` uncompacted records with
+    /// `from <= revision <= to`. Reads no file.
     pub(crate) fn summaries(&self, from: Revision, to: Revision, limit: usize) -> Vec<Summary> {
         let list = self.list.read();
         live(&list.segments, from, to)

@@ -38,8 +38,8 @@ fn record_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, B
     record_with(file.get(offset..offset + HEADER)?, file, offset, least)
 }
 
-/// Returns the record at `offset` if flipping one header bit makes it intact. A peer could not supply such a
-/// record, because a repair request identifies the record by its header.
+/// Returns the record at `offset` if flipping one bit of its header makes it intact. This must be fixed
+/// locally: a request for a peer's copy identifies the record by its header, which is wrong here.
 fn corrected_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, Bytes)> {
     let stored: [u8; HEADER] = *file.get(offset..)?.first_chunk()?;
     (0..8 * HEADER).find_map(|bit| {
@@ -128,8 +128,9 @@ impl Segment {
         let pieces = split(&file, self.first);
         let mut gaps = pieces.iter().filter(|it| matches!(it, Piece::Gap(_))).count();
         let mut surplus = count.saturating_sub(pieces.len());
-        // With several unreadable stretches, it is unclear how many records each held, so the `dead` bitmap
-        // may be applied to the wrong records. Salvage mode has no overall checksum that would detect this.
+        // With several unreadable stretches, it is unclear how many records each held, so the bitmap of
+        // compacted records may mark the wrong ones. A normal open would notice from the store's total
+        // checksum, but `Access::Salvage` does not check that.
         let is_ambiguous = access == Access::Salvage && gaps > 1 && surplus > 0 && !dead.is_empty();
         let mut keys = KeyList::default();
         let mut pieces = pieces.into_iter().peekable();

@@ -124,7 +124,8 @@ pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     header
 }
 
-/// Decodes a segment's stored metadata into the total size of its records and the bitmap of compacted ones.
+/// Decodes a segment's stored metadata into the total size of its records and the bitmap that marks the
+/// compacted ones. Returns `None` if the metadata is too short.
 pub(super) fn extent_of(entry: &[u8]) -> Option<(u64, &[u8])> {
     let (fields, dead) = entry.split_at_checked(ENTRY)?;
     Some(((&fields[20..]).get_u64(), dead))
@@ -135,7 +136,6 @@ pub(super) fn has_bit(dead: &[u8], slot_index: usize) -> bool {
     dead.get(slot_index / 8).is_some_and(|bits| bits >> (slot_index % 8) & 1 == 1)
 }
 
-/// Returns the length of a record if it is a tombstone, or else 0.
 fn tombstone_bytes(summary: Summary) -> u64 {
     u64::from(summary.key.is_tombstone()) * (HEADER as u64 + u64::from(summary.length))
 }

@@ -12,31 +12,31 @@ use prost::Message;
 use super::Memberships;
 use crate::wal::{self, Wal};
 
-/// A copy of the cluster memberships that this member has seen. It is saved in the same files as the Raft
-/// vote, so that it survives the loss of the log or the store.
+/// A second copy of the Raft membership configurations that this member has seen. It is saved in the same
+/// files as the Raft vote, so that it survives the loss of the log or the store.
 #[derive(Debug)]
 pub(crate) struct MembershipCopy {
     wal: Wal,
     content: Mutex<KnownMemberships>,
 }
 
-/// The cluster memberships (sets of members) that this member remembers, and whether it may have forgotten
-/// any.
+/// The Raft membership configurations that this member remembers, and whether it may have forgotten any.
 #[derive(Debug, Clone)]
 pub(crate) struct KnownMemberships {
     pub(crate) memberships: Memberships,
-    /// True if no membership that this member has acknowledged is missing.
+    /// True if this member remembers every membership configuration that it has acknowledged to a leader.
     pub(crate) is_complete: bool,
 }
 
-/// Decodes the memberships saved in a vote file. Returns `None` if they are absent or malformed.
+/// Decodes the membership configurations that are saved on disk next to the Raft vote. Returns `None` if they
+/// are absent or malformed.
 pub(crate) fn decode(bytes: Bytes) -> Option<Memberships> {
     Memberships::from_message(pb::Memberships::decode(bytes).ok()?)
 }
 
 impl MembershipCopy {
-    /// Loads the memberships that `wal` found in its vote files. If there were none, the copy starts empty
-    /// and is marked as incomplete.
+    /// Loads the membership configurations that `wal` has saved next to the Raft vote. If there are none, the
+    /// copy starts empty and is marked as incomplete.
     pub(crate) fn new(wal: Wal) -> MembershipCopy {
         let saved = decode(wal.memberships());
         let content = Mutex::new(KnownMemberships {
@@ -50,8 +50,8 @@ impl MembershipCopy {
         self.content.lock().clone()
     }
 
-    /// Applies `change` to the remembered memberships. If that adds or removes one, queues them for writing
-    /// to the vote files. They are not written while some may be missing.
+    /// Applies `change` to the remembered membership configurations. If that adds or removes a configuration,
+    /// saves the list next to the Raft vote, unless the list may be incomplete.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Memberships)) -> wal::Result<()> {
         let mut content = self.content.lock();
         let before = content.memberships.ids();
@@ -62,8 +62,8 @@ impl MembershipCopy {
         Ok(())
     }
 
-    /// Declares that no membership is missing any more, and resumes saving them to the vote files. Does
-    /// nothing while the log lacks an entry that it is known to have synced.
+    /// Marks the remembered membership configurations as complete again after a data loss, and resumes saving
+    /// them to disk. Does nothing while the log lacks an entry that it is known to have synced.
     pub(crate) fn resume(&self) -> wal::Result<()> {
         let synced = self.wal.doubt().and_then(|doubt| doubt.synced);
         let mut content = self.content.lock();

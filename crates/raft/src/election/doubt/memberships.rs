@@ -12,8 +12,8 @@ use kvd_base::ids::MemberId;
 use crate::adapter::type_config::{LogId, PeerNode, StoredMembership};
 use crate::transport::codec::{position_in, position_out};
 
-/// The cluster memberships that may be in force: the newest one known to be committed, and all later ones.
-/// The knowledge may come from one member or be merged from several.
+/// The Raft membership configurations that may be in effect: the newest one known to be committed, and all
+/// later ones. They may come from one member or be merged from several.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Memberships {
     committed: Option<LogId>,
@@ -23,7 +23,7 @@ pub(crate) struct Memberships {
 }
 
 impl Memberships {
-    /// Records that `entry` is committed, and that `membership` is in force at that entry.
+    /// Records that the log is committed up to `entry`, where the cluster's configuration is `membership`.
     pub(crate) fn commit(&mut self, entry: Option<LogId>, membership: &StoredMembership) {
         if entry > self.committed {
             self.committed = entry;
@@ -39,13 +39,12 @@ impl Memberships {
         }
     }
 
-    /// Adds the memberships that another member knows.
     pub(crate) fn merge(&mut self, other: &Memberships) {
         self.commit(other.committed, &other.base);
         other.later.values().for_each(|later| self.append(later));
     }
 
-    /// Returns the memberships, oldest first.
+    /// Returns the committed membership configuration, followed by the later ones.
     fn all(&self) -> impl Iterator<Item = &StoredMembership> {
         self.committed.map(|_| &self.base).into_iter().chain(self.later.values())
     }
@@ -54,12 +53,11 @@ impl Memberships {
         self.all().map(|it| *it.log_id()).collect()
     }
 
-    /// Returns the voters of each membership.
     pub(crate) fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
         self.all().flat_map(|it| it.get_joint_config())
     }
 
-    /// Returns the voters of all memberships, with their newest URLs.
+    /// Returns every member that is a voter in any of the configurations, with its newest URLs.
     pub(crate) fn voters(&self) -> BTreeMap<MemberId, PeerNode> {
         let nodes = self.all().flat_map(|it| it.membership().nodes());
         let voters = nodes.filter(|(id, _)| self.voter_sets().any(|set| set.contains(id)));

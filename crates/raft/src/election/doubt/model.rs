@@ -62,8 +62,8 @@ impl History {
         StoredMembership::new(Some(log_id(1, index as u64)), membership)
     }
 
-    /// Returns the memberships known to a member whose log ends at index `last`. That member knows every
-    /// entry to be committed except the last one.
+    /// Returns the membership configurations known to a simulated member whose log ends at index `last`. That
+    /// member knows that all its entries are committed, except the last one.
     fn memberships(&self, last: usize) -> Memberships {
         let mut memberships = Memberships::default();
         let committed = last.saturating_sub(1);
@@ -93,8 +93,9 @@ impl History {
         round.decide(doubt, &round)
     }
 
-    /// Checks the recovery decision for every way in which member 0 can lose entries, in this sequence of
-    /// membership changes and in its extensions. Returns the number of cases checked.
+    /// Simulates every way in which member 0 can lose log entries, and checks that it recovers safely. Covers
+    /// this sequence of membership changes and the longer ones that start with it. Returns the number of
+    /// cases checked.
     fn check(&self) -> usize {
         let mut cases = 0;
         let everybody = (1 << MEMBERS) - 1;

@@ -19,9 +19,10 @@ pub(super) struct Response {
     /// True if the member runs an older version of kvd, which as leader cannot catch up a follower that has
     /// lost entries.
     pub(super) is_old: bool,
-    /// False if the member runs an older version of kvd, which does not report its memberships.
+    /// False if the member runs an older version of kvd, which does not report the membership configurations
+    /// that it knows.
     pub(super) reports_memberships: bool,
-    /// True if the member may have forgotten memberships that it once acknowledged.
+    /// True if the member has lost data, and may have forgotten membership changes that it once acknowledged.
     pub(super) has_lost_memberships: bool,
 }
 
@@ -32,8 +33,8 @@ pub(super) struct Round {
     /// The member that may have lost entries and is asking the others. `responses` includes its own state.
     pub(super) asker: MemberId,
     pub(super) responses: BTreeMap<MemberId, Response>,
-    /// The cluster memberships that any member has reported so far, in this round of requests or an earlier
-    /// one.
+    /// The Raft membership configurations that any member has reported so far, in this round of requests or
+    /// an earlier one.
     pub(super) memberships: Memberships,
 }
 
@@ -50,8 +51,9 @@ pub(super) enum Step {
 }
 
 impl Round {
-    /// Decides whether the responses in this round and the `previous` one narrow down which entries the
-    /// member may have lost (`doubt`), or whether it must keep waiting.
+    /// Decides the next step for a member that may have lost the entries described by `doubt`. The voters'
+    /// responses, in this round and the previous one, may show how much of the log it must recover. If they
+    /// do not, it keeps waiting.
     pub(super) fn decide(&self, doubt: Doubt, previous: &Round) -> Step {
         if let Some(leader) = self.leader(doubt.bound.term) {
             Step::Limit(leader.last)
@@ -79,7 +81,6 @@ impl Round {
         self.responses.values().filter_map(|it| it.last).max()
     }
 
-    /// Returns the voters that have not responded.
     fn silent(&self) -> BTreeSet<MemberId> {
         let voters = self.memberships.voter_sets().flatten().copied();
         voters.filter(|id| !self.responses.contains_key(id)).collect()
@@ -93,8 +94,9 @@ impl Round {
         self.silent().is_empty() && self.knows_voters()
     }
 
-    /// Returns true if the asking member cannot have acknowledged entries under a membership that none of the
-    /// responses mention. Requires that all known voters have responded.
+    /// Returns true if the responses reveal every membership configuration under which the asking member may
+    /// have acknowledged entries, so that no voter is overlooked. Requires that all known voters have
+    /// responded.
     fn knows_voters(&self) -> bool {
         if self.memberships.voter_sets().next().is_none() {
             return false;

@@ -6,7 +6,7 @@ use std::time::Instant;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Processes {
     current: Option<u64>,
-    /// Earlier processes, the most recent one last.
+    /// The IDs of the peer's earlier processes, the most recent one last.
     past: Vec<u64>,
     /// When this member last noticed that the peer had restarted.
     pub(super) replaced: Option<Instant>,

@@ -131,8 +131,8 @@ fn goes_for_good(autopilot: &Autopilot, name: &str, desired: u32, first: u32) ->
     }
 }
 
-/// Records in the data directory that this member was removed, because at its next start no peer may be left
-/// to tell it. Always returns true.
+/// Marks the data directory as belonging to a removed member, because at the next start there may be no peer
+/// left to tell the member that it was removed. Always returns true.
 async fn left(autopilot: &Autopilot) -> bool {
     let member = &autopilot.member;
     note_removal(member).await;

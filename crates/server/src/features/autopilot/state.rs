@@ -96,7 +96,6 @@ impl MemberHistory {
 #[derive(Default)]
 struct Observations {
     members: HashMap<MemberId, MemberHistory>,
-    /// When the members were last polled.
     last_poll: Option<Instant>,
     /// The last log index at the previous poll, or zero if this member was not the leader then.
     last_index: LogIndex,

@@ -19,7 +19,6 @@ use crate::error::{Error, Result};
 /// etcd's v2 error code for a watch that starts before the oldest event in the history.
 const EVENT_INDEX_CLEARED: u32 = 401;
 
-/// The parameters of a v2 watch.
 #[derive(Clone, Debug)]
 pub struct WatchParams {
     /// The path to watch. It is normalized when the watch starts.
@@ -32,7 +31,7 @@ pub struct WatchParams {
     pub as_root: bool,
 }
 
-/// A running v2 watch. It counts in `/v2/stats/store` until it is dropped.
+/// A running v2 watch. It is included in the watcher count of `/v2/stats/store` until it is dropped.
 pub struct Watch {
     member: Arc<MemberContext>,
     /// The caller, whose permission is checked again before each event.

@@ -55,7 +55,8 @@ pub(crate) async fn campaign(
             waiting.leave().await;
             return Err(error);
         }
-        // As in etcd, the candidate stays in the queue and may campaign again.
+        // As in etcd, after any other error the candidate's key stays in the election's queue, so that it can
+        // campaign again.
         Err(error) => {
             waiting.keep();
             return Err(error);

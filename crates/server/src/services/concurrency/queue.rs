@@ -240,7 +240,8 @@ impl QueuedKeyGuard {
         &self.entry
     }
 
-    /// Marks the start of the wait. From here on, dropping also deletes a key that existed before the call.
+    /// Notes that the caller has started to wait for the lock or election. From then on, dropping the guard
+    /// deletes the queued key even if that key existed before the call.
     pub(crate) fn begin(&mut self) {
         self.gives_up = true;
     }

@@ -79,7 +79,6 @@ impl LongEvents {
         long
     }
 
-    /// Returns the total encoded size of the events, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.lengths.iter().sum::<usize>() as u64
     }

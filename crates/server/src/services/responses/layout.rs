@@ -98,7 +98,7 @@ impl Listed {
 /// Matches a transaction's operations with their large reads, which were postponed when it was applied.
 struct Gaps {
     reads: Peekable<vec::IntoIter<Deferred>>,
-    /// The position of the next operation, counting nested ones.
+    /// The zero-based number of the transaction's next operation, counting those in nested transactions.
     op: usize,
 }
 

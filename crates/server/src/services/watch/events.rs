@@ -42,7 +42,8 @@ pub(super) enum Obstacle {
 }
 
 impl Session {
-    /// Queues the response for `batch`, or returns the work that is needed for it.
+    /// Queues the watch response for `batch`. If the events are too large to encode at once or need a disk
+    /// read, returns a `Work` item for the caller to await instead.
     pub(super) fn send_events(&mut self, batch: EventBatch) -> Option<Work> {
         self.call.member.metrics.debugging_mvcc_events.inc_by(batch.events.len() as u64);
         let obstacle = self.send_short(&batch).err()?;

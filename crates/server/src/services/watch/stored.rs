@@ -59,7 +59,6 @@ impl Pages {
         Ok(Some(page))
     }
 
-    /// Returns the length of the encoded events.
     async fn measure(mut self) -> Result<u64> {
         let mut bytes = 0;
         while let Some(page) = self.next().await? {
@@ -92,7 +91,8 @@ impl Pages {
 }
 
 impl Session {
-    /// Returns the work of sending `events`, or cancels the watcher if they are already compacted.
+    /// Prepares to send a revision whose events must be read from the store, and returns a `Work` item for
+    /// the caller to await. If the events are already compacted, cancels the watcher and returns `None`.
     pub(super) fn begin_stored(&mut self, id: i64, events: StoredEvents) -> Option<Work> {
         let watcher = self.watchers.get_mut(&id)?;
         watcher.progress = watcher.progress.map(|_| false);

@@ -9,8 +9,8 @@ use prost::Message;
 use crate::apply::outcome::Applied;
 use crate::error::{Error, Result};
 
-/// How many counting steps one `CountPrefix` command runs. Each step measures a few thousand keys under a
-/// prefix that is about to get a quota.
+/// How many batches of keys one `CountPrefix` command measures, to find the size of a prefix that is about to
+/// get a quota. A batch has a few thousand keys.
 const SLICES: usize = 4;
 
 /// Returns all prefix quotas in order of prefix, each with the number of keys and bytes currently stored.
@@ -28,7 +28,6 @@ pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
     Ok(quotas)
 }
 
-/// Returns the stored quota of a prefix, or `None` if it has none.
 pub(super) fn read(store: &Store, prefix: &[u8]) -> Result<Option<QuotaRecord>> {
     store.table_get(Table::Quotas, prefix).map(decode).transpose()
 }
@@ -51,8 +50,8 @@ pub(in crate::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
     Applied::PrefixCounted
 }
 
-/// Sets or replaces a prefix quota, after measuring any keys that `count` has not reached. Forgets how far
-/// small puts have exceeded the previous quota's history limit.
+/// Sets or replaces a prefix quota, after measuring any keys that `count` has not reached. Also resets the
+/// prefix's overdraft: the bytes of small puts accepted beyond its limit on stored revisions.
 pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) -> Applied {
     let prefix = Bytes::copy_from_slice(&quota.prefix);
     let existed = store.table_get(Table::Quotas, &prefix).is_some();

@@ -37,8 +37,8 @@ const PAIR_OVERHEAD: u64 = 24;
 static WARNING_LIMIT: LogLimit = LogLimit::one_a_minute();
 
 /// Checks a transaction's writes against the prefix quotas, and fails with [`Error::OverQuota`] if one would
-/// be exceeded. On success the caller must perform the writes, because this may already have recorded them
-/// against a quota.
+/// be exceeded. On success the caller must perform the writes, because this function may already have stored
+/// their size as part of a quota's permitted excess.
 pub(in crate::apply) fn admit(
     writer: &mut Writer,
     store: &Store,

@@ -87,8 +87,8 @@ pub(in crate::apply) fn expire(txn: &mut WriteTxn<'_>, key: &Bytes) -> Outcome<(
     Ok(())
 }
 
-/// Updates `leases` with the keys that `txn` attached or detached. Returns the IDs of the leases that v2
-/// nodes no longer use. The caller must remove those leases, because each served only one node's TTL.
+/// Updates `leases` with the keys that `txn` attached or detached. Each v2 node with a TTL has a lease of its
+/// own. Returns the IDs of such leases that are no longer used, which the caller must remove.
 pub(in crate::apply) fn detach(txn: &WriteTxn<'_>, leases: &Leases) -> Vec<i64> {
     leases.change(txn.lease_changes());
     txn.lease_changes()
@@ -184,7 +184,7 @@ impl Action<'_, '_> {
 
     fn set(&mut self, path: Bytes) -> Result<V2Event, Refusal> {
         if self.request.refresh {
-            // A refresh keeps the value of the node, which must exist.
+            // A v2 refresh resets only the TTL, so the node must exist and its value is reused.
             let node = tree::look_up(self.txn, &path)?;
             self.request.value = node.value;
         }
@@ -230,7 +230,7 @@ impl Action<'_, '_> {
         }
         let mut missing = Vec::new();
         for ancestor in tree::ancestors(path) {
-            // Nothing exists below a missing directory.
+            // Skip the lookup once an ancestor is missing, because nothing can exist below it.
             let node = if missing.is_empty() { tree::find(self.txn, &ancestor)? } else { None };
             match node {
                 Some(node) if node.dir => {}

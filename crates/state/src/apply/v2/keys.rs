@@ -53,7 +53,6 @@ pub fn depth(path: &[u8]) -> usize {
     path.iter().filter(|byte| **byte == b'/').count()
 }
 
-/// Returns `directory/name`.
 pub fn join(directory: &[u8], name: &[u8]) -> Bytes {
     [directory, b"/", name].concat().into()
 }

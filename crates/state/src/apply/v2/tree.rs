@@ -15,7 +15,6 @@ use crate::apply::range::{View, decode};
 pub enum Refusal {
     /// A v2 API error for the client. Every member produces the same one.
     Refused(V2Error),
-    /// The store could not be read.
     Store(Error),
 }
 

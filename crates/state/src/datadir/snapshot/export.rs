@@ -49,8 +49,9 @@ impl Export {
             ));
         }
         let mut tables = content.tables().to_vec();
-        // A standby that has locked its clients out keeps its users hidden, so put them back. If that fails
-        // for lack of a root user, export the tables anyway: the restore turns authentication off.
+        // A standby cluster that cannot fetch current users locks clients out by emptying its user table, so
+        // put the saved users back. If none of them has the role `root`, export the tables anyway: the
+        // restore then turns authentication off.
         unlock_tables(&mut tables);
         let mut planner = Planner::default();
         let mut buckets = Vec::new();
@@ -215,7 +216,8 @@ fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
     Ok(pairs)
 }
 
-/// Returns the same as [`storage_version`](crate::apply::storage_version), from `content`.
+/// Returns the etcd storage version to write into the snapshot. It follows the same rule as
+/// [`storage_version`](crate::apply::storage_version).
 fn storage_version(content: &Content) -> Bytes {
     content
         .tables()

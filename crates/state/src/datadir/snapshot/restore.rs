@@ -231,8 +231,9 @@ impl Import {
             }
         }
         if entries.iter().any(|(table, ..)| matches!(table, Table::Quotas | Table::RateLimits)) {
-            // Require a protocol level that older kvd versions refuse to start with. They would ignore the
-            // quotas and rate limits, and apply writes that other members reject.
+            // Older kvd versions would ignore the restored quotas and rate limits, and apply writes that
+            // other members reject. Store a protocol level (feature version) at which those versions refuse
+            // to start.
             entries.push(level_entry(LIMITS_LEVEL));
         }
         Ok(builder.finish(&entries, position)?)
