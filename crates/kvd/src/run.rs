@@ -203,7 +203,6 @@ impl Run<'_> {
         client_listeners.iter().for_each(ClientListener::emit);
         info!("ready to serve client requests");
         self.print_addresses();
-        self.notifier.report(Activity::Serving);
     }
 
     /// Describes what [`start::prepare`] is doing if it takes long.

@@ -5,7 +5,7 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use kvd_state::datadir::{directories, identity, log_location};
 use kvd_telemetry::audit;
 use rustix::fs::Access;
@@ -45,6 +45,11 @@ pub fn run(settings: &Settings) -> Result<String> {
     if has_data {
         // Without the store, this assumes peers that could replace a deleted log.
         log_location::check(config, None, true)?;
+        // A start repairs a store whose engine cannot be read.
+        if let Ok(Some(stored)) = kvd_mvcc::engine_of(&config.member_dir().join("store")) {
+            let wanted = config.store.engine;
+            ensure!(stored == wanted, "the store uses {stored}, but --storage-engine is {wanted}");
+        }
         return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -120,6 +120,23 @@ fn receive_until(supervisor: &UnixDatagram, wanted: &str) -> Result<Vec<String>>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_without_its_first_copy_is_not_reported_as_started() -> Result<()> {
+    let unused = Port::reserve()?;
+    let source = format!("--follow=http://127.0.0.1:{}", unused.number());
+    let mut cluster = Cluster::prepare(1, &[&source])?;
+    let socket = cluster.folder().join("notify");
+    let supervisor = UnixDatagram::bind(&socket)?;
+    supervisor.set_read_timeout(Some(SOON))?;
+    cluster.members[0].set_variable("NOTIFY_SOCKET", socket.display());
+    cluster.spawn(0)?;
+    let mut messages = receive_until(&supervisor, "STATUS=refusing clients")?;
+    // A member that has started no longer extends its timeout.
+    messages.extend(receive_until(&supervisor, "EXTEND_TIMEOUT")?);
+    ensure!(!messages.contains(&"READY=1".to_owned()), "{messages:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn systemd_is_told_whenever_the_quorum_is_missing() -> Result<()> {
     const NO_QUORUM: &str = "STATUS=waiting for a quorum: 2 of the 2 voting members";
     let mut cluster = Cluster::prepare(2, &[])?;
