@@ -20,7 +20,8 @@ impl<const N: usize> Int<N> {
     #[inline]
     fn get(self) -> i64 {
         let mut bytes = [0; 8];
-        bytes[..N].copy_from_slice(&self.0);
+        // Unlike `copy_from_slice`, this needs no call to `memcpy` in a development build.
+        *bytes.first_chunk_mut().expect("N is at most 8") = self.0;
         i64::from_le_bytes(bytes)
     }
 }
