@@ -22,7 +22,7 @@ pub struct Report {
     pub waits_for_take_over: bool,
     /// The age of the oldest change that a restore may lack, or 0 if there is none.
     pub age_seconds: i64,
-    /// Whether an audit of the destination has found the backup restorable. Older members omit it.
+    /// True if an audit of the destination has found the backup restorable. Older members omit it.
     pub is_checked: Option<bool>,
     /// True if a restore would contain every change that this member has applied.
     pub is_complete: bool,
@@ -102,7 +102,7 @@ pub struct Verification {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailedAction {
-    /// What was attempted, such as `upload changes`.
+    /// The action that failed, such as `upload changes`.
     pub action: String,
     /// The error message.
     pub error: String,

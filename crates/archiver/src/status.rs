@@ -41,7 +41,7 @@ pub(crate) struct Finding {
     pub(crate) needs_history: bool,
 }
 
-/// Whether the last upload can be restored.
+/// The verdict on whether the last upload can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Restorability {
     /// No audit has checked this history, or none since a command failed.

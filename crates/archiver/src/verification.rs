@@ -24,7 +24,7 @@ use crate::uploader::{LISTED_LATE, Uploader, head};
 
 /// Number of tries to find a state that can be compared.
 const ATTEMPTS: usize = 3;
-/// How long a verification waits for memory, and the time between its checks.
+/// The limit on a verification's wait for memory, and the time between its checks.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
 /// The folder in the member's directory that a killed verification of 0.2.0 has left.

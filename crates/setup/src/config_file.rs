@@ -616,7 +616,8 @@ mod tests {
             assert_eq!(parsed(&text).expect(&text).misspelled(), []);
             let text = format!("peer-transport-security: {{{key}, {tls}}}");
             let error = parsed(&text).expect_err(&text).to_string();
-            assert!(error.contains(&format!("did you mean {correct}?")), "{error}");
+            let hint = error.trim_end_matches(" It also requires cert-file and trusted-ca-file");
+            assert!(hint.ends_with(&format!("did you mean {correct}?")), "{error}");
         }
         for (keys, is_accepted) in [
             ("peer-cert-file: c, cert-file: c", true),

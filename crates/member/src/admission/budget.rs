@@ -33,7 +33,7 @@ use super::reclaim::Reclaimer;
 use super::refusal::Overload;
 use crate::limits;
 
-/// How often a request that waits for memory rereads the process's size. Polling is needed because the
+/// The interval at which a request that waits for memory rereads the process's size. It polls because the
 /// allocator returns freed memory to the system late, without notice.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the allocator to return freed memory before a large range response is rejected as too

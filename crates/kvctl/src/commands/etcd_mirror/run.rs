@@ -103,7 +103,7 @@ struct Mirror<'s> {
     compacted: i64,
     /// How often etcd's revision has changed unexpectedly since the last outage.
     overtaken: u32,
-    /// Whether a go-back has fenced kvd, but has not completed the handover.
+    /// True if a go-back has fenced kvd, but has not completed the handover.
     is_pausing: bool,
     /// Leases that only etcd has, and the revision of kvd by which their keys are deleted.
     ended_leases: (i64, Vec<i64>),
