@@ -15,7 +15,7 @@ pub const TIE_REMEDY: &str = "Start all members, so that a majority can determin
 /// The way out for a member that may have lost log entries, if no leader can bring it up to date.
 pub const DOUBT_REMEDY: &str = "Start the other members. Only if they are permanently lost, or a majority \
     has lost entries, restore a backup or start the member with the newest log once with \
-    --force-new-cluster. Both lose the writes that the chosen copy lacks.";
+    --force-new-cluster. Either way, writes missing from that backup or log are lost.";
 /// The first step after a quorum loss.
 pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \
     still be serving clients on the other side of a partition.";
@@ -25,7 +25,7 @@ pub const CHECK_DESTINATION: &str = "`kvctl backup status` shows the last failur
                                      destination. If it is a missing directory, mount or create it.";
 /// The steps that make a store smaller.
 pub const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
-    need, and drop the history with `kvctl compaction now`";
+    need, and discard old revisions with `kvctl compaction now`";
 
 impl Condition {
     /// Makes a condition that was checked and holds.
@@ -126,7 +126,7 @@ fn quote_path(path: &Path) -> String {
 /// Returns the steps that give a member a new disk.
 pub fn replacement(member: &Member) -> String {
     let command = replace_command(&member.name, member.id);
-    format!("{command} does that, and prints the flags for its next start")
+    format!("run {command}, which prints the flags to start the new member with")
 }
 
 /// Returns the command that replaces a member, in backquotes.

@@ -147,10 +147,11 @@ impl Backup {
                 "If that cluster was lost, stop all members and move their data directories away: \
                  they contain the writes made since this start. Then start a single member (with \
                  autopilot, all members) with `--restore-from={url} --restore-history={history}`. \
-                 Otherwise run `kvutl restore {url} --history={history} {flags}` for each member, \
+                 Alternatively, run `kvutl restore {url} --history={history} {flags}` for each member, \
                  with its own name, URLs and directories. On Kubernetes, run \
-                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. If it was not lost, give \
-                 this cluster a different --backup-to. Only if you will never need its data, delete its \
+                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. If that cluster still exists, \
+                 give this cluster a different --backup-to. \
+                 Only if you will never need its data, delete its \
                  backup, which may be the last copy, with `kvutl backup delete {url} --history={history}`."
             ),
         )

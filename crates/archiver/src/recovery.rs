@@ -112,8 +112,7 @@ impl Recovery {
         for note in &point.warnings {
             tracing::warn!(
                 note,
-                "a warning about the state that would be restored from the backup: see \
-                the note field"
+                "before you restore this backup, check the warning in the note field"
             );
         }
         tracing::info!(
@@ -214,8 +213,8 @@ impl Recovery {
                 tracing::warn!(
                     chosen = history.name,
                     passed_over = %older,
-                    "the backup history being restored has replaced another one. If a restore drill \
-                     wrote it, restore again and select the other one with --restore-history"
+                    "the destination has backups from several clusters. If the chosen backup came from a \
+                     restore drill, restore again and select the right one with --restore-history"
                 );
             }
         }
@@ -224,7 +223,7 @@ impl Recovery {
                 Ok(more) => histories.extend(more),
                 // The user may restore from a replica because that destination is down.
                 Err(error) => {
-                    tracing::warn!(%error, "cannot look for a newer backup history in --backup-to")
+                    tracing::warn!(%error, "cannot check whether --backup-to has a newer backup; continuing")
                 }
             }
         }
@@ -304,8 +303,8 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
     }
     Err(StartError::Config(format!(
         "this member was one of {} in the cluster that wrote the backup history {history}, and the \
-         others may still have their data. If they do, run {}, and start this member with the flags \
-         that it prints. If all data is lost, add --restore-history={history}",
+         other members may still have their data. If they do, do not restore: run {}, and start this \
+         member with the flags that it prints. If all data is lost, add --restore-history={history}",
         members.len(),
         kvd_api::health::replace_command(&config.name, 0)
     )).into())

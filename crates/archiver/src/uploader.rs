@@ -159,8 +159,8 @@ impl Uploader {
                 tracing::debug!(
                     after = state.revision,
                     compacted,
-                    "this member has compacted changes that the backup lacks: leaving their upload to \
-                     another member"
+                    "this member has already compacted revisions that are not backed up, so another \
+                     member must upload them"
                 );
                 self.backup.status.note_stuck(state);
                 // Success would clear the report of an outage that continues.
@@ -207,7 +207,8 @@ impl Uploader {
             && !self.repository.histories().await?.contains(&state.history)
         {
             return Err(Error::Backup(format!(
-                "this member's backup destination does not contain the history {}",
+                "this member's backup destination does not contain the cluster's backup history {}: \
+                 give all members the same --backup-to",
                 state.history
             )));
         }

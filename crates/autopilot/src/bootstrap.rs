@@ -526,7 +526,8 @@ fn held_back(this: &ThisMember, round: &Round, others: &[&PeerIdentity]) -> Opti
     match round.desired {
         Desired::Unasked => None,
         Desired::Unknown => Some(
-            "the desired number of members is unknown: no cluster is created until it can be read"
+            "the desired number of members is unknown: no cluster is created until the replica count \
+             can be read"
                 .to_owned(),
         ),
         Desired::Count(desired) if answering * 2 > desired as usize => None,

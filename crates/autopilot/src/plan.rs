@@ -228,20 +228,21 @@ fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, 
         let desired = view.desired.unwrap_or(0);
         if member.answers() {
             let why = format!(
-                "the desired size is {desired}: this surplus member will be removed once its \
-                 process is stopped"
+                "the desired cluster size is {desired}, which excludes this member: it will be removed \
+                 once its process is stopped"
             );
             return Some(Err(why));
         }
         if silent < policy.leave_after {
             let why = format!(
-                "the desired size is {desired} and it is unreachable: it will be removed after {} s",
+                "the desired cluster size is {desired}, and this extra member is unreachable: it will \
+                 be removed after {} s",
                 policy.leave_after.as_secs()
             );
             return Some(Err(why));
         }
         let why = format!(
-            "the desired size is {desired}, and it has not answered for {} s",
+            "the desired cluster size is {desired}, and this extra member has not answered for {} s",
             silent.as_secs()
         );
         return Some(Ok(act_on(member, Kind::Leave, why)));
@@ -288,15 +289,16 @@ fn one_too_many(view: &View, policy: &Policy, member: &Member) -> Option<Result<
     let seconds = member.unreachable_for.as_secs();
     if longest.id != member.id {
         let why = format!(
-            "the desired size is {desired}, not {all}, but {} has been unreachable for longer",
+            "the desired cluster size is {desired}, not {all}, but {} is first in line for removal: it \
+             has been unreachable for longer",
             longest.called()
         );
         return Some(Err(why));
     }
     if member.unreachable_for < policy.leave_after {
         let why = format!(
-            "the desired size is {desired}, not {all}, and it is unreachable: it will be removed \
-             after {} s",
+            "the desired cluster size is {desired}, not {all}, and this member is unreachable: it will \
+             be removed after {} s",
             policy.leave_after.as_secs()
         );
         return Some(Err(why));
@@ -305,7 +307,8 @@ fn one_too_many(view: &View, policy: &Policy, member: &Member) -> Option<Result<
         kind: Kind::Leave,
         id: member.id,
         why: format!(
-            "the desired size is {desired}, not {all}, and it has not answered for {seconds} s"
+            "the desired cluster size is {desired}, not {all}, and this member has not answered for \
+             {seconds} s"
         ),
     }))
 }
@@ -391,7 +394,8 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
     }
     if healthy < quorum(voters) {
         return Err(format!(
-            "without it, {healthy} of {voters} voters would be reachable, but a quorum needs {}",
+            "without this member, {healthy} of {voters} voters would be reachable, but a quorum needs \
+             {}",
             quorum(voters)
         ));
     }
@@ -433,7 +437,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
         == Some(true)
     {
         return Admission::Wait(format!(
-            "the desired size is {}, which does not include {}",
+            "the desired cluster size is {}, which does not include {}: scale up to let it join",
             view.desired.unwrap_or(0),
             who.name
         ));
@@ -457,7 +461,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
         view.members.iter().filter(|member| member.learner).map(Member::called).collect();
     if learners.len() >= learners_max {
         return Admission::Wait(format!(
-            "{} must be promoted first: at most {learners_max} learners at a time",
+            "{} must be promoted first: the cluster allows at most {learners_max} learners at a time",
             learners.join(", ")
         ));
     }
@@ -484,8 +488,9 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
     }
     if old.answers() {
         return Admission::Refuse(format!(
-            "{called} (member {:x}) is still running with its own disk: either there are two members \
-             with one name, or the old process has only just exited",
+            "{called} (member {:x}) is still running with its own disk, so it cannot be replaced. If it \
+             has only just exited, try again. Otherwise there are two members with one name: rename the \
+             new one",
             old.id
         ));
     }

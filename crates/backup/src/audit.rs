@@ -193,7 +193,8 @@ impl Auditor {
         for (mark, written) in planner.lost() {
             if written >= start && !is_marked(catalog, mark.id) {
                 self.repository.mark(&self.history, mark).await?;
-                findings.push(format!("objects of the segment {:016x} are missing", mark.id));
+                findings
+                    .push(format!("some objects of backup segment {:016x} are missing", mark.id));
             }
         }
         let locked: HashSet<u64> = self.locked_for_checks(catalog).await?;

@@ -64,7 +64,8 @@ pub enum Error {
     Undecryptable(String),
     /// An object is not encrypted, although a key was given.
     #[error(
-        "{0} is not encrypted, although a key was given: if it is older than the key, add --allow-unencrypted"
+        "{0} is not encrypted, although a key was given: if it was written before \
+         encryption was enabled, add --allow-unencrypted"
     )]
     Unencrypted(String),
     /// The key file cannot be used.

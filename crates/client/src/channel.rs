@@ -229,7 +229,9 @@ impl Balancer {
         connection.liveness.silence(check, check_others).await;
         connection.failed();
         connection.explain_loss(
-            "the member stopped responding, while another member still responds".to_owned(),
+            "the member stopped responding, so its connection was dropped; another member still \
+             responds"
+                .to_owned(),
         )
     }
 

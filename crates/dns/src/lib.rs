@@ -64,5 +64,5 @@ pub fn names_of(address: IpAddr) -> Lookup<'static, String> {
 fn resolver() -> Result<TokioResolver, String> {
     TokioResolver::builder_tokio()
         .and_then(|builder| builder.build())
-        .map_err(|error| format!("the system's resolver is not usable: {error}"))
+        .map_err(|error| format!("the system's DNS configuration cannot be used: {error}"))
 }

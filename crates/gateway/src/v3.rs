@@ -176,7 +176,7 @@ pub(crate) async fn respond(gateway: Arc<Gateway>, request: Request) -> Response
         Err(error) => Err(error),
     };
     outcome.unwrap_or_else(|error| {
-        tracing::debug!(path, %error, "a call through the gateway failed");
+        tracing::debug!(path, %error, "a gRPC call through the gateway failed");
         error.into_response()
     })
 }

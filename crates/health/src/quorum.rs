@@ -41,8 +41,8 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
             .to_owned()
     } else if view.reports_leader() {
         problem = format!("{answering}, but one of them has a leader: the cluster may be serving");
-        "Run this command again with a member that has a leader in --endpoints. `kvctl endpoint status \
-         --cluster` shows which ones do."
+        "Find a member that has a leader with `kvctl endpoint status --cluster`. Then run this command \
+         again with that member in --endpoints."
             .to_owned()
     } else if let Some(recovery) = &view.recovery {
         runbook = RECOVERY_RUNBOOK;

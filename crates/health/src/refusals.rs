@@ -19,10 +19,10 @@ pub fn refused_member(member: &str, replace: &str, refusals: &[(String, PeerRefu
         "Upgrade kvd on this member to the version that the others run.".to_owned()
     } else {
         format!(
-            "If the others are still serving, and `kvctl member list` there shows this member, replace it: \
-             point --endpoints at one of them, and run {replace}. Keep its data directory, because it may \
-             hold writes that they lack. Otherwise start any stopped members, and do not change any data \
-             before you have read the runbook."
+            "If the others are still serving, and their `kvctl member list` shows this member, replace \
+             it: point --endpoints at one of them, and run {replace}. Keep its data directory, because \
+             it may hold writes that they lack. Otherwise start any stopped members, and do not change \
+             any data before you have read docs/incidents.md#members-refuse-each-other."
         )
     };
     Finding {

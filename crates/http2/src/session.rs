@@ -400,7 +400,7 @@ impl<H: Handler> Session<H> {
         };
         started.block.extend_from_slice(frame.payload);
         if started.block.len() > BLOCKS_MAX * self.options.head_bytes_max as usize {
-            let what = "the headers are far too large";
+            let what = "the headers far exceed the size limit";
             return Err(Error::of(Reason::EnhanceYourCalm, what));
         }
         if frame.has(flag::END_HEADERS) {

@@ -196,8 +196,8 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. }
             if NotServing::decode(message) == Some(NotServing::Repairing) =>
         {
-            return "This member needs a healthy member to repair its data: start the others, and point \
-                --endpoints at one of them.\n"
+            return "This member's data is damaged, and it needs a healthy member to repair its data: start \
+                the others, and point --endpoints at one of them.\n"
                 .to_owned();
         }
         Error::Etcd { message, .. }
@@ -229,7 +229,7 @@ fn is_about_tls(reason: &str) -> bool {
 }
 
 /// The error of a full store, a full disk and a full memory is the same.
-const WHICH_LIMIT: &str = "If a member has run out of disk space or memory, adding more is enough. \
+const WHICH_LIMIT: &str = "If a member has run out of disk space or memory, you only need to give it more. \
     `kvctl doctor` shows which limit was reached.";
 
 /// Advice for a response that ends in the middle.

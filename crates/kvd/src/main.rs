@@ -138,8 +138,8 @@ fn reasons(error: &anyhow::Error) -> String {
 fn sandbox_hint(error: &anyhow::Error) -> &'static str {
     // systemd sets the variable for each service.
     if std::env::var_os("INVOCATION_ID").is_some() && error.chain().any(is_denied) {
-        "; the directory must belong to the user of the service, and the unit must not protect it: see \
-         ReadWritePaths= and ProtectHome= in `systemctl edit kvd`"
+        "; the directory must belong to the user of the service, and the systemd unit must allow \
+         writing to it: see ReadWritePaths= and ProtectHome= in `systemctl edit kvd`"
     } else {
         ""
     }

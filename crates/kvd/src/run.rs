@@ -422,9 +422,9 @@ fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Resul
         Some(Ending::Damaged(_)) => return Ok(Exit::Restart),
         Some(Ending::Failed(failure)) => anyhow::bail!("{failure}"),
         Some(Ending::Removed) => info!(
-            remedy = "save a snapshot first if the cluster may lack some of its writes. To join again, move \
-                      its data directory away, and use the flags that `kvctl member replace` or \
-                      `kvctl member add` has printed",
+            remedy = "if this member may hold writes that the cluster lacks, save a snapshot of its \
+                      data first. To join again, move its data directory away, and use the flags that \
+                      `kvctl member replace` or `kvctl member add` has printed",
             "the member was removed from the cluster and is exiting"
         ),
         None => {}

@@ -119,7 +119,9 @@ pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<
         {
             "write the new password into --follow-password-file on all members first"
         }
-        Request::AuthUserDelete(delete) if delete.name == user => "delete it after the cutover",
+        Request::AuthUserDelete(delete) if delete.name == user => {
+            "delete the user after the cutover"
+        }
         Request::AuthUserRevokeRole(revoke) if revoke.name == user && revoke.role == ROOT_ROLE => {
             "revoke the role after the cutover"
         }

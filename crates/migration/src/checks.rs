@@ -201,7 +201,7 @@ pub(crate) fn phase(migration: &Migration) -> Condition {
             ("the copy is incomplete".to_owned(), "see kvctl follow status")
         }
         Phase::Fencing | Phase::Lifting => {
-            ("another cutover is under way".to_owned(), "wait for it to finish")
+            ("another cutover is under way".to_owned(), "wait for that cutover to finish")
         }
         Phase::Open => (
             format!("this cluster has already taken over, at revision {}", last_copied(&state)),
@@ -243,8 +243,8 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
     };
     if let Some(alarm) = alarms.iter().find(|alarm| !fence::is_own(migration, alarm)) {
         let cause = format!("the source cluster has the alarm {}", alarm.alarm().as_str_name());
-        let remedy = "if another cluster has taken over from it, follow that one; otherwise remove the cause \
-                      and disarm the alarm";
+        let remedy = "if another cluster has taken over from the source, point --follow at that cluster; \
+            otherwise remove the cause and disarm the alarm";
         return Condition::bad(NAME, cause, remedy);
     }
     let questions = source.members.iter().map(|member| async move {
@@ -256,7 +256,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
     let full = tasks::join_all(questions).await.into_iter().flatten().next();
     let cause =
         full.map(|endpoint| format!("the store of {endpoint} has nearly reached its quota"));
-    Condition::checked(NAME, cause, "compact and defragment it first")
+    Condition::checked(NAME, cause, "compact and defragment the source cluster first")
 }
 
 /// Fails if the cutover would take long.

@@ -58,7 +58,8 @@ pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
             return std::future::pending().await;
         };
         if let Err(error) = download::clean(&migration) {
-            tracing::warn!(%error, "a copied snapshot could not be removed");
+            tracing::warn!(%error, "cannot delete a leftover snapshot of the source cluster; it still \
+                uses disk space");
         }
         tokio::select! {
             () = lead_in_each_term(&migration, source) => {}

@@ -178,7 +178,7 @@ async fn open(
         users::wait_until_current(migration, client, USERS_WAIT)
     )?;
     if users_are_current == Some(false) {
-        return Err(failed("users or roles have just changed: try again"));
+        return Err(failed("the source cluster's users or roles have just changed: try again"));
     }
     let took = started.elapsed();
     if !open_at(migration, fencing, revision, leases).await? {
@@ -230,7 +230,7 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
              account (--follow-user or --follow-cert)".to_owned()
         }
         Err(_) if source.check_endpoints().is_err() => format!(
-            "the source cluster may still run, because no endpoint leads to it ({}): {}",
+            "the source cluster may still run, but no endpoint leads to it ({}): {}",
             source.identity.skipped_endpoints().join("; "),
             checks::CORRECT_FOLLOW
         ),
@@ -290,7 +290,8 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         }
         let Some(source) = &migration.source else {
             return Err(failed(
-                "the source cluster's fence cannot be lifted: start the members with --follow again",
+                "the source cluster's fence cannot be lifted, so its writes stay blocked: \
+                 start the members with --follow again",
             ));
         };
         if state.changed {
@@ -306,7 +307,7 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         match timeout(migration.member.config.request_timeout(), lifted).await {
             Ok(_) => Ok(()),
             Err(_) => Err(failed(
-                "the source cluster does not answer: it will resume once it is reachable",
+                "the source cluster does not answer: its writes will be unblocked once it is reachable",
             )),
         }
     })

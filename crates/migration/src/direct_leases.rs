@@ -169,7 +169,7 @@ async fn describe(client: &Client, statuses: &[PolledMember], id: i64) -> Result
     Ok(match unknown {
         None => format!("{lease}, and not through this cluster"),
         Some(it) => format!(
-            "{lease}, or through member {}, which does not answer or needs an update",
+            "{lease}, either directly or through member {}, which does not answer or needs an update",
             member_name(&it.member)
         ),
     })

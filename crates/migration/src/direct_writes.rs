@@ -125,7 +125,8 @@ async fn classify(migration: &Migration) -> Result<()> {
             let statuses = members::ask_all(member, StandingRequest::default()).await?;
             if last_round.elapsed() > FORWARDED_AGE_MAX / 2 {
                 return Err(failed(
-                    "the members may no longer remember which writes they forwarded to the source cluster",
+                    "polling the members took too long: they may no longer remember which writes they \
+                     forwarded to the source cluster",
                 ));
             }
             pending.remove_forwarded(&statuses);

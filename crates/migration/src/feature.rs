@@ -83,8 +83,9 @@ impl Migration {
         let obstacle = self.notes.obstacle.lock().clone();
         let locked = (self.owns_data() && users::is_locked(self)).then(|| {
             format!(
-                "clients are refused until the users and roles are copied, which needs an account with the \
-                 role root there (--follow-user and --follow-password-file, or --follow-cert). If the source \
+                "clients are refused until the users and roles are copied, which needs an account with \
+                 the role root on the source cluster \
+                 (--follow-user and --follow-password-file, or --follow-cert). If the source \
                  cluster is lost, {}",
                 users::rescue_steps(self)
             )
@@ -308,7 +309,7 @@ impl Reporter for Migration {
             Condition::bad(
                 CONDITION,
                 cause,
-                "Start it with the same --follow… flags as the other members.",
+                "Start this member with the same --follow… flags as the other members.",
             )
         } else if self.check_has_copy().is_err() {
             Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")

@@ -68,8 +68,9 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     is_silent.store(answer.is_none(), Ordering::Relaxed);
     if is_refused {
         return Err(failed(
-            "the source cluster refuses the account of this cluster, so its fence is not checked: stop its \
-             members, or give --follow-password-file the password that is valid there",
+            "the source cluster refuses the account of this cluster, so its fence is not checked and it \
+             may accept writes again: stop its members, or put the source cluster's password into \
+             --follow-password-file",
         ));
     }
     // A source cluster that does not answer was stopped, as it should be.
@@ -144,7 +145,8 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
     let now = migration.following.state();
     if now.number == state.number && now.keeps_fence {
         tracing::warn!(
-            "the fence of the source cluster was lifted: raising it again; run `kvctl follow finish` to stop this"
+            "the fence of the source cluster was lifted: raising it again to block writes there; \
+             run `kvctl follow finish` to stop this"
         );
         fence::raise(migration, client, state.number).await?;
     }
@@ -156,8 +158,8 @@ async fn check_no_holder(migration: &Migration, source: &SourceCluster) -> Resul
     let obstacle = match source.nearest_member().await {
         Ok((client, _)) => held_leases::describe(migration, client).await?,
         Err(kvd_client::Error::DeadlineExceeded) => Some(
-            "the source cluster is connected but does not answer, so it may have lease holders: stop its \
-             members, and try again"
+            "the source cluster is connected but does not answer, so clients may still be renewing leases \
+             on it: stop its members, and try again"
                 .to_owned(),
         ),
         Err(_) => None,

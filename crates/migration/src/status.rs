@@ -103,7 +103,8 @@ async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i6
     let last = revision_of(client).await.map_err(source_error)?;
     // A copy that has stopped has its reason in the status.
     if let Err(error) = direct_writes::wait_classified(migration, last).await {
-        tracing::debug!(%error, "the count of direct writes to the source cluster is incomplete");
+        tracing::debug!(%error, "the count of writes that bypassed this cluster and went to the source \
+            cluster is incomplete");
     }
     Ok(migration.notes.ledger.borrow().count(first, last))
 }

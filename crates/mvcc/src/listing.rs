@@ -68,7 +68,7 @@ impl LongRange {
         if left > 0 {
             return Err(Error::Engine {
                 action: "finish reading a range",
-                message: "the remaining keys were compacted: read faster, or use pagination".into(),
+                message: "the revision was compacted during the read: retry with pagination".into(),
             });
         }
         Ok(())

@@ -147,7 +147,8 @@ impl LogStore {
         let voted = self.wal.vote().map_or(0, |vote| vote.term);
         if voted < term {
             return Some(format!(
-                "this member has voted in term {term}, but its log has no vote after term {voted}"
+                "a peer saw this member vote in term {term}, but the newest vote on its disk is from \
+                 term {voted}"
             ));
         }
         let last = last?;

@@ -119,8 +119,10 @@ fn stopped(context: &NodeContext) {
     context.status.send_modify(|status| {
         // openraft reports why it stopped, unless it panicked.
         if status.running && status.fault.is_none() {
-            status.fault =
-                Some("consensus stopped unexpectedly; look for a panic in the log".to_owned());
+            status.fault = Some(
+                "consensus stopped unexpectedly; look for a panic in the member's log output"
+                    .to_owned(),
+            );
         }
         status.running = false;
         status.leader = None;

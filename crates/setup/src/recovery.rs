@@ -27,9 +27,10 @@ pub async fn restore_alone(
     check_alone(config.initial_cluster.len())?;
     ensure!(
         !is_called(ports, 2 * config.election_timeout + CONNECT).await?,
-        "--restore-from: a running cluster is contacting this member, so only this member's data is lost. \
-         Run {}, and start it without --restore-from and with the flags that the command prints. To \
-         restore anyway and lose the writes since the backup, stop the other members first",
+        "--restore-from: a running cluster is contacting this member, so only this member's data is lost, \
+         and no restore is needed. Run {}, and start this member without --restore-from and with the flags \
+         that the command prints. To restore anyway and lose the writes since the backup, stop the other \
+         members first",
         kvd_api::health::replace_command(&config.name, 0)
     );
     // With the same IDs as after an earlier restore, members of that cluster could take this one for theirs.

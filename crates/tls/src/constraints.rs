@@ -71,7 +71,8 @@ pub(crate) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) ->
     let subtrees = constraints.permitted.len() + constraints.excluded.len();
     if names.len().saturating_mul(subtrees) > COMPARISONS_MAX {
         return Err(refusal(
-            "the certificate has too many names to check its CA's name constraints: issue it with fewer".into(),
+            "the certificate has too many names to check its CA's name constraints: issue it with fewer \
+             subjectAltName entries".into(),
         ));
     }
     for name in names {

@@ -290,7 +290,7 @@ pub(crate) fn open_segment(options: &Options, number: u64) -> Result<Segment> {
     let header = SegmentHeader::decode(&bytes[..read], &path, options.identity())?;
     if header.number != number {
         let what = format!(
-            "the header has segment number {:x}, but the file name {number:x}",
+            "the header has segment number {:x}, but the file name says {number:x}",
             header.number
         );
         return Err(Error::corrupt(&path, 0, what));

@@ -97,8 +97,8 @@ impl History {
             .collect();
         if ends.len() > 1 {
             return Err(Error::Unreachable(format!(
-                "two clusters have written to history {name}, because one was copied with its data. Choose \
-                 a branch: {}",
+                "two clusters have written to history {name} of the backup, because one is a clone of the \
+                 other. Choose a branch: {}",
                 ends.join(", or ")
             )));
         }
@@ -126,7 +126,7 @@ impl History {
                     let revision = plan.revision;
                     let index = plan.segments.last().map_or(0, |last| last.segment.index);
                     warnings.extend(skipped.iter().map(|error| {
-                        format!("{error}. Other objects in the backup were used instead")
+                        format!("{error}. The restore used other objects in the backup instead")
                     }));
                     match restore(plan) {
                         Ok(output) => {
@@ -209,7 +209,7 @@ fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<
         .ok()
         .filter(|id| catalog.segments.iter().any(|stored| stored.segment.id == *id))
         .ok_or_else(|| {
-            Error::Unreachable(format!("{flag} {text:?} is not a branch of history {name}"))
+            Error::Unreachable(format!("{flag} {text:?} is not a branch of backup history {name}"))
         })
 }
 

@@ -295,9 +295,9 @@ impl Planner {
             );
         };
         let reason = if revision > Some(newest) {
-            "the backup ends before it"
+            "the backup ends before that revision"
         } else {
-            "changes before it are missing in the backup"
+            "some earlier changes are missing in the backup"
         };
         let what = match revision {
             Some(revision) => format!("revision {revision} cannot be restored"),

@@ -145,9 +145,10 @@ impl Query {
         } else if self.wants_initial && self.operation != Operation::Watch {
             "initial requires a watch: write ?prefix&watch&initial"
         } else if self.wants_initial && self.revision != 0 {
-            "initial cannot be combined with revision: remove revision, or resume with Last-Event-ID"
+            "the parameter initial cannot be combined with revision: remove \
+             revision, or resume with Last-Event-ID"
         } else if self.wait.is_some() && self.revision != 0 {
-            "wait cannot be combined with revision: write ?wait=30s&after=REVISION"
+            "the parameter wait cannot be combined with revision: write ?wait=30s&after=REVISION"
         } else {
             return Ok(());
         };

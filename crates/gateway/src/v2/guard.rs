@@ -38,7 +38,7 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Caller> {
         Err(status) => {
             tracing::warn!(
                 reason = status.message(),
-                "refused a v2 request: cannot log in as root"
+                "refused a v2 request: the client's login as root failed"
             );
             None
         }

@@ -138,7 +138,8 @@ fn check_log(
     }
     if let Some(doubt) = log.doubt {
         let text = format!(
-            "it may have lost {doubt}, and the member is waiting to recover from the other members"
+            "the write-ahead log may have lost {doubt}, and the member is waiting to recover from the \
+             other members"
         );
         report.wrong("log", &text)?;
     }
@@ -272,8 +273,8 @@ fn check_position(
         return report.wrong(
             "applied index",
             &format!(
-                "the store has entries of term {term}, but the write-ahead log has not reached \
-                that term"
+                "the store has entries of term {term}, but the write-ahead log has not reached that term: \
+                 the log may be older than the store"
             ),
         );
     }
@@ -281,7 +282,9 @@ fn check_position(
     let more = match last.checked_sub(index) {
         Some(0) => "all of the log".to_owned(),
         Some(left) => format!("{left} entries of the log follow"),
-        None => "the log ends before this index and will continue from it".to_owned(),
+        None => {
+            "the log ends before the applied index, and will continue from that index".to_owned()
+        }
     };
     report.good("applied index", &format!("{index}, term {term}: {more}"))
 }

@@ -43,8 +43,8 @@ async fn delete(
     if let Some(written) = catalog.last_written().filter(|written| !force && now - written < IN_USE)
     {
         return Err(Failure::new(format!(
-            "history {history} has an upload from {}, so a cluster may still use it: add --force to delete \
-             it permanently, even though it may be that cluster's only backup",
+            "history {history} has an upload from {}, so a cluster may still use it as its only backup: \
+             add --force to delete this backup history permanently",
             time(written)
         )));
     }

@@ -122,9 +122,9 @@ fn warn_of_log(args: &Save, applied: u64) {
                 tracing::warn!(
                     entries = last - applied,
                     "the log has entries that the store and this snapshot lack, because the member was \
-                     killed; if the member can still be started, start it and use kvctl snapshot save. \
-                     If it was removed, start a copy of its directory with --force-new-cluster, on \
-                     other ports and without --backup-to"
+                     killed; if the member can still be started, start it and use kvctl snapshot save. If \
+                     the member was removed from its cluster, start a copy of its data directory with \
+                     --force-new-cluster, on other ports and without --backup-to"
                 );
             }
         }

@@ -195,7 +195,7 @@ impl Reader {
                 // If an earlier file is incomplete, the checksum in the next file does not match.
                 Ok(None) if !is_last || is_zero(&bytes[at..]) => return Ok(()),
                 Ok(None) => Broken {
-                    what: "the log ends here, but more data follows".to_owned(),
+                    what: "the log's records end at this offset, but more data follows".to_owned(),
                     may_be_torn: true,
                 },
                 Err(broken) => broken,

@@ -58,7 +58,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
             let index = monitor.check_index(&member).await;
             let disarmed = monitor.disarm_if_room(&member).await;
             if let Err(error) = disks.and(index).and(disarmed) {
-                tracing::debug!(%error, "the NOSPACE alarm could not be changed; trying again");
+                tracing::debug!(%error, "cannot check free space or update the NOSPACE alarm; trying again");
             }
         }
     })

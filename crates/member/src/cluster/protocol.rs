@@ -73,7 +73,7 @@ async fn start_at_newest(member: &MemberContext) {
             && !statuses.is_empty()
             && let Err(error) = propose_level(member, &statuses, level).await
         {
-            tracing::debug!(%error, "the new cluster is below the newest protocol level; trying again");
+            tracing::debug!(%error, "cannot raise the new cluster's protocol level; trying again");
         }
         sleep(FOUNDING_INTERVAL).await;
     }

@@ -69,7 +69,7 @@ impl MemberContext {
         let mut conditions = self.judge_figures().unwrap_or_else(|error| {
             vec![Condition::bad(
                 "store",
-                format!("the records of {} cannot be read: {error}", self.config.name),
+                format!("the store of {} cannot be read: {error}", self.config.name),
                 check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
             )]
         });

@@ -70,8 +70,8 @@ pub(crate) fn is_locked(migration: &Migration) -> bool {
 /// Returns the way to open a locked copy whose source cluster is lost.
 pub(crate) fn rescue_steps(migration: &Migration) -> &'static str {
     if migration.member.auth.view().unlocked().is_some() {
-        "stop its members, and run `kvctl follow take-over --old-cluster-lost --force` as root, with the last \
-         password that this copy knew"
+        "stop its members, and run `kvctl follow take-over --old-cluster-lost --force` as root, with the \
+         last password that was copied from the source cluster"
     } else {
         "this copy has no root user: stop a member, and open its data with `kvutl snapshot save` and `kvutl \
          snapshot restore`"
@@ -256,7 +256,10 @@ pub(crate) async fn copy(migration: &Migration, client: &Client) -> Result<bool>
     }
     confirmed?;
     let users = download::read(migration, client, read).await?;
-    tracing::info!(revision = users.revision, "copying users and roles again");
+    tracing::info!(
+        revision = users.revision,
+        "copying users and roles again from the source cluster"
+    );
     propose_step(migration, Step::Users(users)).await
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn greet(
         sniffed = tokio::time::timeout(limit, sniff(stream)) => sniffed,
         () = stop.drain.cancelled() => return None,
         () = ticket.evicted() => {
-            debug!("connection closed: it sent no data, and newer connections needed the room");
+            debug!("connection closed to make room for newer ones: it sent no data");
             return None;
         }
     };

@@ -33,7 +33,8 @@ fn advice(error: &io::Error) -> &'static str {
             "; no interface of this host has that address: use one of its addresses, or 0.0.0.0"
         }
         io::ErrorKind::PermissionDenied => {
-            "; ports below 1024 and other users' directories need privileges: choose another"
+            "; ports below 1024 and other users' directories need privileges: choose another port or \
+             socket path"
         }
         io::ErrorKind::NotFound => "; the socket's directory does not exist: create it",
         _ => "",

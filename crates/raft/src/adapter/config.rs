@@ -32,11 +32,11 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         // term.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(to_millis(limits.round_trip_max())),
+        // Campaigning starts disabled. `NodeContext::allow_elections` enables it once this member is fit to
+        // lead.
+        enable_elect: false,
         // Let openraft catch up a follower whose log has shrunk. The transport reports a shrunken log only if
         // the follower itself knows that it may have lost entries; see doubt.rs.
-        enable_elect: false,
-        // The transport tells openraft that a follower has lost entries only if that follower is in doubt;
-        // see doubt.rs.
         allow_log_reversion: Some(true),
         // Disable openraft's detection of quorum loss, because it mistakes distant followers for lost ones.
         // quorum.rs does the check instead.

@@ -89,10 +89,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut replies = self.stream_append(stream::iter([request]), option).await?;
-        replies
-            .next()
-            .await
-            .ok_or_else(|| NetworkError::from_string("the stream ended without a reply"))?
+        replies.next().await.ok_or_else(|| {
+            NetworkError::from_string("the replication stream ended without a reply from the peer")
+        })?
     }
 
     fn stream_append<'s, S>(
@@ -231,7 +230,9 @@ fn check_append_connection(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
 /// [backlog](crate::transport::append::backlog)). More data would only pile up behind its slow disk.
 fn check_backlog(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.backlog.is_outstanding() {
-        return Err(Unreachable::from_string("the member has not answered earlier requests"));
+        return Err(Unreachable::from_string(
+            "replication is paused until the member answers earlier requests",
+        ));
     }
     Ok(())
 }

@@ -136,7 +136,9 @@ fn best_successor(
     let best = voters()
         .filter(|id| !tried.contains(id))
         .max_by_key(|id| (preference(context, *id), progress.get(id).copied().flatten()))
-        .ok_or_else(|| Error::Membership("no other voter is running".into()))?;
+        .ok_or_else(|| {
+            Error::Membership("no other voter is running to take over leadership".into())
+        })?;
     tried.insert(best);
     Ok(best)
 }

@@ -222,7 +222,7 @@ impl Applier {
         if index == expected {
             return Ok(());
         }
-        let what = format!("entry {index} was to be applied, but entry {expected} is next");
+        let what = format!("cannot apply log entry {index} out of order: entry {expected} is next");
         Err(self.fault(&Fault::new(what)))
     }
 
@@ -344,8 +344,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         };
         if let Some(applied) = self.applied.filter(|applied| last.index < applied.index) {
             return Err(self.fault(&Fault::new(format!(
-                "the leader's snapshot ends at entry {}, but entry {} is applied: the leader has lost \
-                 committed entries",
+                "the leader's snapshot ends at entry {}, but this member has already applied entry {}: \
+                 the leader has lost committed entries",
                 last.index, applied.index
             ))));
         }

@@ -101,7 +101,7 @@ pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> St
                  transfer was blocking a compaction. The transfer will restart. If this keeps \
                  happening, raise --quota-backend-bytes, enlarge the disk or remove the member"
             );
-            return internal("snapshot: the sender has cancelled it");
+            return internal("snapshot: the sender has cancelled the transfer");
         }
     }
 }

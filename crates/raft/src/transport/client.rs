@@ -352,9 +352,10 @@ impl Peer {
                 urls = self.urls.lock().join(","),
                 sender = sender.map(tracing::field::display),
                 lost = what,
-                "the disk of a member was replaced by an older copy, or loses synced data. If the \
-                 sender is another host, it is a clone: just stop the clone. Otherwise replace the \
-                 member: `kvctl member replace {peer}` does that, and prints the flags for its next start"
+                "a member has lost synced data, for example because its disk was replaced by an older \
+                 copy. If the sender's address is not that member's host, a clone is running there: \
+                 stop the clone. Otherwise replace the member with `kvctl member replace {peer}`, which \
+                 prints the flags for its next start"
             );
         }
     }
@@ -485,7 +486,8 @@ impl Peer {
                 peer = format!("{:x}", self.id),
                 urls = self.urls.lock().join(","),
                 protocol_level = level,
-                "a member is below the cluster's protocol level, so it gets no data: update kvd on it"
+                "a member's version of kvd is too old for the cluster's protocol level, so it gets no \
+                 data: update kvd on it"
             );
         }
         theirs >= level

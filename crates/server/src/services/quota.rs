@@ -53,8 +53,9 @@ fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
     if !limits_history || matches!(compaction, AutoCompaction::Periodic(_)) {
         return "";
     }
-    "once the history limit is reached, puts are refused until a compaction, and this member does not \
-     compact by time: unless a client compacts, start all members with --auto-compaction-mode=periodic \
+    "once the quota's limit on old revisions is reached, puts are refused until a compaction, \
+     and this member does not compact by time: \
+     unless a client compacts, start all members with --auto-compaction-mode=periodic \
      --auto-compaction-retention=5m"
 }
 

@@ -388,7 +388,9 @@ impl<'a> Bootstrapper<'a> {
                     .set_phase(Phase::Refused, &format!("{to}, but the leader refuses: {reason}"));
             }
             Ok(JoinReply::Renew) => {
-                tracing::info!("this disk belonged to a former member: joining as a new member");
+                tracing::info!(
+                    "this data directory belonged to a former member: joining as a new member"
+                );
                 self.disk.renew()?;
                 let nonce = self.disk.nonce();
                 self.board.set_answer(|response| {

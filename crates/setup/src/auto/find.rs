@@ -173,7 +173,11 @@ impl Find for Finder {
             };
             peer.ok_or_else(|| {
                 let sources: Vec<String> = self.sources.iter().map(Source::to_string).collect();
-                let why = format!("no member at {} has this peer URL", sources.join(", "));
+                let why = format!(
+                    "no member at {} has this peer URL: check --discovery-dns, and that the \
+                    member is running",
+                    sources.join(", ")
+                );
                 io::Error::new(io::ErrorKind::NotFound, why)
             })
         })

@@ -158,8 +158,8 @@ pub async fn has_been_bootstrapped(
     if !failures.is_empty() {
         info!(
             failures = failures.join("; "),
-            "cannot confirm with all members that this member has never been started; this is normal \
-             while a new cluster starts"
+            "cannot confirm with all members that this member has never been started, because some could \
+             not be queried; this is normal while a new cluster starts"
         );
     }
     Ok(state)

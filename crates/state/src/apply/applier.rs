@@ -226,7 +226,7 @@ impl StateMachine for Applier {
             self.parts.writer.end_entry(entry.index.0);
         }
         let after = self.parts.store.current_revision();
-        assert!(after >= before, "the revision went back from {before} to {after}");
+        assert!(after >= before, "the store's revision went back from {before} to {after}");
         let index = position.index;
         self.parts.writer.commit(store_position(position));
         (self.parts.on_applied)(index);

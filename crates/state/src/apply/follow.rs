@@ -333,7 +333,8 @@ impl Following {
             }
             None => {
                 return Err(Failure::broken(
-                    "the log has a migration step that this version does not know: update this member",
+                    "the Raft log has a migration step \
+                     that this version does not know: update this member",
                 ));
             }
         };

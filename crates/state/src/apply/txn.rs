@@ -194,7 +194,10 @@ type Choices<'a> = slice::Iter<'a, bool>;
 fn next(choices: &mut Choices<'_>) -> Outcome<bool> {
     match choices.next() {
         Some(choice) => Ok(*choice),
-        None => Err(Failure::broken("a transaction has no recorded comparison result")),
+        None => Err(Failure::broken(
+            "cannot choose a transaction's branch: its comparisons were not \
+            evaluated",
+        )),
     }
 }
 

@@ -127,7 +127,9 @@ impl Auth {
         let revision = store.table_get(Table::Auth, REVISION);
         let revision = match revision.as_deref().map(<[u8; 8]>::try_from) {
             Some(Ok(bytes)) => u64::from_be_bytes(bytes),
-            Some(Err(_)) => return Err(Error::Internal("the auth revision is damaged".into())),
+            Some(Err(_)) => {
+                return Err(Error::Internal("the stored auth revision is damaged".into()));
+            }
             None => 0,
         };
         let users = read_all::<authpb::User>(store, Table::AuthUsers, "user")?;

@@ -207,7 +207,11 @@ impl Point {
             format!("leases, users and roles are those of revision {revision}, the closest one recorded in the backup")
         });
         let leases = (self.added_leases > 0).then(|| {
-            format!("leases that restored keys refer to were missing from the backup at this revision and were granted again: {}", self.added_leases)
+            format!(
+                "some restored keys use leases that the backup lacks at this revision; leases that \
+                were granted again: {}",
+                self.added_leases
+            )
         });
         let alarms = self
             .replay

@@ -253,7 +253,8 @@ pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> R
     }
     Err(StartError::Config(format!(
         "{url} has the newer history {newer}, which may continue the chosen one and cannot be read: \
-         {cause}. To discard its changes, choose the last state before it with `--restore-history={chosen} \
+         {cause}. To discard that newer series of backups, restore the older data \
+         with `--restore-history={chosen} \
          --restore-{at}`, or remove it with `kvutl backup delete {} --history={}`",
         shell_word(url.to_string()),
         shell_word(&newer.name)

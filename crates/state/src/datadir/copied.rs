@@ -72,8 +72,8 @@ pub async fn check_backup(
 /// that writes may be lost.
 pub fn accept(config: &Config) -> Result<()> {
     tracing::warn!(
-        "the files of this member were most likely copied while it ran: it starts as with \
-         --force-new-cluster, and acknowledged writes may be lost"
+        "the files of this member were most likely copied while it ran: it starts as a new single-member \
+         cluster, as with --force-new-cluster, and acknowledged writes may be lost"
     );
     Checks::update(config, |checks, now| checks.started_from_copy = Some(now));
     identity::write_durably(&path(config), b"")

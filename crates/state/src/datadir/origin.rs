@@ -110,7 +110,8 @@ pub fn read(member_dir: &Path) -> Result<Option<u64>> {
         Ok(text) => u64::from_str_radix(text.trim(), 16).map(Some).map_err(|_| {
             StartError::Identity {
                 path,
-                what: "the file is damaged: remove it if this member has served its cluster before"
+                what: "the file is damaged: remove it if this member has served its cluster before. It \
+                    only verifies that all members started from the same data"
                     .to_owned(),
             }
             .into()

@@ -140,8 +140,8 @@ pub(super) fn migration(config: &Config) -> String {
     let others = match config.initial_cluster.len() {
         0 | 1 => "",
         _ => {
-            ". All members must begin with the same data: for each one, convert the etcd member with the \
-             newest log"
+            ". All members must begin with the same data: create every kvd member from the etcd member \
+             with the newest log"
         }
     };
     format!(

@@ -254,8 +254,8 @@ impl Space {
         if let Err(error) = fs::remove_file(&self.reserve_file)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, file = %self.reserve_file.display(), "cannot delete the disk space \
-                reserve file");
+            tracing::warn!(%error, file = %self.reserve_file.display(), "cannot delete member/reserve to \
+                free disk space; the start may fail on a full disk");
         }
     }
 

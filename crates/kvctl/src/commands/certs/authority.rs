@@ -139,7 +139,7 @@ impl Authority {
         let (der, certificate) = read_certificate(&file, 0)?;
         if !kvd_tls::has_issued(&self.der, &der) {
             return Err(failed(&file)(
-                "it was signed by another CA: move it out of this directory",
+                "it was signed by another CA, not by ca.crt: move the certificate out of this directory",
             ));
         }
         let addresses = certificate.addresses.iter().map(ToString::to_string);
@@ -207,7 +207,7 @@ impl Authority {
         let file = path(&self.dir, CA, "crt");
         if !kvd_tls::has_issued(&self.der, &self.der) {
             return Err(failed(&file)(
-                "it is not self-signed: renew it with the CA that issued it",
+                "this CA certificate is not self-signed: renew it with the CA that issued it",
             ));
         }
         self.renew(CA, DAY * CA_DAYS)?;

@@ -71,8 +71,8 @@ async fn forwarding_hint(session: &Session, cluster: bool) -> String {
     match &hidden.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {
         "" => String::new(),
         names => format!(
-            "These members are running, but their URLs are not reachable from here: {names}. `kvctl \
-             doctor` can check the health and data of all members through any reachable member.\n"
+            "These members are running, but their URLs are not reachable from this machine: {names}. \
+             `kvctl doctor` can check the health and data of all members through any reachable member.\n"
         ),
     }
 }

@@ -111,8 +111,9 @@ fn other_endpoints(
     let endpoints: Vec<String> = voters().filter_map(|it| it.url.clone()).collect();
     if endpoints.is_empty() {
         refuse(format!(
-            "only {} is reachable from this machine, and it exits when it is removed: specify another \
-             member with --endpoints, or forward another member's port",
+            "only {} is reachable from this machine, and that member exits once it is removed, so kvctl \
+             could not add it again: specify another member with --endpoints, or forward another member's \
+             port",
             old.name
         ))
     } else {

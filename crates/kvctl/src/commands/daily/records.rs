@@ -156,11 +156,11 @@ fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
     {
         None => return Ok(()),
         Some(Ambiguity::Base64) => format!(
-            "the key {key} and all others may be base64: add --encoding=base64 if etcdctl printed \
+            "the key {key} and all others may be base64-encoded: add --encoding=base64 if etcdctl printed \
              them, or --encoding=text to write them as they are"
         ),
         Some(Ambiguity::KeysOnly) => format!(
-            "the key {key} and all others have no value: get them without --keys-only, or add \
+            "the key {key} and all others have no value: repeat the `get` without --keys-only, or add \
              --encoding=base64 to write empty values"
         ),
     };

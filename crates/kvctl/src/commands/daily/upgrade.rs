@@ -23,7 +23,7 @@ pub(crate) async fn upgrade(
     };
     let status = response.map_err(|error| match error.code() {
         Some(Code::Unimplemented) => Failure::error(
-            "this member is not upgraded to a release that supports this command: upgrade kvd on it, or \
+            "this member is not upgraded to a release that supports this command: upgrade the member, or \
              point --endpoints at another member",
         ),
         _ => error.into(),

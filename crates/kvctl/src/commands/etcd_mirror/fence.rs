@@ -150,7 +150,7 @@ impl Guard<'_> {
         let last = header.revision;
         if last >= first {
             report +=
-                &format!(" It accepted revisions {first} to {last}, which etcd does not have.");
+                &format!(" kvd accepted revisions {first} to {last}, which etcd does not have.");
         }
         Ok(report)
     }

@@ -29,9 +29,9 @@ const MIRROR_WAIT: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(10);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
-const STILL_FENCED: &str = "kvd may still be fenced, and reject writes. To go back, remove the cause and \
-    run this command again. To stay on kvd, make sure that no client uses etcd, stop the mirror, and run \
-    `kvctl alarm disarm` on kvd.\n";
+const STILL_FENCED: &str = "kvd may still be fenced, and reject writes. To go back to etcd, fix the \
+    reported error and run this command again. To stay on kvd, make sure that no client uses etcd, stop \
+    the mirror, and run `kvctl alarm disarm` on kvd.\n";
 
 pub(super) async fn go_back(
     kvd: &Side,
@@ -148,7 +148,7 @@ impl Handover<'_> {
         if let Some(alarm) = answer.alarms.first() {
             return Err(fail(
                 format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
-                "Remove its cause, run `etcdctl alarm disarm`, and try again.",
+                "Fix the cause of the alarm, run `etcdctl alarm disarm`, and try again.",
             ));
         }
         let client = &self.kvd.client;
@@ -157,7 +157,8 @@ impl Handover<'_> {
         let members = client.member_list(false).await.at(self.kvd)?.members;
         if kvd_health::fence(&alarms, &members).is_some() {
             return Err(fail(
-                "kvd is fenced for another cluster, which may be accepting writes",
+                "kvd is fenced for another cluster: a cutover made kvd read-only, and that cluster may be \
+                 accepting writes",
                 "Use that cluster. If no client has moved to it, stop it, and run `kvctl alarm disarm` on kvd.",
             ));
         }
@@ -194,7 +195,7 @@ impl Handover<'_> {
                     format!(
                         "lease {id:016x} has a TTL of {original} s in kvd, but {copied} s in etcd"
                     ),
-                    "Its ID was used twice. Revoke the lease in kvd, or restore etcd again.",
+                    "The same lease ID was granted twice. Revoke the lease in kvd, or restore etcd again.",
                 )),
                 _ => Ok(()),
             }
@@ -289,8 +290,12 @@ impl Handover<'_> {
             )));
         }
         let compared = timeout(FENCED_MAX, tail.reach(revision)).await;
-        compared
-            .unwrap_or_else(|_| Err(Stop::Retry("etcd's last revisions cannot be read".to_owned())))
+        compared.unwrap_or_else(|_| {
+            Err(Stop::Retry(
+                "etcd's latest revisions could not be read in time to compare them with kvd's"
+                    .to_owned(),
+            ))
+        })
     }
 
     /// Lifts the fence, unless a client may have used etcd.
@@ -298,7 +303,10 @@ impl Handover<'_> {
         let kvd = self.kvd;
         self.check_no_own_write(tail).await?;
         if fence::is_raised(kvd, &self.handed_over).await? {
-            return Err(fail("another go-back has told the clients to move to etcd", ""));
+            return Err(fail(
+                "another run of `kvctl mirror go-back` has told the clients to move to etcd",
+                "",
+            ));
         }
         kvd.client.alarm_disarm(&self.pausing).await.at(kvd)?;
         Ok(())
@@ -317,8 +325,8 @@ impl Handover<'_> {
         if history::oldest_revision(etcd, last).await? > last {
             return Err(fail(
                 format!(
-                    "kvd was handed over at revision {last}, which etcd has compacted, so the two cannot be \
-                     compared"
+                    "kvd was handed over at revision {last}, which etcd has compacted, so kvd and etcd \
+                     cannot be compared"
                 ),
                 "If the clients use this etcd, there is nothing left to do. Otherwise keep kvd's data.",
             ));

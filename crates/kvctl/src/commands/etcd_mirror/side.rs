@@ -179,7 +179,7 @@ pub(super) async fn check_pair(kvd: &Side, etcd: &Side) -> Step<Status> {
     let report = match kvd.client.report(Subject::Follow).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
             return Err(fail(
-                "--endpoints does not lead to kvd",
+                "--endpoints does not lead to kvd members",
                 "Pass kvd's members in --endpoints, and etcd's members as the argument.",
             ));
         }

@@ -123,7 +123,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                 DigestVerdict::Same { is_complete: true } => agreed_index = index,
                 DigestVerdict::Same { .. } | DigestVerdict::Majority => {}
                 DigestVerdict::Minority => {
-                    let detail = format!("the digests differ after log entry {index}");
+                    let detail = format!("the members' data hashes differ after log entry {index}");
                     return Damage::new(DamageKind::Minority, detail);
                 }
                 DigestVerdict::Tie { .. } => {
@@ -184,7 +184,7 @@ async fn compare(member: &MemberContext, index: LogIndex) -> Result<DigestVerdic
     }
     let verdict = verdict(own, &votes);
     if verdict == DigestVerdict::Minority {
-        tracing::error!(index = index.0, ?own, others = ?votes, "this member's digest is in the minority");
+        tracing::error!(index = index.0, ?own, others = ?votes, "this member's data hash is in the minority");
     }
     Ok(verdict)
 }

@@ -116,9 +116,10 @@ impl Monitor {
         let name = &self.member.config.name;
         match *self.verdict.lock() {
             DigestVerdict::Same { .. } | DigestVerdict::Majority => Condition::good(NAME),
-            DigestVerdict::Unknown => {
-                Condition::unknown(NAME, format!("no member has compared its data with {name}"))
-            }
+            DigestVerdict::Unknown => Condition::unknown(
+                NAME,
+                format!("the data of {name} has not been compared with that of another member"),
+            ),
             DigestVerdict::Minority | DigestVerdict::Tie { .. } => Condition::bad(
                 NAME,
                 format!("the data of {name} differs from that of other members"),
@@ -137,7 +138,7 @@ impl Monitor {
         };
         let repair = checks.last_repair.filter(|repaired| *repaired >= found);
         let text = format!(
-            "{name} found at {} that {kind}{}; in total it has had {} and {}",
+            "{name} found at {} that {kind}{}; its damage checks have led to {} and {} in total",
             date(found),
             repair.map_or_else(String::new, |time| format!(", and repaired it at {}", date(time))),
             counted(checks.findings, "finding"),
@@ -199,7 +200,10 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
                     match tasks::spawn_blocking(move || save_spare(&saving)).await {
                         Ok(Ok(())) => saved = Some(peers),
                         failure => {
-                            tracing::debug!(?failure, "cannot save the members' URLs; trying again")
+                            tracing::debug!(
+                                ?failure,
+                                "cannot save the members' URLs for use in a repair; trying again"
+                            )
                         }
                     }
                 }

@@ -96,7 +96,7 @@ fn record(monitor: &Monitor, store: &Store) {
         for damage in &findings.problems {
             tracing::error!(
                 damage,
-                "found damage: this member keeps serving and rewrites the segment"
+                "found damage: this member keeps serving and rewrites the segment file that is damaged"
             );
             checks.findings += 1;
             checks.last_finding = Some((now, DamageKind::Store));

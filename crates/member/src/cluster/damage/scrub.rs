@@ -48,7 +48,10 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                 match finding(&error) {
                     Some(damage) => return damage,
                     None => {
-                        tracing::warn!(%error, "the scrub did not finish, so some files are unverified")
+                        tracing::warn!(
+                            %error,
+                            "the scrub did not finish, so some data files were not checked for damage"
+                        )
                     }
                 }
             }

@@ -120,7 +120,10 @@ impl RenewalRecording {
                 match renewals::declare(member, term, renewals).await {
                     Ok(()) => *self = RenewalRecording::Declared,
                     Err(error) => {
-                        tracing::debug!(%error, "cannot announce that a quorum records lease renewals")
+                        tracing::debug!(
+                            %error,
+                            "cannot tell future leaders that a quorum keeps lease renewal times"
+                        )
                     }
                 }
             }
@@ -191,8 +194,12 @@ async fn checkpoint(member: &MemberContext, term: Term) {
             ..LeaseCheckpoint::default()
         };
         if let Err(error) = member.propose(command::Request::LeaseCheckpoint(checkpoint)).await {
-            // The next checkpoint follows after one interval. A failover before then only extends the leases.
-            tracing::warn!(%error, "the remaining lease TTLs could not be replicated");
+            // No retry is needed, because another checkpoint follows after one interval. A failover before
+            // then only makes the leases live longer.
+            tracing::warn!(
+                %error,
+                "the remaining lease TTLs could not be replicated; a failover may extend leases"
+            );
             return;
         }
         drop(gate);

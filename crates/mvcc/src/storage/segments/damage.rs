@@ -185,7 +185,7 @@ impl Segments {
             }
             if is_guessed {
                 finding +=
-                    "; if the key name itself is damaged, the real key keeps its earlier value";
+                    "; this key name may be damaged too, and then the real key keeps its earlier value";
             }
             left_out.push(change.summary.key);
             findings.push(finding);

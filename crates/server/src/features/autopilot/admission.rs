@@ -20,7 +20,7 @@ pub fn identity(autopilot: &Autopilot) -> PeerIdentity {
     let mut peer_urls = config.peer_urls.clone();
     peer_urls.sort();
     let members = apply::members(&member.store).unwrap_or_else(|error| {
-        tracing::error!(%error, "the member records cannot be read");
+        tracing::error!(%error, "the member list cannot be read from the store");
         Vec::new()
     });
     let leader = match member.raft.leader() {
@@ -79,7 +79,9 @@ pub async fn join(autopilot: &Autopilot, request: &JoinRequest) -> JoinReply {
             }
         }
     }
-    JoinReply::Wait { reason: "the cluster's membership has just changed".to_owned() }
+    JoinReply::Wait {
+        reason: "the cluster's membership has just changed, so the join must be retried".to_owned(),
+    }
 }
 
 fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
@@ -153,7 +155,9 @@ async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply
     let error = done.as_ref().err().map_or_else(String::new, ToString::to_string);
     match decided {
         None => done.map(|_| {
-            Some(JoinReply::Wait { reason: "the member records cannot be read".to_owned() })
+            Some(JoinReply::Wait {
+                reason: "the member list cannot be read from the store".to_owned(),
+            })
         }),
         // A member with this ID has started before, so the joining member has lost its data and needs a new
         // ID.

@@ -55,7 +55,9 @@ async fn plan_and_act(autopilot: &Autopilot) {
     let status = member.status();
     let view = match view(autopilot, &status) {
         Ok(view) => view,
-        Err(error) => return tracing::error!(%error, "the member records cannot be read"),
+        Err(error) => {
+            return tracing::error!(%error, "the member list cannot be read from the store");
+        }
     };
     let leads = status.role == Role::Leader && autopilot.has_polled();
     let metrics = &member.metrics;

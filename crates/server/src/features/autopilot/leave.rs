@@ -64,7 +64,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
         );
         return false;
     }
-    let why = format!("the desired size is {desired}, and its process was told to stop");
+    let why = format!("the desired member count is {desired}, and this member was told to stop");
     tracing::info!(reason = why, name, "this member is leaving the cluster permanently");
     loop {
         match members::change(member, Change::Remove(member.member_id)).await {
@@ -125,7 +125,7 @@ fn goes_for_good(autopilot: &Autopilot, name: &str, desired: u32, first: u32) ->
     match view(autopilot, &autopilot.member.status()) {
         Ok(view) => plan::goes_for_good(&view, name, desired, first),
         Err(error) => {
-            tracing::error!(%error, "the member records cannot be read");
+            tracing::error!(%error, "the member list cannot be read from the store");
             false
         }
     }

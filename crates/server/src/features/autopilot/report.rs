@@ -35,7 +35,7 @@ pub fn report(autopilot: &Autopilot) -> Status {
     let view = match view(autopilot, &raft) {
         Ok(view) => view,
         Err(error) => {
-            report.reason = format!("the member records cannot be read: {error}");
+            report.reason = format!("the member list cannot be read from the store: {error}");
             return report;
         }
     };

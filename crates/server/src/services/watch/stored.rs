@@ -79,8 +79,7 @@ impl Pages {
                     Ok(Some((pieces, (pages, left))))
                 }
                 _ => {
-                    let text =
-                        "kvd: a compaction removed events during sending: start the watch again";
+                    let text = "kvd: a compaction removed events that were being sent: start the watch again";
                     let status = passed_on(Code::Unavailable, text.to_owned());
                     Err(Error::Peer(Box::new(status)))
                 }

@@ -203,7 +203,8 @@ impl Import {
             source.copy(&mut builder, &mut entries)?;
         if !unlock_tables(&mut entries) {
             tracing::warn!(
-                "the data comes from a locked standby that had no root user, so authentication is \
+                "the data comes from a locked standby (one that was refusing all clients) that had no \
+                 root user, so authentication is \
                  off in the restored store: add root and run `kvctl auth enable` before clients \
                  reach it"
             );

@@ -156,11 +156,14 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     let steps = match newest(survivors) {
         Some(Newest::Survivor(survivor)) => survivor.recovery_steps(),
         Some(Newest::Backup) => format!(
-            "The newest copy is the backup: it is ahead of every survivor. Stop all members, and \
-             keep their data directories. Then start a single member (with autopilot, all members) \
-             with an empty data directory and `--restore-from={url}`, the destination in --backup-to."
+            "The newest copy is the backup: it is ahead of every surviving member. Stop all members, and \
+             keep their data directories. Then start a single member (with autopilot, all members) with an \
+             empty data directory and `--restore-from={url}`, the destination in --backup-to."
         ),
-        None if has_backup => format!("{NO_CHOICE} `kvutl backup list {url}` lists the histories."),
+        None if has_backup => format!(
+            "{NO_CHOICE} `kvutl backup list {url}` lists the histories: each \
+            cluster that has backed up there has its own."
+        ),
         None => NO_CHOICE.to_owned(),
     };
     format!(

@@ -28,8 +28,9 @@ const REPLACE_STRAY: &str = "If a member without a leader belongs to the serving
     --endpoints at the serving cluster, and run `kvctl member replace NAME`. Keep its data directory, \
     because it may hold writes that the cluster lacks.";
 const CHOOSE_DATA: &str = "If these members were meant to form one cluster, stop the clients, and save a \
-    snapshot of each cluster: any of them may hold the only copy of some writes. Then follow the runbook. \
-    If a serving cluster already lists the stray member, `kvctl member replace NAME` there is enough.";
+    snapshot of each cluster: any of them may hold the only copy of some writes. Then follow \"The members \
+    form separate clusters\" in docs/incidents.md. If a serving cluster already lists the member that \
+    split off, you only need to run `kvctl member replace NAME` against that cluster.";
 
 /// The responses of all endpoints. Empty if there is only one, which the examination itself covers.
 pub(super) struct Endpoints(Vec<Answer>);

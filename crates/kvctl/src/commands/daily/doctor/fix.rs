@@ -99,7 +99,10 @@ async fn disarm(
     for contact in roster::contacts(client).await?.iter().filter(|it| it.is_running()) {
         let name = contact.name();
         let Some((status, report)) = contact.status().zip(report_of(before, contact)) else {
-            return notify(to, &format!("NOSPACE was not disarmed: {name} cannot be checked"));
+            return notify(
+                to,
+                &format!("NOSPACE was not disarmed: {name} cannot be checked for free space"),
+            );
         };
         let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA));
         let is_machine_full = (contact.inspection.iter())

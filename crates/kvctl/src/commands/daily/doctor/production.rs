@@ -113,9 +113,10 @@ fn check_initial_cluster(member: &MemberSettings) -> Option<Finding> {
                 member.name,
                 escape::line(&names)
             ),
-            "Its data directory was created for a single member, so the list is ignored. If the others are \
-             running, each may have its own data: run this command again with all of them in --endpoints. \
-             Otherwise add them with `kvctl member add`, or remove them from the list.",
+            "This member's data directory was created for a single member, so --initial-cluster is \
+             ignored. If the other listed members are running, each may have its own data: run this \
+             command again with all of them in --endpoints. Otherwise add them with `kvctl member add`, or \
+             remove them from the list.",
         )
     })
 }
@@ -200,7 +201,8 @@ fn check_spelling(member: &MemberSettings) -> impl Iterator<Item = Finding> {
         Finding::new(
             format!("{} ignores the setting {}", member.name, escape::line(&name)),
             format!(
-                "Remove it, or check what it would change and write {} instead. Then restart the member.",
+                "Remove the misspelled setting, or correct it to {} after checking what that would change. \
+                 Then restart the member.",
                 escape::line(&correct)
             ),
         )

@@ -67,7 +67,8 @@ async fn of_locked_copy(client: &Client) -> Option<Finding> {
     let report = client.with_token(None).report(Subject::Follow).await.ok()?;
     let status: kvd_api::follow::Status = serde_json::from_str(&report).ok()?;
     (!status.trouble.is_empty()).then(|| Finding {
-        problem: format!("this --follow cluster is not serving clients: {}", escape::line(&status.trouble)),
+        problem: format!("this cluster follows a source cluster (--follow), and is not serving clients: \
+            {}", escape::line(&status.trouble)),
         remedy: "Keep this cluster's data, because it may be the last copy. `kvctl follow status` shows \
             its state."
             .into(),

@@ -62,7 +62,7 @@ fn failed(error: kvd_backup::Error) -> Failure {
 /// Returns the name of the history that a cluster writes, or the reason why it is not known.
 async fn own_history(client: &Client) -> Result<String, Failure> {
     let status: Report = read_report(&client.report(Subject::Backup).await?)?;
-    status.history.ok_or_else(|| Failure::error("it has written no continuous backup"))
+    status.history.ok_or_else(|| Failure::error("the cluster has written no continuous backup"))
 }
 
 /// Returns the cluster's own history if a destination has it among several.
@@ -89,7 +89,8 @@ async fn default_history(
     notify(
         to,
         &format!(
-            "Reading this cluster's backup history {name}. Use --backup-history to choose another: {others}"
+            "Reading this cluster's backup history {name}. The destination also has backups of other \
+             clusters; choose one with --backup-history: {others}"
         ),
     )?;
     Ok(Some(name))
@@ -153,8 +154,8 @@ impl Backup {
         match own_history(client).await {
             Ok(own) if own == self.history.name => None,
             Ok(own) => Some(format!(
-                "Warning: this cluster writes the backup history {own}. The backup being read is from \
-                 another cluster, or from before a restore."
+                "Warning: this cluster writes the backup history {own}, but you are reading a different \
+                 one. That backup is from another cluster, or from before a restore."
             )),
             Err(failure) => Some(format!(
                 "Warning: the backup being read may be from another cluster. This cluster's backup \
