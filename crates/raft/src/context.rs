@@ -1,10 +1,10 @@
 //! The context that a node's handles and tasks share.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvd_base::disk_calls::PendingCall;
-use kvd_base::ids::MemberId;
+use kvd_base::ids::{MemberId, Term};
 use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
@@ -62,6 +62,8 @@ pub(crate) struct NodeContext {
     pub(crate) peers: Arc<Peers>,
     /// When the leader's last message arrived. Updated by the peer service.
     pub(crate) contact: Arc<Contact>,
+    /// The term in which this member leads without any acknowledgement from a quorum, and since when.
+    pub(crate) unconfirmed_since: Mutex<Option<(Term, Instant)>>,
     /// Wakes the task that starts an early election. The peer service and the prober use it when the leader
     /// may be gone.
     pub(crate) failover: Failover,

@@ -136,6 +136,7 @@ impl Node {
             verdicts,
             peers,
             contact: Arc::new(Contact::new()),
+            unconfirmed_since: None.into(),
             received_percent: None.into(),
             failover: Failover::default(),
             refusals: LogLimit::one_a_minute(),

@@ -200,8 +200,14 @@ fn is_live(
     if leader != context.options.member_id {
         return context.contact.age().is_some_and(|age| age < patience);
     }
-    match &metrics.last_quorum_acked {
-        Some(at) => at.elapsed() < patience,
-        None => true,
+    let mut unconfirmed = context.unconfirmed_since.lock();
+    if let Some(at) = &metrics.last_quorum_acked {
+        *unconfirmed = None;
+        return at.elapsed() < patience;
     }
+    // The voters may be lost between the election and their first acknowledgement.
+    let term = Term(metrics.current_term);
+    unconfirmed.take_if(|(earlier, _)| *earlier != term);
+    let (_, since) = unconfirmed.get_or_insert_with(|| (term, std::time::Instant::now()));
+    since.elapsed() < patience
 }

@@ -151,3 +151,15 @@ fn a_follower_that_cannot_receive_entries_is_unreachable_and_names_no_leader() {
     assert_eq!(cluster.converge(2), [1, 2]);
     eventually("the follower is reachable", || new.node().connected_since(follower.id));
 }
+
+#[test]
+fn a_leader_that_no_quorum_ever_acknowledges_stops_reporting_itself() {
+    // No member supports this level, so they vote, but get no entries or heartbeats.
+    let setup = Setup { protocol_level: kvd_api::PROTOCOL_LEVEL + 1, ..Setup::default() };
+    let mut cluster = Cluster::prepare(3, setup);
+    cluster.begin_with_first_as_leader();
+    let elected = &cluster.members[0];
+    eventually("it is elected", || elected.status().leader);
+    cluster.net.isolate(elected.id, &[MemberId(2), MemberId(3)]);
+    eventually("it reports no leader", || elected.status().leader.is_none().then_some(()));
+}
