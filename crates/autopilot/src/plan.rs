@@ -394,8 +394,7 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
     }
     if healthy < quorum(voters) {
         return Err(format!(
-            "without this member, {healthy} of {voters} voters would be reachable, but a quorum needs \
-             {}",
+            "without this member, {healthy} of {voters} voters would be working, but a quorum needs {}",
             quorum(voters)
         ));
     }

@@ -270,6 +270,14 @@ impl Node {
         self.parts.context.peers.is_working(id)
     }
 
+    /// Returns true if the disk of this member or of a reachable peer hangs.
+    pub fn disk_hangs(&self, id: MemberId) -> bool {
+        if id == self.parts.context.options.member_id {
+            return self.hung_call().is_some();
+        }
+        self.parts.context.peers.disk_hangs(id)
+    }
+
     /// Returns true if a peer responds to probes, but one of the other connections to it cannot be opened.
     pub fn has_blocked_connection(&self, id: MemberId) -> bool {
         self.parts.context.peer(id).is_some_and(|it| it.failures.is_any_blocked())

@@ -1,5 +1,6 @@
 //! Starts and stops one member, and wires its features.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -263,7 +264,7 @@ async fn check_at_start(member: &MemberContext) -> Result<()> {
 
 /// Stops consensus and then closes the store, even if stopping consensus failed.
 async fn stop_parts(node: &kvd_raft::Node, store: kvd_mvcc::Store) -> Result<()> {
-    let stopped = node.shutdown().await;
+    let stopped = stop_consensus(node).await;
     let closing = spawn_blocking(move || store.close());
     match tokio::time::timeout(CLOSE_DEADLINE, closing).await {
         Ok(closed) => {
@@ -275,5 +276,22 @@ async fn stop_parts(node: &kvd_raft::Node, store: kvd_mvcc::Store) -> Result<()>
              missing entries from the log"
         ),
     }
-    Ok(stopped?)
+    stopped
+}
+
+/// Waits for consensus to stop and close the log, however slow the disk is, unless the disk hangs.
+async fn stop_consensus(node: &kvd_raft::Node) -> Result<()> {
+    let mut shutdown = pin!(node.shutdown());
+    loop {
+        if let Ok(stopped) = tokio::time::timeout(CLOSE_DEADLINE, &mut shutdown).await {
+            return Ok(stopped?);
+        }
+        if let Some(call) = node.hung_call() {
+            return Err(Error::Internal(format!(
+                "the write-ahead log cannot be closed, because a write or sync of {} hangs. No \
+                 acknowledged write is lost; check the disk before you start this member again",
+                call.path.display()
+            )));
+        }
+    }
 }

@@ -51,6 +51,10 @@ async fn until_first_file_is_purged(member: &Member) -> Result<()> {
     .await
 }
 
+async fn id_of(member: &Member) -> Result<String> {
+    Ok(format!("{:x}", member.status().await?.header.unwrap_or_default().member_id))
+}
+
 async fn until_readiness_is(member: &Member, status: u16, text: &str) -> Result<()> {
     wait::until("the readiness", SOON, || async {
         let reply = http::get(&member.client_address(), "/readyz")?;
@@ -88,13 +92,29 @@ async fn a_follower_whose_log_hangs_is_not_ready_and_holds_back_no_purge() -> Re
         Ok(())
     })
     .await?;
-    let healthy = cluster.members[2].status().await?.header.unwrap_or_default().member_id;
-    let removal = leader.kvctl(&["member", "remove", &format!("{healthy:x}")])?;
+    let removal = leader.kvctl(&["member", "remove", &id_of(&cluster.members[2]).await?])?;
     ensure!(String::from_utf8_lossy(&removal.stderr).contains("unhealthy cluster"), "{removal:?}");
+    let transfer = leader.kvctl(&["move-leader", &id_of(hung).await?])?;
+    ensure!(String::from_utf8_lossy(&transfer.stderr).contains("its disk hangs"), "{transfer:?}");
 
     std::fs::remove_file(&switches[1])?;
     until_readiness_is(hung, 200, "ok").await?;
     leader.put("after", "1").await?;
+    cluster.equal_hashes(SOON).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_whose_log_hangs_exits_on_sigterm_and_loses_nothing() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &[])?;
+    let switches = start(&mut cluster, ".wal").await?;
+    std::fs::write(&switches[1], "")?;
+    cluster.members[0].put("key", "1").await?;
+    until_a_write_waits(&switches[1]).await?;
+    let hung = &mut cluster.members[1];
+    ensure!(!hung.terminate(SOON).await?.success());
+    ensure!(hung.log().contains("the write-ahead log cannot be closed"), "{}", hung.log());
+    std::fs::remove_file(&switches[1])?;
+    cluster.restart(1).await?;
     cluster.equal_hashes(SOON).await.map(drop)
 }
 

@@ -75,6 +75,7 @@ fn a_learner_is_promoted_when_it_has_been_well_for_long_enough() {
         Member { reachable_for: Some(seconds(9)), ..learner(1) },
         Member { reachable_for: None, ..learner(1) },
         Member { name: String::new(), ..learner(1) },
+        Member { disk_hangs: true, ..learner(1) },
     ] {
         let plan = plan(&view(vec![well(0), changed], None), &POLICY);
         assert!(plan.next.is_none() && plan.held.len() == 1, "{plan:?}");
@@ -106,6 +107,10 @@ fn an_unwanted_member_is_removed_once_it_is_silent() {
     assert_eq!((first.next.map(|a| a.id), first.held.len()), (Some(MemberId(4)), 1));
     let no_quorum = plan_of(vec![well(0), dead(1, 1), dead(2, 1), dead(3, 99), dead(4, 99)]);
     assert!(no_quorum.next.is_none() && no_quorum.held.len() == 2, "{no_quorum:?}");
+    let hung = Member { disk_hangs: true, ..well(1) };
+    let beside_hung = plan_of(vec![well(0), hung, dead(2, 1), dead(3, 99)]);
+    assert_eq!(beside_hung.next, None);
+    assert!(plan_of(vec![well(0), well(1), dead(2, 1), dead(3, 99)]).next.is_some());
 }
 
 #[test]

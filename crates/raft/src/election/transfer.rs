@@ -109,17 +109,18 @@ pub(crate) fn preference(context: &NodeContext, id: MemberId) -> Reverse<Duratio
 
 fn check_target(context: &NodeContext, target: MemberId) -> Result<()> {
     let is_voter = context.status.borrow().voters.contains(&target);
-    if is_voter && target != context.options.member_id {
-        Ok(())
+    let obstacle = if !is_voter || target == context.options.member_id {
+        "it is not a voter, or is already the leader"
+    } else if context.peers.disk_hangs(target) {
+        "its disk hangs"
     } else {
-        Err(Error::Membership(format!(
-            "member {target:x} cannot take over leadership: it is not a voter, or is already the leader"
-        )))
-    }
+        return Ok(());
+    };
+    Err(Error::Membership(format!("member {target:x} cannot take over leadership: {obstacle}")))
 }
 
 /// Returns the voter with the shortest election timeout, and among equals the most up-to-date one. Skips
-/// voters that are `down`, and tries every voter once before repeating any.
+/// voters that are `down` or whose disk hangs, and tries every voter once before repeating any.
 fn best_successor(
     context: &NodeContext,
     tried: &mut BTreeSet<MemberId>,
@@ -128,7 +129,8 @@ fn best_successor(
     let metrics = context.raft().metrics().borrow_watched().clone();
     let progress = metrics.replication.clone().unwrap_or_default();
     let me = context.options.member_id;
-    let is_successor = |id: &MemberId| *id != me && !down.contains(id);
+    let is_successor =
+        |id: &MemberId| *id != me && !down.contains(id) && !context.peers.disk_hangs(*id);
     let voters = || metrics.membership_config.voter_ids().filter(is_successor);
     if voters().all(|id| tried.contains(&id)) {
         tried.clear();

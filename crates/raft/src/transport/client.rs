@@ -173,10 +173,16 @@ impl Peers {
         self.connected_since(id).is_some()
     }
 
-    /// Returns true if a peer is reachable, and its last response to a probe reported no hung disk.
+    /// Returns true if a peer is reachable, and its last response to a probe reported a hung disk.
+    pub(crate) fn disk_hangs(&self, id: MemberId) -> bool {
+        self.by_id.lock().get(&id).is_some_and(|peer| {
+            peer.is_connected() && peer.report.lock().as_ref().is_some_and(|it| it.disk_hangs)
+        })
+    }
+
+    /// Returns true if a peer is reachable and its disk does not hang.
     pub(crate) fn is_working(&self, id: MemberId) -> bool {
-        let report = self.by_id.lock().get(&id).and_then(|peer| peer.report());
-        self.is_connected(id) && !report.is_some_and(|report| report.disk_hangs)
+        self.is_connected(id) && !self.disk_hangs(id)
     }
 
     /// Returns the record of the votes and entries that the member `id` has acknowledged, or `None` for an

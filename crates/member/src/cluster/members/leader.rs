@@ -154,7 +154,7 @@ fn check_ready(member: &MemberContext, id: MemberId) -> Result<()> {
     let Some(matched) = member.node.matched_index(id) else {
         return Err(WireError::NotLeader.into());
     };
-    let disk_hangs = member.node.connected_since(id).is_some() && !member.node.is_working(id);
+    let disk_hangs = member.node.disk_hangs(id);
     if rules::is_ready(matched, status.last_index) && !disk_hangs {
         return Ok(());
     }

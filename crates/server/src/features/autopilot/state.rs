@@ -199,11 +199,7 @@ impl Autopilot {
                         },
                         caught_up_for: track.and_then(|track| track.caught_up_since).map(since),
                         lag,
-                        disk_hangs: if local {
-                            node.hung_call().is_some()
-                        } else {
-                            reachable.is_some() && !node.is_working(id)
-                        },
+                        disk_hangs: node.disk_hangs(id),
                     }
                 })
                 .collect(),
