@@ -180,7 +180,7 @@ impl Recovery {
 
     /// Opens the chosen history, or for the newest state the one that has replaced the others. Also returns
     /// the highest revision of all histories, which clients may have seen.
-    async fn open(&self) -> Result<(History, i64)> {
+    pub async fn open(&self) -> Result<(History, i64)> {
         let repository = self.repository()?;
         let keys = repository.keys().clone();
         let mut histories = succession::summaries(&self.from, &repository).await?;

@@ -1,16 +1,18 @@
 //! `--check-config`: the checks of a start that need no port, no other member and no write.
 //!
-//! It must work beside a running member, so it neither binds the ports nor opens the store.
+//! It must work beside a running member, so it neither binds the ports nor opens the store. It
+//! therefore cannot warn that a member is alone although `--initial-cluster` lists others: only the store
+//! knows whether members have been added since the first start.
 
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use kvd_state::datadir::{directories, identity, log_location};
 use kvd_telemetry::audit;
 use rustix::fs::Access;
 
-use crate::ports::Security;
+use crate::ports::{Listeners, Security};
 use crate::settings::{ClusterState, Discovery, LogOutput, Settings, SystemResolver};
 use crate::{misspelled, recovery};
 
@@ -35,6 +37,7 @@ pub fn run(settings: &Settings) -> Result<String> {
             format!("cannot write to {}; check --audit-log-path", path.display())
         })?;
     }
+    Listeners::check(settings)?;
     Security::check(settings)?;
     config.auth.check_keys()?;
     let data_dir = config.data_dir.display();
@@ -46,9 +49,11 @@ pub fn run(settings: &Settings) -> Result<String> {
         // Without the store, this assumes peers that could replace a deleted log.
         log_location::check(config, None, true)?;
         // A start repairs a store whose engine cannot be read.
-        if let Ok(Some(stored)) = kvd_mvcc::engine_of(&config.member_dir().join("store")) {
-            let wanted = config.store.engine;
-            ensure!(stored == wanted, "the store uses {stored}, but --storage-engine is {wanted}");
+        if let Ok(Some(stored)) = kvd_mvcc::engine_of(&config.member_dir().join("store"))
+            && stored != config.store.engine
+        {
+            let wanted = config.store.engine.to_string();
+            return Err(kvd_mvcc::Error::WrongEngine { found: stored.to_string(), wanted }.into());
         }
         return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
     }
@@ -71,6 +76,9 @@ async fn check_first_start(settings: &Settings) -> Result<()> {
             }
         }
         ClusterState::New | ClusterState::Auto => {}
+    }
+    if let Some(recovery) = &settings.recovery {
+        recovery::check_folder(recovery).await?;
     }
     match &settings.recovery {
         Some(recovery) if recovery.owner.is_none() => Ok(()),

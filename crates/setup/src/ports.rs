@@ -1,11 +1,12 @@
 //! The sockets of a member, and their TLS.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use kvd_base::urls::Url;
-use kvd_net::serve::{Listener, Secure};
+use kvd_net::serve::{Listener, Secure, address_of};
 use kvd_net::tls::{self, Find, Live, PeerDialer, Port, Watch};
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
@@ -32,18 +33,44 @@ impl Listeners {
     ///
     /// The error names the URL, its flag and what to do.
     pub fn bind(settings: &Settings) -> anyhow::Result<Listeners> {
-        let all_urls: Vec<&Url> = (settings.listen_peer_urls.iter())
-            .chain(&settings.listen_client_urls)
-            .chain(&settings.listen_client_http_urls)
-            .chain(&settings.listen_metrics_urls)
-            .collect();
-        let bind = |urls: &[Url], flag| bind(urls, &all_urls, flag, settings.socket_reuse_port);
+        Listeners::check(settings)?;
+        let flags = listen_flags(settings);
+        let all_urls = Vec::from_iter(flags.iter().flat_map(|(_, urls)| *urls));
+        let bind = |(flag, urls)| bind(urls, &all_urls, flag, settings.socket_reuse_port);
+        let [peer, client, client_http, metrics] = flags;
         Ok(Listeners {
-            peer: bind(&settings.listen_peer_urls, "listen-peer-urls")?,
-            client: bind(&settings.listen_client_urls, "listen-client-urls")?,
-            client_http: bind(&settings.listen_client_http_urls, "listen-client-http-urls")?,
-            metrics: bind(&settings.listen_metrics_urls, "listen-metrics-urls")?,
+            peer: bind(peer)?,
+            client: bind(client)?,
+            client_http: bind(client_http)?,
+            metrics: bind(metrics)?,
         })
+    }
+
+    /// Checks that no two of the member's own sockets need the same address. Binds nothing.
+    pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
+        let mut earlier: Vec<(&str, &Url, Option<SocketAddr>)> = Vec::new();
+        for (flag, urls) in listen_flags(settings) {
+            for url in urls {
+                let address = (!url.scheme().is_unix())
+                    .then(|| address_of(url))
+                    .transpose()
+                    .with_context(|| format!("cannot listen on {url} (--{flag})"))?;
+                for &(other_flag, other_url, other_address) in &earlier {
+                    let is_shared = flag == other_flag && url.is_same_place(other_url);
+                    let collides = match address.zip(other_address) {
+                        Some((a, b)) => !settings.socket_reuse_port && overlaps(a, b),
+                        None => url.is_same_place(other_url),
+                    };
+                    ensure!(
+                        is_shared || !collides,
+                        "cannot listen on both {other_url} (--{other_flag}) and {url} (--{flag}), because \
+                         their addresses overlap: change or remove one of them"
+                    );
+                }
+                earlier.push((flag, url, address));
+            }
+        }
+        Ok(())
     }
 
     /// Duplicates the TCP sockets, so that something else can be served on them until the member
@@ -58,6 +85,24 @@ impl Listeners {
             metrics: try_clone(&self.metrics)?,
         })
     }
+}
+
+fn listen_flags(settings: &Settings) -> [(&'static str, &[Url]); 4] {
+    [
+        ("listen-peer-urls", &settings.listen_peer_urls),
+        ("listen-client-urls", &settings.listen_client_urls),
+        ("listen-client-http-urls", &settings.listen_client_http_urls),
+        ("listen-metrics-urls", &settings.listen_metrics_urls),
+    ]
+}
+
+/// Returns true if the kernel would refuse to listen on both. IPv4 and IPv6 may share a port: see
+/// [`Listener::bind_among`].
+fn overlaps(a: SocketAddr, b: SocketAddr) -> bool {
+    a.port() != 0
+        && a.port() == b.port()
+        && a.is_ipv4() == b.is_ipv4()
+        && (a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified())
 }
 
 fn bind(

@@ -49,6 +49,21 @@ pub(crate) fn check_alone(members: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Chooses the backup as a restore would, if it is in a folder. A bucket is not checked, because that needs
+/// the network.
+pub(crate) async fn check_folder(recovery: &Recovery) -> anyhow::Result<()> {
+    if !recovery.from.to_string().starts_with("file://") {
+        return Ok(());
+    }
+    let flag = if recovery.owner.is_some() { "--restore-own-backup" } else { "--restore-from" };
+    // The new cluster's destination may be a bucket.
+    let recovery = Recovery { backup_to: None, ..recovery.clone() };
+    if recovery.is_needed().await.context(flag)? {
+        recovery.open().await.context(flag)?;
+    }
+    Ok(())
+}
+
 /// Runs `--restore-dry-run`. Blocks.
 ///
 /// Fails if the restore would fail.

@@ -488,6 +488,24 @@ fn tls_flags_are_settings_and_say_what_has_no_effect() {
 }
 
 #[test]
+fn client_cert_auth_without_a_ca_is_accepted_with_a_warning() {
+    let client = "--listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://a:1";
+    for (prefix, urls) in [("", client), ("peer-", "--listen-peer-urls https://127.0.0.1:1")] {
+        let log_of = |flags: &str| {
+            let line = format!("{urls} --{prefix}client-cert-auth {flags}");
+            run_with(&line, &[]).expect("accepted").1
+        };
+        let files = format!("--{prefix}cert-file c --{prefix}key-file k");
+        let log = log_of(&files);
+        assert!(log.contains(&format!("is set without --{prefix}trusted-ca-file")), "{log}");
+        let log = log_of(&format!("--{prefix}auto-tls"));
+        assert!(log.contains(&format!("has no effect with --{prefix}auto-tls")), "{log}");
+        let log = log_of(&format!("{files} --{prefix}trusted-ca-file t"));
+        assert!(!log.contains("client-cert-auth"), "{log}");
+    }
+}
+
+#[test]
 fn old_and_senseless_flags_are_accepted_with_a_warning() {
     let (settings, log) = run_with(
         "--experimental-compaction-batch-limit=7 --experimental-initial-corrupt-check=true \

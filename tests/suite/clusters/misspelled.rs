@@ -184,8 +184,18 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
     );
     let generated = "listen-client-urls: https://127.0.0.1:1\nlog-outputs: [kvd.log]\n\
                      client-transport-security: {auto-tls: true}";
+    let without_ca = format!(
+        "listen-client-urls: https://127.0.0.1:1\n\
+         client-transport-security: {{client-cert-auth: true, cert-file: {}, key-file: {}}}",
+        files.cert, files.key
+    );
+    let restore = format!("restore-from: file://{}/missing\n", folder.path().display());
     for (settings, is_valid, expected) in [
         (&running[..], true, "valid for a restart"),
+        (&format!("{running}storage-engine: sled"), false, "created with engine redb, not sled"),
+        (&without_ca, true, "is set without --trusted-ca-file"),
+        (&restore, false, "No such file or directory"),
+        (&format!("{running}{restore}"), true, "valid for a restart"),
         (generated, true, "valid for a first start"),
         (&format!("{running}backup-key-flie: key"), true, "write backup-key-file"),
         ("backup-key-flie: key", false, "new, empty cluster"),
@@ -204,6 +214,38 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
         ensure!(has_passed == is_valid && text.contains(expected), "{settings}\n{text}");
         assert_eq!(fs::read_dir(folder.path())?.count(), 1, "{settings}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listeners_that_overlap_fail_check_config_and_a_start() -> Result<()> {
+    const OVERLAP: &str = "their addresses overlap";
+    let folder = tempfile::tempdir()?;
+    for (clients, metrics, reuses_port, is_valid) in [
+        ("http://127.0.0.1:1", "http://127.0.0.1:1", false, false),
+        ("http://localhost:1", "http://0.0.0.0:1", false, false),
+        ("http://0.0.0.0:1,http://127.0.0.1:1", "http://127.0.0.1:2", false, false),
+        ("unix://socket:1", "unix://socket:1", true, false),
+        ("http://127.0.0.1:1", "http://127.0.0.1:1", true, true),
+        ("http://127.0.0.1:1,http://127.0.0.1:1", "http://127.0.0.2:1", false, true),
+        ("http://0.0.0.0:1", "http://[::]:1", false, true),
+        ("http://127.0.0.1:0", "http://127.0.0.1:0", false, true),
+    ] {
+        let settings = format!(
+            "listen-client-urls: {clients}\nlisten-metrics-urls: {metrics}\n\
+             socket-reuse-port: {reuses_port}"
+        );
+        let (has_passed, text) = check_config(folder.path(), &settings)?;
+        ensure!(has_passed == is_valid && text.contains(OVERLAP) != is_valid, "{settings}\n{text}");
+    }
+
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let flag = format!("--listen-metrics-urls={}", cluster.members[0].peer_url());
+    cluster.members[0].add_arguments(&[&flag]);
+    cluster.spawn(0)?;
+    let member = &mut cluster.members[0];
+    assert_eq!(member.wait_exit(DEADLINE).await?.code(), Some(1));
+    ensure!(member.log().contains(OVERLAP), "{}", member.log());
     Ok(())
 }
 

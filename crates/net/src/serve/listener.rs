@@ -197,7 +197,7 @@ fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bo
 }
 
 /// Returns the address of a URL. Like Go, it prefers IPv4, because `localhost` may have two addresses.
-fn address_of(url: &Url) -> io::Result<SocketAddr> {
+pub fn address_of(url: &Url) -> io::Result<SocketAddr> {
     let (host, port) = url
         .host_and_port()
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no host and port"))?;

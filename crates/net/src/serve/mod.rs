@@ -40,7 +40,7 @@ mod workers;
 
 pub use body::{ReplyBody, RequestBody};
 pub use connection::{Options, Secure};
-pub use listener::{BindError, Listener};
+pub use listener::{BindError, Listener, address_of};
 pub use server::{Serving, start, start_clients, start_routers};
 pub use services::{Answering, GrpcService, Protocols, Serve, Services, ShortCall, ShortCalls};
 pub use workers::Workers;

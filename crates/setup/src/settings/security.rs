@@ -85,6 +85,9 @@ impl Security {
             ));
         }
         let is_used = urls().chain(metrics).any(|url| url.scheme().is_tls());
+        if is_used {
+            notes.extend(unverified_clients("", options));
+        }
         if is_used && !options.is_empty() {
             options.check().map_err(|error| unusable(error.to_string()))?;
         }
@@ -105,11 +108,39 @@ impl Security {
                 "cannot listen on TLS for {address}: KeyFile and CertFile are not presented"
             )));
         }
+        if urls.iter().any(|url| url.scheme().is_tls()) {
+            notes.extend(unverified_clients("peer-", options));
+        }
         if !options.is_empty() {
             options.check().map_err(|error| unusable(error.to_string()))?;
         }
         Ok(())
     }
+}
+
+/// Returns a warning if a TLS port is meant to require certificates, but would not check them against the
+/// operator's CA. etcd starts in both cases, so neither is an error. `prefix` begins the port's flags.
+fn unverified_clients(prefix: &'static str, options: &Options) -> Option<Note> {
+    if !options.client_cert_auth {
+        return None;
+    }
+    if options.auto && options.is_empty() {
+        return Some(Note::new(move || {
+            warn!(
+                "--{prefix}client-cert-auth has no effect with --{prefix}auto-tls, so anyone can connect: \
+                 set --{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file"
+            );
+        }));
+    }
+    options.trusted_ca_file.is_none().then(|| {
+        Note::new(move || {
+            warn!(
+                "--{prefix}client-cert-auth is set without --{prefix}trusted-ca-file, so the member accepts \
+                 certificates from every CA that the system trusts, and from no other: set \
+                 --{prefix}trusted-ca-file to your CA's certificate"
+            );
+        })
+    })
 }
 
 /// Adds notes about TLS flags that have no effect on the URLs.
