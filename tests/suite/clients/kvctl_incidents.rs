@@ -470,7 +470,9 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
         let (_, text) = run(&cluster.members[0], "doctor --user=root:pw --command-timeout=500ms")?;
         ensure!(text.contains("1 of 3 members are running"), "{text}");
         ensure!(text.contains(&format!("{:x}", lost.member_id)), "{text}");
-        ensure!(text.contains("--force-new-cluster"), "{text}");
+        // The others may only be cut off, so the warning must come before the recovery.
+        let (warning, _) = text.split_once("--force-new-cluster").context(text.clone())?;
+        ensure!(warning.contains("First run this command with all members in"), "{text}");
         Ok(())
     })
     .await

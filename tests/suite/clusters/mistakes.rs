@@ -43,7 +43,7 @@ async fn members_that_were_restored_without_their_names_are_separate_clusters() 
     // The clusters have the same IDs, and their members advertise the same URL.
     let unused = Port::reserve()?;
     let advertised = format!("--advertise-client-urls=http://127.0.0.1:{}", unused.number());
-    let mut cluster = Cluster::prepare(2, &[&advertised])?;
+    let mut cluster = Cluster::prepare(2, &[&advertised, "--bcrypt-cost=4"])?;
     for member in &cluster.members {
         let data_dir = member.data_dir().display().to_string();
         printed::at(member, &format!("kvutl --data-dir {data_dir} snapshot restore {file}"))?;
@@ -52,8 +52,16 @@ async fn members_that_were_restored_without_their_names_are_separate_clusters() 
     let member = &cluster.members[0];
     let text = wait_for(member, &doctor_at(&cluster.client_urls()), SEPARATE).await?;
     ensure!(text.contains("save a snapshot of each") && text.ends_with("failed\n"), "{text}");
+    ensure!(!text.contains("--user"), "{text}");
     wait_for(member, "kvctl doctor --production", "also lists m1").await?;
-    wait_for_log(member, ALONE).await.map(drop)
+    wait_for_log(member, ALONE).await?;
+
+    for member in &cluster.members {
+        printed::at(member, "kvctl user add root:secret; kvctl auth enable")?;
+    }
+    let text = wait_for(member, &doctor_at(&cluster.client_urls()), SEPARATE).await?;
+    ensure!(text.contains("requires a login") && text.contains("with --user NAME"), "{text}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

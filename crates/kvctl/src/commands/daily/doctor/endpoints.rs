@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use kvd_api::error::WireError;
 use kvd_base::{escape, tasks};
 use kvd_client::pb::{ResponseHeader, StatusResponse};
 use kvd_client::{Client, Error};
@@ -23,6 +24,8 @@ use crate::commands::daily::metrics::Metrics;
 use crate::failure;
 
 const RUNBOOK: &str = "docs/incidents.md#the-members-form-separate-clusters";
+const LOG_IN: &str =
+    "Authentication is on: run this command again with --user NAME, or set KVCTL_USER.";
 /// The remedy if only one of the clusters is serving, as after a restore of one member with another token.
 const REPLACE_STRAY: &str = "If a member without a leader belongs to the serving cluster, replace it: point \
     --endpoints at the serving cluster, and run `kvctl member replace NAME`. Keep its data directory, \
@@ -125,13 +128,13 @@ impl Endpoints {
             [group] if group.iter().any(|it| it.members.len() > 1) => REPLACE_STRAY,
             _ => CHOOSE_DATA,
         };
-        Some(Finding {
-            problem,
-            remedy: format!(
-                "If --endpoints lists the wrong addresses, correct it. Start any stopped members first. {remedy}"
-            ),
-            runbook: Some(RUNBOOK.to_owned()),
-        })
+        let mut remedy = format!(
+            "If --endpoints lists the wrong addresses, correct it. Start any stopped members first. {remedy}"
+        );
+        if self.0.iter().any(Answer::needs_login) {
+            remedy = format!("{LOG_IN} {remedy}");
+        }
+        Some(Finding { problem, remedy, runbook: Some(RUNBOOK.to_owned()) })
     }
 
     /// Groups the endpoints that have told anything about themselves by cluster.
@@ -185,6 +188,10 @@ impl Answer {
         (self.status.as_ref()).is_ok_and(|status| status.leader != 0 && !status.is_learner)
     }
 
+    fn needs_login(&self) -> bool {
+        self.status.as_ref().is_err_and(|error| error.wire() == Some(WireError::UserNameIsEmpty))
+    }
+
     fn is_separate_from(&self, other: &Answer) -> bool {
         if self
             .processes
@@ -208,7 +215,9 @@ impl Answer {
         let reason = failure::reason(self.status.as_ref().err()?);
         let reason = escape::line(&reason);
         let endpoint = &self.endpoint;
-        Some(if self.is_running {
+        Some(if self.needs_login() {
+            Finding::new(format!("the endpoint {endpoint} requires a login"), LOG_IN)
+        } else if self.is_running {
             Finding::new(
                 format!(
                     "the endpoint {endpoint} is running, but does not answer requests: {reason}"
