@@ -85,27 +85,35 @@ The chart's preferences stay beside the user's rules, which select no pod if the
 {{- define "kvd.placement" }}
   {{- $members := dict "matchLabels" (dict "app" .fullname) }}
   {{- $otherNode := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $members }}
-  {{- $rules := dict "preferredDuringSchedulingIgnoredDuringExecution" (dict "weight" 100 "podAffinityTerm" $otherNode) }}
+  {{- $otherZone := dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" $members }}
+  {{- $preferred := list (dict "weight" 100 "podAffinityTerm" $otherNode) }}
+
+  {{- /*
+  Kubernetes allows only one constraint for each pair of topologyKey and whenUnsatisfiable. If the user has taken the
+  chart's pair, the preference for different zones becomes an anti-affinity, which weighs less than that for nodes.
+  */}}
+  {{- $zones := merge (dict "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway") $otherZone }}
+  {{- $constraints := .topologySpreadConstraints | default list }}
+  {{- $isTaken := false }}
+  {{- range $constraints }}
+    {{- $isTaken = or $isTaken (and (eq .topologyKey $zones.topologyKey) (eq .whenUnsatisfiable $zones.whenUnsatisfiable)) }}
+  {{- end }}
+  {{- if $isTaken }}
+    {{- $preferred = append $preferred (dict "weight" 50 "podAffinityTerm" $otherZone) }}
+  {{- else }}
+    {{- $constraints = append $constraints $zones }}
+  {{- end }}
+
+  {{- $rules := dict "preferredDuringSchedulingIgnoredDuringExecution" $preferred }}
   {{- if eq (toString .podAntiAffinityPreset) "hard" }}
-    {{- $_ := set $rules "requiredDuringSchedulingIgnoredDuringExecution" $otherNode }}
+    {{- $_ := set $rules "requiredDuringSchedulingIgnoredDuringExecution" (list $otherNode) }}
   {{- end }}
   {{- $affinity := .affinity | default dict | deepCopy }}
   {{- $antiAffinity := $affinity.podAntiAffinity | default dict }}
-  {{- range $field, $rule := $rules }}
-    {{- $_ := set $antiAffinity $field (append (get $antiAffinity $field | default list) $rule) }}
+  {{- range $field, $terms := $rules }}
+    {{- $_ := set $antiAffinity $field (concat (get $antiAffinity $field | default list) $terms) }}
   {{- end }}
   {{- $_ := set $affinity "podAntiAffinity" $antiAffinity }}
-
-  {{- /* Kubernetes allows only one constraint for each pair of topologyKey and whenUnsatisfiable. */}}
-  {{- $zones := dict "maxSkew" 1 "topologyKey" "topology.kubernetes.io/zone" "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $members }}
-  {{- $constraints := .topologySpreadConstraints | default list }}
-  {{- $isReplaced := false }}
-  {{- range $constraints }}
-    {{- $isReplaced = or $isReplaced (and (eq .topologyKey $zones.topologyKey) (eq .whenUnsatisfiable $zones.whenUnsatisfiable)) }}
-  {{- end }}
-  {{- if not $isReplaced }}
-    {{- $constraints = append $constraints $zones }}
-  {{- end }}
   {{- dict "affinity" $affinity "topologySpreadConstraints" $constraints | toYaml }}
 {{- end }}
 
