@@ -115,7 +115,8 @@ fn activity_of(member: &MemberContext, opening: &Opening) -> Activity {
         (Some(doubt), _) => format!("waiting for other members: {doubt}"),
         (None, Some(_)) if is_ready => match member.upstream.check_users_known() {
             Ok(()) if member.upstream.has_complete_data() => return Activity::Serving,
-            Ok(()) => "waiting for the initial copy from the source cluster".to_owned(),
+            // The users stay known while a standby copies its source cluster again.
+            Ok(()) => "waiting for a complete copy of the source cluster".to_owned(),
             Err(refusal) => format!("refusing clients: {refusal}"),
         },
         (None, Some(_)) => "waiting to catch up with the leader".to_owned(),
