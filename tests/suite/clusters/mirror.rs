@@ -1,5 +1,6 @@
 //! `kvctl mirror`: a real etcd keeps kvd's revisions through kills, reports every divergence, and takes over.
 
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use kvd_base::seed::seed;
 use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn, WireError};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::member::binary;
 use kvd_tests::mirror::{self, restore_etcd};
 use kvd_tests::process::Process;
 use kvd_tests::workload::{self, Histories, Options, SHORT_PATIENCE, Workload};
@@ -177,7 +179,8 @@ async fn etcd_stays_equal_while_the_mirror_and_both_leaders_are_killed() -> Resu
     let mut histories = load.finish(&Histories::new()).await?;
     wait::until("the end of all leases", SOON, || async {
         ensure!(source.leases().await?.leases.is_empty());
-        ensure!(copy.leases().await?.leases.is_empty(), "{}", running.log());
+        // Only the mirror's marker remains.
+        ensure!(copy.leases().await?.leases.len() == 1, "{}", running.log());
         Ok(())
     })
     .await?;
@@ -222,6 +225,62 @@ async fn an_outage_that_outlasts_a_lease_is_reported() -> Result<()> {
     copy.set("same", "both").await?;
     let restarted = mirror::start(&kvd, &etcd, &["run"])?;
     fails_with(restarted, &["hashes differ", RESTORE]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn a_mirror_that_starts_without_kvd_renews_leases_only_before_a_handover() -> Result<()> {
+    let mut kvd = Cluster::start(1, &[]).await?;
+    let source = client(&kvd)?;
+    let (etcd, running) = start_mirrored(&kvd, &[]).await?;
+    let copy = client(&etcd)?;
+    let lease = source.lease_grant(TTL, 0).await?.id;
+    source.put("lock", "", PutOptions::new().lease(lease)).await?;
+    caught_up(&kvd, &etcd, &running).await?;
+    kvd.members[0].kill()?;
+    drop(running);
+    let running = mirror::start(&kvd, &etcd, &["run"])?;
+    sleep(Duration::from_secs(TTL.unsigned_abs() + 2)).await;
+    ensure!(copy.value("lock").await?.is_some(), "{}", running.log());
+
+    kvd.restart(0).await?;
+    succeeds(mirror::start(&kvd, &etcd, &["go-back"])?).await?;
+    kvd.members[0].kill()?;
+    drop(running);
+    let moved = copy.lease_grant(TTL, 0).await?.id;
+    copy.put("moved", "", PutOptions::new().lease(moved)).await?;
+    let mut forgotten = mirror::start(&kvd, &etcd, &["run"])?;
+    forgotten.wait_log("Until kvd responds", SOON).await?;
+    expires(&copy, "moved").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn a_separate_etcd_that_starts_late_is_refused_before_it_gets_a_write() -> Result<()> {
+    let kvd = Cluster::start(1, &[]).await?;
+    let source = client(&kvd)?;
+    for backlog in [0, 100] {
+        let mut first = restore_etcd(&kvd, 1, &[])?;
+        let mut second = restore_etcd(&kvd, 1, &[])?;
+        let restored = revision(&source).await?;
+        let mut command = Command::new(binary("kvctl")?);
+        command.args(["--endpoints", &kvd.client_urls().join(","), "mirror", "run"]);
+        command.arg([first.client_urls(), second.client_urls()].concat().join(","));
+        let mut running = Process::start(command, first.folder(), "run.log")?;
+        first.start_all().await?;
+        running.wait_log("hashes equal", SOON).await?;
+        running.signal(Signal::STOP)?;
+        for number in 0..backlog {
+            source.set(format!("key/{number}"), "").await?;
+        }
+        second.start_all().await?;
+        running.signal(Signal::CONT)?;
+        fails_with(running, &["belong to different clusters"]).await?;
+        let untouched = client(&second)?;
+        ensure!(revision(&untouched).await? == restored);
+        ensure!(untouched.leases().await?.leases.is_empty());
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,7 +50,7 @@ pub(crate) async fn run(
         MirrorCommand::Run(_) => {
             let mut signals = Signals::new()?;
             tokio::select! {
-                failure = mirror(&kvd, &etcd) => Err(failure),
+                outcome = mirror(&kvd, &etcd) => outcome,
                 _ = signals.next() => Ok(()),
             }
         }

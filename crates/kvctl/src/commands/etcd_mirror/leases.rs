@@ -15,8 +15,10 @@ use crate::failure::Failure;
 
 /// Number of concurrent requests about leases.
 const IN_FLIGHT: usize = 64;
-/// TTL in seconds for a lease that kvd has ended before its keys were replayed.
+/// TTL in seconds for [`MARKER`], and for a lease that kvd has ended before its keys were replayed.
 const ENDED_TTL: i64 = 60;
+/// An empty lease that etcd has while it is a mirror, and not after a handover. It creates no revision.
+pub(super) const MARKER: i64 = i64::from_be_bytes(*b"kvmirror");
 /// Time between two rounds of renewals. The shortest TTL is normally 2 s.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// Most renewals in a round, so that many long leases do not delay a short one.
@@ -73,6 +75,13 @@ pub(super) async fn revoke_if_empty(etcd: &Side, id: i64) -> Step<bool> {
     match etcd.client.lease_revoke(id).await {
         Err(error) if error.is_lease_not_found() => Ok(true),
         answer => answer.map(|_| true).at(etcd),
+    }
+}
+
+/// Returns once etcd has shown the [`MARKER`]. The mirror's later requests report any errors.
+pub(super) async fn wait_for_marker(etcd: &Side) {
+    while !matches!(granted_ttl(etcd, MARKER).await, Ok(Some(_))) {
+        sleep(ROUND_PAUSE).await;
     }
 }
 

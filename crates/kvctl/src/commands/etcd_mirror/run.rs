@@ -30,20 +30,14 @@ const VERIFY_SPACING: u32 = 100;
 const OVERTAKEN_MAX: u32 = 3;
 
 /// Mirrors kvd, and guards it after a handover. Returns only with the reason why it cannot continue.
-pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Failure {
+pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Result<(), Failure> {
     notify(NOT_COPIED);
     let mut log = Log::default();
-    // Nothing is renewed before kvd answers. Otherwise a forgotten mirror would keep all leases alive in an
-    // etcd that has taken over.
-    let roster = loop {
-        match kvd.roster().await {
-            Ok(roster) => break roster,
-            Err(Stop::Retry(reason)) => {
-                log.wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
-                    .await;
-            }
-            Err(Stop::Fail(failure)) => return failure,
-        }
+    // Nothing is renewed until either cluster shows that the mirror is needed. Otherwise a forgotten mirror
+    // would keep all leases alive in an etcd that has taken over.
+    let roster = tokio::select! {
+        roster = wait_for_roster(kvd, &mut log) => roster?,
+        () = leases::wait_for_marker(etcd) => Roster::default(),
     };
     let mut mirror = Mirror {
         kvd: kvd.clone(),
@@ -58,13 +52,32 @@ pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Failure {
         is_pausing: false,
         ended_leases: (0, Vec::new()),
     };
-    let handover = tokio::select! {
-        failure = leases::keep_alive(etcd, |_| true) => Err(failure),
-        handover = mirror.run(kvd) => handover,
+    let alarm = tokio::select! {
+        failure = leases::keep_alive(etcd, |_| true) => return Err(failure),
+        failure = admit_late_members(etcd) => return Err(failure),
+        handover = mirror.run(kvd) => handover?,
     };
-    match handover {
-        Ok(alarm) => fence::guard(&mirror.kvd, etcd, mirror.roster.cluster_id, alarm).await,
-        Err(failure) => failure,
+    Err(fence::guard(&mirror.kvd, etcd, mirror.roster.cluster_id, alarm).await)
+}
+
+async fn wait_for_roster(kvd: &Side, log: &mut Log) -> Step<Roster> {
+    loop {
+        match kvd.roster().await {
+            Err(Stop::Retry(reason)) => {
+                log.wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
+                    .await;
+            }
+            roster => return roster,
+        }
+    }
+}
+
+async fn admit_late_members(etcd: &Side) -> Failure {
+    loop {
+        if let Err(failure) = etcd.admit_members().await {
+            return failure;
+        }
+        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -91,7 +104,7 @@ impl Log {
 struct Mirror<'s> {
     kvd: Side,
     etcd: &'s Side,
-    /// kvd's members, as last seen.
+    /// kvd's members, as last seen. Empty until kvd has answered.
     roster: Roster,
     log: Log,
     /// The revision that etcd is known to have. 0 until etcd has answered.
@@ -157,12 +170,12 @@ impl Mirror<'_> {
                 None => return Err(stop),
             },
         };
+        self.roster = self.kvd.roster().await?;
         let alarm = fence::alarm(self.etcd.roster().await?.cluster_id, Stage::HandedOver);
         if fence::is_raised(&self.kvd, &alarm).await? {
             return Ok(Some(alarm));
         }
         check_pair(&self.kvd, self.etcd).await?;
-        self.roster = self.kvd.roster().await?;
         self.revision = revision;
         Ok(None)
     }
@@ -251,7 +264,7 @@ impl Mirror<'_> {
         let kvd = &self.kvd;
         let etcd = self.etcd;
         let copied = leases::list(etcd, &etcd.client).await?;
-        let originals = leases::list(kvd, &kvd.client).await?;
+        let mut originals = leases::list(kvd, &kvd.client).await?;
         let current = kvd.revision().await?;
         if etcd.revision().await? != self.revision || current < self.revision {
             return Ok(None);
@@ -267,6 +280,10 @@ impl Mirror<'_> {
                 return Ok(None);
             }
             self.is_pausing = alarms.contains(&fence::alarm(cluster_id, Stage::Pausing));
+        }
+        // A go-back revokes the marker, like every lease that kvd does not have.
+        if !self.is_pausing {
+            originals.insert(leases::MARKER);
         }
         let missing = originals.difference(&copied).copied();
         leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;

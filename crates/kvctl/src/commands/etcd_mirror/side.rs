@@ -1,7 +1,7 @@
 //! One of the two clusters, and the errors of requests to it.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -64,6 +64,8 @@ pub(super) struct Side {
     pub(super) client: Client,
     /// One client per endpoint.
     members: Vec<Client>,
+    /// The cluster ID of each endpoint that has identified itself.
+    cluster_ids: RefCell<BTreeMap<String, u64>>,
     requires_tls: bool,
     /// Leases that were granted since the last round of renewals. One may replace a longer lease with its ID.
     pub(super) new_leases: RefCell<BTreeSet<i64>>,
@@ -79,7 +81,7 @@ impl fmt::Display for Side {
 }
 
 /// The identity of a cluster, and the client URLs that its members advertise.
-#[derive(PartialEq)]
+#[derive(Default, PartialEq)]
 pub(super) struct Roster {
     pub(super) cluster_id: u64,
     urls: BTreeSet<Vec<String>>,
@@ -92,6 +94,7 @@ impl Side {
         Ok(Side {
             role,
             members: members.collect::<Result<_, _>>()?,
+            cluster_ids: RefCell::default(),
             requires_tls: has_tls_files || has_https,
             client: client.clone(),
             new_leases: RefCell::default(),
@@ -141,6 +144,30 @@ impl Side {
             cluster_id: list.header.unwrap_or_default().cluster_id,
             urls: list.members.into_iter().map(|it| it.client_ur_ls).collect(),
         })
+    }
+
+    /// Limits `client` to the endpoints that have identified themselves. Fails if they belong to different
+    /// clusters. Checking the response to a write would be too late, because the write has been applied.
+    pub(super) async fn admit_members(&self) -> Result<(), Failure> {
+        let probes = self.members.iter().map(|member| async move {
+            let endpoint: String = member.endpoints().collect();
+            let is_known = self.cluster_ids.borrow().contains_key(&endpoint);
+            if !is_known && let Some(cluster_id) = cluster_id_of(member).await {
+                self.cluster_ids.borrow_mut().insert(endpoint, cluster_id);
+            }
+        });
+        tasks::join_all(probes).await;
+        let ids = self.cluster_ids.borrow();
+        if ids.values().min() != ids.values().max() {
+            return Err(Failure::from(fail(
+                format!("the endpoints of {self} belong to different clusters"),
+                "Correct the list, or restore all members with the same --initial-cluster.",
+            )));
+        }
+        if !ids.is_empty() && ids.len() != self.client.endpoints().count() {
+            self.client.set_endpoints(ids.keys())?;
+        }
+        Ok(())
     }
 
     /// Connects to the members' advertised URLs, because a load balancer drops members that are fenced.
@@ -198,12 +225,6 @@ pub(super) async fn check_pair(kvd: &Side, etcd: &Side) -> Step<Status> {
             "Pass kvd's members in --endpoints, and etcd's members as the argument.",
         ));
     }
-    let cluster_ids = tasks::join_all(etcd.members.iter().map(cluster_id_of)).await;
-    if BTreeSet::from_iter(cluster_ids.into_iter().flatten()).len() > 1 {
-        return Err(fail(
-            "the endpoints of etcd belong to different clusters",
-            "Correct the list, or restore all members with the same --initial-cluster.",
-        ));
-    }
+    etcd.admit_members().await.map_err(Stop::Fail)?;
     Ok(migration)
 }
