@@ -13,7 +13,7 @@ use crate::refusals::{refused_member, refusing_member};
 use crate::{ClusterView, Finding, MemberView, Presence};
 
 /// The runbook of [`ClusterView::recovery`].
-pub const RECOVERY_RUNBOOK: &str = "docs/incidents.md#two-of-three-members-are-lost";
+pub const RECOVERY_RUNBOOK: &str = "docs/runbooks.md#two-of-three-members-are-lost";
 /// The remedy for a member that repairs its store.
 const LET_IT_REPAIR: &str = "The member automatically copies the store from a healthy member. Start \
     the other members, and check that it can reach their peer URLs. Follow the progress in its log, \

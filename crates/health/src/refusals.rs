@@ -7,7 +7,7 @@ use kvd_api::refusal::PeerRefusal;
 
 use crate::{Finding, MemberView};
 
-const RUNBOOK: &str = "docs/incidents.md#members-refuse-each-other";
+const RUNBOOK: &str = "docs/runbooks.md#members-refuse-each-other";
 
 /// Returns the finding of a `member` without a quorum, whose peers refuse it. `replace` is the command that
 /// replaces it, in backquotes.
@@ -22,7 +22,7 @@ pub fn refused_member(member: &str, replace: &str, refusals: &[(String, PeerRefu
             "If the others are still serving, and their `kvctl member list` shows this member, replace \
              it: point --endpoints at one of them, and run {replace}. Keep its data directory, because \
              it may hold writes that they lack. Otherwise start any stopped members, and do not change \
-             any data before you have read docs/incidents.md#members-refuse-each-other."
+             any data before you have read docs/runbooks.md#members-refuse-each-other."
         )
     };
     Finding {

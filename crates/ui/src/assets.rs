@@ -66,7 +66,6 @@ pub const ASSETS: &[Asset] = &[
 /// leave no other way to them. `runbooks.js` has the same list.
 pub(crate) const RUNBOOKS: &[Asset] = &[
     asset!("runbooks.md", TEXT, "../../../docs/runbooks.md"),
-    asset!("incidents.md", TEXT, "../../../docs/incidents.md"),
     asset!("autopilot.md", TEXT, "../../../docs/autopilot.md"),
     asset!("backup.md", TEXT, "../../../docs/backup.md"),
     asset!("cluster.md", TEXT, "../../../docs/cluster.md"),

@@ -17,8 +17,7 @@ use kvd_tests::production::Production;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{printed, process};
 
-const RUNBOOK: &str = include_str!("../../../docs/incidents.md");
-const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
+const RUNBOOK: &str = include_str!("../../../docs/runbooks.md");
 
 /// Prepares a production cluster whose members advertise `unused`, a port on which nothing listens.
 fn forwarded(unused: &Port, arguments: &[&str]) -> Result<Production> {
@@ -69,7 +68,7 @@ fn apply(member: &Member, remedy: &str) -> Result<String> {
 
 /// Returns the command lines in a section of the runbook, without `kvctl`.
 fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
-    let section = RUNBOOK.split("\n## ").find(|it| it.starts_with(heading));
+    let section = RUNBOOK.split("\n### ").find(|it| it.starts_with(heading));
     let lines = section.context("the section")?.lines();
     let commands: Vec<_> =
         lines.filter_map(|line| line.trim_start().strip_prefix("kvctl ")).collect();
@@ -200,9 +199,12 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     Ok(())
 }
 
-/// Runs each command of kvctl in `docs/runbooks.md`, and those that need each member's URL.
+/// Runs each command of kvctl in `docs/runbooks.md`, and those that need each member's URL. It skips the
+/// incidents, whose commands the tests run after causing the incident.
 async fn commands_of_runbooks(member: &Member) -> Result<()> {
-    let parts = RUNBOOKS.split(['`', '\n']);
+    let (introduction, rest) = RUNBOOK.split_once("\n## Incidents\n").context("the incidents")?;
+    let (_, alerts) = rest.split_once("\n## Alerts\n").context("the alerts")?;
+    let parts = introduction.split(['`', '\n']).chain(alerts.split(['`', '\n']));
     let lines: BTreeSet<&str> = parts.filter_map(|it| it.strip_prefix("kvctl ")).collect();
     ensure!(lines.len() > 10, "{lines:?}");
     // These have tests of their own.

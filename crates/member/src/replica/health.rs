@@ -123,7 +123,7 @@ impl MemberContext {
                 unknown_members,
                 remedy = "add the others with `kvctl member add`, or remove them from --initial-cluster. If \
                           they are already running, each may have its own data: see \
-                          docs/incidents.md#the-members-form-separate-clusters",
+                          docs/runbooks.md#the-members-form-separate-clusters",
                 "this member is alone in its cluster, although --initial-cluster lists other members: its \
                  data directory was created for a single member, so the list is ignored"
             );

@@ -24,7 +24,7 @@ pub fn lose_disk(release: &Release, place: usize) -> Result<()> {
     lose_pod(release, place)
 }
 
-/// Two of three disks are lost, and the commands of `docs/incidents.md` keep the data of the third.
+/// Two of three disks are lost, and the commands of `docs/runbooks.md` keep the data of the third.
 pub fn lose_quorum(release: &Release) -> Result<()> {
     let members = release.members;
     let pair = json!({"key": "a2VwdA==", "value": "eWVz"});

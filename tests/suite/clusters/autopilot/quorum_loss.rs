@@ -15,7 +15,7 @@ use kvd_tests::wait::{self, DEADLINE};
 use super::set::{Set, has, put};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const RUNBOOK: &str = include_str!("../../../../docs/incidents.md");
+const RUNBOOK: &str = include_str!("../../../../docs/runbooks.md");
 const RENDER: &str = include_str!("../../../../deploy/k8s/base/config/render.sh");
 const NAMES: [&str; 3] = ["etcd-0", "etcd-1", "etcd-2"];
 

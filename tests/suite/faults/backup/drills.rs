@@ -11,7 +11,7 @@ use kvd_tests::wait::{self, DEADLINE};
 use serde_json::Value;
 
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
-const INCIDENTS: &str = include_str!("../../../../docs/incidents.md");
+const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
 const MIGRATION: &str = include_str!("../../../../docs/migration.md");
 const QUORUM_LOSS: &str = "Two of three members are lost";
 const BUMP: i64 = 1_000_000_000;
@@ -118,10 +118,10 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     let write = "kvctl move-leader m0; kvctl put last survivor";
     wait_for(&production, &production.cluster.members[0], write, "OK").await?;
     lose(&mut production.cluster.members[1..])?;
-    let [doctor, first, second] = commands(INCIDENTS, QUORUM_LOSS)?;
+    let [doctor, first, second] = commands(RUNBOOKS, QUORUM_LOSS)?;
     let survivor = &production.cluster.members[0];
     wait_for(&production, survivor, &format!("! {doctor}"), "The newest copy is member m0").await?;
-    let flags = Vec::from_iter(printed::command(INCIDENTS, "--force-new-cluster ")?.split(' '));
+    let flags = Vec::from_iter(printed::command(RUNBOOKS, "--force-new-cluster ")?.split(' '));
     production.cluster.members[0].kill()?;
     production.cluster.members[0].add_arguments(&flags);
     production.cluster.restart(0).await?;

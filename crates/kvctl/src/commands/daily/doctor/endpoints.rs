@@ -23,7 +23,7 @@ use crate::commands::cluster::roster::Contact;
 use crate::commands::daily::metrics::Metrics;
 use crate::failure;
 
-const RUNBOOK: &str = "docs/incidents.md#the-members-form-separate-clusters";
+const RUNBOOK: &str = "docs/runbooks.md#the-members-form-separate-clusters";
 const LOG_IN: &str =
     "Authentication is on: run this command again with --user NAME, or set KVCTL_USER.";
 /// The remedy if only one of the clusters is serving, as after a restore of one member with another token.
@@ -32,7 +32,7 @@ const REPLACE_STRAY: &str = "If a member without a leader belongs to the serving
     because it may hold writes that the cluster lacks.";
 const CHOOSE_DATA: &str = "If these members were meant to form one cluster, stop the clients, and save a \
     snapshot of each cluster: any of them may hold the only copy of some writes. Then follow \"The members \
-    form separate clusters\" in docs/incidents.md. If a serving cluster already lists the member that \
+    form separate clusters\" in docs/runbooks.md. If a serving cluster already lists the member that \
     split off, you only need to run `kvctl member replace NAME` against that cluster.";
 
 /// The responses of all endpoints. Empty if there is only one, which the examination itself covers.
