@@ -10,10 +10,10 @@ use kvd_tests::production::{Production, ROOT_PASSWORD};
 use kvd_tests::wait::{self, DEADLINE};
 use serde_json::Value;
 
-const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
 const MIGRATION: &str = include_str!("../../../../docs/migration.md");
 const QUORUM_LOSS: &str = "Two of three members are lost";
+const ADD_OTHERS: &str = "Add the other members";
 const BUMP: i64 = 1_000_000_000;
 
 /// Returns the commands of kvctl below a heading.
@@ -97,7 +97,7 @@ async fn restore(production: &mut Production, flag: &str) -> Result<()> {
     let first = &mut production.cluster.members[0];
     first.add_arguments(&[flag, &format!("--initial-cluster=m0={}", first.peer_url())]);
     production.cluster.restart(0).await?;
-    add_others(production, commands(BACKUP, "Disaster recovery")?).await
+    add_others(production, commands(RUNBOOKS, ADD_OTHERS)?).await
 }
 
 /// Checks the newest write, the users, the bump and the health.
@@ -118,7 +118,8 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     let write = "kvctl move-leader m0; kvctl put last survivor";
     wait_for(&production, &production.cluster.members[0], write, "OK").await?;
     lose(&mut production.cluster.members[1..])?;
-    let [doctor, first, second] = commands(RUNBOOKS, QUORUM_LOSS)?;
+    let [doctor] = commands(RUNBOOKS, QUORUM_LOSS)?;
+    let [first, second] = commands(RUNBOOKS, ADD_OTHERS)?;
     let survivor = &production.cluster.members[0];
     wait_for(&production, survivor, &format!("! {doctor}"), "The newest copy is member m0").await?;
     let flags = Vec::from_iter(printed::command(RUNBOOKS, "--force-new-cluster ")?.split(' '));
