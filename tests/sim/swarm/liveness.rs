@@ -1,6 +1,6 @@
 //! Heals only a majority of the listed voters, which must then take writes.
 //!
-//! The exceptions are those of "When a majority waits" in `docs/cluster.md`, and no others.
+//! The exceptions are those of "When a majority waits" in `ARCHITECTURE.md`, and no others.
 
 use std::time::{Duration, Instant};
 

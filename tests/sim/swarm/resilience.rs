@@ -1,7 +1,7 @@
 //! Checks that a cluster which accepts writes under lasting faults accepts them again after a transient fault
 //! or a `move-leader`. Unlike [`liveness`](super::liveness), this repairs no link.
 //!
-//! The exceptions are those of "When a majority waits" in `docs/cluster.md`.
+//! The exceptions are those of "When a majority waits" in `ARCHITECTURE.md`.
 
 use anyhow::{Context, Result, ensure};
 use rand::seq::IndexedRandom;
