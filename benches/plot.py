@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws the README's chart from the stored results: benches/plot.py > docs/nodes.svg
+"""Draws the chart of p99 latency from the stored results: benches/plot.py > docs/nodes.svg
 
 Each bar is the median, over the runs, of the larger of the write and event p99. The scale is logarithmic.
 """
