@@ -118,7 +118,10 @@ pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
         let mut answering = voters.describe();
         // Older versions do not tell that a new member has no vote.
         if voters.running < voters.quorum() {
-            answering += &format!(", {} are needed once all have joined", voters.quorum());
+            answering += &format!(
+                ", and a quorum needs {} once all new members have joined",
+                voters.quorum()
+            );
         }
         first.add_symptom(&format!("{answering}: one more failure stops all writes"));
         first.remedy += " Bring the missing members back before you restart others.";

@@ -13,7 +13,7 @@ const RUNBOOK: &str = "docs/runbooks.md#members-refuse-each-other";
 /// replaces it, in backquotes.
 pub fn refused_member(member: &str, replace: &str, refusals: &[(String, PeerRefusal)]) -> Finding {
     let peers = refusals.iter().map(|(peer, refusal)| {
-        format!("member {peer} is running, but refuses it: {}", refusal.reason())
+        format!("member {peer} is running, but refuses it as a peer: {}", refusal.reason())
     });
     let remedy = if refusals.iter().any(|(_, it)| *it == PeerRefusal::BelowLevel) {
         "Upgrade kvd on this member to the version that the others run.".to_owned()

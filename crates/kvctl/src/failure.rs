@@ -229,8 +229,8 @@ fn is_about_tls(reason: &str) -> bool {
 }
 
 /// The error of a full store, a full disk and a full memory is the same.
-const WHICH_LIMIT: &str = "If a member has run out of disk space or memory, you only need to give it more. \
-    `kvctl doctor` shows which limit was reached.";
+const WHICH_LIMIT: &str = "The same error appears when a member runs out of disk space or memory. In that \
+    case, give it more instead. `kvctl doctor` shows which limit was reached.";
 
 /// Advice for a response that ends in the middle.
 const CUT_OFF: &str = "The member aborted the response; its log has the reason. A member drops slow \

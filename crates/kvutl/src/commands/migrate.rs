@@ -139,8 +139,8 @@ fn tell_notes(source: &Directory, cluster: &Cluster, out: &mut dyn Write) -> Out
     if v2.keys > 0 || v2.writes > 0 {
         writeln!(
             out,
-            "note: API version 2 has {}, and {} in the log. These v2 keys and writes are not migrated. \
-             To keep them, copy them to kvd with a v2 client",
+            "note: etcd's v2 store has {}, and the log has {} to that store. These v2 keys and writes are \
+             not migrated. To keep them, copy them to kvd with a v2 client",
             counted(v2.keys as u64, "key"),
             counted(v2.writes as u64, "later write")
         )?;

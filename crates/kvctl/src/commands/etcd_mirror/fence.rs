@@ -84,9 +84,11 @@ impl Guard<'_> {
         loop {
             let report = match self.check(&mut final_revision).await {
                 Ok(report) => report,
-                Err(Stop::Retry(reason)) => {
-                    format!("Cannot reach {reason}. Once you have stopped kvd, stop the mirror.")
-                }
+                Err(Stop::Retry(reason)) => format!(
+                    "Cannot reach {reason}. If you have stopped kvd, it is expected to be unreachable: stop \
+                     the mirror too. Otherwise this is a fault: check the connection, and leave the mirror \
+                     running. It keeps retrying."
+                ),
                 Err(Stop::Fail(failure)) => return failure,
             };
             if report != last_report {

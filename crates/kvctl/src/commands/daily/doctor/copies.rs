@@ -167,7 +167,8 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
         None => NO_CHOICE.to_owned(),
     };
     format!(
-        "{START_MISSING} Recover from a copy only if their disks are permanently lost: {}. {steps}",
+        "{START_MISSING} Recover from a copy only if their disks are permanently lost. The \
+         remaining copies: {}. {steps}",
         copies.join("; ")
     )
 }

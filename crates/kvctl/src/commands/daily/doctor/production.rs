@@ -137,7 +137,10 @@ async fn check_compaction(
     match client.get(KUBERNETES_COMPACTION_KEY, GetOptions::new().serializable()).await {
         Ok(response) if response.kvs.is_empty() => {}
         Ok(_) => {
-            notes.push(format!("{}, but kube-apiserver has compacted this store", finding.problem));
+            notes.push(format!(
+                "{}, but kube-apiserver has compacted this store. No action is needed while it does so",
+                finding.problem
+            ));
             return None;
         }
         Err(error) => {
