@@ -31,7 +31,7 @@ fn read_date(text: &str) -> Option<i64> {
 
 /// The forms that [`read_time`] takes, for errors.
 pub const TIME_FORMS: &str =
-    "10m or 3d ago, 07:00 by this machine's clock, or 2026-12-24 11:59 in UTC";
+    "an age ('10m', '3d'), a local time ('07:00'), or a UTC date and time ('2026-12-24 11:59')";
 
 /// Reads a time as all programs take it: `now`, an age such as `3d` or `10m ago`, a time of day such as
 /// `07:00`, a date, or `@` and seconds since 1970.

@@ -368,9 +368,12 @@ fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
             0 => Revision::new(next, last.sub + 1),
             1 => Revision::new(next, 0),
             _ => {
-                let what = "keys of the v2 API cannot be migrated";
+                let what =
+                    "the gap suggests a write to keys of the v2 API, which cannot be migrated";
                 let last = last.main;
-                return Err(failed(format!("revision {next} came after {last}: {what}")));
+                return Err(failed(format!(
+                    "the source cluster sent revision {next} after {last}: {what}"
+                )));
             }
         };
         // As in every store, the record of a deletion has the key alone.

@@ -165,7 +165,8 @@ async fn open(
     let alone = async {
         if fence::has_foreign(migration, client).await.map_err(source_error)? {
             Err(failed(
-                "the source cluster has a second alarm CORRUPT: another cluster is taking over from it",
+                "the source cluster has a second alarm CORRUPT, which is not this cluster's fence: \
+                 another cluster is taking over from it",
             ))
         } else {
             Ok(())
@@ -290,8 +291,8 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         }
         let Some(source) = &migration.source else {
             return Err(failed(
-                "the source cluster's fence cannot be lifted, so its writes stay blocked: \
-                 start the members with --follow again",
+                "the source cluster's fence cannot be lifted, so its writes stay blocked: this member runs \
+                 without --follow; start the members with --follow again",
             ));
         };
         if state.changed {

@@ -39,7 +39,8 @@ const REMEDY: &str = "`kvctl follow status` shows the reason.";
 const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
                              stop the old members, and run kvctl follow finish";
 /// The trouble of a whole copy whose endpoints all lead to other clusters.
-const REPLACED: &str = "Correct --follow, unless a new cluster has replaced the source cluster";
+const REPLACED: &str =
+    "If the source cluster still exists, correct --follow. If a new cluster has replaced it";
 
 /// A member's part in following a source cluster.
 pub struct Migration {
@@ -95,7 +96,7 @@ impl Migration {
             .chain(locked)
             .chain(
                 self.is_source_replaced()
-                    .then(|| format!("{obstacle}. {REPLACED}; {}", divergence::REMEDY)),
+                    .then(|| format!("{obstacle}. {REPLACED}, {}", divergence::REMEDY)),
             )
             .chain(fence::check_no_foreign(self).err().map(|error| error.to_string()))
             .chain([lost_writes, obstacle])
@@ -287,7 +288,9 @@ impl Reporter for Migration {
         let name = &self.member.config.name;
         let condition = if !self.trouble().is_empty() {
             let cause = if self.owns_data() || guard::lost_writes(self).is_some() {
-                format!("{name} cannot copy the cluster in --follow, or the two differ")
+                format!(
+                    "{name} cannot copy the source cluster (--follow) to this one, or the two differ"
+                )
             } else {
                 format!("{name} cannot make sure that only this cluster accepts writes")
             };
@@ -314,7 +317,10 @@ impl Reporter for Migration {
         } else if self.check_has_copy().is_err() {
             Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")
         } else if !self.member.raft.is_leader() {
-            Condition::unknown(CONDITION, "only the leader copies the source cluster")
+            Condition::unknown(
+                CONDITION,
+                "only the leader copies the source cluster, so only it can tell whether copying works",
+            )
         } else {
             Condition::good(CONDITION)
         };

@@ -95,8 +95,8 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
     }
     if alarms.alarms.iter().any(|it| fence::is_foreign(migration, it)) {
         Err(failed(
-            "the source cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
-             from it",
+            "the source cluster has a second alarm CORRUPT, which is not this cluster's fence: make sure \
+             that no other cluster has taken over from it",
         ))
     } else {
         Ok(())
@@ -145,8 +145,8 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
     let now = migration.following.state();
     if now.number == state.number && now.keeps_fence {
         tracing::warn!(
-            "the fence of the source cluster was lifted: raising it again to block writes there; \
-             run `kvctl follow finish` to stop this"
+            "the fence of the source cluster was lifted: raising it again (alarm CORRUPT) to block writes \
+             there. To end the migration, stop the old members and run `kvctl follow finish`"
         );
         fence::raise(migration, client, state.number).await?;
     }

@@ -97,7 +97,7 @@ impl PeerDialer {
                 tracing::warn!(
                     %error,
                     "keeping the established peer connections, because a new connection fails: check the \
-                     certificates of both members before you restart either"
+                     certificates of this member and of the peer in the error before you restart either"
                 );
             }
             tokio::time::sleep(TEST_PAUSE).await;

@@ -126,10 +126,10 @@ impl Disk {
             tracing::warn!(
                 data = %path.display(),
                 kept_as = %kept_as.display(),
-                remedy = "after --force-new-cluster, the data that was set aside may be the only copy \
-                    of some writes, and it is overwritten if this member is removed again: copy the \
-                    member's data to DIR/member, and save a snapshot with `kvutl snapshot save \
-                    --data-dir=DIR removed.db`",
+                remedy = "if the cluster was recovered with --force-new-cluster, the data that was set \
+                    aside may be the only copy of some writes, and it is overwritten if this member is \
+                    removed again. To keep it, copy it to DIR/member, where DIR is a new directory, and \
+                    save a snapshot with `kvutl snapshot save --data-dir=DIR removed.db`",
                 "this member was removed from the cluster, or its data is an older copy: the data is \
                  set aside, and the member joins again"
             );
