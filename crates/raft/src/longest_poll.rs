@@ -71,7 +71,8 @@ fn record(before: Duration) {
     if LONGEST.fetch_max(micros, Ordering::Relaxed) < micros && took >= LOGGED {
         tracing::warn!(
             cpu_ms = micros / 1000,
-            "one piece of work has delayed the heartbeats by keeping the consensus thread busy"
+            "one piece of work has delayed the heartbeats by keeping the consensus thread busy; \
+             long delays can cause leader elections"
         );
     }
 }

@@ -139,7 +139,7 @@ impl Query {
         {
             "If-Match and If-None-Match apply to a single key: use them without prefix and watch"
         } else if self.operation == Operation::Delete && is_all && !may_delete_all {
-            "the prefix is empty or only slashes: add &all to delete all of its keys"
+            "the prefix is empty or only slashes, so it may match every key: add &all to confirm the delete"
         } else if may_delete_all && !self.is_prefix {
             "all requires a prefix: write ?prefix&all"
         } else if self.wants_initial && self.operation != Operation::Watch {

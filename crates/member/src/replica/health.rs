@@ -137,7 +137,8 @@ impl MemberContext {
     fn memory(&self) -> Condition {
         let cause = self.requests.index_is_tight.load(Ordering::Relaxed).then(|| {
             format!(
-                "the memory of {} is nearly full: its key index may use {} of the {} in --memory-limit",
+                "the memory of {} is nearly full: its key index is near or above its limit of {}, which \
+                 is its share of the {} in --memory-limit",
                 self.config.name,
                 size(self.config.index_bytes_max()),
                 size(self.config.memory_limit)

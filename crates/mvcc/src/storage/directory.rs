@@ -334,8 +334,9 @@ impl Directory {
         // checksum.
         match text.split_once(CHECKSUM) {
             Some((content, _)) if text != with_checksum(content) => {
-                let claim =
-                    checked.err().map(|it| format!("; if only the checksum is damaged, then {it}"));
+                let claim = checked
+                    .err()
+                    .map(|it| format!("; if the rest is intact, another error applies: {it}"));
                 let problem = format!("wrong checksum{}", claim.unwrap_or_default());
                 Err(self.damaged("FORMAT", &problem))
             }

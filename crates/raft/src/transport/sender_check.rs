@@ -119,9 +119,10 @@ pub(crate) fn advise_on_other_origin(context: &NodeContext, peer: MemberId) {
         )
     } else {
         format!(
-            "if the others are still serving, replace this member: point kvctl at one of them, and run \
+            "do nothing to this member if it becomes ready. If it does not, and \
+             if the others are still serving, replace this member: point kvctl at one of them, and run \
              `kvctl member replace {:x}`. Keep its data directory, because it may hold writes that they \
-             lack. Leave this member alone if it becomes ready. If no member is serving, start any stopped \
+             lack. If no member is serving, start any stopped \
              members, and see docs/runbooks.md#members-refuse-each-other",
             context.options.member_id
         )

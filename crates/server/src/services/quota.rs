@@ -53,10 +53,9 @@ fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
     if !limits_history || matches!(compaction, AutoCompaction::Periodic(_)) {
         return "";
     }
-    "once the quota's limit on old revisions is reached, puts are refused until a compaction, \
-     and this member does not compact by time: \
-     unless a client compacts, start all members with --auto-compaction-mode=periodic \
-     --auto-compaction-retention=5m"
+    "once the quota's limit on old revisions is reached, puts are refused until a compaction. \
+     This member does not compact by time, so puts may stay refused. Unless a client compacts regularly, \
+     start all members with --auto-compaction-mode=periodic --auto-compaction-retention=5m"
 }
 
 pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {

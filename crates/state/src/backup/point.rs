@@ -208,8 +208,8 @@ impl Point {
         });
         let leases = (self.added_leases > 0).then(|| {
             format!(
-                "some restored keys use leases that the backup lacks at this revision; leases that \
-                were granted again: {}",
+                "some restored keys use leases that the backup lacks at this revision, so the restore \
+                recreates those leases (number granted again: {})",
                 self.added_leases
             )
         });

@@ -222,7 +222,7 @@ pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
         StartError::Config(format!(
             "{cause}this --backup-owner has several histories (separate series of backups). Choose the one \
              to restore with --restore-from and --restore-history, \
-             or with deploy/k8s/restore-cluster.sh: {}",
+             or with deploy/k8s/restore-cluster.sh. The histories are: {}",
             Vec::from_iter(own.iter().map(Summary::to_string)).join("; ")
         )).into()
     })

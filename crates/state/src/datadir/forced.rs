@@ -51,7 +51,7 @@ pub fn resolve(config: &mut Config) -> Result<()> {
     config.force_new_cluster = false;
     tracing::warn!(
         "--force-new-cluster is ignored, because it already took effect at an earlier start: remove \
-         it. To force another new cluster, start once without it"
+         it. To force another new cluster, start once without the flag, and then again with it"
     );
     Ok(())
 }

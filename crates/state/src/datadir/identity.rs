@@ -219,7 +219,7 @@ pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
         )
     };
     format!(
-        "{OUTDATED}: {lost}. Its votes and acknowledgements since then are gone, so it must not \
+        "{OUTDATED}: {lost}. Its latest votes and acknowledgements are gone, so it must not \
          take part any more. If this is a clone of a member that runs elsewhere, only delete the clone; \
          otherwise {remedy}"
     )

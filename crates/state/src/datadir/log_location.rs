@@ -91,8 +91,8 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
                 .to_owned()
         }
         _ if is_in_place => format!(
-            "Check --wal-dir. If the log is lost for good, confirm that its disk is mounted: create the \
-             empty file {}",
+            "Check --wal-dir. If the right disk is mounted and the log is lost for good, create the \
+             empty file {} to confirm that, and start again",
             here.join("LOCK").display()
         ),
         _ => "Check --wal-dir".to_owned(),

@@ -108,8 +108,8 @@ pub fn ways_out(config: &Config, situation: Situation) -> String {
         restore_flags(config, situation.members)
     ));
     ways.push(format!(
-        "To discard the damaged keys, first create the snapshot FILE with `kvutl snapshot save \
-         --skip-damaged {} FILE`",
+        "To discard the damaged keys instead, run `kvutl snapshot save --skip-damaged {} FILE` before you \
+         move the data directory, and then restore FILE as a snapshot",
         directory_flags(config)
     ));
     if !is_alone {

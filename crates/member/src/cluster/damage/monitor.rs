@@ -84,8 +84,8 @@ impl Monitor {
             self.member.config.name,
             date(time)
         );
-        let remedy = "Restart the clients that have seen later revisions. If you did not restore \
-                      these files from a copy, the disk has lost writes: replace it.";
+        let remedy = "Restart the clients that have seen later revisions than the store now has. If you \
+                      did not restore these files from a copy, the disk has lost writes: replace it.";
         Some(if (0..RECENT).contains(&(unix_seconds() - time)) {
             Condition::bad("damage", text, remedy)
         } else {
@@ -138,7 +138,7 @@ impl Monitor {
         };
         let repair = checks.last_repair.filter(|repaired| *repaired >= found);
         let text = format!(
-            "{name} found at {} that {kind}{}; its damage checks have led to {} and {} in total",
+            "{name} found at {} that {kind}{}; its damage record so far: {} and {}",
             date(found),
             repair.map_or_else(String::new, |time| format!(", and repaired it at {}", date(time))),
             counted(checks.findings, "finding"),

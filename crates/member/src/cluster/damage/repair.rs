@@ -182,7 +182,7 @@ impl<'a> Repair<'a> {
         tracing::warn!(damage = %self.marker.damage, "repairing the store from another member");
         if fruitless > 0 {
             let step = format!(
-                "pausing for {:?}, because {} did not help",
+                "waiting {:?} before repairing this member's damaged store again, because {} did not help",
                 backoff(fruitless),
                 counted(u64::from(fruitless), "repair")
             );
