@@ -32,7 +32,7 @@ function secondsAt(text, now) {
   const date = day ? Date.parse(`${day}T${clock}${zone}`) : NaN;
   if (!Number.isNaN(date)) return date / 1_000;
   const [, hours, minutes, seconds = 0] = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?$/.exec(text) ?? [];
-  if (!hours) throw new Error('Enter a revision, or a time such as 10m or 3d ago, 07:00, or 2026-12-24 11:59 in UTC.');
+  if (!hours) throw new Error('Enter a revision, an age (10m, 3d), a local time (07:00), or a UTC date and time (2026-12-24 11:59).');
   const time = new Date(now);
   time.setHours(Number(hours), Number(minutes), Number(seconds), 0);
   if (time > now) time.setDate(time.getDate() - 1);
