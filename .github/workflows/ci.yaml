@@ -1,4 +1,4 @@
-# Runs .ci/run and tries the image, for pushes and pull requests, and before a tag is published.
+# Runs .ci/run for pushes and pull requests, and for release.yaml.
 name: ci
 
 on:
@@ -21,7 +21,7 @@ env:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
@@ -30,11 +30,16 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      # .ci/run installs etcd-server, whose service would occupy kvd's default ports.
+      - run: sudo systemctl mask etcd.service
+      # Programs that are built here need glibc 2.39, which Debian 12 lacks. nightly.yaml runs the skipped checks.
       - run: >-
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
-          KVD_CI_COMPLETE=1 .ci/run
+          KVD_CI_COMPLETE=1 KVD_CI_DEBIAN=trixie KVD_CI_SKIP="kubernetes instructions" .ci/run
 
   musl:
+    # A release does not contain this image, so it does not wait for it.
+    if: github.workflow == 'ci'
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -44,4 +49,4 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: .ci/release build-image try-image
+      - run: .ci/release build-source-image try-image

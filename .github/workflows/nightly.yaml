@@ -29,15 +29,35 @@ jobs:
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       - run: make nightly ETCD="$RUNNER_TEMP/etcd"
 
-  # Otherwise a broken PGO build would be noticed only after a release is tagged.
-  programs:
+  # These checks of .ci/run depend on the runner's kernel and processor, so they block neither a change nor a release.
+  machine:
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [kubernetes, instructions]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
+          # .ci/released builds the last release from the history.
+          fetch-depth: 0
           persist-credentials: false
-      - run: .ci/release build-programs
+      - uses: mamba-org/setup-micromamba@v2
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: >-
+          sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
+          KVD_CI_COMPLETE=1 KVD_CI_ONLY=${{ matrix.check }} .ci/run
+
+  # Otherwise a broken PGO build or image would be noticed only after a release is tagged.
+  programs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: .ci/release build-programs package build-image try-image
 
   check:
     strategy:
