@@ -24,6 +24,7 @@
 //! records that nothing has been removed, because after a restart the backup must know if records are
 //! missing.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -167,18 +168,18 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         return Ok(false);
     }
     let first_recent = Revision::new(job.previous + 1, 0);
-    let Some(recent) = hash_recent(parts, first_recent, job.revision, &mut pacer) else {
+    let end = Revision::new(job.revision + 1, 0);
+    let Some(recent) = checksum(parts, first_recent..end, &mut pacer)? else {
         return Ok(false);
     };
     let Some(removed) = remove(parts, compacted.garbage, job.revision, &mut pacer) else {
         return Ok(false);
     };
-    parts.records.write_back.write_out()?;
-    let Some(older) = hash_older(parts, first_recent, &mut pacer) else {
+    let Some(older) = checksum(parts, Revision::default()..first_recent, &mut pacer)? else {
         return Ok(false);
     };
     let hash = HashKv {
-        hash: older.and(recent).crc,
+        hash: Checksum::of_bucket().and(older).and(recent).crc,
         compact_revision: job.previous,
         revision: job.revision,
         current_revision: parts.index.current(),
@@ -199,41 +200,25 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the checksum of all records from `first` up to `revision`, or `None` if the job was interrupted.
-fn hash_recent(
+/// Returns the checksum of the records in `revisions` that no compaction has removed, or `None` if the job
+/// was interrupted. The segments cache it in blocks, so only new and changed blocks are computed.
+fn checksum(
     parts: &StoreParts,
-    first: Revision,
-    revision: i64,
+    revisions: Range<Revision>,
     pacer: &mut Pacer<'_>,
-) -> Option<Checksum> {
-    let last = Revision::new(revision, i64::MAX);
-    let mut checksum = Checksum::default();
-    let mut next = Some(first);
-    while let Some(from) = next {
-        if pacer.rest() {
-            return None;
-        }
-        let page = parts.records.summaries(from, last);
-        next = page.last().and_then(|record| record.key.revision().next());
-        checksum = page.into_iter().fold(checksum, Checksum::and_record);
-    }
-    Some(checksum)
-}
-
-/// Returns the first part of a compaction's `HashKV`: the checksum of the records below revision `end` that
-/// survive it. They must already be in the segment files. Returns `None` if the compaction was interrupted.
-fn hash_older(parts: &StoreParts, end: Revision, pacer: &mut Pacer<'_>) -> Option<Checksum> {
+) -> Result<Option<Checksum>> {
+    parts.records.write_back.write_out()?;
     let segments = parts.records.write_back.segments();
-    let mut checksum = Checksum::of_bucket();
-    let mut from = Revision::default();
-    while let Some((next, resume)) = segments.checksum(from, end) {
+    let mut checksum = Checksum::default();
+    let mut from = revisions.start;
+    while let Some((next, resume)) = segments.checksum(from, revisions.end) {
         if pacer.rest() {
-            return None;
+            return Ok(None);
         }
         checksum = checksum.and(next);
         from = resume;
     }
-    Some(checksum)
+    Ok(Some(checksum))
 }
 
 /// Marks the obsolete records in `garbage` as deleted, and the compaction at `revision` as finished. Returns
