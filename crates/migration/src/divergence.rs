@@ -27,9 +27,9 @@ use crate::steps::{failed, source_error};
 
 /// The end of the text of each divergence.
 pub(crate) const REMEDY: &str = "this copy may have writes that the source cluster has lost. To continue \
-    with the copy, if it is whole, stop the source cluster and run `kvctl follow take-over \
-    --old-cluster-lost --force`. To continue with the source cluster, run `kvctl snapshot save FILE` here, \
-    and follow it with new data directories";
+    with the copy, provided that it was complete, stop the source cluster and run `kvctl follow take-over \
+    --old-cluster-lost --force`. To continue with the source cluster, keep those writes by running `kvctl \
+    snapshot save FILE` on this cluster, and then restart its members with new data directories";
 /// The end of the text that older releases have logged.
 const OLDER_REMEDY: &str = "begin again with empty data directories";
 /// The causes of a divergence.

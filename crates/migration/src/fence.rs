@@ -80,8 +80,8 @@ pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
     if is_fenced && migration.following.owner().is_source() {
         Err(failed(
             "kvd: the source cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
-             has taken over from it, follow that one with new data directories, and keep the current \
-             directories until the new copy is complete",
+             has taken over from it, restart these members with new data directories and --follow set \
+             to that cluster. Keep the current directories until the new copy is complete",
         ))
     } else {
         Ok(())
