@@ -304,7 +304,8 @@ impl Handover<'_> {
         self.check_no_own_write(tail).await?;
         if fence::is_raised(kvd, &self.handed_over).await? {
             return Err(fail(
-                "another run of `kvctl mirror go-back` has told the clients to move to etcd",
+                "another run of `kvctl mirror go-back` has already completed the handover, and has told the \
+                 clients to move to etcd. Run this command again to confirm that",
                 "",
             ));
         }

@@ -46,7 +46,8 @@ impl ProcessTree {
         #[cfg(target_os = "linux")]
         if let Err(error) = rustix::process::set_child_subreaper(Some(getpid())) {
             notify(&format!(
-                "Warning: processes that outlive their parent cannot be tracked: {error}"
+                "Warning: background processes that the command leaves behind may keep running after the \
+                 lock is released, because kvctl cannot track them: {error}"
             ));
         }
         let inherited = find_descendants(&[]);
