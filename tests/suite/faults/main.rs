@@ -15,4 +15,5 @@ mod paused;
 mod peers;
 mod phases;
 mod snapshots;
+mod stalled_watchers;
 mod successors;

@@ -354,7 +354,17 @@ impl Records {
         to: Revision,
         limit: usize,
     ) -> Result<Vec<(RevKey, Bytes)>> {
-        let page = Page { pairs: limit.min(Page::USUAL.pairs), ..Page::USUAL };
+        self.scan_within(from, to, Page { pairs: limit.min(Page::USUAL.pairs), ..Page::USUAL })
+    }
+
+    /// Like [`scan_page`](Records::scan_page), but uses the limits in `page`. Records that are not written
+    /// yet are shared rather than copied, so `page.bytes` does not apply to them.
+    pub(crate) fn scan_within(
+        &self,
+        from: Revision,
+        to: Revision,
+        page: Page,
+    ) -> Result<Vec<(RevKey, Bytes)>> {
         let stored = |segments: &Segments, from| {
             let records =
                 self.write_back.read_with_repair(segments, || segments.scan(from, to, page))?;

@@ -244,8 +244,14 @@ fn hand_out(
     behind: &mut Vec<Arc<Watcher>>,
     state: Option<&SyncedWatchers>,
 ) -> Result<()> {
+    // A slice cannot end inside a revision, so one revision may exceed the watchers' share of the memory.
+    // Each group would then keep its own copy. An event holds its record twice, hence the factor.
+    let share = parts.hub.budget.per_stream().saturating_mul(2 * group.len());
+    let is_one_revision =
+        slice.records.first().is_some_and(|(key, _)| key.revision().main == slice.end);
     let mut batch = match slice.rest {
-        Some(_) => Batch::within(parts.hub.budget.for_revision()),
+        Some(_) => Batch::within(share.min(parts.hub.budget.for_revision())),
+        None if is_one_revision => Batch::within(share),
         None => Batch::default(),
     };
     batch.add(group, &slice.records);

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use super::event::{Event, record_key};
 use super::watcher::{Keys, Watcher};
+use crate::backend::Page;
 use crate::error::{Error, Result};
 use crate::pin::Hold;
 use crate::revision::Revision;
 use crate::store::Store;
 
-/// Maximum number of records that are read at once.
-const PAGE_RECORDS: usize = if cfg!(test) { 10 } else { 1024 };
+/// Limits the records that are read at once.
+const PAGE: Page = Page { pairs: if cfg!(test) { 10 } else { 1024 }, bytes: 128 << 10 };
 
 /// A watcher's events in one revision that is too large for memory, read from the store page by page. A clone
 /// reads the same events again.
@@ -71,26 +72,47 @@ impl StoredEvents {
         (index.compacted_after_install() <= self.revision()).then_some(hold)
     }
 
-    /// Reads the next events. Returns at least one, unless none remains. May wait for the disk.
+    /// Removes the first events from this list, and returns a list that reads them again. `events` must be
+    /// the start of what a clone of this list has read.
+    pub fn split_first(&mut self, events: &[Arc<Event>]) -> StoredEvents {
+        let mut part = StoredEvents { remaining: events.len(), ..self.clone() };
+        if let (Some(first), Some(last)) = (events.first(), events.last()) {
+            part.next = first.revision();
+            part.last = last.revision();
+            self.next = part.last.next().unwrap_or(part.last);
+            self.remaining = self.remaining.saturating_sub(events.len());
+        }
+        part
+    }
+
+    /// Reads the next page of events. Returns at least one, unless none remains. May wait for the disk.
     ///
     /// Fails with [`Error::Engine`] if a compaction has removed some of the events, or on a storage error.
-    pub fn read(&mut self, store: &Store) -> Result<Arc<[Arc<Event>]>> {
+    pub fn read(&mut self, store: &Store) -> Result<Vec<Arc<Event>>> {
+        let compacted = || Error::Engine {
+            action: "read the events of a large revision",
+            message: "some of the events were compacted: watch again".into(),
+        };
         let mut events = Vec::new();
+        let mut bytes = 0;
         while events.is_empty() && self.remaining > 0 {
-            let page = store.parts().records.scan_page(self.next, self.last, PAGE_RECORDS)?;
-            let next = page.last().and_then(|(key, _)| key.revision().next());
-            self.next = next.ok_or_else(|| Error::Engine {
-                action: "read the events of a large revision",
-                message: "some of the events were compacted: watch again".into(),
-            })?;
+            let page = store.parts().records.scan_within(self.next, self.last, PAGE)?;
+            if page.is_empty() {
+                return Err(compacted());
+            }
             for (record, kv) in page {
+                self.next = record.revision().next().ok_or_else(compacted)?;
                 let is_ignored = if record.is_tombstone() { self.no_delete } else { self.no_put };
                 if !is_ignored && self.keys.contains(record_key(&kv)) {
+                    bytes += kv.len();
                     events.push(Arc::new(Event::new(record, kv)));
+                }
+                if bytes >= PAGE.bytes {
+                    break;
                 }
             }
         }
         self.remaining = self.remaining.saturating_sub(events.len());
-        Ok(events.into())
+        Ok(events)
     }
 }

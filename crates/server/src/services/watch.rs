@@ -415,7 +415,7 @@ impl Session {
     fn delivery(&mut self, delivery: Delivery) -> Option<Work> {
         match delivery {
             Delivery::Events { id, revision, events } => {
-                return self.send_events(EventBatch { id, revision, events, is_continued: false });
+                return self.send_events(EventBatch { id, revision, events });
             }
             Delivery::Stored { id, events } => return self.begin_stored(id, *events),
             Delivery::Compacted { id, compact_revision } => self.ready.push_back(WatchResponse {

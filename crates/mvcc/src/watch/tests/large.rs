@@ -88,6 +88,24 @@ fn a_watcher_that_catches_up_does_not_load_a_large_revision() {
 }
 
 #[test]
+fn a_watcher_that_catches_up_keeps_no_revision_that_exceeds_its_share() {
+    let (_dir, store, mut writer) = filled();
+    let mut txn = writer.txn();
+    for number in 0..20 {
+        txn.put(key(number).into(), vec![b'v'; 50 << 10].into(), 0).expect("a put");
+    }
+    txn.end();
+    let stream = watching(&store, range("k", "l", 3));
+    let mut events = next_stored(&stream);
+    let page = events.clone().read(&store).expect("reads");
+    assert!(page.len() <= 3, "a page has {} large events", page.len());
+    let first = events.split_first(&page[..1]);
+    let puts = Vec::from_iter((0..20).map(|number| (3, key(number), false)));
+    assert_eq!(read_all(&store, first), puts[..1]);
+    assert_eq!(read_all(&store, events), puts[1..]);
+}
+
+#[test]
 fn stored_events_that_are_compacted_are_an_error_and_not_fewer_events() {
     let (_dir, store, mut writer) = filled();
     let stream = watching(&store, range("k", "l", 0));

@@ -14,7 +14,7 @@ use kvd_member::admission::budget::Purpose;
 use kvd_member::admission::reclaim::Reclaimable;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::{read_from_disk, run_long_read};
-use kvd_mvcc::{Event, Hold, LongRange, cached_only};
+use kvd_mvcc::{Event, Hold, LongRange, Store, cached_only};
 use prost::Message;
 
 use super::fragments::fragments;
@@ -29,6 +29,11 @@ const PREV_KV: u32 = 3;
 /// Up to this many previous values (`prev_kv`) are read on the connection's own thread. More go to the
 /// low-priority reader threads, which would slow a watcher down if it used them for every few events.
 const INLINE_PAIRS: usize = 256;
+
+/// Returns how many times its size a piece needs in memory until it has been sent.
+pub(crate) fn copies(call: &Call) -> u64 {
+    if call.peer.gateway { limits::JSON_RESPONSE_FACTOR } else { 1 }
+}
 
 /// The events' previous key-value pairs, which are kept from compaction until they have been sent.
 struct PreviousPairs {
@@ -72,11 +77,31 @@ impl LongEvents {
         }
     }
 
+    /// Like [`Self::new`], but on this thread, for events whose previous values `history` already keeps.
+    /// `history` is `None` if the watcher does not want them.
+    pub(crate) fn of_held(
+        store: &Store,
+        events: Arc<[Arc<Event>]>,
+        history: Option<Arc<Reclaimable<Vec<Hold>>>>,
+    ) -> LongEvents {
+        let previous =
+            history.map(|history| PreviousPairs { range: store.previous_pairs(&events), history });
+        LongEvents::measure(events, previous)
+    }
+
     fn measure(events: Arc<[Arc<Event>]>, previous: Option<PreviousPairs>) -> LongEvents {
         let mut long = LongEvents { events, previous, lengths: Vec::new() };
         let positions = 0..long.events.len();
         long.lengths = positions.map(|at| field_length(long.content(at))).collect();
         long
+    }
+
+    pub(crate) fn events(&self) -> &[Arc<Event>] {
+        &self.events
+    }
+
+    pub(crate) fn lengths(&self) -> &[usize] {
+        &self.lengths
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -123,16 +148,6 @@ impl LongEvents {
             .collect()
     }
 
-    /// Encodes all events, in pieces, as the `events` field of a `WatchResponse`.
-    pub(crate) fn into_pieces(
-        self,
-        call: &Call,
-        client: ClientId,
-    ) -> BoxStream<'static, Result<Bytes>> {
-        let positions = 0..self.events.len();
-        Arc::new(self).pieces(call, client, positions)
-    }
-
     /// Encodes the events at `positions`, in pieces. Each piece waits for a memory reservation first.
     fn pieces(
         self: Arc<Self>,
@@ -140,7 +155,7 @@ impl LongEvents {
         client: ClientId,
         positions: Range<usize>,
     ) -> BoxStream<'static, Result<Bytes>> {
-        let copies = if call.peer.gateway { limits::JSON_RESPONSE_FACTOR } else { 1 };
+        let copies = copies(call);
         let lengths = self.lengths[positions.clone()].iter().copied();
         let cuts = cuts(lengths, limits::EVENTS_PIECE_BYTES);
         let budget = Arc::clone(&call.member.budget);
@@ -179,7 +194,7 @@ impl LongEvents {
     }
 
     /// Encodes the events at `positions`, whose total size is `bytes`, and reads their previous values.
-    fn encode(&self, positions: Range<usize>, bytes: usize) -> Result<Vec<u8>> {
+    pub(crate) fn encode(&self, positions: Range<usize>, bytes: usize) -> Result<Vec<u8>> {
         let mut piece = Vec::with_capacity(bytes);
         let mut starts = Vec::with_capacity(positions.len());
         for position in positions.clone() {

@@ -29,8 +29,6 @@ pub(super) struct EventBatch {
     pub(super) id: i64,
     pub(super) revision: i64,
     pub(super) events: Arc<[Arc<Event>]>,
-    /// True if more events of `revision` follow in further fragments.
-    pub(super) is_continued: bool,
 }
 
 /// The reason why events cannot be encoded at once.
@@ -120,7 +118,7 @@ impl Session {
     }
 
     /// Stops keeping old revisions from compaction, unless a queued event still needs its previous value.
-    fn release_unneeded_history(&mut self) {
+    pub(super) fn release_unneeded_history(&mut self) {
         if self.history.is_some() && self.queued_with_previous(1).is_empty() {
             self.history = None;
         }
@@ -161,11 +159,7 @@ impl Session {
             None => self.release_unneeded_history(),
         }
         self.count(batch.id, count, || long.bytes());
-        let empty = WatchResponse {
-            watch_id: batch.id,
-            fragment: batch.is_continued,
-            ..self.response(batch.revision)
-        };
+        let empty = WatchResponse { watch_id: batch.id, ..self.response(batch.revision) };
         self.long.extend(long.responses(&self.call, client, &empty, limit)?);
         Ok(())
     }

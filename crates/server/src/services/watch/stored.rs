@@ -1,68 +1,180 @@
 //! Sends a revision whose events are too many for memory, by reading them from the store in pages.
 //!
-//! A watcher that accepts fragments gets each page as it is read. Any other watcher gets one response.
+//! A watcher that accepts fragments gets each piece as a fragment. Any other watcher gets one response.
 //! A message begins with its length, so the pages are then read twice: to measure them, and to send them.
+//!
+//! Watchers do not share their pages, so none may keep a page while it waits for its client or for memory.
+//! A page exists only during a job on the threads for long reads, of which only a few run at once. The job
+//! divides it into pieces, and encodes the first piece if the memory budget has room for it. Any other piece
+//! waits for its reservation, and then reads its events again.
+//!
+//! A watcher therefore holds at most one encoded piece, which is reserved and which the member can reclaim.
+//! It never waits for a reservation while it holds another.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, Stream, StreamExt};
 use kvd_api::error::passed_on;
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::reclaim::Reclaimable;
-use kvd_member::replica::off_thread::read_off_thread;
+use kvd_member::admission::budget::Purpose;
+use kvd_member::admission::reclaim::{Reclaimable, Resource};
+use kvd_member::limits;
+use kvd_member::replica::off_thread::run_long_read;
 use kvd_mvcc::{Event, Hold, StoredEvents};
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::events::EventBatch;
 use super::{Session, Work};
 use crate::error::{Error, Result};
 use crate::services::call::Call;
-use crate::services::responses::events::LongEvents;
-use crate::services::responses::long::{Payload, Pieces, explain_reclaimed};
+use crate::services::responses::events::{LongEvents, copies};
+use crate::services::responses::long::{Payload, Pieces, cuts, explain_reclaimed};
 
-/// Reads the events of one very large revision from the store, a page at a time, for the watcher with ID
-/// `id`.
-#[derive(Clone)]
-pub(super) struct Pages {
-    id: i64,
+/// Maximum number of pieces that are planned at once. With large previous values, each event is a piece.
+const PLANNED_MAX: usize = 32;
+
+/// Consecutive events that are encoded together.
+struct Piece {
+    events: StoredEvents,
+    /// The size of the encoded events, with their previous values.
+    bytes: usize,
+    /// `None` if the events must be read again.
+    encoded: Option<Reclaimable<Bytes>>,
+}
+
+/// Reads and encodes stored events for one watcher.
+struct Reader {
     call: Call,
     client: ClientId,
     prev_kv: bool,
-    events: StoredEvents,
+    /// Size limit of a piece with several events, in bytes.
+    piece_bytes: usize,
     history: Arc<Reclaimable<Vec<Hold>>>,
 }
 
-impl Pages {
-    async fn read(&mut self) -> Result<Arc<[Arc<Event>]>> {
+impl Reader {
+    /// Runs `job` on a thread for long reads. Its result must not contain a page.
+    async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         self.history.get()?;
-        let mut events = self.events.clone();
-        let page = read_off_thread(&self.call.member.store, self.client, move |store| {
-            let page = events.read(store)?;
-            Ok((page, events))
-        })
-        .await;
-        let (page, rest) = explain_reclaimed(&self.history, page)?;
-        self.events = rest;
-        Ok(page)
+        let reader = Arc::clone(self);
+        let bytes = limits::EVENTS_PIECE_BYTES as u64;
+        let result = run_long_read(self.client, bytes, move || job(&reader)).await;
+        explain_reclaimed(&self.history, result)
     }
 
-    /// Reads and measures the next page. Returns `None` after the last one.
-    async fn next(&mut self) -> Result<Option<LongEvents>> {
-        if self.events.remaining() == 0 {
-            return Ok(None);
+    fn measure(&self, events: Vec<Arc<Event>>) -> LongEvents {
+        let history = self.prev_kv.then(|| Arc::clone(&self.history));
+        LongEvents::of_held(&self.call.member.store, events.into(), history)
+    }
+
+    /// Reads and measures the next page of `events`. Blocks.
+    fn read_page(&self, events: &mut StoredEvents) -> Result<LongEvents> {
+        Ok(self.measure(events.read(&self.call.member.store)?))
+    }
+
+    fn memory_for(&self, bytes: usize) -> u64 {
+        bytes as u64 * copies(&self.call)
+    }
+
+    /// Removes up to a page from the start of `events`, and returns it as pieces. Blocks.
+    fn plan(&self, events: &mut StoredEvents) -> Result<VecDeque<Piece>> {
+        let page = self.read_page(&mut events.clone())?;
+        let cuts = cuts(page.lengths().iter().copied(), self.piece_bytes);
+        let budget = &self.call.member.budget;
+        let mut pieces = VecDeque::new();
+        for cut in cuts.into_iter().take(PLANNED_MAX) {
+            let mut piece = Piece {
+                events: events.split_first(&page.events()[cut.clone()]),
+                bytes: page.lengths()[cut.clone()].iter().sum(),
+                encoded: None,
+            };
+            let memory = self.memory_for(piece.bytes);
+            if pieces.is_empty()
+                && let Some(reservation) = budget.try_reserve(self.client, Purpose::Events, memory)
+            {
+                let encoded = reservation.attach(page.encode(cut, piece.bytes)?);
+                // The client may stop reading before it asks for this piece.
+                let resource = Resource::Memory(memory);
+                piece.encoded = Some(self.call.resources().register(resource, encoded));
+            }
+            pieces.push_back(piece);
         }
-        let events = self.read().await?;
-        let page = LongEvents::new(&self.call, self.client, events, self.prev_kv).await?;
-        Ok(Some(page))
+        Ok(pieces)
     }
 
-    async fn measure(mut self) -> Result<u64> {
+    /// Returns the encoded piece with its reservation, for which it may wait.
+    ///
+    /// Await this only in the stream of a [`Pieces`]. Anywhere else, a client that stops reading could leave
+    /// it suspended, with a reservation that the member cannot reclaim.
+    async fn encode(self: Arc<Self>, piece: Piece) -> Result<Bytes> {
+        let Piece { mut events, bytes, encoded } = piece;
+        if let Some(encoded) = encoded {
+            return encoded.get();
+        }
+        let budget = &self.call.member.budget;
+        let memory = self.memory_for(bytes);
+        let reservation = budget.reserve_eventually(self.client, Purpose::Events, memory).await;
+        self.run(move |reader| {
+            let mut all = Vec::with_capacity(events.remaining());
+            while events.remaining() > 0 {
+                all.extend(events.read(&reader.call.member.store)?);
+            }
+            let page = reader.measure(all);
+            if page.bytes() != bytes as u64 {
+                return Err(changed_by_compaction());
+            }
+            Ok(reservation.attach(page.encode(0..page.events().len(), bytes)?))
+        })
+        .await
+    }
+}
+
+/// The error for events that no longer have the length that was sent to the client.
+fn changed_by_compaction() -> Error {
+    let text = "kvd: a compaction removed events that were being sent: start the watch again";
+    Error::Peer(Box::new(passed_on(Code::Unavailable, text.to_owned())))
+}
+
+/// The unsent events of one very large revision, for the watcher with ID `id`.
+pub(super) struct Pages {
+    id: i64,
+    reader: Arc<Reader>,
+    planned: VecDeque<Piece>,
+    /// The events that follow those in `planned`.
+    events: StoredEvents,
+}
+
+impl Pages {
+    fn is_finished(&self) -> bool {
+        self.planned.is_empty() && self.events.remaining() == 0
+    }
+
+    /// Returns the next piece, or `None` after the last one.
+    async fn next(&mut self) -> Result<Option<Piece>> {
+        if self.planned.is_empty() && self.events.remaining() > 0 {
+            let mut events = self.events.clone();
+            let plan = self.reader.run(move |reader| Ok((reader.plan(&mut events)?, events)));
+            (self.planned, self.events) = plan.await?;
+        }
+        Ok(self.planned.pop_front())
+    }
+
+    /// Returns the encoded size of `events`, in bytes.
+    async fn measure(&self) -> Result<u64> {
+        let mut events = self.events.clone();
         let mut bytes = 0;
-        while let Some(page) = self.next().await? {
-            bytes += page.bytes();
+        while events.remaining() > 0 {
+            let page =
+                self.reader.run(move |reader| Ok((reader.read_page(&mut events)?.bytes(), events)));
+            let (page_bytes, rest) = page.await?;
+            bytes += page_bytes;
+            events = rest;
         }
         Ok(bytes)
     }
@@ -70,22 +182,17 @@ impl Pages {
     /// Streams the encoded events. Fails unless they add up to `bytes`, the length already sent to the
     /// client.
     fn encode(self, bytes: u64) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
-        let pages = stream::try_unfold((self, bytes), |(mut pages, left)| async move {
+        stream::try_unfold((self, bytes), |(mut pages, left)| async move {
             match pages.next().await? {
                 None if left == 0 => Ok(None),
-                Some(page) if page.bytes() <= left => {
-                    let left = left - page.bytes();
-                    let pieces = page.into_pieces(&pages.call, pages.client);
-                    Ok(Some((pieces, (pages, left))))
+                Some(piece) if piece.bytes as u64 <= left => {
+                    let left = left - piece.bytes as u64;
+                    let encoded = Arc::clone(&pages.reader).encode(piece).await?;
+                    Ok(Some((encoded, (pages, left))))
                 }
-                _ => {
-                    let text = "kvd: a compaction removed events that were being sent: start the watch again";
-                    let status = passed_on(Code::Unavailable, text.to_owned());
-                    Err(Error::Peer(Box::new(status)))
-                }
+                _ => Err(changed_by_compaction()),
             }
-        });
-        pages.try_flatten()
+        })
     }
 }
 
@@ -93,6 +200,8 @@ impl Session {
     /// Prepares to send a revision whose events must be read from the store, and returns a `Work` item for
     /// the caller to await. If the events are already compacted, cancels the watcher and returns `None`.
     pub(super) fn begin_stored(&mut self, id: i64, events: StoredEvents) -> Option<Work> {
+        // Use half of the fragment limit, to leave room for the response's other fields.
+        let piece_bytes = limits::EVENTS_PIECE_BYTES.min(self.message_max() / 2);
         let watcher = self.watchers.get_mut(&id)?;
         watcher.progress = watcher.progress.map(|_| false);
         let member = &self.call.member;
@@ -114,47 +223,56 @@ impl Session {
         };
         let count = events.remaining() as u64;
         member.metrics.debugging_mvcc_events.inc_by(count);
-        Some(Work::Stored(Box::new(Pages {
-            id,
+        let reader = Arc::new(Reader {
             call: self.call.clone(),
             client: ClientId::new(watcher.held.user().as_deref(), &self.call.peer),
             prev_kv: watcher.prev_kv,
-            events,
+            piece_bytes,
             history: Arc::new(self.call.resources().watch_history(Some(hold))),
-        })))
+        });
+        if reader.prev_kv {
+            self.history = Some(Arc::clone(&reader.history));
+        } else {
+            self.release_unneeded_history();
+        }
+        Some(Work::Stored(Box::new(Pages { id, reader, planned: VecDeque::new(), events })))
     }
 
-    /// Queues events of a revision that is too large for memory: the next page if the watcher accepts
+    /// Queues events of a revision that is too large for memory: the next piece if the watcher accepts
     /// fragments, and otherwise the whole revision as one streamed response.
     pub(super) async fn send_stored(&mut self, mut pages: Box<Pages>) -> Result<(), Status> {
-        let watcher = self.watchers.get(&pages.id);
-        if !watcher.is_some_and(|watcher| watcher.fragment) {
-            return Ok(self.send_whole(*pages).await?);
+        let id = pages.id;
+        let mut empty = WatchResponse { watch_id: id, ..self.response(pages.events.revision()) };
+        if !self.watchers.get(&id).is_some_and(|watcher| watcher.fragment) {
+            let bytes = pages.measure().await?;
+            self.count(id, pages.events.remaining(), || bytes);
+            return Ok(self.queue_long(&empty, bytes, pages.encode(bytes))?);
         }
-        let events = pages.read().await?;
-        let batch = EventBatch {
-            id: pages.id,
-            revision: pages.events.revision(),
-            events,
-            is_continued: pages.events.remaining() > 0,
+        let Some(piece) = pages.next().await? else {
+            return Ok(());
         };
-        if batch.is_continued {
+        let bytes = piece.bytes as u64;
+        self.count(id, piece.events.remaining(), || bytes);
+        let encoded = stream::once(Arc::clone(&pages.reader).encode(piece));
+        if !pages.is_finished() {
+            empty.fragment = true;
             self.unfinished = Some(pages);
         }
-        self.send_long(batch).await
+        Ok(self.queue_long(&empty, bytes, encoded)?)
     }
 
-    /// Queues all pages as one response. Fails if it is too long for gRPC or the store cannot be read.
-    async fn send_whole(&mut self, pages: Pages) -> Result<()> {
-        let count = pages.events.remaining();
-        let bytes = pages.clone().measure().await?;
-        self.count(pages.id, count, || bytes);
-        let empty = WatchResponse { watch_id: pages.id, ..self.response(pages.events.revision()) };
+    /// Queues a response with the fields of `empty` and `bytes` of encoded events. Fails if it is too long
+    /// for gRPC.
+    fn queue_long(
+        &mut self,
+        empty: &WatchResponse,
+        bytes: u64,
+        events: impl Stream<Item = Result<Bytes>> + Send + 'static,
+    ) -> Result<()> {
         let head = Bytes::from(empty.encode_to_vec());
         let length = head.len() as u64 + bytes;
-        let pieces = stream::iter([Ok(head)]).chain(pages.encode(bytes));
-        let response = Pieces::new(length, pieces, None)?;
-        self.long.push_back(Payload::Long(response));
+        let pieces = stream::iter([Ok(head)]).chain(events);
+        self.long.push_back(Payload::Long(Pieces::new(length, pieces, None)?));
         Ok(())
     }
 }

@@ -1,0 +1,149 @@
+//! Watchers that stop reading during a [large deletion](super::large_deletes) cost little memory, and delay
+//! no other watcher.
+
+use anyhow::{Context, Result, ensure};
+use futures_util::{StreamExt, stream};
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{
+    DeleteRangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+};
+use kvd_api::pb::mvccpb::Event;
+use kvd_api::wire::WatchResponse;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::requests::put;
+use kvd_tests::wait::{DEADLINE, until};
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::Streaming;
+use tonic::transport::Endpoint;
+
+const KEYS: usize = 1500;
+/// Number of stalled watchers of each kind.
+const STALLED: usize = 6;
+/// The HTTP/2 window of a gRPC watcher, in bytes.
+const WINDOW: u32 = 65_535;
+/// Memory that the deletion and all watchers may add. It does not allow 4 MiB for each of 36 watchers.
+const GROWTH_MAX: u64 = 100 << 20;
+
+fn key(number: usize) -> String {
+    format!("big/{number:08000}")
+}
+
+/// A few values are larger than a piece of a response.
+fn value(number: usize) -> String {
+    "v".repeat(if number % 200 == 7 { 300_000 } else { 10 })
+}
+
+struct Watcher {
+    responses: Streaming<WatchResponse>,
+    fragment: bool,
+    prev_kv: bool,
+}
+
+impl Watcher {
+    async fn open(member: &Member, fragment: bool, prev_kv: bool) -> Result<Watcher> {
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+                key: "big/".into(),
+                range_end: "big0".into(),
+                fragment,
+                prev_kv,
+                ..WatchCreateRequest::default()
+            })),
+        };
+        let endpoint = Endpoint::from_shared(member.client_url())?;
+        let channel = endpoint.initial_stream_window_size(WINDOW).connect().await?;
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+        let requests = stream::iter([create]).chain(stream::pending());
+        let mut responses = client.watch(requests).await?.into_inner();
+        ensure!(responses.message().await?.context("a response")?.created);
+        Ok(Watcher { responses, fragment, prev_kv })
+    }
+
+    async fn expect_deletions(&mut self) -> Result<()> {
+        let mut count = 0;
+        while count < KEYS {
+            let response = timeout(DEADLINE, self.responses.message()).await??;
+            let response = response.context("the stream has ended")?;
+            for event in response.events {
+                let event = Event::decode(event)?;
+                ensure!(event.kv.context("a pair")?.key == key(count));
+                let previous = event.prev_kv.map(|pair| pair.value);
+                ensure!(previous == self.prev_kv.then(|| value(count).into()));
+                count += 1;
+            }
+            ensure!(response.fragment == (count < KEYS), "after {count} events");
+            ensure!(self.fragment || !response.fragment);
+        }
+        Ok(())
+    }
+}
+
+/// Opens a watch through a gateway, and reads until `created` appears.
+async fn watch_over_http(
+    member: &Member,
+    target: &str,
+    body: &str,
+    created: &str,
+) -> Result<TcpStream> {
+    let address = member.client_address();
+    let mut connection = TcpStream::connect(&address).await?;
+    let length = body.len();
+    let request =
+        format!("{target} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}");
+    connection.write_all(request.as_bytes()).await?;
+    let mut reply = Vec::new();
+    while !String::from_utf8_lossy(&reply).contains(created) {
+        let bytes = timeout(DEADLINE, connection.read_buf(&mut reply)).await??;
+        ensure!(bytes > 0, "{}", String::from_utf8_lossy(&reply));
+    }
+    Ok(connection)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_that_do_not_read_a_large_deletion_take_little_memory() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=256000000"]).await?;
+    let member = &cluster.members[0];
+    let mut kv = member.kv().await?;
+    for first in (0..KEYS).step_by(100) {
+        let puts = (first..first + 100).map(|number| RequestOp {
+            request: Some(Op::RequestPut(put(&key(number), value(number)))),
+        });
+        kv.txn(TxnRequest { success: puts.collect(), ..TxnRequest::default() }).await?;
+    }
+    // The keys are `big/` and `big0` in Base64.
+    let create = r#"{"create_request":{"key":"YmlnLw==","range_end":"YmlnMA==","prev_kv":true}}"#;
+    let mut watchers = Vec::new();
+    let mut connections = Vec::new();
+    for _ in 0..STALLED {
+        for (fragment, prev_kv) in [(false, false), (false, true), (true, false), (true, true)] {
+            watchers.push(Watcher::open(member, fragment, prev_kv).await?);
+        }
+        connections.push(watch_over_http(member, "POST /v3/watch", create, "created").await?);
+        let events = watch_over_http(member, "GET /v1/kv/big/?prefix&watch", "", "progress");
+        connections.push(events.await?);
+    }
+    let before = member.peak_memory()?;
+
+    let delete =
+        DeleteRangeRequest { key: "big/".into(), range_end: "big0".into(), prev_kv: false };
+    kv.delete_range(delete).await?;
+    until("a reserved piece for each watcher", DEADLINE, || async {
+        let reserved = member.metric("kvd_client_memory_bytes")?;
+        ensure!(reserved >= watchers.len() as f64 * f64::from(WINDOW), "{reserved} bytes");
+        Ok(())
+    })
+    .await?;
+    for watcher in &mut watchers[..4] {
+        watcher.expect_deletions().await?;
+    }
+    let growth = member.peak_memory()?.saturating_sub(before);
+    ensure!(growth < GROWTH_MAX, "the peak grew by {} MiB", growth >> 20);
+    drop(connections);
+    Ok(())
+}
