@@ -23,6 +23,9 @@ pub const START_MISSING: &str = "Start the missing members, or repair the networ
 pub const CHECK_DESTINATION: &str = "`kvctl backup status` shows the last failure. Check the \
                                      credentials, free space and network access for the --backup-to \
                                      destination. If it is a missing directory, mount or create it.";
+/// Identifies the error of a backup verification that lacks memory, which is no fault of the destination.
+pub const VERIFICATION_EXCEEDS_MEMORY: &str =
+    "a backup verification does not fit into --memory-limit";
 /// The steps that make a store smaller.
 pub const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
     need, and discard old revisions with `kvctl compaction now`";

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvd_api::health::VERIFICATION_EXCEEDS_MEMORY;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
 use kvd_base::clock::unix_seconds;
@@ -134,7 +135,7 @@ fn check_memory(member: &MemberContext) -> Result<()> {
     while member.budget.is_exceeded() {
         if started.elapsed() > MEMORY_WAIT {
             let text = format!(
-                "a backup verification does not fit into --memory-limit={}: give the member more memory",
+                "{VERIFICATION_EXCEEDS_MEMORY}={}: give the member more memory",
                 member.config.memory_limit
             );
             return Err(Error::Io {

@@ -34,7 +34,10 @@ async fn a_verification_without_memory_fails_on_every_member() -> Result<()> {
     cluster.members[0].add_arguments(&["--memory-limit=1000000"]);
     cluster.start_all().await?;
     wait_fresh(&cluster.members[1]).await?;
-    ensure!(kvctl(&cluster.members[0], &["backup", "verify"]).is_err());
+    let output = cluster.members[0].kvctl(&["backup", "verify"])?;
+    let error = String::from_utf8(output.stderr)?;
+    ensure!(!output.status.success() && error.contains("more memory"), "{error}");
+    ensure!(!error.contains("credentials"), "{error}");
     let status = wait_verification(&cluster.members[1], false).await?;
     ensure!(status["proof"].to_string().contains("more memory"), "{status}");
     Ok(())

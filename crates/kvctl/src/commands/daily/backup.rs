@@ -2,7 +2,7 @@
 
 use chrono::Utc;
 use kvd_api::backup::{FailedAction, LastUpload, Report, Span};
-use kvd_api::health::CHECK_DESTINATION;
+use kvd_api::health::{CHECK_DESTINATION, VERIFICATION_EXCEEDS_MEMORY};
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
@@ -35,6 +35,9 @@ pub(crate) async fn backup(
     let report = report.map_err(|error| match error {
         Error::Etcd { code: Code::Unimplemented, .. } => {
             Failure::error("this member does not support the command: it needs a newer kvd")
+        }
+        Error::Etcd { message, .. } if message.contains(VERIFICATION_EXCEEDS_MEMORY) => {
+            Failure::error(message)
         }
         Error::Etcd { code: Code::Internal, message } => {
             Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n"))
