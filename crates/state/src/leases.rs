@@ -26,7 +26,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::apply::{is_copy, v2};
-use crate::auth::LeaseKeys;
+use crate::auth::{LeaseKeys, Verdict};
 use crate::error::{Error, Result};
 use crate::limits;
 use clock::LeaseClock;
@@ -141,6 +141,12 @@ pub enum TimeToLive {
 impl LeaseKeys for Leases {
     fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         self.keys(id).unwrap_or_default()
+    }
+
+    /// Checks the keys in place, because a copy of a large lease's keys may not fit into memory.
+    fn check_keys(&self, id: i64, check: impl FnMut(&[u8]) -> Verdict) -> Verdict {
+        let state = self.state.lock();
+        state.lessor.get(id).map_or(Ok(()), |lease| lease.keys().try_for_each(check))
     }
 }
 
@@ -298,6 +304,11 @@ impl Leases {
     pub fn keys_count(&self, id: i64) -> usize {
         let state = self.state.lock();
         state.lessor.get(id).map_or(0, |lease| lease.keys().len())
+    }
+
+    /// Estimates the bytes of memory that the keys of all leases use in addition to the key index.
+    pub fn key_bytes(&self) -> u64 {
+        self.state.lock().lessor.key_bytes()
     }
 
     /// Returns true if the lease implements the TTL of a v2 API node.

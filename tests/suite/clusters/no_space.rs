@@ -3,9 +3,15 @@
 use anyhow::{Context, Result, ensure};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
-use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest};
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
@@ -111,6 +117,28 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
     .await?;
     expect_advice(member, "the memory of m0 is nearly full", "Give the member more memory").await?;
     empty(member).await?;
+    until_writable(member).await
+}
+
+/// The index may take 1 MB. These keys take 0.75 MB in the index, and 0.6 MB in their lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_keys_of_a_lease_count_towards_the_memory_until_it_is_revoked() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=2000000"]).await?;
+    let member = &cluster.members[0];
+    let mut leases = LeaseClient::new(member.channel().await?);
+    leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 3600 }).await?;
+    let puts = (0..30).map(|number| {
+        let key = format!("{number}{}", "k".repeat(20_000));
+        let put = PutRequest { lease: 7, ..requests::put(&key, "") };
+        RequestOp { request: Some(Op::RequestPut(put)) }
+    });
+    member.kv().await?.txn(TxnRequest { success: puts.collect(), ..TxnRequest::default() }).await?;
+    wait::until("the alarm", DEADLINE, || async {
+        ensure!(!alarm(member, AlarmAction::Get, 0).await?.is_empty());
+        Ok(())
+    })
+    .await?;
+    leases.lease_revoke(LeaseRevokeRequest { id: 7 }).await?;
     until_writable(member).await
 }
 

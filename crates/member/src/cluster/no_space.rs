@@ -15,7 +15,6 @@ use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
 use kvd_base::ids::MemberId;
-use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::error::Result;
 use kvd_telemetry::metrics::recent_private_bytes;
@@ -127,7 +126,7 @@ impl Monitor {
             self.index_bytes = process_bytes;
         } else if self.index_due.is_none_or(|due| Instant::now() >= due) {
             let is_behind = member.can_be_spared() && member.store.is_compacting();
-            let bytes = self.measure_index(&member.store, bytes_max).await?;
+            let bytes = self.measure_index(member, bytes_max).await?;
             if bytes > bytes_max && self.index_bytes <= bytes_max {
                 // Catch up before raising the alarm: a lagging follower may hold keys that later compactions
                 // remove.
@@ -146,18 +145,20 @@ impl Monitor {
         if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
-    /// Returns the size of the in-memory key index in bytes, as counted against its limit.
+    /// Returns the size of the in-memory key index in bytes, as counted against its limit. That includes the
+    /// leases' copies of their keys.
     ///
     /// Keys that were deleted at exactly the compacted revision stay until the next compaction. That needs a
     /// new write, which NOSPACE would refuse. So enough of those keys are ignored to let the alarm be
     /// disarmed.
-    async fn measure_index(&mut self, store: &Store, bytes_max: u64) -> Result<u64> {
+    async fn measure_index(&mut self, member: &MemberContext, bytes_max: u64) -> Result<u64> {
+        let store = &member.store;
         let started = Instant::now();
         let compacted = store.compacted_revision();
         let is_compacted = !store.is_compacting();
         let (existing, deleted) = off_thread(store, |store| Ok(store.index_bytes())).await?;
         self.index_due = Some(Instant::now() + started.elapsed() * INDEX_PAUSE);
-        let bytes = existing + deleted;
+        let bytes = existing + deleted + member.leases.key_bytes();
         if is_compacted && store.current_revision() == compacted {
             let excess = bytes.saturating_sub(bytes_max / 100 * EXCUSED_PERCENT);
             self.excused = (compacted, excess);

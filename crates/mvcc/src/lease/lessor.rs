@@ -4,6 +4,16 @@ use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 
+/// A key's share of the nodes of a `BTreeSet`, in bytes. Its slot takes 16, and nodes are 55 to 70% full.
+const SLOT_BYTES: usize = 32;
+
+/// Estimates the memory that `key` takes in a lease's set. The allocator rounds sizes up to a multiple of 16,
+/// and has four size classes for each power of two.
+fn attached_bytes(key: &[u8]) -> u64 {
+    let step = (key.len().next_power_of_two() / 8).max(16);
+    (SLOT_BYTES + key.len().next_multiple_of(step)) as u64
+}
+
 /// A key that moves from one lease to another. ID 0 means no lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseChange {
@@ -17,6 +27,8 @@ pub struct Lease {
     granted_ttl: i64,
     remaining_ttl: i64,
     keys: BTreeSet<Box<[u8]>>,
+    /// The memory that `keys` takes.
+    key_bytes: u64,
 }
 
 impl Lease {
@@ -46,6 +58,8 @@ impl Lease {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lessor {
     leases: HashMap<i64, Lease>,
+    /// The sum of the leases' `key_bytes`.
+    key_bytes: u64,
 }
 
 impl Lessor {
@@ -56,19 +70,23 @@ impl Lessor {
         if self.leases.contains_key(&id) {
             return false;
         }
-        self.leases.insert(id, Lease { granted_ttl, remaining_ttl, keys: BTreeSet::new() });
+        self.leases.insert(id, Lease { granted_ttl, remaining_ttl, ..Lease::default() });
         true
     }
 
     /// Removes and returns a lease's keys, so that the caller can delete them before revoking the lease.
     /// Returns `None` if the lease is unknown.
     pub fn take_keys(&mut self, id: i64) -> Option<BTreeSet<Box<[u8]>>> {
-        Some(std::mem::take(&mut self.leases.get_mut(&id)?.keys))
+        let lease = self.leases.get_mut(&id)?;
+        self.key_bytes -= std::mem::take(&mut lease.key_bytes);
+        Some(std::mem::take(&mut lease.keys))
     }
 
     /// Removes a lease. The caller must delete its keys.
     pub fn revoke(&mut self, id: i64) -> Option<Lease> {
-        self.leases.remove(&id)
+        let lease = self.leases.remove(&id)?;
+        self.key_bytes -= lease.key_bytes;
+        Some(lease)
     }
 
     /// Sets the remaining time of a lease, or 0 after a renewal. Returns `None` if the lease is
@@ -84,13 +102,25 @@ impl Lessor {
         if change.from == change.to {
             return;
         }
-        if let Some(lease) = self.leases.get_mut(&change.from) {
-            lease.keys.remove(&change.key[..]);
+        let bytes = attached_bytes(&change.key);
+        if let Some(lease) = self.leases.get_mut(&change.from)
+            && lease.keys.remove(&change.key[..])
+        {
+            lease.key_bytes -= bytes;
+            self.key_bytes -= bytes;
         }
-        if let Some(lease) = self.leases.get_mut(&change.to) {
-            // Copy the key, because it may be a slice that would keep a whole log entry in memory.
-            lease.keys.insert(Box::from(&change.key[..]));
+        // Copy the key, because it may be a slice that would keep a whole log entry in memory.
+        if let Some(lease) = self.leases.get_mut(&change.to)
+            && lease.keys.insert(Box::from(&change.key[..]))
+        {
+            lease.key_bytes += bytes;
+            self.key_bytes += bytes;
         }
+    }
+
+    /// Estimates the bytes of memory used by the attached keys, which are copies of those in the key index.
+    pub fn key_bytes(&self) -> u64 {
+        self.key_bytes
     }
 
     pub fn get(&self, id: i64) -> Option<&Lease> {
@@ -147,6 +177,33 @@ mod tests {
         lessor.change(&change("a", 2, 0));
         lessor.change(&change("b", 1, 9));
         assert!(keys(&lessor, 1).is_empty() && keys(&lessor, 2).is_empty());
+    }
+
+    #[test]
+    fn a_key_takes_memory_for_as_long_as_it_is_attached() {
+        let mut lessor = Lessor::default();
+        assert!(lessor.grant(1, 10, 0) && lessor.grant(2, 10, 0));
+        for (key, from, to, attached) in [
+            ("a", 0, 1, 1),
+            ("a", 0, 1, 1),
+            ("b", 0, 9, 1),
+            ("b", 1, 0, 1),
+            ("b", 0, 1, 2),
+            ("c", 0, 1, 3),
+            ("c", 1, 2, 3),
+            ("d", 0, 2, 4),
+            ("d", 2, 0, 3),
+        ] {
+            lessor.change(&change(key, from, to));
+            assert_eq!(lessor.key_bytes(), attached * 48, "{key} from {from} to {to}");
+        }
+        assert!(lessor.take_keys(1).is_some());
+        assert_eq!(lessor.key_bytes(), 48);
+        assert!(lessor.revoke(1).is_some());
+        assert_eq!(lessor.key_bytes(), 48);
+        assert!(lessor.revoke(2).is_some());
+        assert_eq!(lessor.key_bytes(), 0);
+        assert_eq!([44, 244, 1044].map(|length| attached_bytes(&vec![0; length])), [80, 288, 1312]);
     }
 
     #[test]

@@ -28,6 +28,11 @@ pub type Verdict = Result<(), WireError>;
 pub trait LeaseKeys {
     /// Returns the keys of lease `id`, or none for an unknown lease.
     fn lease_keys(&self, id: i64) -> Vec<Bytes>;
+
+    /// Calls `check` with each key of lease `id` until it fails. `check` must not use the leases.
+    fn check_keys(&self, id: i64, mut check: impl FnMut(&[u8]) -> Verdict) -> Verdict {
+        self.lease_keys(id).iter().try_for_each(|key| check(key))
+    }
 }
 
 /// A user's record, with the merged permissions of all their roles.
@@ -302,7 +307,7 @@ impl View {
         if !self.enabled || self.admin(caller).is_ok() {
             return Ok(());
         }
-        self.each_key(caller, Access::Write, &leases.lease_keys(id))
+        leases.check_keys(id, |key| self.keys(caller, Access::Write, key, &[]))
     }
 
     /// Checks that the caller may write the whole range, and read it if `prev_kv` is set.
