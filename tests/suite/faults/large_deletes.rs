@@ -1,10 +1,12 @@
 //! One request deletes every key of a store: within the member's memory, for its watchers, and across a kill.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use http_body_util::{BodyExt, Full};
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
@@ -21,6 +23,8 @@ use kvd_tests::requests::{self, put};
 use kvd_tests::wait::until;
 use prost::Message;
 use tonic::Streaming;
+use tonic::body::Body;
+use tower::ServiceExt;
 
 const KEYS: usize = 200_000;
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--memory-limit=200000000"];
@@ -159,6 +163,63 @@ async fn revoking_a_large_lease_takes_little_memory() -> Result<()> {
     ensure!(count(member).await? == 0);
     ensure!(expect_deletions(&mut responses, None).await? == 1);
     check_growth(member, before)
+}
+
+/// Sends `request` to a KV `method`, and checks how much memory stays reserved while the response is unread.
+async fn expect_reserved(
+    member: &Member,
+    method: &str,
+    request: &impl Message,
+    megabytes: Range<f64>,
+) -> Result<()> {
+    let mut message = vec![0];
+    message.extend(u32::try_from(request.encoded_len())?.to_be_bytes());
+    request.encode(&mut message)?;
+    let request = http::Request::post(format!("/etcdserverpb.KV/{method}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Body::new(Full::new(Bytes::from(message))))?;
+    let channel = member.channel().await?;
+    let response = channel.clone().oneshot(request).await?;
+    until("the reservation", kvd_tests::wait::DEADLINE, || async {
+        let reserved = member.metric("kvd_client_memory_bytes")? / 1e6;
+        ensure!(megabytes.contains(&reserved), "{reserved} MB are reserved");
+        Ok(())
+    })
+    .await?;
+    ensure!(response.into_body().collect().await?.to_bytes().len() > 24_000_000);
+    Ok(())
+}
+
+/// The response needs 13 MB, and the deletion 38 MB.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_with_prev_kv_reserves_memory_for_itself_and_its_response() -> Result<()> {
+    let txn = |success: Vec<Op>| TxnRequest {
+        success: success.into_iter().map(|op| RequestOp { request: Some(op) }).collect(),
+        ..TxnRequest::default()
+    };
+    let cluster = Cluster::start(1, &FLAGS).await?;
+    let member = &cluster.members[0];
+    let mut kv = member.kv().await?;
+    let mut put_long_keys = async || {
+        for first in (0..2400).step_by(100) {
+            let keys = (first..first + 100).map(|number| key(number) + &"k".repeat(10_000));
+            kv.txn(txn(keys.map(|key| Op::RequestPut(put(&key, ""))).collect())).await?;
+        }
+        anyhow::Ok(())
+    };
+    let delete = DeleteRangeRequest { prev_kv: true, ..delete_all() };
+    let nested = txn(vec![Op::RequestTxn(txn(vec![Op::RequestDeleteRange(delete.clone())]))]);
+    let list = txn(vec![Op::RequestRange(requests::range("things/", "things0"))]);
+    let untaken = TxnRequest { failure: nested.success.clone(), ..list };
+
+    put_long_keys().await?;
+    expect_reserved(member, "Txn", &untaken, 12.0..14.0).await?;
+    expect_reserved(member, "DeleteRange", &delete, 45.0..55.0).await?;
+    put_long_keys().await?;
+    expect_reserved(member, "Txn", &nested, 45.0..55.0).await?;
+    ensure!(count(member).await? == 0);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

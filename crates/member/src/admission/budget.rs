@@ -23,6 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvd_api::error::answer_exceeds_memory;
 use kvd_api::unread::keeping;
+use kvd_mvcc::RangeSize;
 use kvd_state::error::{Error, Result};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -51,6 +52,21 @@ const OVERDRAFT_MIN: u64 = 4 << 20;
 /// Largest reservation that may be granted above the memory limit, in bytes. This does not apply to a
 /// `Purpose::List` response, which may use all of the machine's available memory.
 const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
+/// Memory that deleting a key adds, in bytes: its tombstone's place in a segment and in the key's history.
+/// Both take 16, but count twice, because the allocator keeps the old copy of a growing list for a while.
+const DELETED_KEY_BYTES: u64 = 64;
+/// Memory of a tombstone that waits for the disk, in addition to its key, in bytes.
+const TOMBSTONE_BYTES: u64 = 64;
+/// Tombstones that wait for the disk take up to this many times their size: they are queued, copied for
+/// writing, and then kept by the allocator for a while.
+const TOMBSTONE_FACTOR: u64 = 3;
+
+/// Estimates by how many bytes the process grows while it deletes the keys of `size`. The deletion pauses
+/// whenever `unflushed_bytes_max` bytes wait for the disk.
+pub fn deletion_bytes(size: RangeSize, unflushed_bytes_max: u64) -> u64 {
+    let tombstones = size.key_bytes + TOMBSTONE_BYTES * size.pairs;
+    DELETED_KEY_BYTES * size.pairs + TOMBSTONE_FACTOR * tombstones.min(unflushed_bytes_max)
+}
 
 /// What memory is reserved for. Reservations for different purposes never queue behind each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -427,6 +443,19 @@ mod tests {
         }
         let largest = budget.reserve_for_list(ClientId::of(2, 0), 70 << 20);
         assert!(largest.await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_member_has_memory_for_a_response_but_not_for_its_deletion_too() {
+        let budget = Budget::new(160 << 20, 200 << 20, || 157 << 20);
+        let client = ClientId::default();
+        for (pairs, fits) in [(213_500, false), (20_000, true)] {
+            let size = RangeSize { pairs, key_bytes: 244 * pairs, bytes: 280 * pairs };
+            let response = limits::LONG_RESPONSE_KEY_BYTES * pairs + size.bytes.min(12 << 20);
+            assert!(budget.reserve_for_list(client, response).await.is_ok());
+            let both = response + deletion_bytes(size, 10 << 20);
+            assert_eq!(budget.reserve_for_list(client, both).await.is_ok(), fits);
+        }
     }
 
     #[test]

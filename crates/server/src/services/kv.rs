@@ -8,6 +8,7 @@
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{key,quota}.go`, `server/etcdserver/v3_server.go`.
 
+mod deletions;
 pub(crate) mod folders;
 
 use std::sync::Arc;
@@ -249,13 +250,17 @@ async fn reserve_before(
     member
         .authorize(|view| commands::permit(view, &*member.leases, request, caller.as_ref()))
         .await?;
-    match (reads::short_size(&member.store, &reads), request) {
-        (Some(bytes), _) => reads::reserve_short(call, &reads, bytes).await,
-        (None, command::Request::Txn(txn)) => {
-            Box::pin(reads::reserve_long(call, reads, Some(txn.clone()))).await
-        }
-        (None, _) => Box::pin(reads::reserve_long(call, reads, None)).await,
+    if let Some(bytes) = reads::short_size(&member.store, &reads) {
+        return reads::reserve_short(call, &reads, bytes).await;
     }
+    let txn = match request {
+        command::Request::Txn(txn) => Some(txn.clone()),
+        _ => None,
+    };
+    let Some(response) = Box::pin(reads::reserve_long(call, reads, txn)).await? else {
+        return Ok(None);
+    };
+    Box::pin(deletions::reserve(call, request, response)).await.map(Some)
 }
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Payload<TxnResponse>> {
