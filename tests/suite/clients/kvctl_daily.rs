@@ -576,7 +576,7 @@ async fn commands_work_on_a_port_without_http() -> Result<()> {
         ("diff --from=10m", "+ app/color = blue"),
         ("diff --from=0s", "from revision 2 to 2"),
         ("top --once", "1 of 1 members answer, leader m0, revision 2, 1 key"),
-        ("follow status", "is not following a source cluster"),
+        ("follow status", "follows no other one"),
     ] {
         let output = shell.run(line, "")?;
         ensure!(output.contains(part), "{output}");

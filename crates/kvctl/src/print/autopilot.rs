@@ -41,7 +41,7 @@ fn time(millis: u64) -> String {
 /// Prints the lines above the table of members.
 pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
     let phase = match status.phase {
-        Phase::Waiting => "waiting to bootstrap or find a cluster",
+        Phase::Waiting => "waiting to begin or find a cluster",
         Phase::Joining => "joining",
         Phase::Refused => "refused",
         Phase::Member => "member",
@@ -63,7 +63,7 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
                 status.healthy, status.voters, status.failure_tolerance
             )?
         } else {
-            writeln!(to.out, "healthy: unknown, no report from a leader")?
+            writeln!(to.out, "healthy: unknown, no leader tells")?
         }
     }
     if !status.desired_source.is_empty() {
@@ -72,7 +72,7 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
         writeln!(to.out, "desired replicas: {desired}, by {}", status.desired_source)?;
     }
     if !status.desired_error.is_empty() {
-        writeln!(to.out, "the desired replica count cannot be read: {}", status.desired_error)?;
+        writeln!(to.out, "desired replicas cannot be read: {}", status.desired_error)?;
     }
     if let Some(next) = &status.next {
         writeln!(to.out, "next: {} {}: {}", next.action, next.member, next.reason)?;
@@ -170,7 +170,7 @@ mod tests {
         let text = render("simple", &status);
         assert_eq!(
             text,
-            "db-1: waiting to bootstrap or find a cluster\nreason: waits for db-0 of 3 to answer\n"
+            "db-1: waiting to begin or find a cluster\nreason: waits for db-0 of 3 to answer\n"
         );
     }
 }

@@ -160,10 +160,7 @@ fn check_log(
         log.segments.len()
     );
     if let Some(torn) = &log.torn {
-        text = format!(
-            "{text}; the next start truncates a torn write, which is normal after a power \
-            cut: {torn}"
-        );
+        text = format!("{text}; the next start cuts a torn write, as after a power cut: {torn}");
     }
     report.good("log", &text)?;
     Ok(Some(log))
@@ -282,9 +279,7 @@ fn check_position(
     let more = match last.checked_sub(index) {
         Some(0) => "all of the log".to_owned(),
         Some(left) => format!("{left} entries of the log follow"),
-        None => {
-            "the log ends before the applied index, and will continue from that index".to_owned()
-        }
+        None => "the log ends earlier and will continue after it".to_owned(),
     };
     report.good("applied index", &format!("{index}, term {term}: {more}"))
 }

@@ -103,7 +103,7 @@ fn print(
     if let Some(newest) = newest {
         let last = newest.revision;
         let time = time(newest.seconds);
-        writeln!(out, "The backup ends at revision {last}, written at {time}")?;
+        writeln!(out, "The backup ends with revision {last} of {time}")?;
     }
     for warning in &restored.warnings {
         writeln!(out, "Note: {warning}")?;

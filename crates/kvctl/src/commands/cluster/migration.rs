@@ -40,15 +40,12 @@ pub(crate) async fn run(
             client.finish_follow().await.map_err(refusal)?;
             writeln!(
                 to.out,
-                "The migration is finished: this cluster no longer keeps the source cluster fenced."
+                "The migration is finished: this cluster leaves the source cluster alone."
             )?;
         }
         FollowCommand::GiveBack(_) => {
             client.give_back().await.map_err(refusal)?;
-            writeln!(
-                to.out,
-                "The source cluster accepts writes again, and this cluster follows it."
-            )?;
+            writeln!(to.out, "The source cluster continues, and this one follows it.")?;
         }
     }
     Ok(())
@@ -156,7 +153,7 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
     };
     writeln!(to.out, "This cluster has taken over at revision {revision}.")?;
     if !old_cluster_lost {
-        writeln!(to.out, "Stop the source cluster's members now.")?;
+        writeln!(to.out, "Stop the old members now.")?;
     }
     Ok(())
 }
@@ -178,17 +175,13 @@ impl fmt::Display for Described {
         let revision = status.revision;
         match (status.phase.as_str(), status.taken_over_at, status.old_revision) {
             ("none", ..) if status.trouble.is_empty() => {
-                write!(f, "This cluster is not following a source cluster.")?;
+                write!(f, "This cluster follows no other one.")?;
             }
             ("none", ..) => write!(f, "The initial copy from the source has not started.")?,
             (_, Some(at), old) => {
                 write!(f, "This cluster has taken over at revision {at}.")?;
                 if status.can_give_back {
-                    write!(
-                        f,
-                        " No data has changed since, so `kvctl follow give-back` can undo the \
-                        cutover."
-                    )?;
+                    write!(f, " It has changed nothing since, so it can be given back.")?;
                 }
                 if let Some(old) = old.filter(|old| *old > at) {
                     write!(
@@ -208,8 +201,7 @@ impl fmt::Display for Described {
             }
             (phase, ..) => write!(
                 f,
-                "{phase}: revision {revision}; the source cluster is unreachable, or rejects this \
-                 cluster's requests"
+                "{phase}: revision {revision}; the source cluster does not answer, or refuses this one"
             )?,
         }
         self.write_details(f)
@@ -226,11 +218,11 @@ impl Described {
         if !status.trouble.is_empty() {
             match status.taken_over_at {
                 Some(_) => write!(f, "\nWarning: {}", status.trouble)?,
-                None => write!(f, "\nCannot copy from the source cluster: {}", status.trouble)?,
+                None => write!(f, "\nIt cannot be copied: {}", status.trouble)?,
             }
         }
         for skipped in &status.skipped_endpoints {
-            write!(f, "\nSkipping an endpoint in --follow: {}", escape::line(skipped))?;
+            write!(f, "\nAn endpoint of --follow is skipped: {}", escape::line(skipped))?;
         }
         if status.direct_writes > 0 {
             let direct = status.direct_writes;
@@ -247,7 +239,7 @@ impl Described {
             )?;
         }
         if !status.failure.is_empty() {
-            write!(f, "\nThe last cutover was aborted: {}", status.failure)?;
+            write!(f, "\nThe last cutover was given up: {}", status.failure)?;
         }
         Ok(())
     }
@@ -278,8 +270,7 @@ mod tests {
         );
         assert_eq!(
             text.expect("a status"),
-            "This cluster has taken over at revision 9. No data has changed since, so \
-             `kvctl follow give-back` can undo the cutover.\n\
+            "This cluster has taken over at revision 9. It has changed nothing since, so it can be given back.\n\
              The source cluster has advanced to revision 11. Those changes are missing from this \
              cluster: stop the source cluster's members."
         );

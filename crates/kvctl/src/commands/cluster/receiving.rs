@@ -24,7 +24,7 @@ pub(crate) struct Receiving {
 impl std::fmt::Display for Receiving {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Receiving { id, percent } = self;
-        write!(f, "member {id:x} is receiving a snapshot: {percent} %")
+        write!(f, "member {id:x} receives the store: {percent} %")
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     fn members_that_receive_the_store_are_named_with_their_part() {
         let body = r#"{"members":[{"id":"a1","name":"m0"},{"id":"b2","received_percent":43}]}"#;
         let lines: Vec<String> = read(body.as_bytes()).iter().map(Receiving::to_string).collect();
-        assert_eq!(lines, ["member b2 is receiving a snapshot: 43 %"]);
+        assert_eq!(lines, ["member b2 receives the store: 43 %"]);
         assert!(read(b"404 page not found").is_empty());
     }
 }

@@ -65,8 +65,7 @@ fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     let full_backup = match &status.full_backup {
         Some(full) => format!("revision {} of {}", full.revision, time(full.time)),
         None if status.restorable_since.is_some() => "a new one follows".to_owned(),
-        None => "none so far: nothing can be restored until the first full backup is uploaded"
-            .to_owned(),
+        None => "none so far: nothing can be restored before it is uploaded".to_owned(),
     };
     let mut rows = vec![
         ("place", status.to.clone()),
@@ -78,10 +77,8 @@ fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     }
     rows.extend(ranges(status));
     if let Some(branch) = &status.branch {
-        let text = format!(
-            "a clone of this cluster has written to this backup too: restore this cluster with --branch \
-             {branch}"
-        );
+        let text =
+            format!("a clone has written here too: restore this cluster with --branch {branch}");
         rows.push(("branch", text));
     }
     if let Some(key) = &status.key {
@@ -103,8 +100,7 @@ fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
 
 fn describe_newest(status: &Report) -> String {
     if status.waits_for_take_over {
-        return "nothing: the backup waits for the copy of the source cluster (--follow)"
-            .to_owned();
+        return "nothing: the backup waits for the copy of the source cluster".to_owned();
     }
     let age = status.age_seconds;
     let Some(LastUpload { revision, .. }) = status.newest else {

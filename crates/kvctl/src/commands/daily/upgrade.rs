@@ -55,7 +55,7 @@ fn describe(status: &UpgradeStatus) -> String {
         None if status.obstacle.is_empty() => "All members are upgraded. A member has \
             --auto-finalize-upgrade-after=0, so run `kvctl upgrade finalize`."
             .to_owned(),
-        None => format!("The upgrade cannot be finalized: {}.", status.obstacle),
+        None => format!("It cannot be finalized: {}.", status.obstacle),
     };
     format!("not finalized: the upgrade can be rolled back\n{next}")
 }

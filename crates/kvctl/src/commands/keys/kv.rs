@@ -296,17 +296,14 @@ pub(crate) async fn compaction(
 async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let Some(revision) = daily::revision_to_compact(&session.client, time).await? else {
-        return Ok(writeln!(
-            to.out,
-            "the oldest revision is newer than the given time: nothing to compact"
-        )?);
+        return Ok(writeln!(to.out, "the history begins later: nothing to compact")?);
     };
     let client = session.without_default_timeout(globals);
     let what = format!("compacting up to revision {revision}");
     match progress::during(&what, client.compact(revision, true)).await {
         Ok(_) => writeln!(to.out, "compacted revision {revision}")?,
         Err(error) if error.wire() == Some(WireError::Compacted) => {
-            writeln!(to.out, "revision {revision} is already compacted")?;
+            writeln!(to.out, "revision {revision} is compacted already")?;
         }
         Err(error) => return Err(error.into()),
     }

@@ -124,7 +124,7 @@ fn silent_row(contact: &Contact) -> MemberRow {
         Presence::Unknown(reason) => format!("not reachable from here: {reason}"),
         Presence::Unstarted => "was never started".to_owned(),
         Presence::Connected | Presence::Answers(_) => {
-            "running, but not reachable from here".to_owned()
+            "runs, but is not reachable from here".to_owned()
         }
     };
     MemberRow {
