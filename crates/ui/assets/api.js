@@ -14,7 +14,7 @@ const UNAUTHENTICATED = 16;
 const PERMISSION_DENIED = 7;
 
 export class ApiError extends Error {
-  /** `status` is 0 if there was no response. */
+  /** `status` is 0 if there was no answer. */
   constructor(status, code, message) {
     super(message);
     this.status = status;
@@ -42,7 +42,7 @@ export class ApiError extends Error {
   }
 }
 
-/** Returns true if the request was cancelled because its response is not needed any more. */
+/** Returns true if the request was cancelled because its answer is not needed any more. */
 export function isAborted(error) {
   return error?.name === 'AbortError';
 }
@@ -118,7 +118,7 @@ async function read(response) {
   return text;
 }
 
-/** POSTs to the gateway, at /v3/`path`. Without a `timeout`, the response may take as long as it takes. */
+/** POSTs to the gateway, at /v3/`path`. Without a `timeout`, the answer may take as long as it takes. */
 export function call(path, body = {}, signal, timeout = TIMEOUT_MS) {
   return post(`v3/${path}`, body, signal, timeout);
 }
@@ -148,7 +148,7 @@ export async function getFile(path) {
   return response.blob();
 }
 
-/** Returns { status, text } for any status. For probes, where an error status is a valid response. */
+/** Returns { status, text } for any status. For probes, where an error status is a valid answer. */
 export async function probe(path, signal) {
   const response = await send(path, { method: 'GET' }, signal);
   return { status: response.status, text: await response.text() };
@@ -199,8 +199,8 @@ export async function loadPort() {
 export async function getPair(key, { revision, signal } = {}) {
   const request = { key: toBase64(key) };
   if (revision) request.revision = String(revision);
-  const reply = await call('kv/range', request, signal);
-  return { pair: reply.kvs?.[0] ?? null, revision: reply.header.revision };
+  const answer = await call('kv/range', request, signal);
+  return { pair: answer.kvs?.[0] ?? null, revision: answer.header.revision };
 }
 
 /**
@@ -218,11 +218,11 @@ export async function compareAndSet(key, seen, value, options = {}) {
     value === null
       ? { request_delete_range: { key: name } }
       : { request_put: { key: name, value: toBase64(value), ...options } };
-  const reply = await call('kv/txn', {
+  const answer = await call('kv/txn', {
     compare: [compare],
     success: [change],
     failure: [{ request_range: { key: name } }],
   });
-  if (reply.succeeded) return { done: true, revision: reply.header.revision };
-  return { done: false, pair: reply.responses?.[0]?.response_range?.kvs?.[0] ?? null };
+  if (answer.succeeded) return { done: true, revision: answer.header.revision };
+  return { done: false, pair: answer.responses?.[0]?.response_range?.kvs?.[0] ?? null };
 }

@@ -159,8 +159,8 @@ class ChangesView {
         const some = changes.slice(written, written + UNDONE_AT_ONCE);
         const operations = await Promise.all(some.map((change) => this.undoing(change)));
         const compare = some.map(({ key, seen }) => ({ target: 'MOD', result: 'EQUAL', key: toBase64(key), mod_revision: seen }));
-        const response = await api.call('kv/txn', { compare, success: operations });
-        if (!response.succeeded) throw new Error(`A key was changed in the meantime. ${plural(written, 'key')} of ${count(changes.length)} were written.`);
+        const answer = await api.call('kv/txn', { compare, success: operations });
+        if (!answer.succeeded) throw new Error(`A key was changed in the meantime. ${plural(written, 'key')} of ${count(changes.length)} were written.`);
         written += some.length;
       }
       toast(`${plural(written, 'key')} reverted to revision ${from}.`, 'good');
@@ -208,12 +208,12 @@ async function keysAt(prefix, revision, signal) {
   for (;;) {
     const request = { key: toBase64(key), range_end: toBase64(end), limit: String(PAGE), keys_only: true };
     if (at) request.revision = at;
-    const response = await api.call('kv/range', request, signal);
-    at ??= response.header.revision;
-    for (const pair of response.kvs ?? []) keys.set(pair.key, { revision: pair.mod_revision, isLeased: (pair.lease ?? '0') !== '0' });
-    if (!response.more) return { keys, revision: at };
+    const answer = await api.call('kv/range', request, signal);
+    at ??= answer.header.revision;
+    for (const pair of answer.kvs ?? []) keys.set(pair.key, { revision: pair.mod_revision, isLeased: (pair.lease ?? '0') !== '0' });
+    if (!answer.more) return { keys, revision: at };
     if (keys.size > KEYS_MAX) throw new Error(`There are more than ${count(KEYS_MAX)} keys to compare. Choose a longer prefix, or use kvctl diff.`);
-    key = keyAfter(fromBase64(response.kvs[response.kvs.length - 1].key));
+    key = keyAfter(fromBase64(answer.kvs[answer.kvs.length - 1].key));
   }
 }
 

@@ -60,7 +60,7 @@ const CHARTS = {
   leader_changes: { label: 'Leader changes', format: whole },
 };
 
-/** The last history of each member, by ID. It outlives the member's responses. */
+/** The last history of each member, by ID. It outlives the member's answers. */
 const lastHistories = new Map();
 
 /** Returns the members in order of name, as { name, failure, times, history }. Times are seconds since 1970. */
@@ -94,12 +94,12 @@ export function chartsView(signal, names = Object.keys(CHARTS)) {
   return h('div', {}, legend, list);
 }
 
-function line(position, path) {
-  return svg('path', { d: path, class: `line line-${position % STYLES}`, 'vector-effect': 'non-scaling-stroke' });
+function line(place, path) {
+  return svg('path', { d: path, class: `line line-${place % STYLES}`, 'vector-effect': 'non-scaling-stroke' });
 }
 
-function legendEntry({ name, failure }, position) {
-  const sample = svg('svg', { viewBox: '0 0 24 8', 'aria-hidden': 'true' }, line(position, 'M0 4H24'));
+function legendEntry({ name, failure }, place) {
+  const sample = svg('svg', { viewBox: '0 0 24 8', 'aria-hidden': 'true' }, line(place, 'M0 4H24'));
   return h('li', {}, sample, name, failure ? h('span', { class: 'bad' }, `(${failure})`) : null);
 }
 
@@ -108,11 +108,11 @@ function chart(name, members, axis) {
   const series = members.map(({ history }) => history[name] ?? []);
   const highest = Math.max(0, ...series.flat());
   const top = axisTop(highest, format);
-  const latest = members.map(({ failure }, position) => (failure ? null : series[position].at(-1) ?? null));
+  const latest = members.map(({ failure }, place) => (failure ? null : series[place].at(-1) ?? null));
   const known = latest.filter((value) => value !== null);
   const headline = known.length ? format(isSummed ? known.reduce((a, b) => a + b) : Math.max(...known)) : '–';
   const each = byMember(members, latest, format);
-  const lines = members.map(({ times }, position) => line(position, path(times, series[position], top, axis)));
+  const lines = members.map(({ times }, place) => line(place, path(times, series[place], top, axis)));
   const attributes = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', class: 'plot', role: 'img' };
   const ticks = [1, 0.5, 0].map((part) => h('time', {}, clock(axis.end - part * axis.span)));
   const valueTicks = [1, 0.5, 0].map((part) => h('span', {}, format(part * top)));
@@ -124,7 +124,7 @@ function chart(name, members, axis) {
     const { left, width } = plot.getBoundingClientRect();
     const part = Math.min(1, Math.max(0, (clientX - left) / width));
     const time = axis.end - (1 - part) * axis.span;
-    const values = members.map(({ times }, position) => valueAt(times, series[position], time));
+    const values = members.map(({ times }, place) => valueAt(times, series[place], time));
     cursor.setAttribute('d', `M${part * WIDTH} 0V${HEIGHT}`);
     readout.textContent = `${new Date(time * 1_000).toLocaleTimeString('en-GB')} · ${byMember(members, values, format)}`;
   };
@@ -151,7 +151,7 @@ function chart(name, members, axis) {
 }
 
 function byMember(members, values, format) {
-  return members.map(({ name }, position) => `${name}: ${values[position] === null ? '–' : format(values[position])}`).join(', ');
+  return members.map(({ name }, place) => `${name}: ${values[place] === null ? '–' : format(values[place])}`).join(', ');
 }
 
 /** Returns the sample that is closest to a time, or null if none is close. */

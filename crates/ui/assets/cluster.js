@@ -45,7 +45,7 @@ export function mark({ members, alarms, findings, leader_id: leader }) {
 
 export function show(root, _parameters, signal) {
   const view = new ClusterView(root, signal);
-  // Each part refreshes by itself, because without a quorum some responses take many seconds.
+  // Each part refreshes by itself, because without a quorum some answers take many seconds.
   const loads = [view.loadMembers, view.loadChecks, view.loadBackup, view.loadAutopilot].map((load) => load.bind(view, signal));
   for (const load of loads) poll(load, INTERVAL_MS, signal);
   return { shortcuts: { r: () => loads.forEach((load) => load()) } };
@@ -118,9 +118,9 @@ class ClusterView {
   async learnUrls(cluster, signal) {
     if (!api.port.gateway || cluster.members.every((member) => this.urls.has(member.id))) return;
     try {
-      const response = await api.call('cluster/member/list', { linearizable: false }, signal);
+      const answer = await api.call('cluster/member/list', { linearizable: false }, signal);
       for (const member of cluster.members) this.urls.set(member.id, []);
-      for (const member of response.members ?? []) {
+      for (const member of answer.members ?? []) {
         this.urls.set(BigInt(member.ID).toString(16), member.clientURLs ?? []);
       }
     } catch (error) {
@@ -195,7 +195,7 @@ class ClusterView {
   }
 
   async loadChecks(signal) {
-    // Checks that have passed must not stay green while the next response is overdue.
+    // Checks that have passed must not stay green while the next answer is overdue.
     const overdue = setTimeout(() => {
       if (!this.hasFailedCheck) this.checks.replaceChildren(h('li', {}, state(false), ' the checks are taking unusually long'));
     }, INTERVAL_MS);
@@ -233,7 +233,7 @@ class ClusterView {
     if (!api.port.autopilot) return;
     try {
       const status = await api.getJson('v1/autopilot', signal);
-      // Without a login the response has only the health.
+      // Without a login the answer has only the health.
       this.autopilot.hidden = !status.phase || !status.enabled;
       if (!this.autopilot.hidden) showAutopilot(this.autopilot, status);
     } catch (error) {

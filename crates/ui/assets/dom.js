@@ -80,10 +80,10 @@ export function table(caption, columns) {
 
 /** Shows a notice for some seconds, without taking the focus. */
 export function toast(text, kind = 'info') {
-  const toasts = document.getElementById('toasts');
+  const place = document.getElementById('toasts');
   const notice = h('div', { class: `toast ${kind}` }, text);
-  toasts.append(notice);
-  while (toasts.children.length > 4) toasts.firstChild.remove();
+  place.append(notice);
+  while (place.children.length > 4) place.firstChild.remove();
   setTimeout(() => notice.remove(), kind === 'error' ? 10_000 : 5_000);
 }
 
@@ -160,7 +160,7 @@ export async function confirm(title, body, action, kind = 'danger') {
       button(action, () => dialog.close(true), { class: kind }),
     ),
   );
-  // Return selects the safe choice.
+  // Return selects the safe answer.
   cancel.focus();
   return (await dialog.closed) === true;
 }

@@ -211,12 +211,12 @@ async function write(state, problem, save) {
     // A second try uses the same lease.
     if (seconds) state.lease = idToHex((await api.call('lease/grant', { TTL: String(seconds) })).ID);
     const options = state.lease ? { lease: hexToId(state.lease) } : {};
-    const response = await api.compareAndSet(state.key, state.seen, state.value, options);
-    if (response.done) {
-      toast(`${escape(state.key)} is at revision ${response.revision}.`, 'good');
+    const answer = await api.compareAndSet(state.key, state.seen, state.value, options);
+    if (answer.done) {
+      toast(`${escape(state.key)} is at revision ${answer.revision}.`, 'good');
       state.dialog.close(state.key);
     } else {
-      showConflict(state, response.pair);
+      showConflict(state, answer.pair);
     }
   } catch (error) {
     problem.show(api.explain(error));
@@ -256,16 +256,16 @@ export async function remove(key, seen) {
   ];
   if (!(await confirm('Delete key', body, 'Delete'))) return false;
   try {
-    const response = await api.compareAndSet(key, seen, null);
-    if (response.done) {
-      toast(`${escape(key)} was deleted at revision ${response.revision}.`, 'good');
+    const answer = await api.compareAndSet(key, seen, null);
+    if (answer.done) {
+      toast(`${escape(key)} was deleted at revision ${answer.revision}.`, 'good');
       return true;
     }
-    if (!response.pair) {
+    if (!answer.pair) {
       toast('Another user has already deleted it.');
       return true;
     }
-    toast(`Not deleted, because the key has changed: it is now at revision ${response.pair.mod_revision}.`, 'error');
+    toast(`Not deleted, because the key has changed: it is now at revision ${answer.pair.mod_revision}.`, 'error');
   } catch (error) {
     toast(api.explain(error), 'error');
   }

@@ -20,13 +20,13 @@ export async function loadFolders({ prefix, containing, revision, from, limit },
   if (containing) query.push(`containing=${percent(containing)}`);
   if (revision) query.push(`revision=${revision}`);
   if (from) query.push(`from=${percent(from)}`);
-  const response = await api.getJson(`v1/folders?${query.join('&')}`, signal);
-  const entries = response.folders.map((folder) => {
+  const answer = await api.getJson(`v1/folders?${query.join('&')}`, signal);
+  const entries = answer.folders.map((folder) => {
     const name = fromBase64(folder.name);
     const isFolder = !containing && name[name.length - 1] === SLASH && name.length > prefix.length;
     return { name, keys: folder.keys, value: folder.value_bytes, bytes: folder.bytes, history: folder.history_bytes, isFolder };
   });
-  return { entries, revision: response.revision, next: response.next ? fromBase64(response.next) : null };
+  return { entries, revision: answer.revision, next: answer.next ? fromBase64(answer.next) : null };
 }
 
 /** Returns the folder in which a folder is, or nothing for one at the top. */

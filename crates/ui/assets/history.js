@@ -30,13 +30,13 @@ async function deletionSince(key, from, { before, made }, signal) {
     let again = null;
     try {
       const either = AbortSignal.any([signal, idle.signal]);
-      for await (const response of api.stream('watch', { create_request: create }, either)) {
-        if (response.canceled) {
-          if (!response.compact_revision) throw new Error(response.cancel_reason || 'The member cancelled the search.');
-          again = BigInt(response.compact_revision);
+      for await (const answer of api.stream('watch', { create_request: create }, either)) {
+        if (answer.canceled) {
+          if (!answer.compact_revision) throw new Error(answer.cancel_reason || 'The member cancelled the search.');
+          again = BigInt(answer.compact_revision);
           break;
         }
-        for (const event of response.events ?? []) {
+        for (const event of answer.events ?? []) {
           if (BigInt(event.kv.mod_revision) >= before) return found;
           found.deletion = event.type === 'DELETE' ? event.kv.mod_revision : null;
         }
@@ -126,12 +126,12 @@ export function historyView(key, pair, at, restore, signal) {
     const open = new Set(
       [...list.querySelectorAll('details[open]')].map((details) => details.dataset.revision),
     );
-    list.replaceChildren(...versions.map((version, position) => row(version, position, open)));
+    list.replaceChildren(...versions.map((version, place) => row(version, place, open)));
     note.textContent = end ?? '';
     older.hidden = end !== null;
   }
 
-  function row(version, position, open) {
+  function row(version, place, open) {
     if (version.deleted) {
       return h(
         'li',
@@ -141,7 +141,7 @@ export function historyView(key, pair, at, restore, signal) {
         h('span', { class: 'muted' }, timeOf(times, version.mod_revision)),
       );
     }
-    const before = versions[position + 1]?.deleted ? null : versions[position + 1];
+    const before = versions[place + 1]?.deleted ? null : versions[place + 1];
     const value = fromBase64(version.value);
     const details = h('details', { open: open.has(version.mod_revision) });
     details.dataset.revision = version.mod_revision;

@@ -227,9 +227,9 @@ class KeysView {
         keys_only: true,
       };
       if (this.at.revision) request.revision = this.at.revision;
-      const response = await api.call('kv/range', request, signal);
+      const answer = await api.call('kv/range', request, signal);
       if (signal.aborted || this.signal.aborted) return;
-      this.addPage(response);
+      this.addPage(answer);
     } catch (error) {
       if (!api.isAborted(error) && !this.signal.aborted) this.refused(error);
     } finally {
@@ -322,21 +322,21 @@ class KeysView {
     return this.isChangeable() ? this.selection.box(entry) : null;
   }
 
-  addPage(response) {
-    const pairs = response.kvs ?? [];
+  addPage(answer) {
+    const pairs = answer.kvs ?? [];
     // The first page has the count of the whole range, later pages that of the rest.
-    this.total ??= Number(response.count ?? 0);
+    this.total ??= Number(answer.count ?? 0);
     if (this.list.childElementCount + pairs.length > LISTED_MAX) this.list.replaceChildren();
     const items = pairs.map((pair) => this.item(pair));
     this.list.append(...items);
     this.addLifetimes(items);
     this.shown += pairs.length;
     if (pairs.length) this.from = keyAfter(fromBase64(pairs[pairs.length - 1].key));
-    this.more.hidden = !response.more;
+    this.more.hidden = !answer.more;
     const first = this.shown - this.list.childElementCount + 1;
     const range = this.shown === this.total && first === 1 ? '' : `${count(first)}–${count(this.shown)} of `;
     this.summary.textContent = this.total
-      ? `${range}${count(this.total)} ${this.total === 1 ? 'key' : 'keys'} at revision ${this.at.revision || response.header.revision}`
+      ? `${range}${count(this.total)} ${this.total === 1 ? 'key' : 'keys'} at revision ${this.at.revision || answer.header.revision}`
       : 'No keys here.';
     this.heads.hidden = this.list.childElementCount === 0;
     this.mark();

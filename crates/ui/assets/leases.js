@@ -74,8 +74,8 @@ class LeasesView {
 
   async load() {
     try {
-      const response = await api.call('lease/leases', {}, this.signal);
-      this.ids = (response.leases ?? []).map((lease) => lease.ID);
+      const answer = await api.call('lease/leases', {}, this.signal);
+      this.ids = (answer.leases ?? []).map((lease) => lease.ID);
       this.problem.show('');
       this.loaded = true;
       this.arrange();
@@ -128,8 +128,8 @@ class LeasesView {
   async revoke(id) {
     try {
       // The keys in the row may be old, or not there yet.
-      const response = await api.call('lease/timetolive', { ID: id, keys: true }, this.signal);
-      if (!(await this.agrees(id, (response.keys ?? []).map(fromBase64)))) return;
+      const answer = await api.call('lease/timetolive', { ID: id, keys: true }, this.signal);
+      if (!(await this.agrees(id, (answer.keys ?? []).map(fromBase64)))) return;
       await api.call('lease/revoke', { ID: id });
       toast(`Lease ${idToHex(id)} was revoked.`, 'good');
     } catch (error) {
@@ -178,12 +178,12 @@ class LeaseRow {
 
   async ask(signal) {
     try {
-      const response = await api.call('lease/timetolive', { ID: this.id, keys: true }, signal);
-      const ttl = Number(response.TTL ?? 0);
-      this.total = Number(response.grantedTTL ?? 0);
+      const answer = await api.call('lease/timetolive', { ID: this.id, keys: true }, signal);
+      const ttl = Number(answer.TTL ?? 0);
+      this.total = Number(answer.grantedTTL ?? 0);
       this.ends = ttl < 0 ? null : performance.now() + ttl * 1_000;
       this.granted.textContent = duration(this.total);
-      this.showKeys((response.keys ?? []).map(fromBase64));
+      this.showKeys((answer.keys ?? []).map(fromBase64));
       this.tick();
     } catch (error) {
       if (api.isAborted(error)) return;

@@ -120,9 +120,9 @@ async function removeRanges(ranges, unchanged) {
   await inParts(ranges, async (some) => {
     if (changed) return;
     const compare = unchanged ? some.map((range) => ({ ...range, target: 'MOD', result: 'LESS', mod_revision: unchanged })) : [];
-    const response = await api.call('kv/txn', { compare, success: some.map((range) => ({ request_delete_range: range })) });
-    changed = !response.succeeded;
-    for (const { response_delete_range: gone } of response.responses ?? []) deleted += Number(gone?.deleted ?? 0);
+    const answer = await api.call('kv/txn', { compare, success: some.map((range) => ({ request_delete_range: range })) });
+    changed = !answer.succeeded;
+    for (const { response_delete_range: gone } of answer.responses ?? []) deleted += Number(gone?.deleted ?? 0);
   });
   return { deleted, changed };
 }

@@ -68,7 +68,7 @@ export async function begin(onChange) {
   api.listen({ signIn: (error) => lost(error) });
   const kept = stored();
   if (kept?.token) api.setToken(kept.token);
-  // Without a response, a kept session is as good as its token.
+  // Without an answer, a kept session is as good as its token.
   session.auth = (await isAuthEnabled()) ?? Boolean(kept?.token);
   if (!session.auth) api.setToken(null);
   else if (api.hasToken() && session.user === null) await adopt(kept.user);
@@ -97,8 +97,8 @@ async function learn() {
     session.root = roles.includes('root');
     // The role root has no list of permissions.
     const named = session.root ? [] : roles;
-    const responses = await Promise.all(named.map((role) => api.call('auth/role/get', { role })));
-    session.permissions = responses.flatMap((response) => (response.perm ?? []).map(toPermission));
+    const answers = await Promise.all(named.map((role) => api.call('auth/role/get', { role })));
+    session.permissions = answers.flatMap((answer) => (answer.perm ?? []).map(toPermission));
   } catch {
     // The views show refusals when they matter.
   }

@@ -64,8 +64,8 @@ export async function oldestRevision(prefix, signal) {
     if (!error.compacted) throw error;
   }
   // The member ends a watch from a compacted revision, and names the first one that is left.
-  for await (const response of api.stream('watch', { create_request: { ...range, start_revision: '1' } }, signal)) {
-    if (response.canceled) return response.compact_revision ?? null;
+  for await (const answer of api.stream('watch', { create_request: { ...range, start_revision: '1' } }, signal)) {
+    if (answer.canceled) return answer.compact_revision ?? null;
   }
   return null;
 }

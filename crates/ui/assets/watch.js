@@ -153,10 +153,10 @@ class WatchView {
     this.tell('Starting…');
     for (;;) {
       try {
-        for await (const response of api.stream('watch', { create_request: create }, signal)) {
+        for await (const answer of api.stream('watch', { create_request: create }, signal)) {
           failures = 0;
-          if (response.canceled) throw this.cancelled(response);
-          this.take(response, create);
+          if (answer.canceled) throw this.cancelled(answer);
+          this.take(answer, create);
         }
         throw new api.ApiError(0, 14, 'The member closed the watch.');
       } catch (error) {
@@ -176,25 +176,25 @@ class WatchView {
     }
   }
 
-  cancelled(response) {
-    const compacted = response.compact_revision;
+  cancelled(answer) {
+    const compacted = answer.compact_revision;
     const reason = compacted
       ? `History before revision ${compacted} was compacted.`
-      : response.cancel_reason || 'The member closed the watch.';
+      : answer.cancel_reason || 'The member closed the watch.';
     return new api.ApiError(400, null, reason);
   }
 
-  take(response, create) {
-    const revision = response.header?.revision;
-    if (response.created) this.tell(`Watching since revision ${create.start_revision ?? revision}`);
-    for (const event of response.events ?? []) {
+  take(answer, create) {
+    const revision = answer.header?.revision;
+    if (answer.created) this.tell(`Watching since revision ${create.start_revision ?? revision}`);
+    for (const event of answer.events ?? []) {
       this.seen++;
       const arrived = { ...event, at: new Date() };
       if (this.held) this.keepWaiting(arrived);
       else this.add(arrived);
     }
     // If the connection ends here, the next watch starts after this revision.
-    const from = response.created && create.start_revision ? create.start_revision : null;
+    const from = answer.created && create.start_revision ? create.start_revision : null;
     if (revision && !from) create.start_revision = String(BigInt(revision) + 1n);
     this.tell();
   }
