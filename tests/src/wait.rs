@@ -8,6 +8,10 @@ use anyhow::{Result, bail};
 /// The usual limit for anything that a test expects to happen. It is generous, so that a busy machine does
 /// not fail a test. A test that checks how fast something happens defines its own limit.
 pub const DEADLINE: Duration = Duration::from_secs(60);
+/// A shorter limit, for steps that are usually quick.
+pub const SHORT_DEADLINE: Duration = Duration::from_secs(30);
+/// A longer limit, for slow steps such as repairs.
+pub const LONG_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Time between two checks of a condition.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(10);

@@ -9,10 +9,8 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::process::Process;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, SHORT_DEADLINE};
 use rustix::process::Signal;
-
-const LONG: Duration = Duration::from_secs(30);
 
 /// Runs `kvctl` against one member in the background.
 fn start(member: &Member, folder: &std::path::Path, name: &str, args: &[&str]) -> Result<Process> {
@@ -29,7 +27,7 @@ fn output(member: &Member, args: &[&str]) -> Result<String> {
 
 /// Puts until the watch has begun, because the watch itself does not report that.
 async fn until_watched(member: &Member, watch: &Process) -> Result<()> {
-    wait::until("a watch that has begun", LONG, || async {
+    wait::until("a watch that has begun", SHORT_DEADLINE, || async {
         output(member, &["put", "k0", "begun"])?;
         ensure!(watch.log().contains("begun"), "not yet");
         Ok(())
@@ -51,14 +49,14 @@ async fn a_watch_prints_runs_its_command_and_survives_its_member() -> Result<()>
     until_watched(member, &command).await?;
     output(member, &["put", "k1", "a b"])?;
     output(member, &["del", "k1"])?;
-    plain.wait_log("PUT\nk1\na b\nDELETE\nk1\na b\nk1\n\n", LONG).await?;
-    command.wait_log("got \"PUT\" \"k1\" \"a b\"\n", LONG).await?;
-    command.wait_log("got \"DELETE\" \"k1\" \"\"\n", LONG).await?;
+    plain.wait_log("PUT\nk1\na b\nDELETE\nk1\na b\nk1\n\n", SHORT_DEADLINE).await?;
+    command.wait_log("got \"PUT\" \"k1\" \"a b\"\n", SHORT_DEADLINE).await?;
+    command.wait_log("got \"DELETE\" \"k1\" \"\"\n", SHORT_DEADLINE).await?;
 
     cluster.members[0].kill()?;
     cluster.restart(0).await?;
     output(&cluster.members[0], &["put", "k2", "after"])?;
-    plain.wait_log("PUT\nk2\nafter\n", LONG).await?;
+    plain.wait_log("PUT\nk2\nafter\n", SHORT_DEADLINE).await?;
     Ok(())
 }
 
@@ -75,7 +73,7 @@ async fn progress_asked_for_right_behind_a_watch_is_told() -> Result<()> {
         command.args(["-c", script]).arg(binary("kvctl")?);
         command.arg(cluster.members[0].client_url());
         let mut watch = Process::start(command, folder.path(), &format!("progress{turn}"))?;
-        watch.wait_log("progress notify: ", LONG).await?;
+        watch.wait_log("progress notify: ", SHORT_DEADLINE).await?;
     }
     Ok(())
 }
@@ -93,7 +91,7 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
     let mirror = start(&cluster.members[0], folder.path(), "mirror", &["make-mirror", &url])?;
     let mirrored = |value: &'static str| {
         let target = &target.members[0];
-        wait::until("a copy", LONG, move || async move {
+        wait::until("a copy", SHORT_DEADLINE, move || async move {
             let copy = output(target, &["get", "k0"])?;
             ensure!(copy.ends_with(&format!("{value}\n")), "{copy}");
             Ok(())
@@ -104,11 +102,11 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
         member.kill()?;
     }
     // Longer than a member keeps a watch without a leader.
-    watch.wait_log("Waiting for a server: etcdserver: no leader", LONG).await?;
+    watch.wait_log("Waiting for a server: etcdserver: no leader", SHORT_DEADLINE).await?;
     cluster.restart(1).await?;
     output(&cluster.members[1], &["put", "k0", "after", "--command-timeout=30s"])?;
-    watch.wait_log("Connected: no change was missed.", LONG).await?;
-    watch.wait_log("PUT\nk0\nafter\n", LONG).await?;
+    watch.wait_log("Connected: no change was missed.", SHORT_DEADLINE).await?;
+    watch.wait_log("PUT\nk0\nafter\n", SHORT_DEADLINE).await?;
     mirrored("after").await?;
     drop(mirror);
     Ok(())
@@ -121,9 +119,9 @@ async fn a_mirror_says_that_its_destination_does_not_answer() -> Result<()> {
     output(&source.members[0], &["put", "k", "v"])?;
     let words = ["make-mirror", &target.members[0].client_url()];
     let mut mirror = start(&source.members[0], source.folder(), "mirror", &words)?;
-    mirror.wait_log("the destination cluster does not respond", LONG).await?;
+    mirror.wait_log("the destination cluster does not respond", SHORT_DEADLINE).await?;
     target.start_all().await?;
-    mirror.wait_log("Connected: no change was missed.", LONG).await?;
+    mirror.wait_log("Connected: no change was missed.", SHORT_DEADLINE).await?;
     ensure!(output(&target.members[0], &["get", "k"])? == "k\nv\n");
     Ok(())
 }
@@ -152,11 +150,11 @@ async fn a_lock_is_held_by_one_and_released_on_a_signal() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     let mut first = start(member, folder.path(), "first", &["lock", "name"])?;
-    first.wait_log("name/", LONG).await?;
+    first.wait_log("name/", SHORT_DEADLINE).await?;
     let script = "echo held $ETCD_LOCK_KEY; exit 7";
     let args = ["lock", "name", "--", "sh", "-c", script];
     let mut second = start(member, folder.path(), "second", &args)?;
-    wait::until("a second one in the queue", LONG, || async {
+    wait::until("a second one in the queue", SHORT_DEADLINE, || async {
         let keys = output(member, &["get", "name/", "--prefix", "--keys-only"])?;
         ensure!(keys.matches("name/").count() == 2, "{keys}");
         Ok(())
@@ -164,8 +162,8 @@ async fn a_lock_is_held_by_one_and_released_on_a_signal() -> Result<()> {
     .await?;
     ensure!(!second.log().contains("held"), "both hold the lock");
     first.signal(Signal::TERM)?;
-    ensure!(first.wait_exit(LONG).await?.success());
-    let status = second.wait_exit(LONG).await?;
+    ensure!(first.wait_exit(SHORT_DEADLINE).await?.success());
+    let status = second.wait_exit(SHORT_DEADLINE).await?;
     assert_eq!(status.code(), Some(7), "{}", second.log());
     ensure!(second.log().starts_with("held name/"), "{}", second.log());
     ensure!(second.log().ends_with("Error: exit status 7\n"), "{}", second.log());
@@ -181,17 +179,17 @@ async fn an_election_has_one_leader_at_a_time_and_is_observed() -> Result<()> {
     let member = &cluster.members[0];
     let mut observer = start(member, folder.path(), "observer", &["elect", "-l", "name"])?;
     let mut one = start(member, folder.path(), "one", &["elect", "name", "p1"])?;
-    one.wait_log("\np1\n", LONG).await?;
+    one.wait_log("\np1\n", SHORT_DEADLINE).await?;
     let mut two = start(member, folder.path(), "two", &["elect", "name", "p2"])?;
-    observer.wait_log("\np1\n", LONG).await?;
+    observer.wait_log("\np1\n", SHORT_DEADLINE).await?;
     one.signal(Signal::INT)?;
-    ensure!(one.wait_exit(LONG).await?.success());
-    two.wait_log("\np2\n", LONG).await?;
-    observer.wait_log("\np2\n", LONG).await?;
+    ensure!(one.wait_exit(SHORT_DEADLINE).await?.success());
+    two.wait_log("\np2\n", SHORT_DEADLINE).await?;
+    observer.wait_log("\np2\n", SHORT_DEADLINE).await?;
     two.signal(Signal::TERM)?;
-    ensure!(two.wait_exit(LONG).await?.success());
+    ensure!(two.wait_exit(SHORT_DEADLINE).await?.success());
     observer.signal(Signal::TERM)?;
-    let status = observer.wait_exit(LONG).await?;
+    let status = observer.wait_exit(SHORT_DEADLINE).await?;
     ensure!(status.success(), "{status}");
     let leaders = observer.log();
     let values: Vec<&str> = leaders.lines().skip(1).step_by(2).collect();

@@ -8,10 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, LONG_DEADLINE};
 use tempfile::TempDir;
 
-const LONG: Duration = Duration::from_secs(90);
 /// Time after which a line is typed again. A busy machine can miss kvctl's time limit for suggestions.
 const ATTEMPT: Duration = Duration::from_secs(4);
 
@@ -66,7 +65,7 @@ impl Terminal {
     /// Types `line` and Enter until the screen shows `wanted`.
     async fn enter(&self, line: &str, wanted: &str) -> Result<()> {
         let mut keyboard = self.script.stdin.as_ref().context("the keyboard")?;
-        for _ in 0..LONG.as_secs() / ATTEMPT.as_secs() {
+        for _ in 0..LONG_DEADLINE.as_secs() / ATTEMPT.as_secs() {
             write!(keyboard, "{line}\r")?;
             let is_shown = wait::until(wanted, ATTEMPT, || async {
                 ensure!(self.screen()?.contains(wanted));
@@ -106,7 +105,7 @@ async fn completes_keys_as_one_word(shell: &str, setup: &str) -> Result<()> {
     // Typed once, because zsh's `compinit` would start again after each interruption.
     let mut keyboard = terminal.script.stdin.as_ref().context("the keyboard")?;
     write!(keyboard, "{setup}; echo ready-'now'\r")?;
-    wait::until("the shell's setup", LONG, || async {
+    wait::until("the shell's setup", LONG_DEADLINE, || async {
         ensure!(terminal.screen()?.contains("ready-now"));
         Ok(())
     })

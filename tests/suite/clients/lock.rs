@@ -25,12 +25,12 @@ use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{http, requests, wait};
 use rustix::process::Signal;
 use tonic::{Code, Request, Status, Streaming};
 
 const SECOND: Duration = Duration::from_secs(1);
-const DEADLINE: Duration = Duration::from_secs(30);
 
 async fn grant(member: &Member, ttl: i64, id: i64) -> Result<()> {
     let mut leases = LeaseClient::new(member.channel().await?);
@@ -71,7 +71,7 @@ async fn keys(member: &Member, prefix: &str) -> Result<Vec<String>> {
 
 /// Waits until there are `count` keys below `prefix`.
 async fn wait_keys(member: &Member, prefix: &str, count: usize) -> Result<Vec<String>> {
-    wait::until("the queue", DEADLINE, || async {
+    wait::until("the queue", SHORT_DEADLINE, || async {
         let keys = keys(member, prefix).await?;
         ensure!(keys.len() == count, "{keys:?}, not {count}");
         Ok(keys)
@@ -162,7 +162,7 @@ async fn a_lock_goes_from_holder_to_holder_with_growing_tokens() -> Result<()> {
             "unlock" => unlock(&members[1], holder.key.clone()).await?,
             _ => revoke(&members[1], id - 1).await?,
         }
-        let next = tokio::time::timeout(DEADLINE, waiter).await???.into_inner();
+        let next = tokio::time::timeout(SHORT_DEADLINE, waiter).await???.into_inner();
         assert_eq!(next.key, format!("l/{id}"));
         ensure!(next.fencing_token > holder.fencing_token, "{next:?} after {holder:?}");
         ensure!(next.header.context("a header")?.revision > next.fencing_token);
@@ -180,7 +180,7 @@ async fn the_time_of_a_lock_call_is_no_latency() -> Result<()> {
     let member = &cluster.members[0];
     let top = ["top", "-w", "json", "--interval=100ms"];
     grant(member, 600, 1).await?;
-    let overview = wait::until("a counted call", DEADLINE, || async {
+    let overview = wait::until("a counted call", SHORT_DEADLINE, || async {
         // With the same lease, the holder gets its lock again.
         lock(member, Request::new(lock_request("l", 1))).await?;
         let overview: serde_json::Value = serde_json::from_slice(&member.kvctl(&top)?.stdout)?;
@@ -255,9 +255,10 @@ async fn who_loses_its_place_is_told_at_once() -> Result<()> {
     wait_keys(&members[0], "e/", 2).await?;
     revoke(&members[2], 2).await?;
     revoke(&members[2], 4).await?;
-    let lost = tokio::time::timeout(DEADLINE, waiter).await??.err().context("it got the lock")?;
+    let lost =
+        tokio::time::timeout(SHORT_DEADLINE, waiter).await??.err().context("it got the lock")?;
     assert_eq!((lost.code(), lost.message()), (Code::Unknown, "mutex: session is expired"));
-    let lost = tokio::time::timeout(DEADLINE, candidate).await??.err().context("it leads")?;
+    let lost = tokio::time::timeout(SHORT_DEADLINE, candidate).await??.err().context("it leads")?;
     assert_eq!((lost.code(), lost.message()), (Code::Unknown, "election: not leader"));
     Ok(())
 }
@@ -282,7 +283,7 @@ fn election() -> LeaderRequest {
 
 /// Returns the key and value of the next leader that an observer gets.
 async fn next_leader(stream: &mut Streaming<LeaderResponse>) -> Result<(String, String)> {
-    let response = tokio::time::timeout(DEADLINE, stream.message()).await??;
+    let response = tokio::time::timeout(SHORT_DEADLINE, stream.message()).await??;
     let kv = response.context("the stream ended")?.kv.context("a pair")?;
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     Ok((text(&kv.key), text(&kv.value)))
@@ -310,7 +311,7 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
     let first = won.leader.context("a leader")?;
     let revision = won.header.context("a header")?.revision;
     assert_eq!((&first.key[..], first.rev, first.lease), (&b"e/1"[..], revision, 1));
-    let mut observed = tokio::time::timeout(DEADLINE, observer).await???.into_inner();
+    let mut observed = tokio::time::timeout(SHORT_DEADLINE, observer).await???.into_inner();
     assert_eq!(next_leader(&mut observed).await?, pair("e/1", "one"));
     let proclaim = |value: &'static str| ProclaimRequest {
         leader: Some(first.clone()),
@@ -329,7 +330,7 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
     wait_keys(&members[0], "e/", 2).await?;
     let resign = ResignRequest { leader: Some(first.clone()) };
     elections.resign(resign.clone()).await?;
-    let won = tokio::time::timeout(DEADLINE, next).await???.into_inner();
+    let won = tokio::time::timeout(SHORT_DEADLINE, next).await???.into_inner();
     let second = won.leader.context("a leader")?;
     ensure!(second.rev > first.rev && second.key == "e/2", "{second:?}");
     assert_eq!(next_leader(&mut observed).await?, pair("e/2", "two"));
@@ -360,11 +361,11 @@ async fn waiters_get_their_turn_when_the_leader_is_killed() -> Result<()> {
     wait_keys(&cluster.members[here], "l/", 2).await?;
     cluster.members[leader].kill()?;
     cluster.leader().await?;
-    wait::until("an unlock", DEADLINE, || async {
+    wait::until("an unlock", SHORT_DEADLINE, || async {
         unlock(&cluster.members[here], holder.key.clone()).await
     })
     .await?;
-    let next = tokio::time::timeout(DEADLINE, waiter).await???.into_inner();
+    let next = tokio::time::timeout(SHORT_DEADLINE, waiter).await???.into_inner();
     ensure!(next.fencing_token > holder.fencing_token, "{next:?}");
     Ok(())
 }
@@ -372,7 +373,7 @@ async fn waiters_get_their_turn_when_the_leader_is_killed() -> Result<()> {
 /// Returns the status with which a stream ends.
 async fn end_of<T>(opened: Result<tonic::Response<Streaming<T>>, Status>) -> Result<Status> {
     let mut stream = opened?.into_inner();
-    let end = tokio::time::timeout(DEADLINE, async {
+    let end = tokio::time::timeout(SHORT_DEADLINE, async {
         loop {
             match stream.message().await {
                 Ok(Some(_)) => {}
@@ -440,7 +441,7 @@ async fn calls_that_want_a_leader_wait_for_an_election() -> Result<()> {
     for other in paused {
         other.signal(Signal::STOP)?;
     }
-    wait::until("a member without a leader", DEADLINE, || async {
+    wait::until("a member without a leader", SHORT_DEADLINE, || async {
         ensure!(member.status().await?.leader == 0);
         Ok(())
     })

@@ -1,17 +1,15 @@
 //! Commands of kvctl's API 2 that run until they are stopped, need certificates, or need a user.
 
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::pki::{Authority, Leaf};
 use kvd_tests::process::Process;
+use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{process, wait};
 use rustix::process::Signal;
-
-const LONG: Duration = Duration::from_secs(30);
 
 /// Runs `kvctl` with API 2 against one member, with `input` on its standard input.
 fn run(member: &Member, arguments: &[&str], input: &str) -> Result<Output> {
@@ -52,7 +50,7 @@ async fn a_command_runs_for_each_change_until_it_is_interrupted() -> Result<()> 
     // Each command is a process of its own, so they may end in any order.
     let index: u64 = index.parse()?;
     let expected = [format!("delete /d/k= {}", index + 3), format!("set /d/k=one {}", index + 1)];
-    wait::until("both commands", LONG, || async {
+    wait::until("both commands", SHORT_DEADLINE, || async {
         let text = std::fs::read_to_string(folder.path().join("events"))?;
         let mut lines: Vec<&str> = text.lines().collect();
         lines.sort_unstable();
@@ -60,9 +58,9 @@ async fn a_command_runs_for_each_change_until_it_is_interrupted() -> Result<()> 
         Ok(())
     })
     .await?;
-    watch.wait_log("Ignored dir /d/below change", LONG).await?;
+    watch.wait_log("Ignored dir /d/below change", SHORT_DEADLINE).await?;
     watch.signal(Signal::INT)?;
-    let status = watch.wait_exit(LONG).await?;
+    let status = watch.wait_exit(SHORT_DEADLINE).await?;
     ensure!(status.success(), "{status}: {}", watch.log());
     Ok(())
 }

@@ -1,19 +1,18 @@
 //! A member whose disk hangs while its process runs. It must say so, and must cost the others nothing.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
+use kvd_tests::wait::LONG_DEADLINE;
 use kvd_tests::{http, wait};
 
 use crate::snapshots::SHORT_LOG;
 use crate::stalls::{stalling_disks, until_a_write_waits};
 
-const SOON: Duration = Duration::from_secs(90);
 /// Mebibytes that fill the first file of the log.
 const FIRST_FILE: usize = 66;
 
@@ -33,7 +32,7 @@ async fn start(cluster: &mut Cluster, files: &str) -> Result<Vec<PathBuf>> {
 async fn write(member: &Member, mebibytes: usize) -> Result<()> {
     for _ in 0..mebibytes {
         let put = || member.put("key", vec![7; 1 << 20]);
-        let revision = wait::until("a write", SOON, put).await?;
+        let revision = wait::until("a write", LONG_DEADLINE, put).await?;
         let request = CompactionRequest { revision, physical: false };
         member.kv().await?.compact(request).await?;
     }
@@ -43,7 +42,7 @@ async fn write(member: &Member, mebibytes: usize) -> Result<()> {
 
 async fn until_first_file_is_purged(member: &Member) -> Result<()> {
     let first = member.data_dir().join("member/wal/0000000000000001.wal");
-    wait::until("a purge", SOON, || async {
+    wait::until("a purge", LONG_DEADLINE, || async {
         member.put("tick", "").await?;
         ensure!(!first.exists(), "{}", member.log());
         Ok(())
@@ -56,7 +55,7 @@ async fn id_of(member: &Member) -> Result<String> {
 }
 
 async fn until_readiness_is(member: &Member, status: u16, text: &str) -> Result<()> {
-    wait::until("the readiness", SOON, || async {
+    wait::until("the readiness", LONG_DEADLINE, || async {
         let reply = http::get(&member.client_address(), "/readyz")?;
         ensure!(reply.status == status && reply.body.contains(text), "{reply:?}");
         Ok(())
@@ -77,7 +76,7 @@ async fn a_follower_whose_log_hangs_is_not_ready_and_holds_back_no_purge() -> Re
     until_readiness_is(hung, 503, "hangs").await?;
     ensure!(http::get(&hung.client_address(), "/livez")?.status == 200);
     ensure!(hung.metric("kvd_disk_pending_sync_seconds")? >= 20.0);
-    wait::until("a finding", SOON, || async {
+    wait::until("a finding", LONG_DEADLINE, || async {
         let findings = String::from_utf8(leader.kvctl(&["doctor"])?.stdout)?;
         ensure!(findings.contains("the disk of m1 hangs"), "{findings}");
         Ok(())
@@ -85,7 +84,7 @@ async fn a_follower_whose_log_hangs_is_not_ready_and_holds_back_no_purge() -> Re
     .await?;
 
     // The hung member is connected, but the other two are the only quorum.
-    wait::until("an unhealthy cluster", SOON, || async {
+    wait::until("an unhealthy cluster", LONG_DEADLINE, || async {
         let status =
             String::from_utf8(leader.kvctl(&["autopilot", "status", "-w", "json"])?.stdout)?;
         ensure!(serde_json::from_str::<serde_json::Value>(&status)?["failure_tolerance"] == 0);
@@ -100,7 +99,7 @@ async fn a_follower_whose_log_hangs_is_not_ready_and_holds_back_no_purge() -> Re
     std::fs::remove_file(&switches[1])?;
     until_readiness_is(hung, 200, "ok").await?;
     leader.put("after", "1").await?;
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(LONG_DEADLINE).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,11 +110,11 @@ async fn a_follower_whose_log_hangs_exits_on_sigterm_and_loses_nothing() -> Resu
     cluster.members[0].put("key", "1").await?;
     until_a_write_waits(&switches[1]).await?;
     let hung = &mut cluster.members[1];
-    ensure!(!hung.terminate(SOON).await?.success());
+    ensure!(!hung.terminate(LONG_DEADLINE).await?.success());
     ensure!(hung.log().contains("the write-ahead log cannot be closed"), "{}", hung.log());
     std::fs::remove_file(&switches[1])?;
     cluster.restart(1).await?;
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(LONG_DEADLINE).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,7 +127,7 @@ async fn a_leader_whose_store_hangs_is_not_ready_and_hands_over() -> Result<()> 
     hung.put("key", "1").await?;
     until_readiness_is(hung, 503, "member/store/").await?;
     ensure!(http::get(&hung.client_address(), "/livez")?.status == 200);
-    wait::until("another leader", SOON, || async {
+    wait::until("another leader", LONG_DEADLINE, || async {
         let leader = cluster.members[1].status().await?.leader;
         ensure!(leader != 0 && leader != old_leader);
         Ok(())
@@ -146,7 +145,7 @@ async fn hang_receiver(cluster: &mut Cluster) -> Result<PathBuf> {
         let key = format!("k{number}");
         cluster.members[0].put(&key, vec![7; 1 << 20]).await?;
     }
-    cluster.members[0].cut_log(SOON).await?;
+    cluster.members[0].cut_log(LONG_DEADLINE).await?;
     std::fs::write(&switches[1], "")?;
     cluster.spawn(1)?;
     until_a_write_waits(&switches[1]).await?;
@@ -160,7 +159,7 @@ async fn a_receiver_of_a_snapshot_that_hangs_holds_back_no_purge() -> Result<()>
     write(&cluster.members[0], FIRST_FILE - 30).await?;
     until_first_file_is_purged(&cluster.members[0]).await?;
     std::fs::remove_file(switch)?;
-    cluster.members[1].wait_ready(SOON).await
+    cluster.members[1].wait_ready(LONG_DEADLINE).await
 }
 
 /// The writes are more than the leader's disk holds, in the log and in the store.

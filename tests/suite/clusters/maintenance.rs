@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
@@ -16,12 +15,10 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::process::{Process, kvd};
-use kvd_tests::wait;
+use kvd_tests::wait::{self, SHORT_DEADLINE};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use tonic::Code;
-
-const DEADLINE: Duration = Duration::from_secs(30);
 
 async fn compact(member: &Member, revision: i64) -> Result<()> {
     let request = CompactionRequest { revision, physical: true };
@@ -110,14 +107,14 @@ async fn a_snapshot_starts_a_new_cluster_of_three() -> Result<()> {
         }
     }
     ensure!(new.members[1].put_with_lease("after", "x", 77).await? == revision + 1);
-    new.equal_hashes(DEADLINE).await?;
+    new.equal_hashes(SHORT_DEADLINE).await?;
     // A restored member can restart as usual.
     let leader = new.leader().await?;
-    new.members[leader].terminate(DEADLINE).await?;
+    new.members[leader].terminate(SHORT_DEADLINE).await?;
     new.restart(leader).await?;
     new.members[leader].put("again", "x").await?;
     for member in &mut new.members {
-        member.terminate(DEADLINE).await?;
+        member.terminate(SHORT_DEADLINE).await?;
         let data = member.data_dir().display().to_string();
         let output = kvutl(&["check", &data])?;
         ensure!(output.status.success(), "{output:?}");
@@ -176,13 +173,13 @@ async fn a_defragmentation_that_nobody_waits_for_is_counted_to_its_end() -> Resu
     let mut maintenance = member.maintenance().await?;
     let defragmenting =
         tokio::spawn(async move { maintenance.defragment(DefragmentRequest {}).await });
-    wait::until("it is under way, or done", DEADLINE, || async {
+    wait::until("it is under way, or done", SHORT_DEADLINE, || async {
         ensure!(has("etcd_disk_defrag_inflight 1")? || ended()?);
         Ok(())
     })
     .await?;
     defragmenting.abort();
-    wait::until("its end", DEADLINE, || async {
+    wait::until("its end", SHORT_DEADLINE, || async {
         ensure!(ended()? && has("etcd_disk_defrag_inflight 0")?);
         Ok(())
     })
@@ -203,11 +200,11 @@ async fn with_a_corrupt_member(arguments: &[&str]) -> Result<(Cluster, usize, u6
     for number in 0..20 {
         cluster.members[0].put(&format!("k{number}"), "value").await?;
     }
-    cluster.equal_hashes(DEADLINE).await?;
+    cluster.equal_hashes(SHORT_DEADLINE).await?;
     let victim = (cluster.leader().await? + 1) % 3;
     let status = cluster.members[victim].status().await?;
     let id = status.header.context("a header")?.member_id;
-    cluster.members[victim].terminate(DEADLINE).await?;
+    cluster.members[victim].terminate(SHORT_DEADLINE).await?;
     kvd_tests::damage::falsify(&cluster.members[victim].data_dir())?;
     Ok((cluster, victim, id))
 }
@@ -219,14 +216,14 @@ async fn a_member_with_other_data_does_not_start_and_is_alarmed_if_it_does() -> 
     line.push("--feature-gates=InitialCorruptCheck=true".to_owned());
     let line: Vec<&str> = line.iter().map(String::as_str).collect();
     let mut process = Process::start(kvd(&line)?, cluster.folder(), "refused.log")?;
-    let status = process.wait_exit(DEADLINE).await?;
+    let status = process.wait_exit(SHORT_DEADLINE).await?;
     ensure!(status.code() == Some(1), "{status}");
     let text = format!("{id:x} found data inconsistency with peers");
     ensure!(process.log().contains(&text), "{}", process.log());
 
     cluster.restart(victim).await?;
     let member = &cluster.members[(victim + 1) % 3];
-    let alarms = wait::until("the CORRUPT alarm", DEADLINE, || async {
+    let alarms = wait::until("the CORRUPT alarm", SHORT_DEADLINE, || async {
         let alarms = corrupt_alarms(member).await?;
         ensure!(!alarms.is_empty(), "no alarm");
         Ok(alarms)
@@ -252,7 +249,7 @@ async fn a_compaction_finds_the_member_that_differs() -> Result<()> {
     let member = &cluster.members[(victim + 1) % 3];
     let revision = member.put("more", "x").await?;
     compact(member, revision).await?;
-    let alarms = wait::until("the CORRUPT alarm", DEADLINE, || async {
+    let alarms = wait::until("the CORRUPT alarm", SHORT_DEADLINE, || async {
         let alarms = corrupt_alarms(member).await?;
         ensure!(!alarms.is_empty(), "no alarm");
         Ok(alarms)
@@ -284,7 +281,7 @@ async fn a_start_gives_space_back_when_enough_would_be_free() -> Result<()> {
         revision = cluster.members[0].put(&format!("k{key}"), value).await?;
     }
     compact(&cluster.members[0], revision).await?;
-    cluster.members[0].terminate(DEADLINE).await?;
+    cluster.members[0].terminate(SHORT_DEADLINE).await?;
     // This uses the old name of the flag, with a threshold above the space that can be freed.
     let old = "--experimental-bootstrap-defrag-threshold-megabytes";
     cluster.members[0].add_arguments(&[old, "500"]);
@@ -292,7 +289,7 @@ async fn a_start_gives_space_back_when_enough_would_be_free() -> Result<()> {
     let log = cluster.members[0].log();
     ensure!(log.contains("Skipping defragmentation"), "{log}");
     let before = cluster.members[0].status().await?.db_size;
-    cluster.members[0].terminate(DEADLINE).await?;
+    cluster.members[0].terminate(SHORT_DEADLINE).await?;
     cluster.members[0].add_arguments(&["--bootstrap-defrag-threshold-megabytes", "1"]);
     cluster.restart(0).await?;
     let log = cluster.members[0].log();

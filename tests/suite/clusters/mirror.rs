@@ -12,6 +12,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
 use kvd_tests::mirror::{self, restore_etcd};
 use kvd_tests::process::Process;
+use kvd_tests::wait::LONG_DEADLINE;
 use kvd_tests::workload::{self, Histories, Options, SHORT_PATIENCE, Workload};
 use kvd_tests::{http, wait};
 use rand::rngs::StdRng;
@@ -19,7 +20,6 @@ use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-const SOON: Duration = Duration::from_secs(90);
 /// TTL in seconds of the leases that must outlast a restart of the mirror on a busy machine.
 const TTL: i64 = 10;
 const RESTORE: &str = "Restore etcd again from a new snapshot";
@@ -90,7 +90,7 @@ async fn keep_changing(kvd: &Client, etcd: &Client, stop: &AtomicBool) {
 async fn caught_up(kvd: &Cluster, etcd: &Cluster, running: &Process) -> Result<()> {
     let target = revision(&client(kvd)?).await?;
     let etcd = client(etcd)?;
-    wait::until("the mirror", SOON, || async {
+    wait::until("the mirror", LONG_DEADLINE, || async {
         ensure!(revision(&etcd).await? >= target, "{}", running.log());
         Ok(())
     })
@@ -99,7 +99,7 @@ async fn caught_up(kvd: &Cluster, etcd: &Cluster, running: &Process) -> Result<(
 
 /// Waits until `process` has failed, and checks that it has printed all `texts`.
 async fn fails_with(mut process: Process, texts: &[&str]) -> Result<()> {
-    let status = process.wait_exit(SOON).await?;
+    let status = process.wait_exit(LONG_DEADLINE).await?;
     let log = process.log();
     let has_all = texts.iter().all(|text| log.contains(text));
     ensure!(status.code() == Some(1) && has_all, "{status}: {log}");
@@ -107,7 +107,7 @@ async fn fails_with(mut process: Process, texts: &[&str]) -> Result<()> {
 }
 
 async fn succeeds(mut process: Process) -> Result<()> {
-    let status = process.wait_exit(SOON).await?;
+    let status = process.wait_exit(LONG_DEADLINE).await?;
     ensure!(status.success(), "{}", process.log());
     Ok(())
 }
@@ -116,9 +116,9 @@ async fn succeeds(mut process: Process) -> Result<()> {
 async fn start_mirrored(kvd: &Cluster, arguments: &[&str]) -> Result<(Cluster, Process)> {
     let mut etcd = restore_etcd(kvd, 1, arguments)?;
     let mut running = mirror::start(kvd, &etcd, &["run"])?;
-    running.wait_log("Waiting for etcd", SOON).await?;
+    running.wait_log("Waiting for etcd", LONG_DEADLINE).await?;
     etcd.start_all().await?;
-    running.wait_log("hashes equal", SOON).await?;
+    running.wait_log("hashes equal", LONG_DEADLINE).await?;
     Ok((etcd, running))
 }
 
@@ -134,11 +134,11 @@ async fn kill_in_turn(
         load.progress(20).await?;
         if kill % 3 == 0 {
             running.signal(Signal::KILL)?;
-            running.wait_exit(SOON).await?;
+            running.wait_exit(LONG_DEADLINE).await?;
             *running = mirror::start(kvd, etcd, &["run"])?;
         } else {
             let cluster = if kill % 3 == 1 { &mut *kvd } else { &mut *etcd };
-            let leader = wait::until("a leader", SOON, || cluster.leader()).await?;
+            let leader = wait::until("a leader", LONG_DEADLINE, || cluster.leader()).await?;
             cluster.members[leader].kill()?;
             cluster.restart(leader).await?;
         }
@@ -177,7 +177,7 @@ async fn etcd_stays_equal_while_the_mirror_and_both_leaders_are_killed() -> Resu
     };
     tokio::join!(killing, keep_changing(&source, &copy, &stop)).0?;
     let mut histories = load.finish(&Histories::new()).await?;
-    wait::until("the end of all leases", SOON, || async {
+    wait::until("the end of all leases", LONG_DEADLINE, || async {
         ensure!(source.leases().await?.leases.is_empty());
         // Only the mirror's marker remains.
         ensure!(copy.leases().await?.leases.len() == 1, "{}", running.log());
@@ -185,10 +185,10 @@ async fn etcd_stays_equal_while_the_mirror_and_both_leaders_are_killed() -> Resu
     })
     .await?;
     caught_up(&kvd, &etcd, &running).await?;
-    let expected = kvd.equal_hashes(SOON).await?;
+    let expected = kvd.equal_hashes(LONG_DEADLINE).await?;
     let last = revision(&source).await?;
     for member in &etcd.members {
-        wait::until("equal hashes", SOON, || async {
+        wait::until("equal hashes", LONG_DEADLINE, || async {
             let hash = member.hash_kv(0).await?;
             ensure!(hash.header.unwrap_or_default().revision == last, "{hash:?}");
             ensure!(hash.compact_revision == expected.compact_revision, "{hash:?}");
@@ -250,7 +250,7 @@ async fn a_mirror_that_starts_without_kvd_renews_leases_only_before_a_handover()
     let moved = copy.lease_grant(TTL, 0).await?.id;
     copy.put("moved", "", PutOptions::new().lease(moved)).await?;
     let mut forgotten = mirror::start(&kvd, &etcd, &["run"])?;
-    forgotten.wait_log("Until kvd responds", SOON).await?;
+    forgotten.wait_log("Until kvd responds", LONG_DEADLINE).await?;
     expires(&copy, "moved").await
 }
 
@@ -268,7 +268,7 @@ async fn a_separate_etcd_that_starts_late_is_refused_before_it_gets_a_write() ->
         command.arg([first.client_urls(), second.client_urls()].concat().join(","));
         let mut running = Process::start(command, first.folder(), "run.log")?;
         first.start_all().await?;
-        running.wait_log("hashes equal", SOON).await?;
+        running.wait_log("hashes equal", LONG_DEADLINE).await?;
         running.signal(Signal::STOP)?;
         for number in 0..backlog {
             source.set(format!("key/{number}"), "").await?;
@@ -326,7 +326,7 @@ async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
     let go_back = ["go-back", "--ignore-passwords"];
     running.signal(Signal::STOP)?;
     let mut failing = mirror::start(&kvd, &etcd, &go_back)?;
-    failing.wait_log("Waiting for the mirror", SOON).await?;
+    failing.wait_log("Waiting for the mirror", LONG_DEADLINE).await?;
     source.role_delete("late").await?;
     running.signal(Signal::CONT)?;
     fails_with(failing, &["roles have changed", "The fence is lifted"]).await?;
@@ -343,12 +343,12 @@ async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
     // The holder that stays at kvd outlasts a lease of a client that has moved.
     let moved = copy.lease_grant(7, 0).await?.id;
     copy.put("moved", "", PutOptions::new().lease(moved)).await?;
-    running.wait_log("etcd has taken over", SOON).await?;
+    running.wait_log("etcd has taken over", LONG_DEADLINE).await?;
     source.alarm_disarm_all().await?;
-    running.wait_log("raised it again", SOON).await?;
+    running.wait_log("raised it again", LONG_DEADLINE).await?;
     expires(&copy, "moved").await?;
     ensure!(copy.value("held").await?.is_some(), "{}", running.log());
-    running.wait_log("Leases renewed at kvd", SOON).await?;
+    running.wait_log("Leases renewed at kvd", LONG_DEADLINE).await?;
     drop(renewals);
     succeeds(mirror::start(&kvd, &etcd, &go_back)?).await?;
     expires(&copy, "held").await
@@ -371,12 +371,12 @@ async fn an_interrupted_or_outdated_handover_moves_no_client() -> Result<()> {
     source.alarm_raise(&AlarmMember { member_id, alarm: AlarmType::Corrupt.into() }).await?;
     let doctor = String::from_utf8(kvd.members[0].kvctl(&["doctor"])?.stdout)?;
     ensure!(doctor.contains("Do not move the clients yet"), "{doctor}");
-    running.wait_log("kvd rejects writes", SOON).await?;
+    running.wait_log("kvd rejects writes", LONG_DEADLINE).await?;
     succeeds(mirror::start(&kvd, &etcd, &["go-back"])?).await?;
 
-    running.wait_log("etcd has taken over", SOON).await?;
+    running.wait_log("etcd has taken over", LONG_DEADLINE).await?;
     copy.lease_revoke(held).await?;
-    running.wait_log("no longer exist in etcd", SOON).await?;
+    running.wait_log("no longer exist in etcd", LONG_DEADLINE).await?;
     drop(running);
 
     // An empty etcd with the same names and token has the same cluster ID.
@@ -389,7 +389,7 @@ async fn an_interrupted_or_outdated_handover_moves_no_client() -> Result<()> {
 }
 
 async fn expires(client: &Client, key: &str) -> Result<()> {
-    wait::until("the expiry", SOON, || async {
+    wait::until("the expiry", LONG_DEADLINE, || async {
         ensure!(client.value(key).await?.is_none(), "{key} exists");
         Ok(())
     })

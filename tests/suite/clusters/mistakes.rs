@@ -1,20 +1,18 @@
 //! `doctor` and the logs recognize an operator's ordinary mistakes, and advise no step that loses data.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::ports::Port;
+use kvd_tests::wait::LONG_DEADLINE;
 use kvd_tests::{printed, wait};
 
-const SOON: Duration = Duration::from_secs(90);
 const SEPARATE: &str = "the endpoints belong to different clusters";
 const ALONE: &str = "is alone in its cluster";
 
 /// Runs a shell command until its output contains `expected`, whatever its exit code. Returns the output.
 async fn wait_for(member: &Member, line: &str, expected: &str) -> Result<String> {
-    wait::until(expected, SOON, || async {
+    wait::until(expected, LONG_DEADLINE, || async {
         let text = printed::at(member, &format!("{line} 2>&1 || echo failed"))?;
         ensure!(text.contains(expected), "{text}");
         Ok(text)
@@ -23,7 +21,7 @@ async fn wait_for(member: &Member, line: &str, expected: &str) -> Result<String>
 }
 
 async fn wait_for_log(member: &Member, expected: &str) -> Result<String> {
-    wait::until(expected, SOON, || async {
+    wait::until(expected, LONG_DEADLINE, || async {
         let log = member.log();
         ensure!(log.contains(expected), "{log}");
         Ok(log)
@@ -162,11 +160,12 @@ async fn every_member_shows_why_the_backup_failed() -> Result<()> {
     let flag = format!("--backup-to=file://{}", backup.display());
     let cluster = Cluster::start(3, &[&flag, "--backup-interval=1h"]).await?;
     let first = &cluster.members[0];
-    wait::until("a backup", SOON, || async { printed::at(first, "kvctl backup now") }).await?;
+    wait::until("a backup", LONG_DEADLINE, || async { printed::at(first, "kvctl backup now") })
+        .await?;
     let moved = folder.path().join("moved");
     std::fs::rename(&backup, &moved)?;
     // An upload that was under way can still succeed, and so make up for the first failure.
-    wait::until("the failure on every member", SOON, || async {
+    wait::until("the failure on every member", LONG_DEADLINE, || async {
         printed::at(first, "! kvctl backup now")?;
         for member in &cluster.members {
             let text = printed::at(member, "kvctl backup status || true")?;

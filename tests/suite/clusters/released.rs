@@ -4,13 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::http;
 use kvd_tests::member::Member;
-
-const SOON: Duration = Duration::from_secs(30);
+use kvd_tests::wait::SHORT_DEADLINE;
 
 /// Returns all archives.
 fn archives() -> Result<Vec<PathBuf>> {
@@ -77,7 +75,7 @@ async fn data_of_every_release_opens_whole() -> Result<()> {
         // The second start opens what the first one has converted.
         for _ in 0..2 {
             member.start(&format!("m1={}", member.peer_url()))?;
-            member.wait_ready(SOON).await?;
+            member.wait_ready(SHORT_DEADLINE).await?;
             for line in facts.lines() {
                 let (question, expected) = line.split_once(": ").context(line.to_owned())?;
                 let actual = answer(&member, question).with_context(|| name.clone())?;

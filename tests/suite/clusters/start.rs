@@ -13,10 +13,10 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::READY;
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvctl, kvd};
+use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{http, wait};
 use rustix::process::Signal;
 
-const SOON: Duration = Duration::from_secs(30);
 const STOP: Duration = Duration::from_secs(5);
 
 /// Runs `kvctl`, which must succeed, and returns its standard output.
@@ -67,7 +67,7 @@ async fn names_that_do_not_resolve_are_retried_each_second_until_sigterm() -> Re
     let started = Instant::now();
     let mut member = Process::start(kvd(&words(&arguments))?, folder.path(), "log")?;
     let failures = |log: &str| log.matches("failed to resolve URL Host").count();
-    let log = kvd_tests::wait::until("three attempts", SOON, || async {
+    let log = kvd_tests::wait::until("three attempts", SHORT_DEADLINE, || async {
         let log = fs::read_to_string(folder.path().join("log"))?;
         ensure!(failures(&log) >= 3, "{log}");
         Ok(log)
@@ -98,9 +98,9 @@ async fn a_peer_whose_name_does_not_resolve_is_retried_until_sigterm() -> Result
     ));
     let started = Instant::now();
     let mut member = Process::start(kvd(&words(&arguments))?, folder.path(), "log")?;
-    member.wait_log("no-such-host.invalid", SOON).await?;
+    member.wait_log("no-such-host.invalid", SHORT_DEADLINE).await?;
     // This is long enough for several attempts, which must not fill the log.
-    member.wait_log("\"level\":\"warn\"", SOON).await?;
+    member.wait_log("\"level\":\"warn\"", SHORT_DEADLINE).await?;
     let end = started + Duration::from_secs(4);
     tokio::time::sleep_until(end.into()).await;
     let log = member.log();
@@ -167,7 +167,7 @@ async fn the_command_line_of_the_stateful_set_brings_a_cluster_up_and_back() -> 
         members.push(start(index, 1)?);
     }
     for member in &mut members {
-        member.wait_log(READY, SOON).await?;
+        member.wait_log(READY, SHORT_DEADLINE).await?;
     }
     let endpoint = |index: usize| format!("localhost:{}", ports[index].0.number());
     assert_eq!(ctl(&endpoint(0), &["put", "message", "Hello world"])?, "OK\n");
@@ -178,7 +178,7 @@ async fn the_command_line_of_the_stateful_set_brings_a_cluster_up_and_back() -> 
     let last = members.pop().context("three members")?;
     stop(last).await?;
     let mut last = start(2, 2)?;
-    last.wait_log(READY, SOON).await?;
+    last.wait_log(READY, SHORT_DEADLINE).await?;
     assert_eq!(ctl(&endpoint(2), &["get", "message", "--print-value-only"])?, "Hello world\n");
     Ok(())
 }
@@ -216,7 +216,7 @@ async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restar
     for round in 1..=2 {
         let name = format!("log.{round}");
         let mut member = Process::start(kvd(&words(&arguments))?, folder.path(), &name)?;
-        member.wait_log(READY, SOON).await?;
+        member.wait_log(READY, SHORT_DEADLINE).await?;
         let first = format!("127.0.0.1:{}", first.number());
         let second = format!("127.0.0.1:{}", second.number());
         if round == 1 {
@@ -262,7 +262,7 @@ async fn a_config_file_stands_alone() -> Result<()> {
     let mut command = kvd(&["--config-file", "kvd.yaml", "--name", "not-this"])?;
     command.env("ETCD_DATA_DIR", "not-this-either");
     let mut member = Process::start(command, folder.path(), "log")?;
-    member.wait_log(READY, SOON).await?;
+    member.wait_log(READY, SHORT_DEADLINE).await?;
     let endpoint = format!("127.0.0.1:{}", client.number());
     ensure!(ctl(&endpoint, &["member", "list"])?.contains(", filed, "), "the file's name counts");
     let metrics = http::get(&endpoint, "/metrics")?.body;
@@ -288,7 +288,7 @@ async fn our_variables_win_over_etcds_and_both_over_defaults() -> Result<()> {
         .env("KVD_NAME", "ours")
         .env("ETCD_DATA_DIR", "by-etcds-variable");
     let mut member = Process::start(command, folder.path(), "log")?;
-    member.wait_log(READY, SOON).await?;
+    member.wait_log(READY, SHORT_DEADLINE).await?;
     let endpoint = format!("127.0.0.1:{}", client.number());
     ensure!(ctl(&endpoint, &["member", "list"])?.contains(", ours, "), "KVD_NAME wins");
     ensure!(folder.path().join("by-etcds-variable/member").is_dir(), "ETCD_DATA_DIR counts");
@@ -335,7 +335,7 @@ impl LocalCluster {
 
     /// Waits until all three members have been ready `times` times.
     async fn wait_ready(&self, times: usize) -> Result<()> {
-        kvd_tests::wait::until("three members that serve", SOON, || async {
+        kvd_tests::wait::until("three members that serve", SHORT_DEADLINE, || async {
             for name in ["m1", "m2", "m3"] {
                 let log = self.log_of(name)?;
                 ensure!(log.matches(READY).count() == times, "{name}: {log}");
@@ -375,10 +375,10 @@ async fn a_local_cluster_beside_a_running_member_stops_all_and_starts_later() ->
     let mut arguments = arguments("default", &local.clients[0], &local.peers[0]);
     arguments.push("--data-dir=alone".to_owned());
     let mut alone = Process::start(kvd(&words(&arguments))?, local.folder.path(), "alone.log")?;
-    alone.wait_log(READY, SOON).await?;
+    alone.wait_log(READY, SHORT_DEADLINE).await?;
 
     let mut cluster = local.start("log.1")?;
-    let status = cluster.wait_exit(SOON).await?;
+    let status = cluster.wait_exit(SHORT_DEADLINE).await?;
     let log = cluster.log();
     assert_eq!(status.code(), Some(1), "{log}");
     ensure!(log.contains("m1 failed with exit code 1"), "{log}");
@@ -395,14 +395,14 @@ async fn a_local_cluster_beside_a_running_member_stops_all_and_starts_later() ->
 
     let mut cluster = local.start("log.2")?;
     let endpoint = format!("127.0.0.1:{}", local.clients[0].number());
-    kvd_tests::wait::until("the first member serves", SOON, || async {
+    kvd_tests::wait::until("the first member serves", SHORT_DEADLINE, || async {
         ensure!(local.log_of("m1")?.contains(READY), "{}", cluster.log());
         Ok(())
     })
     .await?;
     assert_eq!(ctl(&endpoint, &["member", "list"])?.lines().count(), 3);
     cluster.signal(Signal::TERM)?;
-    let status = cluster.wait_exit(SOON).await?;
+    let status = cluster.wait_exit(SHORT_DEADLINE).await?;
     assert_eq!(status.code(), Some(0), "{}", cluster.log());
     Ok(())
 }
@@ -411,12 +411,12 @@ async fn a_local_cluster_beside_a_running_member_stops_all_and_starts_later() ->
 async fn a_first_start_does_not_mention_older_versions() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     let member = &mut cluster.members[0];
-    wait::until("the newest protocol level", SOON, || async {
+    wait::until("the newest protocol level", SHORT_DEADLINE, || async {
         ensure!(member.metric("kvd_protocol_level")? >= f64::from(kvd_api::PROTOCOL_LEVEL));
         Ok(())
     })
     .await?;
-    member.terminate(SOON).await?;
+    member.terminate(SHORT_DEADLINE).await?;
     ensure!(!member.log().contains("older versions"), "{}", member.log());
     Ok(())
 }

@@ -13,10 +13,10 @@ use kvd_tests::hosts::{Names, Record, isolated, replace};
 use kvd_tests::member::READY;
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvd};
+use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{http, printed, wait};
 use rustix::process::Signal;
 
-const SOON: Duration = Duration::from_secs(30);
 /// Time within which a kubelet's probe with default settings does not fail.
 const PROBED: Duration = Duration::from_secs(5);
 
@@ -32,7 +32,7 @@ async fn a_member_without_a_quorum_answers_probes_then_what_needs_no_leader() ->
         let put = cluster.members[0].kvctl(&["put", key, "b"])?;
         ensure!(put.status.success(), "{put:?}");
     }
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(SHORT_DEADLINE).await?;
     for member in &mut cluster.members {
         member.kill()?;
     }
@@ -74,7 +74,7 @@ async fn a_founder_without_its_peer_logs_the_cause_and_refuses_http_requests() -
     let founders = format!("{},absent={url}", cluster.initial_cluster());
     cluster.members[0].start(&founders)?;
     let member = &cluster.members[0];
-    wait::until("the refusal and its cause", SOON, || async {
+    wait::until("the refusal and its cause", SHORT_DEADLINE, || async {
         let reply = http::get(&member.client_address(), "/v1/kv/a")?;
         ensure!(reply.status == 503 && reply.body.contains("see /readyz"), "{reply:?}");
         let log = member.log();
@@ -104,7 +104,7 @@ fn words(arguments: &[String]) -> Vec<&str> {
 
 /// Returns the messages to systemd before the first one that begins with `wanted`.
 fn receive_until(supervisor: &UnixDatagram, wanted: &str) -> Result<Vec<String>> {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + SHORT_DEADLINE;
     let mut earlier = Vec::new();
     while Instant::now() < deadline {
         let mut buffer = [0; 256];
@@ -126,7 +126,7 @@ async fn a_standby_without_its_first_copy_is_not_reported_as_started() -> Result
     let mut cluster = Cluster::prepare(1, &[&source])?;
     let socket = cluster.folder().join("notify");
     let supervisor = UnixDatagram::bind(&socket)?;
-    supervisor.set_read_timeout(Some(SOON))?;
+    supervisor.set_read_timeout(Some(SHORT_DEADLINE))?;
     cluster.members[0].set_variable("NOTIFY_SOCKET", socket.display());
     cluster.spawn(0)?;
     let mut messages = receive_until(&supervisor, "STATUS=refusing clients")?;
@@ -142,7 +142,7 @@ async fn systemd_is_told_whenever_the_quorum_is_missing() -> Result<()> {
     let mut cluster = Cluster::prepare(2, &[])?;
     let socket = cluster.folder().join("notify");
     let supervisor = UnixDatagram::bind(&socket)?;
-    supervisor.set_read_timeout(Some(SOON))?;
+    supervisor.set_read_timeout(Some(SHORT_DEADLINE))?;
     cluster.members[0].set_variable("NOTIFY_SOCKET", socket.display());
     cluster.spawn(0)?;
     let earlier = receive_until(&supervisor, NO_QUORUM)?;
@@ -170,13 +170,13 @@ async fn the_readmes_trial_runs_on_the_machine_of_its_source() -> Result<()> {
 
     let folder = tempfile::tempdir()?;
     let mut source = Process::start(kvd(&[])?, folder.path(), "source.log")?;
-    source.wait_log(READY, SOON).await?;
+    source.wait_log(READY, SHORT_DEADLINE).await?;
     printed::succeed(&mut printed::shell("kvctl put app/color blue")?)?;
     let start = lines("kvd ").next().context("the standby's command")?;
     let mut standby = Process::start(printed::shell(start)?, folder.path(), "standby.log")?;
-    standby.wait_log(READY, SOON).await?;
+    standby.wait_log(READY, SHORT_DEADLINE).await?;
     let commands: Vec<&str> = lines("kvctl ").collect();
-    let output = wait::until("the copy", SOON, || async {
+    let output = wait::until("the copy", SHORT_DEADLINE, || async {
         let output = printed::succeed(&mut printed::shell(&commands.join("\n"))?)?;
         ensure!(output.contains("app/"), "{output}");
         Ok(output)
@@ -184,7 +184,7 @@ async fn the_readmes_trial_runs_on_the_machine_of_its_source() -> Result<()> {
     .await?;
     // Without the standby, no command may fall back to the source.
     standby.signal(Signal::KILL)?;
-    standby.wait_exit(SOON).await?;
+    standby.wait_exit(SHORT_DEADLINE).await?;
     for command in commands {
         let mut shell = printed::shell(command)?;
         shell.env("KVCTL_DIAL_TIMEOUT", "200ms");
@@ -202,7 +202,7 @@ async fn a_supervisor_is_told_and_one_that_cannot_be_reached_stops_nothing() -> 
     let arguments = alone(&client, &peer);
     let socket = folder.path().join("notify");
     let supervisor = UnixDatagram::bind(&socket)?;
-    supervisor.set_read_timeout(Some(SOON))?;
+    supervisor.set_read_timeout(Some(SHORT_DEADLINE))?;
     let mut command = kvd(&words(&arguments))?;
     command.env("NOTIFY_SOCKET", &socket);
     let member = Process::start(command, folder.path(), "log.1")?;
@@ -212,7 +212,7 @@ async fn a_supervisor_is_told_and_one_that_cannot_be_reached_stops_nothing() -> 
     let mut command = kvd(&words(&arguments))?;
     command.env("NOTIFY_SOCKET", folder.path().join("nobody"));
     let mut member = Process::start(command, folder.path(), "log.2")?;
-    member.wait_log("failed to notify systemd", SOON).await?;
+    member.wait_log("failed to notify systemd", SHORT_DEADLINE).await?;
     let client = format!("127.0.0.1:{}", client.number());
     let written = http::post(&client, "/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#)?;
     ensure!(written.status == 200, "{written:?}\n{}", member.log());
@@ -262,7 +262,7 @@ async fn members_find_each_other_behind_a_silent_name_server() -> Result<()> {
         members.push(Process::start(command, folder.path(), &log)?);
     }
     for member in &mut members {
-        member.wait_log(kvd_tests::member::READY, SOON).await?;
+        member.wait_log(kvd_tests::member::READY, SHORT_DEADLINE).await?;
     }
     Ok(())
 }
@@ -282,7 +282,7 @@ async fn members_whose_log_is_not_mounted_lose_nothing_and_come_back() -> Result
         fs::rename(&wal, &unmounted)?;
         fs::create_dir(&wal)?;
         cluster.spawn(0)?;
-        let status = cluster.members[0].wait_exit(SOON).await?;
+        let status = cluster.members[0].wait_exit(SHORT_DEADLINE).await?;
         let log = cluster.members[0].log();
         ensure!(!status.success() && log.contains("Is its disk mounted?"), "{log}");
         ensure!(fs::read_dir(&wal)?.count() == 0, "nothing is written");
@@ -301,7 +301,7 @@ async fn signals_that_etcd_ignores_do_not_end_a_member() -> Result<()> {
     let client = Port::reserve()?;
     let peer = Port::reserve()?;
     let mut member = Process::start(kvd(&words(&alone(&client, &peer)))?, folder.path(), "log")?;
-    member.wait_log(READY, SOON).await?;
+    member.wait_log(READY, SHORT_DEADLINE).await?;
     ensure!(member.log().contains(" elected leader "), "{}", member.log());
     for signal in [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::IO, Signal::XFSZ] {
         member.signal(signal)?;
@@ -323,7 +323,7 @@ async fn the_metrics_port_answers_when_clients_have_used_up_the_connections() ->
     let member = &cluster.members[0];
     let clients = (0..60).map(|_| TcpStream::connect(member.client_address()));
     let _clients = clients.collect::<Result<Vec<_>, _>>()?;
-    wait::until("the limit", SOON, || async {
+    wait::until("the limit", SHORT_DEADLINE, || async {
         ensure!(member.log().contains("allows no more connections"));
         Ok(())
     })
@@ -350,8 +350,8 @@ async fn a_log_that_is_not_read_does_not_keep_the_member_from_exiting() -> Resul
         member.set_variable(&format!("ETCD_UNKNOWN_{number}"), 1);
     }
     member.start(&initial)?;
-    member.wait_leader(SOON).await?;
-    let status = member.terminate(SOON).await?;
+    member.wait_leader(SHORT_DEADLINE).await?;
+    let status = member.terminate(SHORT_DEADLINE).await?;
     ensure!(status.success(), "{status}");
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::stream;
@@ -15,13 +14,13 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::requests::{self, put};
+use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{printed, shim, wait};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-const SOON: Duration = Duration::from_secs(30);
 /// Number of keys, from `k10` on. The events of a deletion of all are too many to be encoded at once.
 const KEYS: usize = 40;
 
@@ -42,7 +41,7 @@ impl HungDisk {
         for number in 10..10 + KEYS {
             member.kv().await?.put(put(&format!("k{number}"), "cold value")).await?;
         }
-        member.terminate(SOON).await?;
+        member.terminate(SHORT_DEADLINE).await?;
         member.set_variable("LD_PRELOAD", library.display());
         member.set_variable("HANG", hang_file.display());
         cluster.restart(0).await?;
@@ -76,14 +75,18 @@ impl HungDisk {
 
     /// Waits until so many reads hang at once. Then it writes, reads and compacts, and ends the hang.
     async fn serve_others_while(&self, reads: u64) -> Result<()> {
-        wait::until("hanging reads", SOON, || async {
+        wait::until("hanging reads", SHORT_DEADLINE, || async {
             ensure!(fs::metadata(&self.hang_file)?.len() >= reads);
             Ok(())
         })
         .await?;
-        timeout(SOON, self.kv().put(put("other", "cold value"))).await??;
+        timeout(SHORT_DEADLINE, self.kv().put(put("other", "cold value"))).await??;
         ensure!(
-            timeout(SOON, self.kv().range(requests::get("other"))).await??.get_ref().count == 1
+            timeout(SHORT_DEADLINE, self.kv().range(requests::get("other")))
+                .await??
+                .get_ref()
+                .count
+                == 1
         );
         printed::at(&self.cluster.members[0], "kvctl compaction now")?;
         Ok(fs::remove_file(&self.hang_file)?)
@@ -113,9 +116,10 @@ async fn cold_previous_values_delay_no_write_and_survive_a_compaction() -> Resul
         let mut watch = disk.watch(&[true]).await?;
         let delete =
             DeleteRangeRequest { key: "k10".into(), range_end: range_end.into(), prev_kv: false };
-        timeout(SOON, disk.kv().delete_range(delete)).await??;
+        timeout(SHORT_DEADLINE, disk.kv().delete_range(delete)).await??;
         disk.serve_others_while(1).await?;
-        let events = timeout(SOON, watch.message()).await??.context("events")?.decode_events()?;
+        let events =
+            timeout(SHORT_DEADLINE, watch.message()).await??.context("events")?.decode_events()?;
         ensure!(events.len() == count);
         for event in events {
             ensure!(event.prev_kv.context("the previous pair")?.value == "cold value");
@@ -133,7 +137,7 @@ async fn a_plain_watcher_on_the_same_stream_costs_no_previous_values() -> Result
     }
     disk.serve_others_while(1).await?;
     for _ in 0..10 {
-        let response = timeout(SOON, watch.message()).await??.context("events")?;
+        let response = timeout(SHORT_DEADLINE, watch.message()).await??.context("events")?;
         let wants_previous = response.watch_id == 0;
         ensure!(response.decode_events()?[0].prev_kv.is_some() == wants_previous);
     }
@@ -146,7 +150,7 @@ async fn a_get_does_not_probe_a_file_system_that_lacks_nowait() -> Result<()> {
     let library = shim::compile(cluster.folder(), "no-nowait", include_str!("no_nowait.c"))?;
     let member = &mut cluster.members[0];
     member.put("a", "cold value").await?;
-    member.terminate(SOON).await?;
+    member.terminate(SHORT_DEADLINE).await?;
     member.set_variable("LD_PRELOAD", library.display());
     cluster.restart(0).await?;
     for _ in 0..2 {

@@ -2,16 +2,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, copy_dir};
+use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{printed, requests, shim, wait};
 use rand::RngCore;
-
-const SOON: Duration = Duration::from_secs(30);
 
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<Option<Bytes>> {
     let request = requests::get(key.to_owned());
@@ -60,7 +58,7 @@ async fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() -> Resu
         fs::write(&flag, "")?;
         let refused = cluster.members[0].put("large", &large).await;
         refused.err().context("acknowledged without a sync")?;
-        let status = cluster.members[0].wait_exit(SOON).await?;
+        let status = cluster.members[0].wait_exit(SHORT_DEADLINE).await?;
         ensure!(!status.success() && !flag.exists(), "{status}");
         cluster.start_all().await?;
     }
@@ -97,14 +95,14 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     // The first start finds the error, and the second must refuse at once.
     for _ in 0..2 {
         cluster.spawn(away)?;
-        let status = cluster.members[away].wait_exit(SOON).await?;
+        let status = cluster.members[away].wait_exit(SHORT_DEADLINE).await?;
         let log = cluster.members[away].log();
         ensure!(status.code() == Some(1), "{status}: {log}");
         for text in ["an older copy", &remedy] {
             ensure!(log.contains(text), "no {text:?} in {log}");
         }
     }
-    wait::until("the leader says it", SOON, || async {
+    wait::until("the leader says it", SHORT_DEADLINE, || async {
         let log = cluster.members[leader].log();
         ensure!(log.contains("older copy") && log.contains(&id), "{log}");
         Ok(())
@@ -143,7 +141,7 @@ async fn a_failed_sync_of_a_directory_names_the_sync_and_the_file_system() -> Re
     let member = &mut cluster.members[0];
     member.set_variable("LD_PRELOAD", library.display());
     member.start(&initial_cluster)?;
-    let status = member.wait_exit(SOON).await?;
+    let status = member.wait_exit(SHORT_DEADLINE).await?;
     let log = member.log();
     ensure!(status.code() == Some(1), "{status}: {log}");
     ensure!(log.contains("cannot sync the directory"), "{log}");
@@ -163,9 +161,9 @@ async fn an_old_clone_is_named_by_its_address_and_the_original_is_left_alone() -
     cluster.members[original].put("since", "1").await?;
 
     clone.start(cluster.initial_cluster())?;
-    ensure!(!clone.wait_exit(SOON).await?.success());
+    ensure!(!clone.wait_exit(SHORT_DEADLINE).await?.success());
     ensure!(clone.log().contains("only delete the clone"), "{}", clone.log());
-    wait::until("a member names the sender", SOON, || async {
+    wait::until("a member names the sender", SHORT_DEADLINE, || async {
         let logs: String = cluster.members.iter().map(Member::log).collect();
         let line = logs.lines().find(|line| line.contains("a clone"));
         ensure!(line.is_some_and(|line| line.contains("\"sender\":\"127.0.0.1:")), "{logs}");

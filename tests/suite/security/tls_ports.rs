@@ -3,7 +3,6 @@
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
@@ -15,7 +14,7 @@ use kvd_tests::pki::{Authority, Issued, Leaf};
 use kvd_tests::ports::Port;
 use kvd_tests::requests;
 use kvd_tests::secure::Identity;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, SHORT_DEADLINE};
 use kvd_tls::provider::{self, suites};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -26,7 +25,6 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const REVOKED: u64 = 66;
 
 /// An authority and the folder with its files: `ca.crt`, `crl`, and certificates by name.
@@ -118,7 +116,7 @@ async fn handshake(
     let stream = TcpStream::connect(address).await?;
     let name = ServerName::try_from("127.0.0.1")?;
     let connecting = TlsConnector::from(Arc::new(config)).connect(name, stream);
-    let Ok(stream) = tokio::time::timeout(PATIENCE, connecting).await? else {
+    let Ok(stream) = tokio::time::timeout(SHORT_DEADLINE, connecting).await? else {
         return Ok(None);
     };
     let (_, connection) = stream.get_ref();
@@ -224,7 +222,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
         async move {
             let mut kv = KvClient::new(identity.channel(&client).await?);
             let request = requests::get("k");
-            let answer = tokio::time::timeout(PATIENCE, kv.range(request));
+            let answer = tokio::time::timeout(SHORT_DEADLINE, kv.range(request));
             anyhow::Ok(answer.await??.into_inner().count)
         }
     };
@@ -245,7 +243,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
             "a revoked certificate gets {path}: {answer:?}"
         );
     }
-    wait::until("the reason in the log", PATIENCE, || async {
+    wait::until("the reason in the log", SHORT_DEADLINE, || async {
         // The log limits such lines and may have dropped one, so ask again.
         drop(bad.get(&peer, "/version").await);
         let log = member.log();
@@ -259,7 +257,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
 async fn put(identity: &Identity, address: &str, key: &str) -> Result<()> {
     let mut kv = KvClient::new(identity.channel(address).await?);
     let put = requests::put(key, "v");
-    tokio::time::timeout(PATIENCE, kv.put(put)).await??;
+    tokio::time::timeout(SHORT_DEADLINE, kv.put(put)).await??;
     Ok(())
 }
 
@@ -290,7 +288,7 @@ async fn members_join_over_https_with_certificates_that_are_let_in() -> Result<(
     stranger.extend(state.map(str::to_owned));
     add(&mut joining, &stranger);
     joining.start(&initial)?;
-    wait::until("the refusal of a stranger", PATIENCE, || async {
+    wait::until("the refusal of a stranger", SHORT_DEADLINE, || async {
         let log = cluster.members[0].log();
         ensure!(
             log.contains("client certificate authentication failed"),
@@ -303,8 +301,8 @@ async fn members_join_over_https_with_certificates_that_are_let_in() -> Result<(
     // The later of two equal flags counts.
     add(&mut joining, &files.line(9));
     joining.start(&initial)?;
-    joining.wait_ready(PATIENCE).await?;
-    wait::until("the learner's vote", PATIENCE, || async {
+    joining.wait_ready(SHORT_DEADLINE).await?;
+    wait::until("the learner's vote", SHORT_DEADLINE, || async {
         members.clone().member_promote(MemberPromoteRequest { id }).await?;
         Ok(())
     })

@@ -25,7 +25,7 @@ use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::{DEADLINE, start, wait_keys};
+use super::{SHORT_DEADLINE, start, wait_keys};
 
 /// Environment variable with the endpoint for the competing processes.
 const ENDPOINT: &str = "KVD_LOCK_ENDPOINT";
@@ -65,12 +65,12 @@ async fn owners_that_give_up_stand_still_and_die_never_write_at_once() -> Result
     let end = Instant::now() + length;
     while Instant::now() < end || holds.load(Ordering::Relaxed) < HOLDS_MIN {
         ensure!(!history.is_finished(), "{:?}", history.await);
-        ensure!(end.elapsed() < 2 * DEADLINE, "owners are stuck: {holds:?}");
+        ensure!(end.elapsed() < 2 * SHORT_DEADLINE, "owners are stuck: {holds:?}");
         sleep(Duration::from_millis(random.random_range(50..500))).await;
         let one = random.random_range(0..OWNERS);
         if random.random_bool(0.4) {
             owners[one].signal(Signal::KILL)?;
-            owners[one].wait_exit(DEADLINE).await?;
+            owners[one].wait_exit(SHORT_DEADLINE).await?;
             owners[one] = next()?;
         } else {
             owners[one].signal(Signal::STOP)?;
@@ -81,15 +81,15 @@ async fn owners_that_give_up_stand_still_and_die_never_write_at_once() -> Result
     }
     for one in &mut owners {
         one.signal(Signal::KILL)?;
-        one.wait_exit(DEADLINE).await?;
+        one.wait_exit(SHORT_DEADLINE).await?;
     }
     // The keys of the dead processes are deleted with their leases. Afterwards the queue must be
     // empty.
     let session = Session::new(&client, 60).await?;
-    let last = timeout(DEADLINE, session.lock("l")).await??;
+    let last = timeout(SHORT_DEADLINE, session.lock("l")).await??;
     wait_keys(&client, "l/", 1).await?;
     write(&client, &last, "end").await?;
-    let writes = timeout(DEADLINE, history).await???;
+    let writes = timeout(SHORT_DEADLINE, history).await???;
     println!("{writes} writes under {holds:?} holds");
     Ok(())
 }

@@ -11,7 +11,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::wait;
 use tokio::time::timeout;
 
-use super::{DEADLINE, start, wait_keys, wait_watchers};
+use super::{SHORT_DEADLINE, start, wait_keys, wait_watchers};
 
 /// Longest time between two polls. A future that is not woken within it waits for another owner.
 const QUIET: Duration = Duration::from_millis(40);
@@ -129,13 +129,13 @@ async fn no_future_of_an_election_leaves_a_candidate_that_nobody_is() -> Result<
     let mut observer = leader.observe();
     at_each_point(async |times| Ok(polled(times, observer.next()).await)).await?;
     leader.proclaim("b").await?;
-    wait::until("the value", DEADLINE, || async {
+    wait::until("the value", SHORT_DEADLINE, || async {
         let answer = leader.leader().await?;
         ensure!(answer.kvs[0].value == "b");
         Ok(())
     })
     .await?;
-    let last = timeout(DEADLINE, observer.next()).await??;
+    let last = timeout(SHORT_DEADLINE, observer.next()).await??;
     ensure!(last.kvs[0].value == "b", "{last:?}");
     Ok(())
 }
@@ -160,8 +160,8 @@ async fn who_gives_up_anywhere_in_a_queue_is_not_waited_for() -> Result<()> {
     wait_watchers(&client, 0).await?;
     holder.unlock().await?;
     leader.resign().await?;
-    let _next = timeout(DEADLINE, one.lock("l")).await??;
-    let _next = timeout(DEADLINE, one.campaign("e", "a")).await??;
+    let _next = timeout(SHORT_DEADLINE, one.lock("l")).await??;
+    let _next = timeout(SHORT_DEADLINE, one.campaign("e", "a")).await??;
     Ok(())
 }
 
@@ -173,7 +173,7 @@ async fn leases(client: &Client) -> Result<usize> {
 async fn no_future_of_a_session_leaves_a_lease_that_nobody_knows() -> Result<()> {
     let (_cluster, client) = start().await?;
     let none = async || {
-        wait::until("no lease", DEADLINE, || async {
+        wait::until("no lease", SHORT_DEADLINE, || async {
             let left = leases(&client).await?;
             ensure!(left == 0, "{left} leases are left");
             Ok(())
@@ -206,7 +206,7 @@ async fn a_watch_that_is_dropped_while_it_begins_leaves_its_stream_whole() -> Re
     at_each_point(async |times| {
         let done = polled(times, stream.watch("w", WatchOptions::new())).await;
         client.put("w", "1", kvd_client::PutOptions::new()).await?;
-        let next = timeout(DEADLINE, kept.next()).await??;
+        let next = timeout(SHORT_DEADLINE, kept.next()).await??;
         ensure!(next.events.len() == 1, "{next:?}");
         Ok(done)
     })
@@ -221,17 +221,17 @@ async fn a_login_outlives_a_request_that_is_dropped_or_times_out() -> Result<()>
     const LOGINS: &str = "grpc_server_started_total{grpc_method=\"Authenticate\"";
     let cluster = Cluster::start(1, &["--bcrypt-cost=11"]).await?;
     let member = &cluster.members[0];
-    let builder = Client::builder([member.client_url()]).request_timeout(DEADLINE);
+    let builder = Client::builder([member.client_url()]).request_timeout(SHORT_DEADLINE);
     let admin = builder.clone().build()?;
     admin.user_add("root", "secret").await?;
     admin.user_grant_role("root", "root").await?;
     admin.auth_enable().await?;
     // Much shorter than the hash of the password.
     let patience = Duration::from_millis(20);
-    for (logins, request_timeout) in [(1.0, DEADLINE), (2.0, patience)] {
+    for (logins, request_timeout) in [(1.0, SHORT_DEADLINE), (2.0, patience)] {
         let client = builder.clone().user("root", "secret").build()?;
         let impatient = client.with_timeout(request_timeout);
-        wait::until("a login that has begun", DEADLINE, || async {
+        wait::until("a login that has begun", SHORT_DEADLINE, || async {
             let _abandoned = timeout(2 * patience, impatient.value("a")).await;
             ensure!(member.metric(LOGINS)? >= logins);
             Ok(())

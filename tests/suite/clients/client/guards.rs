@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, Compare, Election, Error, Mutex, Op, PutOptions, Session, Txn};
 use tokio::time::timeout;
 
-use super::{DEADLINE, start, wait_keys};
+use super::{SHORT_DEADLINE, start, wait_keys};
 
 /// Reports whether a write under `guard` succeeds.
 async fn writes(client: &Client, guard: impl IntoIterator<Item = Compare>) -> Result<bool> {
@@ -50,7 +50,7 @@ async fn a_lock_that_took_too_long_owns_nothing() -> Result<()> {
     wait_keys(&client, "l/", 1).await?;
     holder.unlock().await?;
     let mut next = Mutex::new(&one, "l");
-    timeout(DEADLINE, next.lock()).await.context("somebody who gave up is waited for")??;
+    timeout(SHORT_DEADLINE, next.lock()).await.context("somebody who gave up is waited for")??;
     Ok(())
 }
 
@@ -94,7 +94,7 @@ async fn a_guard_unlocks_when_it_is_dropped_and_tells_when_it_is_lost() -> Resul
     let token = first.fencing_token();
     let guard = first.is_owner();
     first.unlock().await?;
-    let second = timeout(DEADLINE, second).await???;
+    let second = timeout(SHORT_DEADLINE, second).await???;
     ensure!(second.fencing_token() > token);
     ensure!(!writes(&client, [guard]).await?, "the former owner wrote");
 
@@ -103,7 +103,7 @@ async fn a_guard_unlocks_when_it_is_dropped_and_tells_when_it_is_lost() -> Resul
     let over = async { tokio::join!(second.lost(), term.lost()) };
     ensure!(timeout(Duration::from_millis(100), over).await.is_err());
     client.lease_revoke(session.lease()).await?;
-    timeout(DEADLINE, async { tokio::join!(second.lost(), term.lost()) })
+    timeout(SHORT_DEADLINE, async { tokio::join!(second.lost(), term.lost()) })
         .await
         .context("nobody told that the lock is lost")?;
     ensure!(!writes(&client, [second.is_owner()]).await?, "lost");

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{DEADLINE, start, wait_keys, wait_watchers};
+use super::{SHORT_DEADLINE, start, wait_keys, wait_watchers};
 
 /// Relays connections to `address`. Passes answers on only while the returned switch is on.
 async fn relay(address: String) -> Result<(String, watch::Sender<bool>)> {
@@ -86,7 +86,7 @@ async fn a_lock_comes_though_the_connection_of_its_watch_is_dead() -> Result<()>
     answers.send_replace(false);
     remote.set_endpoints(client.endpoints())?;
     holder.unlock().await?;
-    let _next = timeout(DEADLINE, waiting).await???;
+    let _next = timeout(SHORT_DEADLINE, waiting).await???;
     Ok(())
 }
 
@@ -96,16 +96,16 @@ async fn a_lock_comes_though_the_member_of_its_watch_is_cut_off() -> Result<()> 
     let network = Network::between(&mut cluster, Duration::ZERO).await?;
     network.start_members(&mut cluster)?;
     for member in &mut cluster.members {
-        member.wait_ready(2 * DEADLINE).await?;
+        member.wait_ready(2 * SHORT_DEADLINE).await?;
     }
     let majority = [1, 2].map(|index| cluster.members[index].client_url());
-    let client = Client::builder(majority.clone()).request_timeout(DEADLINE).build()?;
+    let client = Client::builder(majority.clone()).request_timeout(SHORT_DEADLINE).build()?;
     let holder = Session::new(&client, 60).await?.lock("l").await?;
     let alone = Client::builder([cluster.members[0].client_url()]).build()?;
     let waiting = queue_up(&alone, &alone).await?;
     network.cut([(0, 1), (0, 2)]);
     alone.set_endpoints(majority)?;
     holder.unlock().await?;
-    let _next = timeout(DEADLINE, waiting).await???;
+    let _next = timeout(SHORT_DEADLINE, waiting).await???;
     Ok(())
 }

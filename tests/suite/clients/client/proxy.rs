@@ -30,7 +30,7 @@ async fn renewals_and_events_pass_the_proxy() -> Result<()> {
     let put = client.put("a", "1", PutOptions::new()).await?;
     let options = WatchOptions::new().revision(put.header.unwrap_or_default().revision);
     let event = async { client.watch("a", options).await?.next().await };
-    let response = tokio::time::timeout(super::DEADLINE, event).await??;
+    let response = tokio::time::timeout(super::SHORT_DEADLINE, event).await??;
     assert_eq!(response.events.len(), 1);
     Ok(())
 }

@@ -14,7 +14,7 @@ use kvd_tests::pki::{Authority, Leaf, Secret};
 use tokio::time::timeout;
 use tracing_subscriber::filter::LevelFilter;
 
-use super::{DEADLINE, start};
+use super::{SHORT_DEADLINE, start};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_and_user_change_while_a_client_lives() -> Result<()> {
@@ -74,7 +74,7 @@ async fn certificates_from_memory_change_while_a_client_lives() -> Result<()> {
     };
     let client = Client::builder([cluster.members[0].client_url()])
         .tls(identity(&stranger)?)
-        .request_timeout(DEADLINE)
+        .request_timeout(SHORT_DEADLINE)
         .build()?;
     let clone = client.clone();
     let soon = client.with_timeout(Duration::from_secs(1));
@@ -117,7 +117,7 @@ async fn connections_and_interruptions_are_events_of_tracing() -> Result<()> {
     let address = cluster.members[0].client_url();
     let mut watch = client.watch("a", WatchOptions::new()).await?;
     cluster.members[0].kill()?;
-    timeout(DEADLINE, watch.next_update()).await??;
+    timeout(SHORT_DEADLINE, watch.next_update()).await??;
     let log = String::from_utf8(log.0.lock().expect("no panic before").clone())?;
     for event in ["connected", "the watch stream was interrupted"] {
         let has_event = |line: &str| line.contains(event) && line.contains(&address);
@@ -146,7 +146,7 @@ async fn a_namespace_is_a_store_of_its_own() -> Result<()> {
     ensure!(all.count == 1 && all.kvs[0].key == "k", "{all:?}");
     ensure!(client.get("a/b/k", GetOptions::new()).await?.kvs[0].value == "2");
     for value in ["1", "2"] {
-        let response = timeout(DEADLINE, watch.next()).await??;
+        let response = timeout(SHORT_DEADLINE, watch.next()).await??;
         let kv = response.events[0].kv.clone().unwrap_or_default();
         ensure!(kv.key == "k" && kv.value == value, "{response:?}");
     }
@@ -171,7 +171,7 @@ async fn operations_run_alone_and_each_request_is_told() -> Result<()> {
     let lines = Arc::new(Mutex::new(Vec::new()));
     let tell = Arc::clone(&lines);
     let client = Client::builder([cluster.members[0].client_url()])
-        .request_timeout(DEADLINE)
+        .request_timeout(SHORT_DEADLINE)
         .on_request(move |report| {
             let line = format!("{} {}", report.kind, report.error.is_none());
             tell.lock().expect("no panic before").push(line);
@@ -197,7 +197,7 @@ async fn a_refused_password_is_not_tried_again_during_the_pause() -> Result<()> 
     let cluster = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
     let member = &cluster.members[0];
     let client = Client::builder([member.client_url()])
-        .request_timeout(DEADLINE)
+        .request_timeout(SHORT_DEADLINE)
         .refused_login_pause(Duration::from_secs(3600))
         .build()?;
     client.user_add("root", "secret").await?;

@@ -9,7 +9,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
 use tokio::time::timeout;
 
-use super::{DEADLINE, start};
+use super::{SHORT_DEADLINE, start};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_renewed_though_nobody_asks_for_the_answers() -> Result<()> {
@@ -27,7 +27,7 @@ async fn a_lease_is_renewed_though_nobody_asks_for_the_answers() -> Result<()> {
     let answer = renewals.next().await.context("called gone while it lives")?;
     ensure!(answer.ttl > 0);
     client.lease_revoke(lease.id).await?;
-    let ended = timeout(DEADLINE, async { while renewals.next().await.is_some() {} });
+    let ended = timeout(SHORT_DEADLINE, async { while renewals.next().await.is_some() {} });
     ended.await.context("nobody told that the lease is gone")?;
     ensure!(renewals.try_next().await.is_err_and(|why| why.is_lease_not_found()));
     Ok(())
@@ -44,7 +44,7 @@ async fn a_watch_that_is_not_read_falls_behind_alone() -> Result<()> {
     // Each event is read before the next is written, so each comes in a response of its own.
     for number in 0..EVENTS {
         client.put("w/a", number.to_string(), PutOptions::new()).await?;
-        let next = timeout(DEADLINE, read.next())
+        let next = timeout(SHORT_DEADLINE, read.next())
             .await
             .with_context(|| format!("silent at {number}"))??;
         ensure!(next.events.len() == 1, "{next:?}");
@@ -52,7 +52,7 @@ async fn a_watch_that_is_not_read_falls_behind_alone() -> Result<()> {
     let mut later = stream.watch("w/", options()).await?;
     let mut number = 0;
     while number < EVENTS {
-        let response = timeout(DEADLINE, unread.next()).await??;
+        let response = timeout(SHORT_DEADLINE, unread.next()).await??;
         for event in response.events {
             let kv = event.kv.context("a pair")?;
             ensure!(kv.value == number.to_string(), "{kv:?} as number {number}");
@@ -61,7 +61,7 @@ async fn a_watch_that_is_not_read_falls_behind_alone() -> Result<()> {
     }
     client.put("w/a", "last", PutOptions::new()).await?;
     for watch in [&mut unread, &mut read, &mut later] {
-        let last = timeout(DEADLINE, watch.next()).await??;
+        let last = timeout(SHORT_DEADLINE, watch.next()).await??;
         ensure!(last.events.len() == 1, "{last:?}");
     }
     Ok(())
@@ -71,7 +71,7 @@ async fn a_watch_that_is_not_read_falls_behind_alone() -> Result<()> {
 async fn refused(endpoint: String, tls: TlsOptions) -> Result<String> {
     let client =
         Client::builder([endpoint]).tls(tls).request_timeout(Duration::from_secs(1)).build()?;
-    let began = timeout(DEADLINE, client.watch("a", WatchOptions::new()));
+    let began = timeout(SHORT_DEADLINE, client.watch("a", WatchOptions::new()));
     match began.await.context("silence")? {
         Err(error @ Error::NoConnection { .. }) => Ok(error.to_string()),
         other => bail!("{other:?}"),
@@ -99,14 +99,14 @@ async fn a_watch_tells_when_it_is_out_of_touch() -> Result<()> {
     let mut watch = client.watch("a", WatchOptions::new()).await?;
     ensure!(watch.interruption().is_none());
     cluster.members[0].kill()?;
-    let lost = timeout(DEADLINE, watch.next_update()).await??;
+    let lost = timeout(SHORT_DEADLINE, watch.next_update()).await??;
     ensure!(matches!(lost, WatchUpdate::Interrupted(_)), "{lost:?}");
     ensure!(watch.interruption().is_some());
     cluster.restart(0).await?;
     client.put("a", "1", PutOptions::new()).await?;
     let mut is_back = false;
     loop {
-        match timeout(DEADLINE, watch.next_update()).await?? {
+        match timeout(SHORT_DEADLINE, watch.next_update()).await?? {
             WatchUpdate::Response(response) => {
                 ensure!(response.events.len() == 1, "{response:?}");
                 break;
@@ -116,7 +116,7 @@ async fn a_watch_tells_when_it_is_out_of_touch() -> Result<()> {
         }
     }
     while !is_back {
-        let update = timeout(DEADLINE, watch.next_update()).await??;
+        let update = timeout(SHORT_DEADLINE, watch.next_update()).await??;
         is_back = matches!(update, WatchUpdate::Resumed);
     }
     Ok(())

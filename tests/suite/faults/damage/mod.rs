@@ -20,10 +20,9 @@ use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::requests;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, LONG_DEADLINE};
 use prost::Message;
 
-const SOON: Duration = Duration::from_secs(90);
 /// With these flags the log soon lacks the first entries, and reads go to the engine.
 const FLAGS: [&str; 3] =
     ["--snapshot-count=10", "--snapshot-catchup-entries=5", "--storage-cache-bytes=1"];
@@ -44,9 +43,10 @@ async fn fill(cluster: &Cluster) -> Result<()> {
     for first in (0..KEYS).step_by(50) {
         let puts = (first..first + 50).map(|it| Op::put(key(it), value(it), PutOptions::new()));
         let txn = Txn::new().and_then(puts);
-        wait::until("a write", SOON, || async { Ok(client.txn(txn.clone()).await?) }).await?;
+        wait::until("a write", LONG_DEADLINE, || async { Ok(client.txn(txn.clone()).await?) })
+            .await?;
     }
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(LONG_DEADLINE).await.map(drop)
 }
 
 /// Starts a cluster and writes all keys.
@@ -62,14 +62,14 @@ fn store_dir(member: &Member) -> PathBuf {
 
 /// Writes `mebibytes` more. Five fill a segment, so that the next start does not read it.
 async fn pad(cluster: &Cluster, mebibytes: usize) -> Result<()> {
-    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(LONG_DEADLINE).build()?;
     for number in 0..4 * mebibytes {
-        wait::until("a write", SOON, || async {
+        wait::until("a write", LONG_DEADLINE, || async {
             Ok(client.set(format!("pad{number}"), "x".repeat(256 << 10)).await?)
         })
         .await?;
     }
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(LONG_DEADLINE).await.map(drop)
 }
 
 /// Damages a store so that no single record repairs it.
@@ -85,7 +85,7 @@ fn transfers(cluster: &Cluster) -> usize {
 
 async fn stop_all(cluster: &mut Cluster) -> Result<()> {
     for member in &mut cluster.members {
-        member.terminate(SOON).await?;
+        member.terminate(LONG_DEADLINE).await?;
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ async fn read_all(member: &Member) -> Result<()> {
 
 /// Waits until a member has repaired itself `count` times, and has all keys.
 async fn until_repaired(member: &Member, count: u32) -> Result<()> {
-    let repaired = wait::until("the repair", SOON, || async {
+    let repaired = wait::until("the repair", LONG_DEADLINE, || async {
         ensure!(member.metric("kvd_repairs_total")? == f64::from(count));
         read_all(member).await
     });
@@ -119,7 +119,7 @@ async fn until_repaired(member: &Member, count: u32) -> Result<()> {
 }
 
 async fn until_logged(member: &Member, text: &str) -> Result<()> {
-    wait::until(text, SOON, || async {
+    wait::until(text, LONG_DEADLINE, || async {
         ensure!(member.log().contains(text), "{}", member.log());
         Ok(())
     })

@@ -1,7 +1,5 @@
 //! Users that identify themselves by a certificate instead of a token.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::authpb::UserAddOptions;
 use kvd_api::pb::authpb::permission::Type;
@@ -14,11 +12,11 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Leaf};
 use kvd_tests::secure::Identity;
+use kvd_tests::wait::SHORT_DEADLINE;
 use tempfile::TempDir;
 
 use super::session::{CHEAP, PASSWORD, Session, refusal};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const DENIED: &str = "etcdserver: permission denied";
 
 /// An authority, and three members that require its certificates from clients and from one another.
@@ -100,7 +98,7 @@ async fn a_certificates_name_is_the_user_except_through_the_gateway() -> Result<
 
     // The common name decides, on every member. `alice` could not log in with a password.
     let alice = setup.named("alice", second).await?;
-    kvd_tests::wait::until("auth on every member", PATIENCE, || async {
+    kvd_tests::wait::until("auth on every member", SHORT_DEADLINE, || async {
         alice.put("k", "v").await?;
         ensure!(refusal(alice.put("other", "v").await) == DENIED, "no auth yet");
         Ok(())

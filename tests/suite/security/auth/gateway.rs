@@ -2,18 +2,16 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::{AuthUserChangePasswordRequest, LeaseGrantRequest, PutRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
+use kvd_tests::wait::SHORT_DEADLINE;
 use serde_json::json;
 
 use super::session::{CHEAP, Session, one_member};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_gateway_takes_tokens() -> Result<()> {
@@ -52,7 +50,7 @@ async fn the_gateway_takes_tokens() -> Result<()> {
 /// it.
 fn first_line(address: &str, path: &str, token: Option<&str>, body: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(SHORT_DEADLINE))?;
     let token = token.map_or_else(String::new, |token| format!("Authorization: {token}\r\n"));
     write!(
         stream,
@@ -136,7 +134,7 @@ async fn streams_of_the_gateway_admit_whom_they_should() -> Result<()> {
 /// Sends a GET for `path`. The answer is read later.
 fn ask(address: &str, path: &str, headers: &str) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(SHORT_DEADLINE))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}\r\n")?;
     // The head arrives at once, and then the watch has begun.
     let mut byte = [0];
@@ -164,7 +162,7 @@ async fn v2_watches_and_writes_end_with_what_was_shown_for_them() -> Result<()> 
     let authorization = "Authorization: Basic cm9vdDpwdw==\r\n";
     let of_root = ask(&address, watch, authorization)?;
     let mut slow = TcpStream::connect(&address)?;
-    slow.set_read_timeout(Some(PATIENCE))?;
+    slow.set_read_timeout(Some(SHORT_DEADLINE))?;
     write!(
         slow,
         "PUT /v2/keys/late HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{authorization}\

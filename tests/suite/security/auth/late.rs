@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::{
@@ -10,10 +9,9 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::http;
 use kvd_tests::member::Member;
+use kvd_tests::wait::SHORT_DEADLINE;
 
 use super::session::one_member;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -59,7 +57,7 @@ fn read_until(stream: &mut TcpStream, kind: u8, flag: u8) -> Result<()> {
 /// Begins a call without sending its message. Returns when the member has its headers.
 fn begin(member: &Member, path: &str, token: &str) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(member.client_address())?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(SHORT_DEADLINE))?;
     // These two bytes are `:method: POST` and `:scheme: http`.
     let mut block = vec![0x83, 0x86];
     header(&mut block, ":path", path);

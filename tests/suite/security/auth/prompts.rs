@@ -1,18 +1,16 @@
 //! Passwords that are typed on a terminal.
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::authpb::permission::Type;
 use kvd_tests::member::binary;
+use kvd_tests::wait::SHORT_DEADLINE;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::session::one_member;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs kvctl on its own terminal, by util-linux's `script`, and answers its prompts at once.
 /// Returns the text on the terminal.
@@ -32,7 +30,7 @@ async fn on_terminal(line: &str, answers: &[(&str, &str)]) -> Result<String> {
     let mut answers = answers.iter();
     let mut next = answers.next();
     loop {
-        let read = timeout(PATIENCE, output.read(&mut piece))
+        let read = timeout(SHORT_DEADLINE, output.read(&mut piece))
             .await
             .with_context(|| format!("{line}: {}", screen.escape_ascii()))??;
         if read == 0 {
@@ -46,7 +44,7 @@ async fn on_terminal(line: &str, answers: &[(&str, &str)]) -> Result<String> {
             next = answers.next();
         }
     }
-    timeout(PATIENCE, running.wait()).await??;
+    timeout(SHORT_DEADLINE, running.wait()).await??;
     ensure!(next.is_none(), "not asked: {}", screen.escape_ascii());
     Ok(String::from_utf8(screen)?)
 }
