@@ -85,6 +85,50 @@ impl Condition {
     }
 }
 
+/// A member's conditions, as `Operations/Conditions` and `/v1/conditions` report them.
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Clone, Debug)]
+pub struct ConditionsReport {
+    conditions: Vec<ReportedCondition>,
+}
+
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Clone, Debug)]
+struct ReportedCondition {
+    name: String,
+    state: String,
+    cause: String,
+    remedy: String,
+    /// Older releases omit this.
+    #[cfg_attr(feature = "serde", serde(default))]
+    #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "it is only serialised"))]
+    runbook: String,
+}
+
+impl From<Vec<Condition>> for ConditionsReport {
+    fn from(conditions: Vec<Condition>) -> ConditionsReport {
+        let conditions = conditions.into_iter().map(|condition| ReportedCondition {
+            state: condition.state().name().to_owned(),
+            runbook: condition.runbook(),
+            name: condition.name,
+            cause: condition.cause,
+            remedy: condition.remedy,
+        });
+        ConditionsReport { conditions: conditions.collect() }
+    }
+}
+
+impl From<ConditionsReport> for Vec<Condition> {
+    fn from(report: ConditionsReport) -> Vec<Condition> {
+        let conditions = report.conditions.into_iter().map(|reported| {
+            let state = State::ALL.into_iter().find(|it| it.name() == reported.state);
+            let state = state.unwrap_or(State::Unknown);
+            Condition::new(&reported.name, state, reported.cause, reported.remedy)
+        });
+        conditions.collect()
+    }
+}
+
 impl State {
     /// All states.
     pub const ALL: [State; 3] = [State::Good, State::Bad, State::Unknown];

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_api::busiest::{BusiestReport, Counts};
+use kvd_api::health::ConditionsReport;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
     TakeOverResponse, UpgradeStatus, ViewRequest,
@@ -53,10 +54,7 @@ pub(crate) async fn metrics(call: Call, _: ReportRequest) -> Result<Report> {
 }
 
 pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
-    let conditions = call.member.conditions();
-    let conditions: Vec<Value> =
-        conditions.iter().map(|it| Value::from_iter(it.fields_with_runbook())).collect();
-    Ok(report(&json!({ "conditions": conditions })))
+    Ok(report(&json!(ConditionsReport::from(call.member.conditions()))))
 }
 
 pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {

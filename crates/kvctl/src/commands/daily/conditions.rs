@@ -2,11 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kvd_api::health::{Condition, State};
+use kvd_api::health::{Condition, ConditionsReport, State};
 use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Subject};
 use kvd_health::{Figures, WATCH_LAG, fence};
-use serde::Deserialize;
 
 use super::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
@@ -15,32 +14,6 @@ use crate::commands::cluster::roster::Contact;
 pub(super) const QUOTA: &str = "etcd_server_quota_backend_bytes";
 /// Age in seconds of a change that is not in the backup, above which the backup of kvd 0.1 does not work.
 const BACKUP_AGE_MAX: f64 = 300.0;
-
-/// The body of `/v1/conditions`.
-#[derive(Deserialize)]
-struct Report {
-    conditions: Vec<Reported>,
-}
-
-#[derive(Deserialize)]
-struct Reported {
-    name: String,
-    state: String,
-    cause: String,
-    remedy: String,
-}
-
-impl From<Reported> for Condition {
-    fn from(reported: Reported) -> Condition {
-        let state = State::ALL.into_iter().find(|it| it.name() == reported.state);
-        Condition {
-            name: reported.name,
-            state: state.unwrap_or(State::Unknown).into(),
-            cause: reported.cause,
-            remedy: reported.remedy,
-        }
-    }
-}
 
 /// Returns the conditions of a member that has answered with `status` and `metrics`.
 pub(crate) async fn of(
@@ -94,8 +67,7 @@ async fn reported(client: &Client, contact: &Contact) -> Option<Vec<Condition>> 
     }
     let client = client.only(contact.url.as_ref()?).ok()?;
     let report = client.report(Subject::Conditions).await.ok()?;
-    let Report { conditions } = serde_json::from_str(&report).ok()?;
-    Some(conditions.into_iter().map(Condition::from).collect())
+    serde_json::from_str::<ConditionsReport>(&report).ok().map(Vec::from)
 }
 
 /// Returns the bad conditions of backup and migration on a member of kvd that reports only metrics.
