@@ -147,20 +147,20 @@ impl MemberView {
 }
 
 impl From<&PolledMember> for MemberView {
-    fn from(standing: &PolledMember) -> MemberView {
-        let inspection = standing.clone().into_inspection();
+    fn from(polled: &PolledMember) -> MemberView {
+        let inspection = polled.clone().into_inspection();
         let presence = match &inspection.status {
             Some(status) => Presence::Answers(Box::new(status.clone())),
             None => Presence::of_silent(
-                &standing.member,
+                &polled.member,
                 Presence::decode(inspection.failure.clone(), Presence::Down),
             ),
         };
         MemberView {
-            member: standing.member.clone(),
+            member: polled.member.clone(),
             presence,
             inspection,
-            asked: standing.asked.clone(),
+            asked: polled.asked.clone(),
         }
     }
 }

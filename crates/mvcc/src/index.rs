@@ -35,7 +35,8 @@ pub(crate) use loader::IndexLoader;
 pub use walk::RevisionFilter;
 use walk::Walk;
 
-/// Maximum number of keys that a scan visits before it releases the index lock. That takes about 100 µs.
+/// Maximum number of keys that a scan visits before it releases the index lock, unless the caller asks to
+/// hold it. That many take about 100 µs.
 const SLICE: usize = if cfg!(test) { 64 } else { 4096 };
 
 /// A range of keys, in etcd's notation.

@@ -25,8 +25,8 @@ use crate::write::Writer;
 /// interrupted compaction. Verifies only the values in the segment file that is being appended to;
 /// [`Store::scrub`] verifies the rest.
 ///
-/// Fails with [`Locked`](crate::Error::Locked) if another process has the store open, or if its files are
-/// unreadable or damaged.
+/// Fails with [`Locked`](crate::Error::Locked) if another process has the store open. Also fails if its
+/// files are unreadable or damaged.
 pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     let (records, recovered, mut state) = Records::open(dir, &options, build_index)?;
     let unfinished = resume(&mut state, &recovered.tables)?;

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::revision::RevKey;
 
-/// The embedded database that stores metadata, such as leases and users. Keys and values are stored in
-/// separate segment files.
+/// The embedded database that stores metadata, such as leases and users. Key-value pairs are not in it, but
+/// in the segment files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
     Sled,

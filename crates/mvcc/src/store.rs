@@ -335,8 +335,8 @@ impl Store {
     /// Returns the records after `revision` and the table changes after log `index`, up to the last commit,
     /// for the continuous backup. Compactions remove nothing until the result is dropped.
     ///
-    /// Fails with [`Error::Compacted`] if a compaction may have removed records after `revision`, or on a
-    /// storage error.
+    /// Fails with [`Error::Compacted`] if a compaction may have removed records after `revision`. Also fails
+    /// on a storage error.
     pub fn changes(&self, revision: i64, index: u64) -> Result<Changes> {
         let parts = self.parts();
         let hold = parts.records.compaction_hold();
@@ -468,8 +468,8 @@ impl Store {
     /// Encodes `event` as `mvccpb.Event`, including the key's previous value unless there was none or it has
     /// been compacted.
     ///
-    /// Fails with [`Error::TooLong`] if the previous key-value pair exceeds `bytes_max` bytes, or on a
-    /// storage error.
+    /// Fails with [`Error::TooLong`] if the previous key-value pair exceeds `bytes_max` bytes. Also fails on
+    /// a storage error.
     pub fn event_with_short_prev(&self, event: &Event, bytes_max: usize) -> Result<Bytes> {
         watch::encode_with_prev(self.parts(), event, bytes_max.max(1))
     }

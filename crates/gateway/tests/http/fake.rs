@@ -191,18 +191,18 @@ impl Member for FakeMember {
             }),
             ..leader.clone()
         };
-        let standing = |id, name: &str, is_learner, answer| PolledMember {
+        let polled = |id, name: &str, is_learner, answer| PolledMember {
             member: Record { id, name: name.into(), is_learner, ..Record::default() },
             answer,
             lacks_vote: is_learner,
             asked: Default::default(),
         };
-        let standings = [
-            standing(7, "a", false, Ok(leader.clone())),
-            standing(8, "b", false, Ok(follower)),
-            standing(9, "", true, Err("cannot connect".into())),
+        let members = [
+            polled(7, "a", false, Ok(leader.clone())),
+            polled(8, "b", false, Ok(follower)),
+            polled(9, "", true, Err("cannot connect".into())),
         ];
-        Box::pin(std::future::ready(Ok(standings.into())))
+        Box::pin(std::future::ready(Ok(members.into())))
     }
 
     fn silence(&self, _id: MemberId) -> Option<std::time::Duration> {

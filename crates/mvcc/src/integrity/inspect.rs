@@ -114,7 +114,8 @@ impl Recheck {
     /// Rereads the store in `dir` from the disk, and returns its damaged records. The store can be opened if
     /// good copies of them are passed in [`Options::patches`].
     ///
-    /// Fails with [`Error::Corrupt`] if replacing records cannot repair the damage, or on an I/O error.
+    /// Fails with [`Error::Corrupt`] if replacing records cannot repair the damage. Also fails on an I/O
+    /// error.
     pub fn run(&mut self, dir: &Path, engine: EngineKind) -> Result<Vec<Summary>> {
         let options = Options { engine, access: Access::Read, ..Options::default() };
         let (mut directory, condition) = Directory::open_with(dir, &options)?;

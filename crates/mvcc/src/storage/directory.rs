@@ -431,7 +431,8 @@ pub fn engine_of(root: &Path) -> Result<Option<EngineKind>> {
         .ok_or_else(|| Error::corrupt(place, "the storage engine name is missing or unknown"))
 }
 
-/// Returns the paths in `dir` that belong to redb or sled, or nothing if `dir` is missing.
+/// Returns every path in `dir` except the segments' directory, or nothing if `dir` is missing. All are taken
+/// to belong to redb or sled.
 pub(crate) fn engine_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

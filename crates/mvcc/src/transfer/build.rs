@@ -48,7 +48,7 @@ impl Builder {
     /// Adds a record: the encoded `mvccpb.KeyValue` of a revision, which must follow the previous
     /// one.
     ///
-    /// Fails with [`Error::Corrupt`] if it is out of order, or on an I/O error.
+    /// Fails with [`Error::Corrupt`] if it is out of order. Also fails on an I/O error.
     pub fn record(&mut self, key: RevKey, value: &[u8]) -> Result<()> {
         if self.newest.replace(key.revision()) >= Some(key.revision()) {
             let problem = format!("revision {key:?} is out of order");

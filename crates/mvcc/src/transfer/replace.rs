@@ -32,8 +32,8 @@ impl Replacement {
     /// Writes the chunks of a [`SnapshotReader`](crate::SnapshotReader) to new files. Returns the position of
     /// their content.
     ///
-    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the snapshot is damaged or incomplete, or on an I/O
-    /// error.
+    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the snapshot is damaged or incomplete. Also fails on
+    /// an I/O error.
     pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<Position> {
         self.directory.begin_replacement()?;
         let options = &self.options;
@@ -46,7 +46,8 @@ impl Replacement {
 
     /// Reads the new files back from the disk, and checks that they hold the content of `position`.
     ///
-    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the disk returns different data, or on an I/O error.
+    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the disk returns different data. Also fails on an
+    /// I/O error.
     pub fn check(&self, position: &Position) -> Result<()> {
         let options = &self.options;
         let dir = self.directory.replacement_dir();

@@ -124,9 +124,9 @@ pub struct Checks {
     pub findings: u64,
     /// When damage was last found, and its kind.
     pub last_finding: Option<(i64, DamageKind)>,
-    /// How many times the member has replaced its damaged store.
+    /// The number of repairs: one for each replaced store, and one for each rewritten segment file.
     pub repairs: u64,
-    /// When the member last replaced its damaged store.
+    /// When the member last repaired itself, by replacing its store or rewriting a damaged segment file.
     pub last_repair: Option<i64>,
     /// How many times the member has restarted after damage without a later comparison confirming that its
     /// data matches the other members'.
@@ -172,7 +172,8 @@ pub enum Found {
 /// Logs and records damage, so that the next start repairs the member. `has_whole_log` reports whether the
 /// store could be rebuilt from the log alone.
 ///
-/// Fails with [`StartError::Unrepairable`] if no other member can supply the data, or on an I/O error.
+/// Fails with [`StartError::Unrepairable`] if no other member can supply the data. Also fails on an I/O
+/// error.
 pub fn record(
     config: &Config,
     damage: &Damage,

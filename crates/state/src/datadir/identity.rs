@@ -132,7 +132,8 @@ pub fn path(config: &Config) -> PathBuf {
 
 /// Reads the member and cluster IDs from `member/identity`. Returns `None` if `data_dir` has no such file.
 ///
-/// Fails with [`StartError::Identity`] if the file is damaged, or on an I/O error.
+/// Fails with [`StartError::Identity`] if the file is damaged or from a newer release. Also fails on an I/O
+/// error.
 pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
     read(&data_dir.join("member").join("identity"))
 }

@@ -244,8 +244,8 @@ impl<'a> Repair<'a> {
         Ok(false)
     }
 
-    /// Asks the other members in turn until one starts to send its store. Returns true if that store was
-    /// installed.
+    /// Asks the other members in turn until one starts to send its store, or this disk lacks room. Returns
+    /// true if a store was installed.
     async fn replace(&mut self) -> Result<bool> {
         self.check_tries()?;
         let mut failures = Vec::new();

@@ -29,7 +29,8 @@ pub type Chunks = BoxStream<'static, Result<FetchStoreReply, Status>>;
 
 /// Streams a snapshot of the store. Every record is verified as it is read, and damage aborts the stream.
 ///
-/// Fails with [`Error::Refused`] if the requester must not use this store, or if the store cannot be read.
+/// Fails with [`Error::Refused`] if the requester must not use this store. Also fails if the store cannot be
+/// read.
 pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Result<Chunks> {
     if request.cluster_id == member.cluster_id
         && apply::is_removed(&member.store, MemberId(request.from))
