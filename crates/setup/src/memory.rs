@@ -18,8 +18,8 @@ use tracing::warn;
 /// Part of the memory that is for applied writes which wait for the disk.
 const WRITE_BACK_PART: u64 = 16;
 const WRITE_BACK_MIN: usize = 4 << 20;
-/// Size of a store relative to its index, if a pair has 1 KiB on average. An index entry takes 128 bytes,
-/// of which the key is about half.
+/// Size of a store relative to its index, if a pair has 1 KiB on average. An index entry with a 44-byte key
+/// takes about 128 bytes. Deleting every key adds a fifth, which fits into the memory above `--memory-limit`.
 pub(crate) const STORE_TO_INDEX: u64 = 8;
 
 /// Part of the memory that is for events which wait for their watchers.
