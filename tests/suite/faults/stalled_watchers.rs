@@ -1,5 +1,5 @@
-//! Watchers that stop reading during a [large deletion](super::large_deletes) cost little memory, and delay
-//! no other watcher.
+//! Watchers that stop reading, during a [large deletion](super::large_deletes) or while they catch up, cost
+//! little memory and block no other watcher.
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
@@ -27,7 +27,7 @@ const KEYS: usize = 1500;
 const STALLED: usize = 6;
 /// The HTTP/2 window of a gRPC watcher, in bytes.
 const WINDOW: u32 = 65_535;
-/// Memory that the deletion and all watchers may add. It does not allow 4 MiB for each of 36 watchers.
+/// Memory that all watchers of a test may add. It does not allow 4 MiB for each of them.
 const GROWTH_MAX: u64 = 100 << 20;
 
 fn key(number: usize) -> String {
@@ -46,14 +46,13 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn open(member: &Member, fragment: bool, prev_kv: bool) -> Result<Watcher> {
+    async fn open(member: &Member, options: WatchCreateRequest) -> Result<Watcher> {
+        let WatchCreateRequest { fragment, prev_kv, .. } = options;
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
                 key: "big/".into(),
                 range_end: "big0".into(),
-                fragment,
-                prev_kv,
-                ..WatchCreateRequest::default()
+                ..options
             })),
         };
         let endpoint = Endpoint::from_shared(member.client_url())?;
@@ -65,11 +64,14 @@ impl Watcher {
         Ok(Watcher { responses, fragment, prev_kv })
     }
 
+    async fn next(&mut self) -> Result<WatchResponse> {
+        timeout(DEADLINE, self.responses.message()).await??.context("the stream has ended")
+    }
+
     async fn expect_deletions(&mut self) -> Result<()> {
         let mut count = 0;
         while count < KEYS {
-            let response = timeout(DEADLINE, self.responses.message()).await??;
-            let response = response.context("the stream has ended")?;
+            let response = self.next().await?;
             for event in response.events {
                 let event = Event::decode(event)?;
                 ensure!(event.kv.context("a pair")?.key == key(count));
@@ -122,7 +124,8 @@ async fn watchers_that_do_not_read_a_large_deletion_take_little_memory() -> Resu
     let mut connections = Vec::new();
     for _ in 0..STALLED {
         for (fragment, prev_kv) in [(false, false), (false, true), (true, false), (true, true)] {
-            watchers.push(Watcher::open(member, fragment, prev_kv).await?);
+            let options = WatchCreateRequest { fragment, prev_kv, ..WatchCreateRequest::default() };
+            watchers.push(Watcher::open(member, options).await?);
         }
         connections.push(watch_over_http(member, "POST /v3/watch", create, "created").await?);
         let events = watch_over_http(member, "GET /v1/kv/big/?prefix&watch", "", "progress");
@@ -145,5 +148,37 @@ async fn watchers_that_do_not_read_a_large_deletion_take_little_memory() -> Resu
     let growth = member.peak_memory()?.saturating_sub(before);
     ensure!(growth < GROWTH_MAX, "the peak grew by {} MiB", growth >> 20);
     drop(connections);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_that_stop_reading_while_they_catch_up_take_little_memory() -> Result<()> {
+    const PUTS: usize = 400;
+    let cluster = Cluster::start(1, &["--memory-limit=256000000"]).await?;
+    let member = &cluster.members[0];
+    let mut kv = member.kv().await?;
+    for number in 0..PUTS {
+        kv.put(put(&format!("big/{number}"), vec![b'v'; 40_000])).await?;
+    }
+    let before = member.peak_memory()?;
+    let from_start = WatchCreateRequest { start_revision: 1, ..WatchCreateRequest::default() };
+    let mut stalled = Vec::new();
+    for _ in 0..40 {
+        // Each watcher is served before the next one exists, so that they share no events.
+        let mut watcher = Watcher::open(member, from_start.clone()).await?;
+        let count = watcher.next().await?.events.len();
+        stalled.push((watcher, count));
+    }
+    let reader = Watcher::open(member, from_start).await?;
+    for (mut watcher, mut count) in [(reader, 0), stalled.remove(0)] {
+        while count < PUTS {
+            for event in watcher.next().await?.events {
+                ensure!(Event::decode(event)?.kv.context("a pair")?.key == format!("big/{count}"));
+                count += 1;
+            }
+        }
+    }
+    let growth = member.peak_memory()?.saturating_sub(before);
+    ensure!(growth < GROWTH_MAX, "the peak grew by {} MiB", growth >> 20);
     Ok(())
 }

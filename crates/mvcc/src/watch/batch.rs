@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::event::{Event, record_key};
 use super::group::Group;
-use super::outbox::Delivery;
+use super::outbox::{Delivery, EventBudget};
 use super::stored::StoredEvents;
 use super::watcher::Watcher;
 use crate::revision::RevKey;
@@ -23,6 +23,8 @@ pub(crate) struct Batch {
     parts: HashMap<u64, (Arc<Watcher>, Part)>,
     /// The memory that further events may take, or `None` if there is no limit.
     bytes_left: Option<usize>,
+    /// The budget that counts the events' memory, if they are past events.
+    budget: Option<Arc<EventBudget>>,
 }
 
 #[derive(Debug)]
@@ -35,7 +37,12 @@ impl Batch {
     /// Creates a batch for a single large revision, with a memory limit of `bytes`. A watcher whose events do
     /// not fit reads them from the store instead.
     pub(crate) fn within(bytes: usize) -> Batch {
-        Batch { parts: HashMap::new(), bytes_left: Some(bytes) }
+        Batch { bytes_left: Some(bytes), ..Batch::default() }
+    }
+
+    /// Counts the memory of this batch's events in `budget`, as past events.
+    pub(crate) fn charge_to(&mut self, budget: &Arc<EventBudget>) {
+        self.budget = Some(Arc::clone(budget));
     }
 
     /// Adds each record as an event for every watcher in `group` that matches it and has not received it.
@@ -75,7 +82,10 @@ impl Batch {
                 // Count each pointer twice, because a vector that doubles may be half empty.
                 let mut bytes = 2 * size_of::<Arc<Event>>();
                 let event = shared.get_or_insert_with(|| {
-                    let event = Event::new(record, kv.clone());
+                    let mut event = Event::new(record, kv.clone());
+                    if let Some(budget) = &self.budget {
+                        event = event.charged_to(budget);
+                    }
                     bytes += event.memory_bytes();
                     Arc::new(event)
                 });

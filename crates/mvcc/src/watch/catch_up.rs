@@ -87,7 +87,8 @@ impl Slice {
 /// Sends past events to one group of watchers that are behind. Returns true if there may be more work.
 fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
     behind.retain(|watcher| watcher.sync_state() == SyncState::Behind);
-    let Some(first) = behind.iter().position(|watcher| watcher.outbox.has_room()) else {
+    let queue_max = parts.hub.budget.for_catch_up();
+    let Some(first) = behind.iter().position(|watcher| watcher.outbox.has_room(queue_max)) else {
         return Ok(false);
     };
     behind.rotate_left(first);
@@ -97,7 +98,7 @@ fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
     behind.retain(|watcher| {
         let joins = group.len() < GROUP_MAX
             && (start..end).contains(&watcher.next())
-            && watcher.outbox.has_room();
+            && watcher.outbox.has_room(queue_max);
         if joins {
             group.insert(Arc::clone(watcher));
         }
@@ -169,7 +170,7 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     let last = Revision::new(to, i64::MAX);
     let mut records: Vec<(RevKey, Bytes)> = Vec::new();
     let mut bytes = 0;
-    let bytes_max = SLICE_BYTES.min(parts.hub.budget.per_stream());
+    let bytes_max = SLICE_BYTES.min(parts.hub.budget.for_catch_up());
     let mut next = Revision::new(from, 0);
     loop {
         let limit = SLICE_RECORDS.saturating_sub(records.len()).max(1);
@@ -244,16 +245,18 @@ fn hand_out(
     behind: &mut Vec<Arc<Watcher>>,
     state: Option<&SyncedWatchers>,
 ) -> Result<()> {
+    let queue_max = parts.hub.budget.for_catch_up();
     // A slice cannot end inside a revision, so one revision may exceed the watchers' share of the memory.
     // Each group would then keep its own copy. An event holds its record twice, hence the factor.
-    let share = parts.hub.budget.per_stream().saturating_mul(2 * group.len());
+    let bytes_max = queue_max.saturating_mul(2 * group.len());
     let is_one_revision =
         slice.records.first().is_some_and(|(key, _)| key.revision().main == slice.end);
     let mut batch = match slice.rest {
-        Some(_) => Batch::within(share.min(parts.hub.budget.for_revision())),
-        None if is_one_revision => Batch::within(share),
+        Some(_) => Batch::within(bytes_max.min(parts.hub.budget.for_revision())),
+        None if is_one_revision => Batch::within(bytes_max),
         None => Batch::default(),
     };
+    batch.charge_to(&parts.hub.budget);
     batch.add(group, &slice.records);
     while slice.rest.is_some() {
         batch.add(group, &next_page(parts, &mut slice.rest)?);
@@ -267,8 +270,11 @@ fn hand_out(
     }
     let mut wakes = ParcelBatch::default();
     for (watcher, delivery, bytes) in batch.into_deliveries(slice.end) {
-        let is_lost = watcher.next() < compacted;
-        if !is_lost && !parts.hub.deliver(&watcher, delivery, bytes, &mut wakes) {
+        if watcher.next() < compacted {
+            continue;
+        }
+        let has_room = watcher.outbox.has_room(queue_max);
+        if !has_room || !parts.hub.deliver(&watcher, delivery, bytes, &mut wakes) {
             group.remove(&watcher);
             behind.push(watcher);
         }

@@ -1,12 +1,13 @@
 //! The event of one change, encoded once for all watchers.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kvd_api::pb::mvccpb::KeyValue;
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
+use super::outbox::{Charge, EventBudget};
 use crate::revision::{RevKey, Revision};
 
 /// The protobuf tag of `KeyValue.key`.
@@ -27,6 +28,7 @@ pub struct Event {
     kv: Bytes,
     encoded: Bytes,
     with_prev: OnceLock<Bytes>,
+    _charge: Option<Charge>,
 }
 
 impl Event {
@@ -47,7 +49,12 @@ impl Event {
             encoded.put_u8(MOD_REVISION_TAG);
             encode_varint(revision, &mut encoded);
         }
-        Event { record, kv, encoded: encoded.freeze(), with_prev: OnceLock::new() }
+        Event { record, kv, encoded: encoded.freeze(), with_prev: OnceLock::new(), _charge: None }
+    }
+
+    /// Counts the event's memory in `budget` for as long as the event exists.
+    pub(super) fn charged_to(self, budget: &Arc<EventBudget>) -> Event {
+        Event { _charge: Some(Charge::new(budget, self.memory_bytes())), ..self }
     }
 
     pub fn key(&self) -> Bytes {

@@ -25,6 +25,28 @@ pub(crate) struct EventBudget {
     /// Bytes for all streams. 0 means no limit.
     pub(crate) bytes: AtomicUsize,
     pub(crate) streams: AtomicUsize,
+    /// Memory of the events that were read for watchers that are behind, and are not sent yet.
+    past_bytes: AtomicUsize,
+}
+
+/// Counts the memory of a past event in the [`EventBudget`] until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    budget: Arc<EventBudget>,
+    bytes: usize,
+}
+
+impl Charge {
+    pub(crate) fn new(budget: &Arc<EventBudget>, bytes: usize) -> Charge {
+        budget.past_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Charge { budget: Arc::clone(budget), bytes }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.budget.past_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl EventBudget {
@@ -35,6 +57,15 @@ impl EventBudget {
             0 => BYTES_MAX,
             all => all / 4,
         }
+    }
+
+    /// Like [`Self::per_stream`], for past events, which clients rarely share. Equal shares do not bound
+    /// them, because a client that stops reading keeps what it got when there were fewer streams. Once past
+    /// events fill the budget, each client therefore gets only the minimum.
+    pub(crate) fn for_catch_up(&self) -> usize {
+        let all = self.bytes.load(Ordering::Relaxed);
+        let is_spent = all > 0 && self.past_bytes.load(Ordering::Relaxed) >= all;
+        if is_spent { BYTES_MIN } else { self.per_stream() }
     }
 
     /// Returns how many bytes of events may be queued for each client.
@@ -213,11 +244,11 @@ impl Outbox {
         self.queue.lock().items.iter().map(|(item, _)| item.delivery.events()).sum()
     }
 
-    /// Returns true if the queue is not full. Otherwise requests a wake-up: once the queue is half empty,
-    /// [`Self::poll_pop`] tells its caller to wake the catch-up thread.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Returns true if the queue is neither full nor at `queue_max` bytes. Otherwise requests a wake-up:
+    /// once the queue is half empty, [`Self::poll_pop`] tells its caller to wake the catch-up thread.
+    pub(crate) fn has_room(&self, queue_max: usize) -> bool {
         let mut queue = self.queue.lock();
-        let full = queue.is_full();
+        let full = queue.is_full() || queue.bytes >= queue_max;
         queue.is_awaited |= full;
         !full
     }
