@@ -87,7 +87,8 @@ impl StoredEvents {
 
     /// Reads the next page of events. Returns at least one, unless none remains. May wait for the disk.
     ///
-    /// Fails with [`Error::Engine`] if a compaction has removed some of the events, or on a storage error.
+    /// Fails with [`Error::Engine`] if a compaction has removed some of the events. Also fails on a storage
+    /// error.
     pub fn read(&mut self, store: &Store) -> Result<Vec<Arc<Event>>> {
         let compacted = || Error::Engine {
             action: "read the events of a large revision",

@@ -10,7 +10,6 @@ mod proxy;
 mod settings;
 mod streams;
 
-
 use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions};
 use kvd_tests::cluster::Cluster;
