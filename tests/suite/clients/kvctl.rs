@@ -3,7 +3,6 @@
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
