@@ -154,9 +154,9 @@ fn a_follower_that_cannot_receive_entries_is_unreachable_and_names_no_leader() {
 
 #[test]
 fn a_leader_that_no_quorum_ever_acknowledges_stops_reporting_itself() {
-    // No member supports this level, so they vote, but get no entries or heartbeats.
-    let setup = Setup { protocol_level: kvd_api::PROTOCOL_LEVEL + 1, ..Setup::default() };
-    let mut cluster = Cluster::prepare(3, setup);
+    let mut cluster = Cluster::prepare(3, Setup::default());
+    // The others do not support this level, so they vote for it, but get no entries or heartbeats.
+    cluster.members[0].setup.protocol_level += 1;
     cluster.begin_with_first_as_leader();
     let elected = &cluster.members[0];
     eventually("it is elected", || elected.status().leader);
