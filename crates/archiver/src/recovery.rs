@@ -52,18 +52,24 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Makes the data of the only member in `config.initial_cluster`. The data is whole or missing after a
-    /// crash. Blocks, so async threads must not call it.
-    ///
-    /// Fails if nothing can be restored, a directory is in use, or the flags are left from an earlier
-    /// restore.
-    pub fn run(&self, config: &Config) -> Result<()> {
+    /// Fails if the member has `--follow`, which cannot be combined with a restore.
+    pub fn check_not_following(&self) -> Result<()> {
         if self.follows {
             return Err(StartError::Config(
                 "a cluster with --follow must start empty: remove --follow to restore, or --restore-from to follow"
                     .to_owned(),
             ).into());
         }
+        Ok(())
+    }
+
+    /// Makes the data of the only member in `config.initial_cluster`. The data is whole or missing after a
+    /// crash. Blocks, so async threads must not call it.
+    ///
+    /// Fails if nothing can be restored, a directory is in use, or the flags are left from an earlier
+    /// restore.
+    pub fn run(&self, config: &Config) -> Result<()> {
+        self.check_not_following()?;
         let member_dir = config.member_dir();
         let staging = config.data_dir.join(STAGING);
         let wal_dir = config.wal_path();

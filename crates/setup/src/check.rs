@@ -78,6 +78,9 @@ async fn check_first_start(settings: &Settings) -> Result<()> {
         ClusterState::New | ClusterState::Auto => {}
     }
     if let Some(recovery) = &settings.recovery {
+        if recovery.owner.is_none() {
+            recovery.check_not_following().context("--restore-from")?;
+        }
         recovery::check_folder(recovery).await?;
     }
     match &settings.recovery {

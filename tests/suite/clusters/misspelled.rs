@@ -195,6 +195,7 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
         (&format!("{running}storage-engine: sled"), false, "created with engine redb, not sled"),
         (&without_ca, true, "is set without --trusted-ca-file"),
         (&restore, false, "No such file or directory"),
+        (&format!("{restore}follow: http://127.0.0.1:1"), false, "must start empty"),
         (&format!("{running}{restore}"), true, "valid for a restart"),
         (generated, true, "valid for a first start"),
         (&format!("{running}backup-key-flie: key"), true, "write backup-key-file"),
