@@ -64,7 +64,7 @@ pub const LEASE_APPLIED_WAIT: Duration = Duration::from_secs(1);
 /// Most renewals that one keep-alive stream may have pending. Pending renewals are sent to the quorum
 /// together.
 pub const RENEWALS_AT_ONCE: usize = 4_096;
-/// How long the leader waits for a peer to store lease renewal times, or to return the times it has stored.
+/// The leader's timeout for a peer to store lease renewal times, or to return the times it has stored.
 pub const LEASE_NOTE_WAIT: Duration = Duration::from_secs(1);
 /// How often a leader asks again after too few members could record lease renewal times for a failover.
 pub const LEASE_NOTE_RETRY: Duration = Duration::from_secs(10);

@@ -55,8 +55,8 @@ pub struct Config {
     pub learners_max: usize,
     /// The running cluster that a member without data joins. `None` if it founds a new one.
     pub join: Option<Join>,
-    /// What happens if the member's data turns out to be an old copy, such as a restored disk image. If true,
-    /// the next start moves the data aside and rejoins the cluster without an operator.
+    /// If true, a member whose data turns out to be an old copy, such as a restored disk image, moves the
+    /// data aside at its next start and rejoins the cluster without an operator.
     pub rejoins_by_itself: bool,
     /// Whether to start a new single-member cluster from the existing data, dropping all other members.
     pub force_new_cluster: bool,
@@ -84,7 +84,7 @@ pub struct Config {
     pub memory_limit: u64,
     /// The memory of the container or the machine, in bytes.
     pub memory_available: u64,
-    /// How long this member must have run before it agrees to finalize an upgrade automatically. Finalizing
+    /// The uptime that this member needs before it agrees to finalize an upgrade automatically. Finalizing
     /// enables the new version's features. With `None`, only an operator can finalize an upgrade.
     pub auto_finalize_after: Option<Duration>,
     pub auto_compaction: AutoCompaction,

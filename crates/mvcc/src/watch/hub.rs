@@ -40,7 +40,7 @@ pub struct WatchLag {
     pub watchers: [(i64, i64); LAG_STEPS.len()],
 }
 
-/// What is checked about a stream's watchers before a progress notification is sent for the whole stream.
+/// The state of a stream's watchers, which the hub checks before it notifies the whole stream of progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamState {
     /// The highest start revision of any watcher in the stream.

@@ -55,7 +55,7 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::from(term), index)
 }
 
-/// What Raft's membership configuration stores about each member, besides its ID.
+/// A member's entry in Raft's membership configuration, apart from its ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PeerNode {
     pub(crate) name: String,

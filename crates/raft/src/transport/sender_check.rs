@@ -85,7 +85,7 @@ fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
         // corrupt.
         "Integrity/HashKv" | "Integrity/Digest" => !context.peers.any_refuses(),
         // A member that has lost its store may not know the receiver's ID, so it cannot send the usual
-        // headers. Their handlers check the sender's identity in the request body instead.
+        // headers. The handlers of these two calls check its identity in the request body instead.
         "Integrity/FetchStore" | "Records/Fetch" => true,
         _ => false,
     }

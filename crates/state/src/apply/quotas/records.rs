@@ -9,8 +9,8 @@ use prost::Message;
 use crate::apply::outcome::Applied;
 use crate::error::{Error, Result};
 
-/// How many batches of keys one `CountPrefix` command measures, to find the size of a prefix that is about to
-/// get a quota. A batch has a few thousand keys.
+/// Number of key batches that one `CountPrefix` command measures, to find the size of a prefix that is about
+/// to get a quota. A batch has a few thousand keys.
 const SLICES: usize = 4;
 
 /// Returns all prefix quotas in order of prefix, each with the number of keys and bytes currently stored.
