@@ -18,6 +18,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         ("c068d1a", "encrypted", 294_779_145),
         ("75f6d79", "plain", 3_103_185_315),
         ("75f6d79", "encrypted", 1_795_024_842),
+        ("50dc2ab", "plain", 3_932_786_618),
+        ("50dc2ab", "encrypted", 2_708_786_769),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
