@@ -3,23 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use hyper_util::rt::TokioIo;
-use kvd_tests::workload::{self, Way, Workload};
+use kvd_api::pb::etcdserverpb::request_op::Request;
+use kvd_tests::requests;
+use kvd_tests::workload::Way;
 use rand::Rng;
 use rand::rngs::StdRng;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
+use crate::callers::Caller;
 use crate::checks::{AGREEMENT, connect, same_hashes};
 use crate::dialer::CLIENT_PORTS;
-use crate::leases::{self, Calm, Holder};
+use crate::history::History;
+use crate::leases::{Calm, EndedLeases, Holder};
 use crate::net::{Card, Net, Place};
-use crate::readers;
-use crate::watchers::{self, Goal, Scribe, Watcher};
+use crate::watchers::{Goal, Watcher};
 
 /// The place of the clients.
 pub const CLIENTS: Place = 2_000;
+/// Average time between two calls of a client that writes.
+const WRITE_PAUSE: Duration = Duration::from_millis(150);
 
 /// Returns the way to the member that `place` names when a connection is made.
 pub fn way(
@@ -49,91 +55,69 @@ pub fn ways(net: &Arc<Net>, card: &Arc<Card>, places: &[Place]) -> Vec<Way> {
 
 /// All concurrent clients.
 pub struct Clients {
+    pub history: Arc<History>,
     goal: Arc<Goal>,
-    pub workload: Workload,
-    watchers: Vec<JoinHandle<Result<Watcher>>>,
-    scribe: JoinHandle<Result<watchers::Changes>>,
-    holders: Vec<JoinHandle<Result<leases::EndedLeases>>>,
-    readers: Vec<JoinHandle<Result<usize>>>,
+    callers: JoinSet<()>,
+    watchers: JoinSet<Result<()>>,
+    holders: JoinSet<Result<EndedLeases>>,
 }
 
 impl Clients {
-    pub fn start(ways: &[Way], random: &mut StdRng, calm: &Arc<Calm>) -> Clients {
-        Clients::with_load(ways, random, calm, 3)
-    }
-
     /// Starts `load` watchers and holders of leases. The other clients grow with it, too.
-    pub fn with_load(ways: &[Way], random: &mut StdRng, calm: &Arc<Calm>, load: usize) -> Clients {
-        let read_pause = Duration::from_millis(360) / (load * load) as u32;
+    pub fn start(
+        ways: &[Way],
+        random: &mut StdRng,
+        history: Arc<History>,
+        calm: &Arc<Calm>,
+        load: usize,
+    ) -> Clients {
         let goal = Arc::new(Goal::default());
-        let options = workload::Options {
-            clients: load + 1,
-            keys: 4,
-            seed: random.random(),
-            operations: 50,
-            pause: Duration::from_millis(150),
-            patience: workload::SHORT_PATIENCE,
-        };
-        let watchers = (0..load)
-            .map(|number| {
-                let watcher = Watcher::new(number, ways, random.random());
-                tokio::spawn(watcher.run(Arc::clone(&goal)))
-            })
-            .collect();
-        let holders = (0..load)
-            .map(|number| {
-                let holder = Holder::new(number, ways, random.random(), calm);
-                tokio::spawn(holder.run(Arc::clone(&goal)))
-            })
-            .collect();
-        let highest = Arc::default();
-        let scribe = Scribe::new(ways, random.random(), &highest);
-        let readers = ways
-            .iter()
-            .enumerate()
-            .map(|(member, way)| {
-                let way = Arc::clone(way);
-                let highest = Arc::clone(&highest);
-                let goal = Arc::clone(&goal);
-                tokio::spawn(readers::read(member, way, read_pause, highest, goal))
-            })
-            .collect();
-        Clients {
-            workload: Workload::over(ways, &options),
-            watchers,
-            scribe: tokio::spawn(scribe.run(Arc::clone(&goal))),
-            holders,
-            readers,
-            goal,
+        let mut watchers = JoinSet::new();
+        let mut holders = JoinSet::new();
+        for number in 0..load {
+            watchers.spawn(Watcher::new(ways, random.random(), &history).run(Arc::clone(&goal)));
+            let holder = Holder::new(number, ways, random.random(), &history, calm);
+            holders.spawn(holder.run(Arc::clone(&goal)));
         }
+        let mut callers = JoinSet::new();
+        for _ in 0..load + 2 {
+            let writer = Caller::new(ways, random.random(), &history, &goal);
+            callers.spawn(writer.read_and_write(WRITE_PAUSE));
+        }
+        let read_pause = Duration::from_millis(360) / (load * load) as u32;
+        for one_way in ways.chunks(1) {
+            callers.spawn(Caller::new(one_way, random.random(), &history, &goal).read(read_pause));
+        }
+        callers.spawn(Caller::new(ways, random.random(), &history, &goal).compact());
+        Clients { history, goal, callers, watchers, holders }
     }
 
     /// Ends the clients and checks what they saw. Returns a summary.
     pub async fn check(self, ways: &[Way]) -> Result<String> {
-        let operations = self.workload.acknowledged();
-        let mut histories = self.workload.finish(&workload::Histories::new()).await?;
-        workload::read_back_over(&mut histories, connect(&ways[0]).await?).await?;
-        workload::verify(&histories)?;
         self.goal.set(same_hashes(ways).await?);
-        let mut acknowledged = self.scribe.await??;
+        self.callers.join_all().await;
+        let holders = self.holders.join_all().await;
+        let watchers = timeout(AGREEMENT, self.watchers.join_all()).await;
+        let channel = connect(&ways[0]).await?;
+        let list = Request::RequestRange(requests::all_keys());
+        let last_state = self.history.call(&channel, list, AGREEMENT).await;
+        let checked = timeout(AGREEMENT, self.history.check(&channel)).await;
+        let summary = checked.context("a watch does not reach the last revision")??;
+        ensure!(last_state.is_some(), "the last list fails: {:?}", self.history.failures().last());
+        for watcher in watchers.context("a watcher is not told of everything")? {
+            watcher?;
+        }
         let mut leases = 0;
-        for holder in self.holders {
-            let ended = holder.await??;
+        for holder in holders {
+            let ended = holder?;
             leases += ended.in_time;
-            acknowledged.extend(ended.deleted);
+            for (revision, key) in ended.revoked {
+                ensure!(
+                    self.history.deletes(revision, &key),
+                    "the revocation at revision {revision} has not deleted {key:?}"
+                );
+            }
         }
-        let mut reads = 0;
-        for reader in self.readers {
-            reads += reader.await??;
-        }
-        let mut watchers = Vec::new();
-        for watcher in self.watchers {
-            let result = tokio::time::timeout(AGREEMENT, watcher).await;
-            watchers.push(result.context("a watcher is not told of everything")???);
-        }
-        let (events, notified) = watchers::agree(&watchers, &acknowledged)?;
-        Ok(format!(
-            "{operations} operations, {reads} reads, {events} events, {notified} notifications, {leases} leases"
-        ))
+        Ok(format!("{summary}, {leases} leases"))
     }
 }

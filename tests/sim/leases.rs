@@ -13,6 +13,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
 };
@@ -23,8 +24,9 @@ use rand::{Rng, SeedableRng};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
+use crate::history::{History, Response};
 use crate::net::lock;
-use crate::watchers::{Changes, Goal};
+use crate::watchers::Goal;
 
 const ANSWER: Duration = Duration::from_secs(3);
 /// One lease in this many is revoked.
@@ -56,6 +58,7 @@ pub struct Holder {
     number: usize,
     ways: Vec<Way>,
     random: StdRng,
+    history: Arc<History>,
     calm: Arc<Calm>,
 }
 
@@ -64,8 +67,8 @@ pub struct Holder {
 pub struct EndedLeases {
     /// Leases that ended in time.
     pub in_time: usize,
-    /// Keys that were deleted with a revoked lease.
-    pub deleted: Changes,
+    /// The revision of each revocation, and the key of its lease.
+    pub revoked: Vec<(i64, Bytes)>,
 }
 
 /// A lease that the client keeps alive.
@@ -78,11 +81,18 @@ struct Held {
 }
 
 impl Holder {
-    pub fn new(number: usize, ways: &[Way], seed: u64, calm: &Arc<Calm>) -> Holder {
+    pub fn new(
+        number: usize,
+        ways: &[Way],
+        seed: u64,
+        history: &Arc<History>,
+        calm: &Arc<Calm>,
+    ) -> Holder {
         Holder {
             number,
             ways: ways.to_vec(),
             random: StdRng::seed_from_u64(seed),
+            history: Arc::clone(history),
             calm: Arc::clone(calm),
         }
     }
@@ -106,7 +116,7 @@ impl Holder {
             if self.random.random_ratio(1, REVOKED) {
                 // Without an answer, the lease may or may not be revoked.
                 if let Some(revision) = self.revoke(held.id).await {
-                    ended.deleted.insert((revision, key), None);
+                    ended.revoked.push((revision, key));
                 }
                 continue;
             }
@@ -154,7 +164,7 @@ impl Holder {
         let granted = timeout(ANSWER, client.lease_grant(request)).await.ok()?.ok()?.into_inner();
         let answered_at = Instant::now();
         let put = PutRequest { key: key.clone(), lease: granted.id, ..PutRequest::default() };
-        timeout(ANSWER, KvClient::new(channel).put(put)).await.ok()?.ok()?;
+        self.history.call(&channel, Request::RequestPut(put), ANSWER).await?;
         Some(Held {
             id: granted.id,
             key: key.clone(),
@@ -193,11 +203,7 @@ impl Holder {
         loop {
             let latest = held.answered_at.max(self.calm.since()) + 2 * held.ttl;
             let before = Instant::now();
-            let there = match self.channel().await {
-                Some(channel) => is_there(channel, held.key.clone()).await,
-                None => None,
-            };
-            match there {
+            match self.is_there(held.key.clone()).await {
                 Some(false) => {
                     let lived = held.sent_at.elapsed();
                     ensure!(
@@ -223,10 +229,11 @@ impl Holder {
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
-}
 
-async fn is_there(channel: Channel, key: Bytes) -> Option<bool> {
-    let request = requests::get(key);
-    let answer = timeout(ANSWER, KvClient::new(channel).range(request)).await;
-    Some(answer.ok()?.ok()?.into_inner().count > 0)
+    async fn is_there(&mut self, key: Bytes) -> Option<bool> {
+        let channel = self.channel().await?;
+        let get = Request::RequestRange(requests::get(key));
+        let response = self.history.call(&channel, get, ANSWER).await?;
+        Some(matches!(response, Response::Range { count: 1, .. }))
+    }
 }

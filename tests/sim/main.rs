@@ -18,9 +18,8 @@
 //!      ├ failover   a run of its own, which checks the moment of an election
 //!      ├ hangs      a run of its own, in which one disk hangs for a long time
 //!      ├ logs       committed entries never change
-//!      ├ readers    no stale read from any member
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
-//!      ├ watchers   events: complete, in order, never after their progress
+//!      ├ history    every response to the `callers` and `watchers` equals the state at its revision
 //!      └ leases     neither early nor late
 //! ```
 //!
@@ -46,6 +45,7 @@
 #![allow(missing_docs)]
 #![cfg(target_os = "linux")]
 
+mod callers;
 mod checks;
 mod clients;
 mod cluster;
@@ -56,6 +56,7 @@ mod failover;
 mod faults;
 mod guards;
 mod hangs;
+mod history;
 mod leases;
 mod ledger;
 mod logs;
@@ -65,7 +66,6 @@ mod once;
 mod operator;
 mod paths;
 mod paused;
-mod readers;
 mod seeds;
 mod stores;
 mod swarm;

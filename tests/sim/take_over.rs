@@ -129,7 +129,8 @@ impl Run {
                 if index < moved.load(Ordering::Acquire) { new } else { old }
             })
         });
-        let clients = Clients::start(&ways.collect::<Vec<_>>(), &mut self.random, &self.calm);
+        let clients =
+            Clients::start(&Vec::from_iter(ways), &mut self.random, Arc::default(), &self.calm, 3);
         for place in self.old.places() {
             moved.fetch_add(1, Ordering::AcqRel);
             // A connection may be on its way.
@@ -151,12 +152,12 @@ impl Run {
         }
         sleep(FAULT).await;
         self.calm.set(false);
-        let failures = clients.workload.failures();
+        let failures = clients.history.failures();
         if self.random.random_ratio(1, 4) {
             self.command(0, Command::TakeOver).await??;
             sleep(FAULT).await;
             ensure!(
-                clients.workload.failures() == failures,
+                clients.history.failures() == failures,
                 "a request failed in a take-over without faults"
             );
         } else {

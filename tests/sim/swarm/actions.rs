@@ -10,9 +10,8 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_api::pb::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, DeleteRangeRequest, MemberAddRequest,
-    MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, RequestOp, SnapshotRequest,
-    TxnRequest,
+    DefragmentRequest, DeleteRangeRequest, MemberAddRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MoveLeaderRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
 use kvd_tests::requests::put;
 use kvd_tests::workload::Way;
@@ -25,6 +24,7 @@ use super::plan::{Event, SMALL_QUOTA};
 use super::run::{MACHINES, Run, place};
 use crate::checks::{PROGRESS, connect, serves};
 use crate::dialer::peer_url;
+use crate::history::History;
 use crate::ledger::Ledger;
 use crate::net::lock;
 use crate::{paths, users};
@@ -81,6 +81,7 @@ impl Run {
             ways: self.ways.clone(),
             guest_key: format!("guest/{}", self.random.random::<u32>()),
             adds_pair: self.plan.adds_pairs && self.voters().len() + 2 <= MEMBERS_MAX,
+            history: Arc::clone(&self.history),
             ledger: Arc::clone(&self.cluster.world.ledger),
             spares: Arc::clone(&self.spares),
             unsure: Arc::clone(&self.unsure),
@@ -156,6 +157,7 @@ struct Operator {
     ways: Vec<Way>,
     guest_key: String,
     adds_pair: bool,
+    history: Arc<History>,
     ledger: Arc<Ledger>,
     spares: Arc<Mutex<Vec<usize>>>,
     unsure: Arc<Mutex<BTreeMap<usize, bool>>>,
@@ -166,7 +168,7 @@ impl Operator {
         let channel = connect(&self.way).await?;
         let mut cluster = ClusterClient::new(channel.clone());
         let mut maintenance = MaintenanceClient::new(channel.clone());
-        let mut kv = KvClient::new(channel);
+        let mut kv = KvClient::new(channel.clone());
         match action {
             Action::Add if self.adds_pair => {
                 self.add(false).await?;
@@ -190,7 +192,7 @@ impl Operator {
             }
             Action::CompactLastWrite => {
                 let revision = replace_last_key(&mut kv).await?;
-                compact(&mut kv, revision).await?;
+                self.history.compact(&channel, revision, true).await?;
             }
             Action::Defragment => drop(maintenance.defragment(DefragmentRequest {}).await?),
             Action::Snapshot => {
@@ -247,11 +249,6 @@ fn is_refusal(status: &Status) -> bool {
 
 pub fn delete(key: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }
-}
-
-pub async fn compact(kv: &mut KvClient<Channel>, revision: i64) -> Result<()> {
-    kv.compact(CompactionRequest { revision, physical: true }).await?;
-    Ok(())
 }
 
 /// Makes all `requests` in one transaction, and returns its revision.

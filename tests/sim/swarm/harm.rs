@@ -14,7 +14,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 
-use super::actions::{LARGE, LAST_KEY, commit, compact};
+use super::actions::{LARGE, LAST_KEY, commit};
 use super::plan::Event;
 use super::run::{MACHINES, Run, place};
 use crate::checks::connect;
@@ -76,7 +76,8 @@ fn flipped(value: &str) -> String {
 impl Run {
     /// Writes the values that are damaged later, and waits until they are in the files.
     pub async fn write_first_values(&mut self) -> Result<()> {
-        let mut kv = KvClient::new(connect(&self.ways[0]).await?);
+        let channel = connect(&self.ways[0]).await?;
+        let mut kv = KvClient::new(channel.clone());
         let puts = (0..MACHINES).map(kept).map(|(key, value)| put(&key, value));
         commit(&mut kv, puts.chain([put(LAST_KEY, GARBAGE)]).map(Request::RequestPut).collect())
             .await?;
@@ -85,7 +86,7 @@ impl Run {
         }
         let header = kv.put(put(LAST_KEY, "")).await?.into_inner().header.context("a header")?;
         self.cluster_id = header.cluster_id;
-        compact(&mut kv, header.revision).await?;
+        self.history.compact(&channel, header.revision, true).await?;
         if self.plan.has_auth {
             users::enable(connect(&self.ways[0]).await?).await?;
         }

@@ -24,6 +24,7 @@ use crate::clients::{self, Clients};
 use crate::cluster::Cluster;
 use crate::dialer::peer_url;
 use crate::faults::{self, Effect, Fault, Kind, Lasting};
+use crate::history::History;
 use crate::leases::Calm;
 use crate::ledger::Ledger;
 use crate::net::{Card, Link, Net, Place, lock};
@@ -46,6 +47,7 @@ pub struct Run {
     pub plan: Plan,
     pub cluster: Cluster,
     pub cluster_id: u64,
+    pub history: Arc<History>,
     pub standby: Option<Cluster>,
     /// The way to each machine.
     pub ways: Vec<Way>,
@@ -131,6 +133,7 @@ impl Run {
             unsure: Arc::default(),
             actions: JoinSet::new(),
             cluster_id: 0,
+            history: Arc::default(),
             leaving: Vec::new(),
             has_lost_data: false,
             backlogs: Backlogs::new(),
@@ -151,7 +154,8 @@ impl Run {
         let ways = Vec::from_iter((0..self.plan.voters.max(3)).map(|it| self.way_to_voter(it)));
         let calm = Arc::<Calm>::default();
         let load = 1 + usize::from(self.random.random_ratio(1, 4));
-        let clients = Clients::with_load(&ways, &mut self.random, &calm, load);
+        let clients =
+            Clients::start(&ways, &mut self.random, Arc::clone(&self.history), &calm, load);
         self.play_events().await?;
         self.check_liveness().await?;
         self.check_recovery().await?;
@@ -285,6 +289,7 @@ impl Run {
         self.cluster.end_effects(|it| it.end <= now)?;
         let faults = lock(&self.cluster.world.ledger.faults).clone();
         ensure!(faults.is_empty(), "{faults:#?}");
+        self.history.check_so_far()?;
         let voters = self.voters();
         let members = self.members();
         for one in 0..MACHINES {

@@ -1,5 +1,6 @@
 //! The checks after all faults have ended.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -12,11 +13,12 @@ use kvd_tests::workload::Way;
 use rand::Rng;
 use tokio::time::{sleep, timeout};
 
-use super::actions::{FILLER, LAST_KEY, compact, delete};
+use super::actions::{FILLER, LAST_KEY, delete};
 use super::harm::kept;
 use super::run::{FOR_GOOD, MACHINES, Run, TICK, place};
 use crate::checks::{PROGRESS, serves};
 use crate::faults::Kind;
+use crate::history::History;
 use crate::member::SCRUB_INTERVAL;
 use crate::users;
 
@@ -44,7 +46,7 @@ impl Run {
     pub async fn check_recovery(&mut self) -> Result<()> {
         if self.plan.settings.quota_bytes > 0 {
             self.until("a compaction", async |run| {
-                run.during(free_space(run.way_to_voter(0))).await
+                run.during(free_space(run.way_to_voter(0), Arc::clone(&run.history))).await
             })
             .await?;
         }
@@ -182,10 +184,11 @@ impl Run {
     }
 }
 
-async fn free_space(way: Way) -> Result<()> {
-    let mut kv = KvClient::new(way().await?);
+async fn free_space(way: Way, history: Arc<History>) -> Result<()> {
+    let channel = way().await?;
+    let mut kv = KvClient::new(channel.clone());
     let header = kv.delete_range(delete(FILLER)).await?.into_inner().header;
-    match compact(&mut kv, header.context("a header")?.revision).await {
+    match history.compact(&channel, header.context("a header")?.revision, true).await {
         Err(error) if error.to_string().contains("has been compacted") => Ok(()),
         outcome => outcome,
     }
