@@ -14,16 +14,27 @@
  *   /kvd-sim/kill/M       no thread of member M runs any more
  *   /kvd-sim/wake/M       the sleeps of member M end, if over an hour of them is left
  *   /kvd-sim/disk/M/F/N   the files of member M have fault F, after N calls that it would hit
+ *   /kvd-sim/drift/N/PPM  the clocks of machine N gain PPM parts per million since the beginning
+ *   /kvd-sim/borrow/N     the caller reads the clocks of machine N; those of machine 0 are exact
+ *   /kvd-sim/return       the caller reads its own clocks again
+ *   /kvd-sim/sent/H       the caller has sent a packet with the hash H
  *
  * Each line on standard error gets the time and the machine. That costs no simulated time.
+ *
+ * Each choice of a thread, packet, write to a file and request for random bytes is a line in the
+ * file `steps` of the working directory. Two runs are the same if these files are.
+ *
+ * host.c replaces the other inputs that differ from run to run.
  *
  * What is not controlled: system calls that truly block, and locks of C libraries that are held
  * by a thread that waits. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <linux/futex.h>
+#include <malloc.h>
 #include <pthread.h>
 #include <sched.h>
 #include <stdarg.h>
@@ -57,47 +68,98 @@
 /* Of 256 wake-ups, so many let another thread run at once. */
 #define PREEMPTED 64
 #define MEMBERS 4096
+#define MACHINES 64
 #define THREADS 100000
 #define BEGINNING (1000000 * SECOND)
+/* The wall clock is ahead of the monotonic clock by this much. */
+#define EPOCH (1800000000 * SECOND)
+#define STEP_BYTES_MAX 128
+/* A run with more steps spins. Long runs take less than a tenth of this. */
+#define STEPS_MAX 20000000
+#define MILLION 1000000
 
 struct thread {
     struct thread *next;
     pthread_t handle;
     void *(*body)(void *);
     void *argument;
+    int number;   /* in the order of creation */
     int member;
+    int borrowed; /* 1 + the machine whose clocks it reads, or 0 for its own */
     int rounds;   /* of its destructors */
     int waits;    /* for `address` or `until` */
     int timed_out;
     uint32_t bits;
     const void *address;
     uint64_t until;
+    uint64_t cpu_time;
+    char name[16];
     int go;       /* the real futex by which it is given its turn */
 };
 
-static struct thread first, *all = &first, **last = &first.next;
+/* Each turn reads all threads, which is faster if they are close together. */
+static struct thread threads[THREADS], *unused = threads + 1;
+static struct thread *all = threads, **last = &threads[0].next;
 static __thread struct thread *self __attribute__((tls_model("initial-exec")));
 static pthread_key_t ending;
 static int active;
-static uint64_t now = BEGINNING, chosen_at = BEGINNING, chance;
+static uint64_t now = BEGINNING, chosen_at = BEGINNING;
+/* Separate generators, so that one more draw from one does not change the others. */
+static uint64_t schedule_chance, bytes_chance, disk_chance;
 static uint64_t resumes[MEMBERS];
-static int machines[MEMBERS];
+static int machines[MEMBERS], drifts[MACHINES];
+/* The real ID of a thread that has given away its last turn, or 0. */
+static pid_t exiting;
 
 static long kernel(long number, long a, long b, long c, long d, long e, long f) {
     return REAL(syscall)(number, a, b, c, d, e, f);
 }
 
-static uint64_t draw(void) {
-    uint64_t z = (chance += 0x9e3779b97f4a7c15ull);
+static uint64_t mix(uint64_t z) {
     z = (z ^ (z >> 30)) * 0xbf58476d1ce4e5b9ull;
     z = (z ^ (z >> 27)) * 0x94d049bb133111ebull;
     return z ^ (z >> 31);
 }
 
+static uint64_t draw(uint64_t *chance) { return mix(*chance += 0x9e3779b97f4a7c15ull); }
+
 static void fail(const char *what) {
     dprintf(2, "simulated clock: %s\n", what);
     _exit(86);
 }
+
+/* ---- steps ---- */
+
+static char steps[1 << 16];
+static int step_count, steps_length, steps_file;
+
+static uint64_t hash_bytes(uint64_t hash, const void *bytes, size_t length) {
+    uint64_t word;
+    for (; length >= sizeof word; bytes += sizeof word, length -= sizeof word) {
+        memcpy(&word, bytes, sizeof word);
+        hash = mix(hash + word + 1);
+    }
+    word = length;
+    while (length--) word = word << 8 | ((const uint8_t *)bytes)[length];
+    return mix(hash + word + 1);
+}
+
+__attribute__((destructor)) static void flush_steps(void) {
+    if (steps_length && REAL(write)(steps_file, steps, steps_length) != steps_length)
+        fail("cannot write the steps");
+    steps_length = 0;
+}
+
+static void note(const struct thread *thread, const char *kind, uint64_t value) {
+    if (++step_count > STEPS_MAX) fail("too many steps");
+    unsigned long long time = now - BEGINNING;
+    steps_length += sprintf(steps + steps_length, "%llu.%09llu m%d %s: %s %llu\n", time / SECOND,
+                            time % SECOND, machines[thread->member], thread->name, kind,
+                            (unsigned long long)value);
+    if (steps_length > sizeof steps - STEP_BYTES_MAX) flush_steps();
+}
+
+/* ---- turns ---- */
 
 /* When the thread can go on. */
 static uint64_t ready(const struct thread *thread) {
@@ -116,12 +178,13 @@ static struct thread *choose(void) {
             if (at < earliest) earliest = at;
         }
         if (count) {
-            unsigned chosen = draw() % count;
+            unsigned chosen = draw(&schedule_chance) % count;
             for (struct thread *each = all; each; each = each->next) {
                 if (ready(each) > now || chosen--) continue;
                 if (each->waits) each->timed_out = 1;
                 each->waits = 0;
                 chosen_at = now;
+                note(each, "turn", each->number);
                 return each;
             }
         }
@@ -139,6 +202,10 @@ static void wait_turn(void) {
     while (!__atomic_load_n(&self->go, __ATOMIC_SEQ_CST))
         kernel(SYS_futex, (long)&self->go, FUTEX_WAIT_PRIVATE, 0, 0, 0, 0);
     __atomic_store_n(&self->go, 0, __ATOMIC_SEQ_CST);
+    /* A thread that exits still frees memory and its stack, which decides later addresses. */
+    while (exiting && !kernel(SYS_tgkill, REAL(getpid)(), exiting, 0, 0, 0, 0))
+        REAL(nanosleep)(&(struct timespec){.tv_nsec = 20000}, NULL);
+    exiting = 0;
 }
 
 static void turn(void) {
@@ -173,6 +240,30 @@ static uint64_t nanoseconds(const struct timespec *time) {
     return (uint64_t)time->tv_sec * SECOND + time->tv_nsec;
 }
 
+/* Returns the microseconds that the caller's clocks count in a second. */
+static uint64_t rate(void) {
+    return MILLION + drifts[self->borrowed ? self->borrowed - 1 : machines[self->member]];
+}
+
+static uint64_t local_time(void) {
+    return BEGINNING + (__uint128_t)(now - BEGINNING) * rate() / MILLION;
+}
+
+/* Returns the time at which the caller's monotonic clock reaches `local`. */
+static uint64_t exact_time(uint64_t local) {
+    if (local <= BEGINNING) return local;
+    __uint128_t at = BEGINNING + ((__uint128_t)(local - BEGINNING) * MILLION + rate() - 1) / rate();
+    return at < NEVER ? at : NEVER;
+}
+
+/* Returns the time at which the caller's clocks have counted `span` more nanoseconds. */
+static uint64_t after(uint64_t span) { return exact_time(local_time() + span); }
+
+static void compute(uint64_t span) {
+    now += span;
+    self->cpu_time += span;
+}
+
 /* ---- threads ---- */
 
 /* Runs after all other destructors of the thread. */
@@ -188,6 +279,7 @@ static void end(void *argument) {
     *at = thread->next;
     if (last == &thread->next) last = at;
     wake(thread, ~0u, 1 << 30);
+    exiting = kernel(SYS_gettid, 0, 0, 0, 0, 0, 0);
     give(choose());
 }
 
@@ -201,10 +293,9 @@ static void *begin(void *argument) {
 int pthread_create(pthread_t *handle, const pthread_attr_t *attributes, void *(*body)(void *),
                    void *argument) {
     if (!active) return REAL(pthread_create)(handle, attributes, body, argument);
-    /* Each turn reads all threads, which is faster if they are close together. */
-    static struct thread threads[THREADS], *unused = threads;
     if (unused == threads + THREADS) fail("too many threads");
     struct thread *thread = unused++;
+    thread->number = thread - threads;
     thread->body = body;
     thread->argument = argument;
     thread->member = self->member;
@@ -226,12 +317,13 @@ int pthread_join(pthread_t handle, void **result) {
 /* The server has one pool of these threads for the process, which must not die with a member. */
 int pthread_setname_np(pthread_t handle, const char *name) {
     if (self && !strcmp(name, "long-reads")) self->member = 0;
+    if (self) strncpy(self->name, name, sizeof self->name - 1);
     return REAL(pthread_setname_np)(handle, name);
 }
 
 int sched_yield(void) {
     if (!active) return REAL(sched_yield)();
-    now += YIELD_COST;
+    compute(YIELD_COST);
     turn();
     return 0;
 }
@@ -253,15 +345,15 @@ static long futex(const uint32_t *word, int operation, uint32_t value, const str
         bits = ~0u; /* fall through */
     case FUTEX_WAKE_BITSET: {
         long woken = wake(word, bits, value);
-        if (woken && draw() % 256 < PREEMPTED) turn();
+        if (woken && draw(&schedule_chance) % 256 < PREEMPTED) turn();
         return woken;
     }
     case FUTEX_WAIT:
         bits = ~0u;
-        if (time) until = now + nanoseconds(time);
+        if (time) until = after(nanoseconds(time));
         break;
     case FUTEX_WAIT_BITSET:
-        if (time) until = nanoseconds(time);
+        if (time) until = exact_time(nanoseconds(time));
         break;
     default:
         fail("a futex operation that it does not know");
@@ -275,7 +367,8 @@ pid_t getpid(void) { return active ? 1 : REAL(getpid)(); }
 
 ssize_t getrandom(void *bytes, size_t length, unsigned flags) {
     if (!active) return REAL(getrandom)(bytes, length, flags);
-    for (size_t i = 0; i < length; i++) ((uint8_t *)bytes)[i] = draw();
+    for (size_t i = 0; i < length; i++) ((uint8_t *)bytes)[i] = draw(&bytes_chance);
+    note(self, "random", length);
     return length;
 }
 
@@ -295,9 +388,10 @@ long syscall(long number, ...) {
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     if (!active) return REAL(clock_gettime)(clock, time);
-    if (self && now - chosen_at > TIME_SLICE) turn();
-    uint64_t at = now += READ_COST;
-    if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE) at += 1800000000 * SECOND;
+    if (now - chosen_at > TIME_SLICE) turn();
+    compute(READ_COST);
+    uint64_t at = local_time();
+    if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE) at += EPOCH;
     time->tv_sec = at / SECOND;
     time->tv_nsec = at % SECOND;
     return 0;
@@ -305,13 +399,13 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 int nanosleep(const struct timespec *time, struct timespec *left) {
     if (!active) return REAL(nanosleep)(time, left);
-    wait_until(NULL, 0, now + nanoseconds(time));
+    wait_until(NULL, 0, after(nanoseconds(time)));
     return 0;
 }
 
 int clock_nanosleep(clockid_t clock, int flags, const struct timespec *time, struct timespec *left) {
     if (!active) return REAL(clock_nanosleep)(clock, flags, time, left);
-    wait_until(NULL, 0, nanoseconds(time) + (flags & TIMER_ABSTIME ? 0 : now));
+    wait_until(NULL, 0, (flags & TIMER_ABSTIME ? exact_time : after)(nanoseconds(time)));
     return 0;
 }
 
@@ -355,7 +449,7 @@ static int polled;
 
 int epoll_wait(int poll, struct epoll_event *events, int most, int milliseconds) {
     if (!self) return REAL(epoll_wait)(poll, events, most, milliseconds);
-    uint64_t until = milliseconds < 0 ? NEVER : now + milliseconds * (SECOND / 1000);
+    uint64_t until = milliseconds < 0 ? NEVER : after(milliseconds * (SECOND / 1000));
     int count;
     while (!(count = REAL(epoll_wait)(poll, events, most, 0)) && now < until)
         wait_until(&polled, ~0u, until);
@@ -386,19 +480,21 @@ ssize_t write(int file, const void *bytes, size_t length) {
             wake(&polled, ~0u, INT_MAX);
         else if (lacks_room(file, INT64_MAX))
             return errno = ENOSPC, -1;
+        note(self, "write", hash_bytes(0, bytes, length));
     }
     return REAL(write)(file, bytes, length);
 }
 
 ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t at) {
     if (lacks_room(file, at + length)) return errno = ENOSPC, -1;
+    if (self) note(self, "write", hash_bytes(at, bytes, length));
     return REAL(pwrite64)(file, bytes, length, at);
 }
 
 /* No real file meets a power cut, so a sync only takes time. */
 int fsync(int file) {
     hang();
-    if (has(SLOW)) wait_until(NULL, 0, now + draw() % (SECOND / 2));
+    if (has(SLOW)) wait_until(NULL, 0, now + draw(&disk_chance) % (SECOND / 2));
     return 0;
 }
 
@@ -432,10 +528,19 @@ static void end_long_sleeps(int member) {
 }
 
 int unlink(const char *path) {
-    int member, machine, fault, skip;
+    int member, machine, fault, skip, drift;
     unsigned long long milliseconds;
     if (!active || strncmp(path, "/kvd-sim/", 9)) return REAL(unlink)(path);
-    if (sscanf(path, "/kvd-sim/enter/%d/%d", &member, &machine) == 2)
+    /* The frequent commands come first, and avoid the slow sscanf. */
+    if (!strcmp(path, "/kvd-sim/return"))
+        self->borrowed = 0;
+    else if (!strncmp(path, "/kvd-sim/borrow/", 16))
+        self->borrowed = 1 + atoi(path + 16);
+    else if (!strncmp(path, "/kvd-sim/sent/", 14))
+        note(self, "packet", strtoull(path + 14, NULL, 10));
+    else if (sscanf(path, "/kvd-sim/drift/%d/%d", &machine, &drift) == 2 && machine < MACHINES)
+        drifts[machine] = drift;
+    else if (sscanf(path, "/kvd-sim/enter/%d/%d", &member, &machine) == 2 && machine < MACHINES)
         machines[self->member = member] = machine;
     else if (sscanf(path, "/kvd-sim/pause/%d/%llu", &member, &milliseconds) == 2)
         resumes[member] = now + milliseconds * 1000000;
@@ -471,14 +576,23 @@ static void stay_on_cpu(void) {
     prctl(78, 1, 4096, 0, 0);
 }
 
+static void hide_host(void);
+
 __attribute__((constructor)) static void start(int count, char **arguments) {
     const char *seed = getenv("KVD_SEED");
     if (!seed || count < 1) return;
     fix_addresses(arguments);
     stay_on_cpu();
-    chance = strtoull(seed, NULL, 10);
-    self = &first;
-    first.handle = pthread_self();
+    hide_host();
+    /* The default depends on the number of CPUs, and threads that take turns need no more. */
+    mallopt(M_ARENA_MAX, 1);
+    uint64_t chance = strtoull(seed, NULL, 10);
+    schedule_chance = draw(&chance);
+    bytes_chance = draw(&chance);
+    disk_chance = draw(&chance);
+    steps_file = open("steps", O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
+    self = threads;
+    self->handle = pthread_self();
     pthread_key_create(&ending, end);
     unsetenv("LD_PRELOAD"); /* Not for its children. */
     active = 1;

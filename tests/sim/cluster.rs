@@ -1,11 +1,11 @@
 //! The machines of one cluster.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use kvd_raft::disk::{Fault, FaultPoint};
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -16,6 +16,8 @@ use crate::logs::Tear;
 use crate::member::{Machine, Settings, World};
 use crate::net::{Link, Net, Place, lock};
 
+/// The folder of this run. Its real name differs from run to run, and `host.c` hides it.
+pub const FOLDER: &str = "/proc/self/cwd";
 /// The error number of a failed read, write or sync.
 const EIO: i32 = 5;
 
@@ -26,24 +28,17 @@ pub struct Cluster {
     pub effects: Vec<Lasting>,
 }
 
-/// Returns the folder of this run. The parent process makes it, because that would differ from run to run.
-///
-/// Errors: there is none.
-pub fn folder() -> Result<PathBuf> {
-    std::env::var_os("KVD_SIM_FOLDER").map(PathBuf::from).context("KVD_SIM_FOLDER is empty")
-}
-
 impl Cluster {
     /// Starts a member at each of `places`. They follow the members at `followed`, if there are any.
     ///
-    /// Errors: the run has no folder, or no thread can be created.
+    /// Errors: no thread can be created.
     pub fn start(
         net: &Arc<Net>,
         places: RangeInclusive<Place>,
         followed: Vec<Place>,
     ) -> Result<Cluster> {
         let settings = Settings { followed, ..Settings::default() };
-        let mut cluster = Cluster::new(net, places, settings)?;
+        let mut cluster = Cluster::new(net, places, settings);
         let founders = cluster.places();
         for machine in &mut cluster.machines {
             machine.start(&cluster.world, &founders)?;
@@ -52,19 +47,12 @@ impl Cluster {
     }
 
     /// Returns machines that are off.
-    ///
-    /// Errors: the run has no folder.
-    pub fn new(
-        net: &Arc<Net>,
-        places: RangeInclusive<Place>,
-        settings: Settings,
-    ) -> Result<Cluster> {
-        let folder = folder()?;
-        Ok(Cluster {
+    pub fn new(net: &Arc<Net>, places: RangeInclusive<Place>, settings: Settings) -> Cluster {
+        Cluster {
             effects: Vec::new(),
             world: World { net: Arc::clone(net), ledger: Arc::default(), settings },
-            machines: places.map(|place| Machine::new(place, &folder)).collect(),
-        })
+            machines: places.map(|place| Machine::new(place, Path::new(FOLDER))).collect(),
+        }
     }
 
     pub fn places(&self) -> Vec<Place> {

@@ -4,6 +4,9 @@
 //! must have ended when twice that time has passed since the last *answer* or the end of the last
 //! fault, because a new leader gives every lease its whole time again.
 //!
+//! Both limits allow for the [`Timers`]: the leader measures leases with its own clock, and a new leader adds
+//! its election timeout.
+//!
 //! Some leases are revoked. The answer contains the revision at which the key was deleted.
 
 use std::sync::{Arc, Mutex};
@@ -26,30 +29,38 @@ use tonic::transport::Channel;
 
 use crate::history::{History, Response};
 use crate::net::lock;
+use crate::timers::Timers;
 use crate::watchers::Goal;
 
 const ANSWER: Duration = Duration::from_secs(3);
 /// One lease in this many is revoked.
 const REVOKED: u32 = 3;
 
-/// The time since which machines and network have had no fault.
+/// The time since which machines and network have had no fault, and the timers that apply even then.
 #[derive(Default)]
-pub struct Calm(Mutex<Option<Instant>>);
+pub struct Calm {
+    since: Mutex<Option<Instant>>,
+    timers: Timers,
+}
 
 impl Calm {
+    pub fn new(timers: &Timers) -> Calm {
+        Calm { since: Mutex::default(), timers: timers.clone() }
+    }
+
     /// Reports whether there is no fault.
     pub fn is_calm(&self) -> bool {
-        lock(&self.0).is_some()
+        lock(&self.since).is_some()
     }
 
     /// Returns the time since which there has been no fault, or the current time during a fault.
     pub fn since(&self) -> Instant {
-        lock(&self.0).unwrap_or_else(Instant::now)
+        lock(&self.since).unwrap_or_else(Instant::now)
     }
 
     /// Notes the beginning or the end of a fault.
     pub fn set(&self, is_calm: bool) {
-        *lock(&self.0) = is_calm.then(Instant::now);
+        *lock(&self.since) = is_calm.then(Instant::now);
     }
 }
 
@@ -201,13 +212,14 @@ impl Holder {
     /// Waits until the key is deleted. Returns false if clients must stop before.
     async fn outlives(&mut self, held: &Held, goal: &Goal) -> Result<bool> {
         loop {
-            let latest = held.answered_at.max(self.calm.since()) + 2 * held.ttl;
+            let longest = self.calm.timers.longest(2 * held.ttl + self.calm.timers.arbiter_delay());
+            let latest = held.answered_at.max(self.calm.since()) + longest;
             let before = Instant::now();
             match self.is_there(held.key.clone()).await {
                 Some(false) => {
                     let lived = held.sent_at.elapsed();
                     ensure!(
-                        lived >= held.ttl,
+                        lived >= self.calm.timers.shortest(held.ttl),
                         "lease {:x} of {:?} ended after {lived:?}",
                         held.id,
                         held.ttl

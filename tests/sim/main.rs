@@ -5,11 +5,12 @@
 //! as for production, and one minute of simulated time takes a few seconds.
 //!
 //! ```text
-//!  seeds    starts a process for each seed
+//!  seeds    starts a process for each seed; `replay` compares two runs
 //!   └ swarm, take_over, guards   one cluster with everything, or one that follows another
 //!      ├ cluster    the machines; `checks` that they serve and agree; the `operator` of a take-over
 //!      ├ member     log on a SimDisk, store, apply, leases, watches; threads that can be killed
 //!      ├ net        streams with latency, loss and cuts
+//!      ├ timers     an arbiter, and clocks that drift
 //!      ├ faults     what goes wrong
 //!      ├ paths      the rare paths that a run has reached
 //!      ├ damage     a run of its own, in which the logs of a majority are damaged
@@ -36,10 +37,12 @@
 //!
 //! # Replays
 //!
-//! The same seed gives the same run, down to the last thread switch, on the same build and file
-//! system: two runs of one seed made the same first 300,000 choices. Runs can differ if
+//! With the same build, a seed always gives the same run, down to each thread switch, packet and write to a
+//! file. `host.c` hides the real machine, and each summary begins with a hash of these steps. Runs can differ
+//! if
 //!
-//! - the system does not let a process fix its addresses (`personality`, in some containers);
+//! - the system does not let a process fix its addresses (`personality`, in some containers), because
+//!   parking_lot hashes them to decide which thread gets a contended lock;
 //! - the build differs: one more look at the clock moves all later events by microseconds;
 //! - `KVD_SIM_LOG` selects lines of openraft. `kvd=debug` does not.
 #![allow(missing_docs)]
@@ -66,10 +69,12 @@ mod once;
 mod operator;
 mod paths;
 mod paused;
+mod replay;
 mod seeds;
 mod stores;
 mod swarm;
 mod take_over;
+mod timers;
 mod users;
 mod watchers;
 
@@ -79,6 +84,45 @@ use kvd_raft::Bug;
 #[test]
 fn clusters_survive_their_faults() -> Result<()> {
     seeds::fixed_or_fresh("one_cluster", swarm::SEEDS)
+}
+
+#[test]
+fn seeds_replay_exactly() -> Result<()> {
+    seeds::twice("one_cluster", swarm::REPLAYED_SEEDS)
+}
+
+#[test]
+fn no_input_of_the_host_reaches_a_run() -> Result<()> {
+    seeds::twice("host_inputs", &[1])
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see no_input_of_the_host_reaches_a_run"]
+fn host_inputs() -> Result<()> {
+    seeds::play(replay::play_host_inputs)
+}
+
+#[test]
+fn a_leak_of_real_randomness_is_caught() {
+    let error = seeds::twice("leaked_randomness", &[1]).expect_err("the runs differ");
+    assert!(error.to_string().contains(&format!("{} at step", replay::DIFFERENT)), "{error:#}");
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_leak_of_real_randomness_is_caught"]
+fn leaked_randomness() -> Result<()> {
+    seeds::play(replay::play_leak)
+}
+
+#[test]
+fn a_machine_measures_and_sleeps_by_its_own_clock() -> Result<()> {
+    seeds::all("drifting_clock", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_machine_measures_and_sleeps_by_its_own_clock"]
+fn drifting_clock() -> Result<()> {
+    seeds::play(timers::play)
 }
 
 #[test]

@@ -31,13 +31,14 @@ use crate::dialer::{CLIENT_PORTS, SimDialer, peer_url};
 use crate::ledger::Ledger;
 use crate::logs::{self, Ids, Tear};
 use crate::net::{Card, Listener, Net, Place, lock};
+use crate::timers::Timers;
 use crate::{control, operator, users};
 
 /// Offset of the ports for the [`operator`].
 pub const OPERATOR_PORTS: Place = 3_000;
 /// Time between two scrubs. A scrub or a comparison that finds something in any run ends its member.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
-/// The election timeout.
+/// The election timeout of all members but an arbiter.
 pub const ELECTION: Duration = Duration::from_secs(1);
 /// Usual size of a log's files.
 const SEGMENT_BYTES: u64 = 1 << 18;
@@ -63,6 +64,7 @@ pub struct Settings {
     pub has_autopilot: bool,
     /// The threads of a member's runtime. `kvd` has one for consensus, and two on a large machine.
     pub threads: usize,
+    pub timers: Timers,
 }
 
 impl Default for Settings {
@@ -83,6 +85,7 @@ impl Default for Settings {
             is_standby: false,
             has_autopilot: false,
             threads: 2,
+            timers: Timers::default(),
         }
     }
 }
@@ -185,6 +188,7 @@ impl Machine {
     /// Errors: no thread can be created.
     pub fn start(&mut self, world: &World, first: &[Place]) -> Result<()> {
         self.set_reserve(RESERVE_BYTES)?;
+        control::set_drift(self.number, world.settings.timers.drift(self.number))?;
         let member = control::next_member();
         control::enter(member, self.number)?;
         let started = self.spawn(world, first, member);
@@ -250,8 +254,8 @@ impl Machine {
             rejoins_by_itself: false,
             force_new_cluster: self.forces_new_cluster,
             force_bump_revision: 0,
-            heartbeat_interval: ELECTION / 10,
-            election_timeout: ELECTION,
+            heartbeat_interval: settings.timers.heartbeat,
+            election_timeout: settings.timers.election(self.number),
             pre_vote: true,
             snapshot_count: settings.snapshot_count,
             catchup_entries: settings.catchup_entries,
@@ -324,13 +328,15 @@ impl Machine {
 
     /// Returns the health conditions, or `None` if the member does not serve. It must not be paused.
     pub fn conditions(&self) -> Option<Vec<Condition>> {
-        Some(self.process.as_ref()?.report.member.get()?.conditions())
+        let member = self.process.as_ref()?.report.member.get()?;
+        Some(control::with_clocks_of(self.number, || member.conditions()))
     }
 
     /// Returns the reason with which `/readyz` fails before it reads, if any. The member must not be paused.
     pub fn unready_reason(&self) -> Result<Option<String>> {
         let member = self.process.as_ref().and_then(|it| it.report.member.get());
-        Ok(member.context("it does not serve")?.unready_reason())
+        let member = member.context("it does not serve")?;
+        Ok(control::with_clocks_of(self.number, || member.unready_reason()))
     }
 
     /// Reports whether a snapshot is arriving. The member must not be paused.

@@ -23,6 +23,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::control::{self, exact_now};
+
 /// Bytes that a stream holds before its writer waits.
 const WINDOW: usize = 1 << 20;
 /// Bytes after which a stream counts as the transfer of a store.
@@ -78,7 +80,9 @@ impl Card {
     pub fn start() -> io::Result<Arc<Card>> {
         let card = Arc::new(Card::default());
         let running = Arc::clone(&card);
-        std::thread::Builder::new().name("card".into()).spawn(move || running.run())?;
+        std::thread::Builder::new()
+            .name("card".into())
+            .spawn(move || control::with_clocks_of(0, || running.run()))?;
         Ok(card)
     }
 
@@ -94,6 +98,7 @@ impl Card {
         }
     }
 
+    /// Requires the exact clocks.
     fn run(&self) {
         let mut due = lock(&self.due);
         loop {
@@ -145,7 +150,7 @@ enum Packet {
 impl Stream {
     fn send(&self, net: &Net, packet: Packet) {
         // Reading the clock may switch threads, and a member that is then killed must not hold a lock.
-        let now = Instant::now();
+        let now = exact_now();
         let mut flow = lock(&self.flow);
         let last = flow.packets.back().map(|(at, _)| *at);
         let at = match last {
@@ -178,7 +183,7 @@ impl Stream {
     }
 
     fn read(&self, context: &Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let now = Instant::now();
+        let now = exact_now();
         let mut flow = lock(&self.flow);
         let mut took = false;
         while buffer.remaining() > 0 && !flow.broken {
@@ -239,6 +244,7 @@ impl Stream {
         if is_transfer && lock(&net.state).fragile.remove(&self.pair.1) {
             self.send(net, Packet::Reset);
         }
+        control::note_packet(bytes);
         self.send(net, Packet::Data(Bytes::copy_from_slice(bytes)));
         Poll::Ready(Ok(bytes.len()))
     }
@@ -318,7 +324,7 @@ impl Listener {
         waiting.0.push_back(socket);
         let waker = waiting.1.take();
         drop(waiting);
-        let now = Instant::now();
+        let now = exact_now();
         waker.into_iter().for_each(|waker| self.card.wake_at(now, waker));
     }
 }
@@ -397,7 +403,7 @@ impl Net {
 
     /// Changes the link of one direction. The end of a cut delivers the packets that it held up.
     pub fn set(&self, pair: (Place, Place), link: Link) {
-        let now = Instant::now();
+        let now = exact_now();
         let mut state = lock(&self.state);
         let before = state.links.insert(pair, link);
         let Some(since) = before.and_then(|before| before.cut) else {
@@ -453,7 +459,7 @@ impl Net {
         (from, to): (Place, Place),
         card: Arc<Card>,
     ) -> io::Result<Socket> {
-        let begun = Instant::now();
+        let begun = exact_now();
         let there = self.arrival((from, to), begun);
         let back = self.arrival((to, from), begun);
         let link = lock(&self.state).links.get(&(from, to)).copied();

@@ -45,6 +45,7 @@ pub const RESUMED_WRITES: &str = "writes after a transient event under lasting f
 pub const EXCUSED_MAJORITY: &str = "majority that may wait";
 pub const SECOND_CHANGE: &str = "change while a vote is pending";
 pub const SWAPPED_MAJORITY: &str = "majority that shares one member with the last";
+pub const LEADING_ARBITER: &str = "arbiter that leads";
 pub const STANDBY: &str = "standby with all data";
 
 static REACHED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -70,6 +71,7 @@ pub fn report(events: &[String], summaries: &[String]) {
         EXCUSED_MAJORITY,
         SECOND_CHANGE,
         SWAPPED_MAJORITY,
+        LEADING_ARBITER,
         STANDBY,
     ]) {
         println!("{:6} {name}", count(name, summaries));

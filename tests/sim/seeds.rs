@@ -1,22 +1,46 @@
 //! Runs many seeds, each in a process of its own under the simulated clock.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Read;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kvd_base::seed::env_number;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::net::lock;
-use crate::{paths, swarm};
+use crate::{paths, replay, swarm};
 
-const CLOCK: &str = include_str!("clock.c");
-/// Longest real time for a run. It takes seconds on an idle machine, so a longer one hangs.
+const CLOCK: &str = concat!(include_str!("clock.c"), include_str!("host.c"));
+/// A run hangs if its list of steps does not grow for this long. A busy machine only slows it down.
 const DEADLINE: Duration = Duration::from_secs(600);
+
+/// How often each seed runs.
+#[derive(Clone, Copy, PartialEq)]
+enum Runs {
+    Once,
+    /// The seed also fails if its two runs differ.
+    Twice,
+}
+
+impl Runs {
+    fn from_environment() -> Runs {
+        if env_number("KVD_SIM_TWICE").is_some_and(|it| it > 0) { Runs::Twice } else { Runs::Once }
+    }
+}
+
+/// The result of one process.
+struct Outcome {
+    /// The summary, or the output of a run that has failed.
+    summary: Result<String>,
+    /// The file `steps` of `clock.c`.
+    steps: String,
+}
 
 /// Plays the seed of this process, and ends the process.
 ///
@@ -43,7 +67,14 @@ pub fn all(test: &str, usual_count: u64) -> Result<()> {
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
         (None, None) => (1..=usual_count).collect(),
     };
-    run_seeds(test, &seeds, |_| Ok(()))
+    run_seeds(test, &seeds, Runs::from_environment(), |_| Ok(()))
+}
+
+/// Runs the ignored `test` twice with each of the `seeds`.
+///
+/// Errors: a seed has failed, or its runs differ.
+pub fn twice(test: &str, seeds: &[u64]) -> Result<()> {
+    run_seeds(test, seeds, Runs::Twice, |_| Ok(()))
 }
 
 /// Runs the ignored `test` with the `fixed` seeds, or those of the environment, and reports what they have
@@ -59,7 +90,7 @@ pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
         }
         (None, None) => fixed.to_vec(),
     };
-    run_seeds(test, &seeds, |summaries| {
+    run_seeds(test, &seeds, Runs::from_environment(), |summaries| {
         let mut events = swarm::event_names();
         paths::report(&events, summaries);
         events.retain(|name| paths::count(name, summaries) == 0);
@@ -73,6 +104,7 @@ pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
 fn run_seeds(
     test: &str,
     seeds: &[u64],
+    runs: Runs,
     report: impl FnOnce(&[String]) -> Result<()>,
 ) -> Result<()> {
     ensure!(!seeds.is_empty(), "0 seeds test nothing: ask for 1 or more");
@@ -86,7 +118,7 @@ fn run_seeds(
             scope.spawn(|| {
                 while let Some(seed) = { lock(&left).next() } {
                     let begun = Instant::now();
-                    let result = one(test, &clock, *seed, &folder.path().join(seed.to_string()));
+                    let result = run_seed(test, &clock, *seed, runs);
                     let took = begun.elapsed().as_secs_f64();
                     match result {
                         Ok(summary) => {
@@ -95,7 +127,7 @@ fn run_seeds(
                         }
                         Err(error) => {
                             println!("{test}, seed {seed}: {took:.1} s, FAILED\n{error:#}");
-                            lock(&failed).push(*seed);
+                            lock(&failed).push((*seed, error));
                         }
                     }
                 }
@@ -103,35 +135,70 @@ fn run_seeds(
         }
     });
     let reported = report(&lock(&summaries));
-    let failed = lock(&failed);
-    ensure!(
-        failed.is_empty(),
-        "{} of {} seeds failed; replay one: make sim TEST={} SEED={}",
-        failed.len(),
+    let mut failed = lock(&failed);
+    let count = failed.len();
+    let Some((seed, error)) = failed.pop() else {
+        return reported;
+    };
+    let name = std::thread::current().name().unwrap_or_default().to_owned();
+    bail!(
+        "{count} of {} seeds failed; replay one: make sim TEST={name} SEED={seed}\n{}",
         seeds.len(),
-        std::thread::current().name().unwrap_or_default(),
-        failed[0]
-    );
-    reported
+        error.to_string().lines().next().unwrap_or_default()
+    )
 }
 
-/// Runs one seed in a process of its own and returns the summary of the run.
+/// Runs one seed, and returns its summary with the hash of its steps.
 ///
-/// Errors: the output of the run, if it failed.
-fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
-    std::fs::create_dir(folder)?;
-    let mut child = Command::new(std::env::current_exe()?)
+/// Errors: the output of the run if it has failed, or the difference between its runs.
+fn run_seed(test: &str, clock: &Path, seed: u64, runs: Runs) -> Result<String> {
+    let first = run_process(test, clock, seed)?;
+    if runs == Runs::Twice {
+        let second = run_process(test, clock, seed)?;
+        if let Err(difference) = replay::compare(&first.steps, &second.steps) {
+            let failure = first.summary.and(second.summary).err();
+            bail!("{difference}{}", failure.map_or(String::new(), |it| format!("\n{it:#}")));
+        }
+        let [first, second] = [&first, &second].map(|it| it.summary.as_ref().ok());
+        ensure!(first == second, "{}: {first:?} and {second:?}", replay::DIFFERENT);
+    }
+    let mut hasher = DefaultHasher::new();
+    first.steps.hash(&mut hasher);
+    let hash = format!("hash {:016x}", hasher.finish());
+    Ok(format!("{hash}, {}", first.summary.context(hash.clone())?))
+}
+
+/// Runs one seed in a process and a folder of its own.
+fn run_process(test: &str, clock: &Path, seed: u64) -> Result<Outcome> {
+    let folder = tempfile::tempdir()?;
+    std::fs::copy(clock, folder.path().join("clock.so"))?;
+    // The arguments and the environment decide the addresses in the stack and the heap, so they are fixed.
+    let child = Command::new(std::env::current_exe()?)
+        .arg0("sim")
         .args([test, "--exact", "--ignored", "--nocapture", "--test-threads=1"])
+        .current_dir(&folder)
+        .env_clear()
         // Without a path, sled cannot run the system's `sync`.
-        .env("PATH", folder)
-        .env("RUST_LIB_BACKTRACE", "0")
-        .env("LD_PRELOAD", clock)
+        .env("PATH", ".")
+        .env("LD_PRELOAD", "./clock.so")
+        // AWS-LC would mix the processor's RDRAND into its random bytes.
+        .env("OPENSSL_ia32cap", "~0x4000000000000000")
         .env("KVD_SEED", seed.to_string())
-        .env("KVD_SIM_FOLDER", folder)
+        .envs(std::env::var_os("KVD_SIM_LOG").map(|filter| ("KVD_SIM_LOG", filter)))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
+    let steps_file = folder.path().join("steps");
+    let summary = await_summary(child, &steps_file);
+    let steps = std::fs::read_to_string(steps_file);
+    let steps = steps.with_context(|| format!("it has no steps: {summary:?}"))?;
+    folder.close()?;
+    Ok(Outcome { summary, steps })
+}
+
+/// Errors: the output of the run, if it failed.
+fn await_summary(mut child: Child, steps_file: &Path) -> Result<String> {
     let mut stdout = child.stdout.take();
     let mut stderr = child.stderr.take();
     let text = |pipe: &mut dyn Read| {
@@ -143,24 +210,30 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
     let (output, errors, status) = std::thread::scope(|scope| {
         let output = scope.spawn(|| stdout.as_mut().map_or(String::new(), |pipe| text(pipe)));
         let errors = scope.spawn(|| stderr.as_mut().map_or(String::new(), |pipe| text(pipe)));
-        let begun = Instant::now();
+        let mut steps_length = 0;
+        let mut grown_at = Instant::now();
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break Some(status);
             }
-            if begun.elapsed() > DEADLINE {
+            // The process creates the file, so it is missing at first.
+            let length = steps_file.metadata().map_or(0, |it| it.len());
+            if length > steps_length {
+                steps_length = length;
+                grown_at = Instant::now();
+            }
+            if grown_at.elapsed() > DEADLINE {
                 child.kill()?;
                 child.wait()?;
                 break None;
             }
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(50));
         };
         let output_of = |thread: std::thread::ScopedJoinHandle<'_, String>| {
             thread.join().unwrap_or_else(|_| "its output is lost".to_owned())
         };
         anyhow::Ok((output_of(output), output_of(errors), status))
     })?;
-    std::fs::remove_dir_all(folder)?;
     let status = status.with_context(|| format!("it hangs\n{errors}"))?;
     ensure!(status.success(), "{status}\n{output}{errors}");
     // The name of the test may stand before the summary.

@@ -11,16 +11,23 @@ use super::liveness::is_configured;
 use super::run::{MACHINES, Run, place};
 use crate::faults::Effect;
 
-/// A member that has named a leader for this long must have applied what was committed this long ago.
-pub const LAG_MAX: Duration = Duration::from_secs(10);
+/// The value of [`Run::lag_max`] if all members have the same election timeout.
+const LAG_MAX: Duration = Duration::from_secs(10);
 
 /// The indexes that each machine has yet to apply, each with the time at which it was known to be committed.
 pub type Backlogs = BTreeMap<usize, VecDeque<(LogIndex, Instant)>>;
 
 impl Run {
+    /// A member that has named a leader for this long must have applied what was committed this long ago.
+    pub fn lag_max(&self) -> Duration {
+        // A member names a silent leader for 2 election timeouts, and keeps a silent connection for 2.5.
+        LAG_MAX + self.plan.settings.timers.arbiter_delay() * 5 / 2
+    }
+
     /// Errors: a member lags without an excuse.
     pub fn check_freshness(&mut self) -> Result<()> {
         let now = Instant::now();
+        let lag_max = self.lag_max();
         let committed = self.cluster.world.ledger.applied_index();
         for one in 0..MACHINES {
             let status = self.cluster.machines[one].status();
@@ -33,8 +40,8 @@ impl Run {
             backlog.retain(|(index, _)| *index > status.applied_index);
             if let Some((index, since)) = backlog.front() {
                 ensure!(
-                    now - *since < LAG_MAX,
-                    "m{} has named a leader for {LAG_MAX:?} without applying entry {index}",
+                    now - *since < lag_max,
+                    "m{} has named a leader for {lag_max:?} without applying entry {index}",
                     place(one)
                 );
             }

@@ -21,5 +21,5 @@ mod run;
 mod standby;
 mod verdict;
 
-pub use plan::{SEEDS, event_names};
+pub use plan::{REPLAYED_SEEDS, SEEDS, event_names};
 pub use run::play;

@@ -9,8 +9,10 @@ use rand::{Rng, SeedableRng};
 
 use super::actions::Action;
 use super::harm::Harm;
+use super::run::{MACHINES, place};
 use crate::faults::Kind;
 use crate::member::{ELECTION, Settings};
+use crate::timers::Timers;
 
 /// The seeds of CI. Add each seed that has found a fault. A further draw belongs after the others, so that
 /// these keep their events.
@@ -18,6 +20,8 @@ pub const SEEDS: &[u64] = &[
     43, 73, 107, 154, 229, 231, 304, 1001, 1002, 1003, 1004, 1012, 2018, 3005, 10003, 10005, 10121,
     10127, 10234, 10259, 10401, 30233, 41105,
 ];
+/// The seeds that CI runs twice: short ones that have both engines and a backup.
+pub const REPLAYED_SEEDS: &[u64] = &[43, 107, 10259];
 /// Number of events in a run.
 const EVENTS: usize = 24;
 /// The quota of a run that fills its store.
@@ -146,6 +150,22 @@ impl Plan {
             self.events.insert(position, Event::Action(Action::Revoke));
         }
         self.settings.threads = pick(random, &[1, 1, 1, 2]);
+        self.settings.timers = self.draw_timers(random);
+    }
+
+    fn draw_timers(&self, random: &mut StdRng) -> Timers {
+        let drift_max = pick(random, &[0, 500, 10_000, 100_000]);
+        let drifts =
+            (0..MACHINES).map(|one| (place(one), random.random_range(-drift_max..=drift_max)));
+        let drifts = drifts.collect();
+        let arbiter =
+            (place(random.random_range(0..self.voters)), ELECTION * pick(random, &[2, 5, 5]));
+        Timers {
+            drifts,
+            arbiter: (self.voters >= 3 && random.random_ratio(1, 3)).then_some(arbiter),
+            // The last is the longest that the flags allow.
+            heartbeat: ELECTION / pick(random, &[10, 10, 5]),
+        }
     }
 }
 
@@ -171,19 +191,25 @@ fn draw_settings(random: &mut StdRng) -> Settings {
 
 #[test]
 fn the_fixed_seeds_have_every_size_engine_and_feature() {
-    let plans =
-        Vec::from_iter(SEEDS.iter().map(|seed| Plan::draw(&mut StdRng::seed_from_u64(*seed))));
+    let draw = |seed: &u64| Plan::draw(&mut StdRng::seed_from_u64(*seed));
+    let plans = Vec::from_iter(SEEDS.iter().map(draw));
+    let replayed = Vec::from_iter(REPLAYED_SEEDS.iter().map(draw));
     for voters in 1..=5 {
         assert!(plans.iter().any(|it| it.voters == voters), "{voters}");
     }
     for engine in [EngineKind::Redb, EngineKind::Sled] {
-        assert!(plans.iter().any(|it| it.settings.store.engine == engine), "{engine}");
+        assert!(replayed.iter().any(|it| it.settings.store.engine == engine), "{engine}");
     }
-    assert!(plans.iter().any(|it| it.settings.store.is_backed_up));
+    assert!(replayed.iter().any(|it| it.settings.store.is_backed_up));
+    assert!(REPLAYED_SEEDS.iter().all(|seed| SEEDS.contains(seed)));
     assert!(plans.iter().any(|it| it.has_learner));
     assert!(plans.iter().any(|it| it.founders < it.voters));
     assert!(plans.iter().any(|it| it.has_auth));
     assert!(plans.iter().any(|it| it.has_standby));
     assert!(plans.iter().any(|it| it.settings.has_autopilot));
     assert!(plans.iter().any(|it| it.forces_new_cluster));
+    let timers = Vec::from_iter(plans.iter().map(|it| &it.settings.timers));
+    assert!(timers.iter().any(|it| it.arbiter.is_some()));
+    assert!(timers.iter().any(|it| it.heartbeat > Timers::default().heartbeat));
+    assert!(timers.iter().any(|it| it.drifts.values().any(|ppm| *ppm > 50_000)));
 }

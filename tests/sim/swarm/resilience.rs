@@ -8,7 +8,6 @@ use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 
 use super::actions::Action;
-use super::freshness::LAG_MAX;
 use super::liveness::{BOUND, is_configured};
 use super::plan::Event;
 use super::run::{FOR_GOOD, Run};
@@ -56,7 +55,7 @@ impl Run {
     /// Errors: writes do not resume, or a member stops receiving them unawares.
     pub async fn survive(&mut self, event: Event, victim: usize) -> Result<()> {
         self.begin(event, victim, 4 * ELECTION).await?;
-        self.during(sleep(LAG_MAX + ELECTION)).await?;
+        self.during(sleep(self.lag_max() + ELECTION)).await?;
         let mut running = self.voters();
         running.retain(|one| self.cluster.machines[*one].is_on());
         if self.accepts_writes(&self.voters(), BOUND).await? {

@@ -1,6 +1,6 @@
 //! The continuous backup of a run. Its folder has the disk faults of the member that uses it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -14,7 +14,7 @@ use crate::member::Settings;
 
 /// Errors: the folder cannot be made.
 pub fn backup_settings() -> Result<kvd_archiver::Settings> {
-    let folder = cluster::folder()?.join("backup");
+    let folder = Path::new(cluster::FOLDER).join("backup");
     std::fs::create_dir(&folder)?;
     let to = Location::parse(&format!("file://{}", folder.display()))?;
     Ok(kvd_archiver::Settings {
@@ -54,7 +54,7 @@ impl Run {
         let place = place(RESTORED);
         let store = kvd_mvcc::Options { is_backed_up: false, ..self.plan.settings.store.clone() };
         let settings = Settings { store, ..Settings::default() };
-        let mut restored = Cluster::new(&net, place..=place, settings)?;
+        let mut restored = Cluster::new(&net, place..=place, settings);
         let machine = &mut restored.machines[0];
         self.until("a restore", async |_| {
             Ok(machine.recover(&restored.world, recovery.clone()).await)

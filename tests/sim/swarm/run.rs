@@ -27,6 +27,7 @@ use crate::faults::{self, Effect, Fault, Kind, Lasting};
 use crate::history::History;
 use crate::leases::Calm;
 use crate::ledger::Ledger;
+use crate::member::ELECTION;
 use crate::net::{Card, Link, Net, Place, lock};
 use crate::paths;
 
@@ -74,9 +75,8 @@ pub async fn play(mut random: StdRng) -> Result<String> {
     eprintln!("{plan:?}");
     let mut run = Run::start(plan, random)?;
     let of_clients = run.play().await.inspect_err(|_| run.print_members())?;
-    // Two runs that differ at all hardly end in the same microsecond.
     Ok(format!(
-        "{:?}, {}, {of_clients}, {}",
+        "{:.0?}, {}, {of_clients}, {}",
         begun.elapsed(),
         run.cluster.check_logs()?,
         paths::reached()
@@ -107,7 +107,7 @@ fn record_panics(ledger: Arc<Ledger>) {
 impl Run {
     pub fn start(plan: Plan, mut random: StdRng) -> Result<Run> {
         let net = Net::new(random.random());
-        let mut cluster = Cluster::new(&net, 1..=MACHINES as Place, plan.settings.clone())?;
+        let mut cluster = Cluster::new(&net, 1..=MACHINES as Place, plan.settings.clone());
         if plan.settings.store.is_backed_up {
             cluster.world.settings.backup = Some(backup_settings()?);
         }
@@ -152,7 +152,7 @@ impl Run {
             self.act(Action::AddLearner, 0);
         }
         let ways = Vec::from_iter((0..self.plan.voters.max(3)).map(|it| self.way_to_voter(it)));
-        let calm = Arc::<Calm>::default();
+        let calm = Arc::new(Calm::new(&self.plan.settings.timers));
         let load = 1 + usize::from(self.random.random_ratio(1, 4));
         let clients =
             Clients::start(&ways, &mut self.random, Arc::clone(&self.history), &calm, load);
@@ -312,6 +312,10 @@ impl Run {
         let has_changed = lock(&self.unsure).len() < open;
         if has_changed && members.iter().any(|one| self.is_in_doubt(*one)) {
             paths::reach(paths::DOUBT_IN_CHANGE);
+        }
+        let timers = &self.plan.settings.timers;
+        if self.cluster.leader().is_some_and(|one| timers.election(place(one)) > ELECTION) {
+            paths::reach(paths::LEADING_ARBITER);
         }
         self.check_freshness()
     }

@@ -20,7 +20,7 @@ impl Run {
         let settings =
             Settings { followed: self.cluster.places(), is_standby: true, ..Settings::default() };
         let place = place(STANDBY);
-        let mut standby = Cluster::new(&self.cluster.world.net, place..=place, settings)?;
+        let mut standby = Cluster::new(&self.cluster.world.net, place..=place, settings);
         standby.machines[0].start(&standby.world, &[place])?;
         self.standby = Some(standby);
         Ok(())
