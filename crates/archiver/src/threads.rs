@@ -27,8 +27,7 @@ impl Threads {
             .on_thread_start(move || {
                 // Each thread keeps this closure, and so the lock.
                 let _running = &running;
-                // On Linux this is for the calling thread alone.
-                if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+                if let Err(error) = kvd_os::set_thread_niceness(NICENESS) {
                     tracing::debug!(%error, "cannot lower the priority of the backup threads");
                 }
             })

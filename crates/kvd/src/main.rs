@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     // The allocator asks for huge pages, but a small store uses little of each: 50 MiB more
     // resident memory, and more time to clear it. If the kernel cannot turn them off, only memory
     // is lost.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    let _ = kvd_os::disable_huge_pages();
     if let Err(error) = repair::import_settings() {
         logging::print_fatal(&format!(
             "kvd cannot read its settings after restarting: {error}; start it again to repair \

@@ -11,7 +11,6 @@
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -205,7 +204,7 @@ impl Systemd {
 
 fn send(name: &OsStr, message: &str) -> io::Result<()> {
     let address = match name.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => kvd_os::abstract_socket(name)?,
         None => SocketAddr::from_pathname(name)?,
     };
     let socket = UnixDatagram::unbound()?;

@@ -7,14 +7,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Signals that end a process by default, but that Go's runtime ignores. Scripts send them to etcd, and
 /// a member must not end where etcd runs on.
-const IGNORED: [Number; 9] = [
+const IGNORED: [Number; 8] = [
     Number::USR1,
     Number::USR2,
     Number::ALARM,
     Number::VTALARM,
     Number::PROF,
     Number::IO,
-    Number::POWER,
     Number::XCPU,
     // A write beyond the limit for files fails instead.
     Number::XFSZ,
@@ -27,12 +26,12 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Starts to catch the signals, and ignores [`IGNORED`] from then on. Must be called inside a
-    /// runtime.
+    /// Starts to catch the signals, and ignores [`IGNORED`] and `SIGPWR` from then on. Must be called
+    /// inside a runtime.
     ///
     /// Fails if the handlers cannot be registered.
     pub fn catch() -> io::Result<Signals> {
-        for ignored in IGNORED {
+        for ignored in IGNORED.into_iter().chain(kvd_os::POWER_SIGNAL) {
             // The handler stays when this is dropped.
             drop(signal(SignalKind::from_raw(ignored.as_raw()))?);
         }

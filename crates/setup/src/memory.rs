@@ -10,9 +10,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use kvd_member::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
-use rustix::mm::{MlockAllFlags, mlockall};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::thread::{CapabilitySet, capabilities};
 use tracing::warn;
 
 /// Part of the memory that is for applied writes which wait for the disk.
@@ -35,10 +32,13 @@ pub fn usual_limit() -> u64 {
     available() / 100 * MEMORY_PERCENT
 }
 
-/// Returns the memory of the container or the machine, in bytes.
+/// Returns the memory of the container or the machine in bytes, or `u64::MAX` if it is unknown.
 pub fn available() -> u64 {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let machine = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let Some(procfs) = kvd_os::procfs() else {
+        return u64::MAX;
+    };
+    let groups = fs::read_to_string(procfs.join("self/cgroup")).unwrap_or_default();
+    let machine = fs::read_to_string(procfs.join("meminfo")).unwrap_or_default();
     group_limit(&groups, Path::new("/sys/fs/cgroup")).min(total(&machine).unwrap_or(u64::MAX))
 }
 
@@ -106,20 +106,13 @@ fn group_limit(groups: &str, root: &Path) -> u64 {
 ///
 /// Fails if the limit is below the memory that the process needs, or the kernel refuses.
 pub fn lock() -> Result<()> {
-    let is_capable =
-        capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
-    let limit = getrlimit(Resource::Memlock);
-    if !is_capable && let Some(bytes) = limit.maximum {
+    if let Some(bytes) = kvd_os::lockable_bytes() {
         bail!(
             "--memory-mlock: the process may lock only {bytes} bytes of memory: lift the limit \
              (ulimit -l unlimited, LimitMEMLOCK=infinity) or grant CAP_IPC_LOCK"
         );
     }
-    let raised = Rlimit { current: limit.maximum, ..limit };
-    let all = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    setrlimit(Resource::Memlock, raised)
-        .and_then(|()| mlockall(all))
-        .context("--memory-mlock: locking the memory failed")
+    kvd_os::lock_memory().context("--memory-mlock: locking the memory failed")
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 //! The process replaces itself and keeps its ID, so it needs no supervisor. It does not only open the member
 //! again, because an engine that has met damage may hold locks, threads and memory for ever.
 //!
-//! The new process gets the [files of the settings](settings_file) as its standard input. That is a file in
-//! memory, so keys reach neither a disk nor the environment.
+//! The new process gets the [files of the settings](settings_file) as its standard input. On Linux that is a
+//! file in memory, so keys reach neither a disk nor the environment.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -20,7 +20,6 @@ use kvd_gateway::Waiting;
 use kvd_member::cluster::damage::repair;
 use kvd_server::Config;
 use kvd_telemetry::metrics::Metrics;
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::auto::early::{BootstrapServer, Ports};
 
@@ -82,7 +81,7 @@ pub fn restart() -> io::Error {
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
-    if let Ok(name) = rustix::thread::name() {
+    if let Some(name) = kvd_os::thread_name() {
         command.env(NAME, OsStr::from_bytes(name.as_bytes()));
     }
     match export_settings() {
@@ -92,7 +91,7 @@ pub fn restart() -> io::Error {
 }
 
 fn export_settings() -> io::Result<File> {
-    let mut file = File::from(memfd_create("kvd-settings", MemfdFlags::CLOEXEC)?);
+    let mut file = kvd_os::anonymous_file("kvd-settings")?;
     file.write_all(&settings_file::export())?;
     file.rewind()?;
     Ok(file)
@@ -106,7 +105,7 @@ pub fn import_settings() -> io::Result<()> {
         return Ok(());
     }
     if let Some(name) = std::env::var_os(NAME) {
-        rustix::thread::set_name(&CString::new(name.into_vec())?)?;
+        kvd_os::set_thread_name(&CString::new(name.into_vec())?)?;
     }
     let mut exported = Vec::new();
     io::stdin().read_to_end(&mut exported)?;

@@ -127,7 +127,7 @@ impl Signals {
 
 /// Returns the mask of the signals that this process ignores, in which signal 1 is the lowest bit.
 fn ignored_signals() -> Option<u128> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let status = fs::read_to_string(kvd_os::procfs()?.join("self/status")).ok()?;
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     u128::from_str_radix(mask.trim(), 16).ok()
 }

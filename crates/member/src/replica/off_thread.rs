@@ -37,8 +37,7 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     let threads = tokio::runtime::Builder::new_current_thread()
         .thread_name("long-reads")
         .on_thread_start(|| {
-            // On Linux, this affects only the calling thread.
-            if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+            if let Err(error) = kvd_os::set_thread_niceness(NICENESS) {
                 tracing::debug!(%error, "cannot lower the CPU priority of the threads for long reads");
             }
         })

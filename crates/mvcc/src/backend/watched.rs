@@ -47,7 +47,8 @@ impl Worker {
         thread::Builder::new()
             .name("mvcc-engine".into())
             .spawn(move || {
-                let _caller_waits = sender.send(fs::canonicalize("/proc/thread-self").ok());
+                let task = kvd_os::procfs().map(|procfs| procfs.join("thread-self"));
+                let _caller_waits = sender.send(task.and_then(|link| link.canonicalize().ok()));
                 queue.into_iter().for_each(|job| job());
             })
             .map_err(|error| Error::io("thread mvcc-engine", error))?;

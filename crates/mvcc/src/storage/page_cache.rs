@@ -4,11 +4,8 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-
-use rustix::fs::{Advice, fadvise};
 
 use crate::backend::read_error;
 use crate::error::{Error, Result};
@@ -62,5 +59,5 @@ fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
 pub(crate) fn evict(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let start = offset - offset % PIECE_BYTES;
     let length = (offset + length).next_multiple_of(PIECE_BYTES) - start;
-    Ok(fadvise(file, start, NonZeroU64::new(length), Advice::DontNeed)?)
+    kvd_os::evict(file, start, length)
 }

@@ -36,15 +36,15 @@ pub struct TooLow {
 /// One permit for each connection that may be open.
 pub type Connections = Arc<Semaphore>;
 
-/// Raises the soft limit of descriptors to the hard one. Returns a permit for each client connection that it
-/// allows.
+/// Raises the soft limit of descriptors as far as possible. Returns a permit for each client connection that
+/// it allows.
 ///
 /// Fails if the limit leaves nothing for connections.
 pub fn connections() -> Result<Connections, TooLow> {
     let limit = getrlimit(Resource::Nofile);
-    let highest = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let highest = Rlimit { current: kvd_os::open_files_max(), ..limit };
     let raised = setrlimit(Resource::Nofile, highest).is_ok();
-    let limit = if raised { limit.maximum } else { limit.current }.unwrap_or(u64::MAX);
+    let limit = if raised { highest.current } else { limit.current }.unwrap_or(u64::MAX);
     let left = limit.checked_sub(RESERVED).filter(|left| *left > 0).ok_or(TooLow { limit })?;
     let permits = usize::try_from(left - (left / 8).min(SEGMENTS))
         .unwrap_or(usize::MAX)

@@ -39,11 +39,12 @@ pub struct ProcessStats {
 impl ProcessStats {
     /// Reads the current numbers. A number that cannot be read is 0.
     pub fn read() -> ProcessStats {
-        let status = read("/proc/self/status");
-        let stat = read("/proc/self/stat");
-        let uptime = read("/proc/stat");
+        let status = read("self/status");
+        let stat = read("self/stat");
+        let uptime = read("stat");
+        let listing = kvd_os::procfs().and_then(|procfs| fs::read_dir(procfs.join("self/fd")).ok());
         // The listing itself takes one descriptor.
-        let open_fds = fs::read_dir("/proc/self/fd").map_or(0, |dir| dir.count().saturating_sub(1));
+        let open_fds = listing.map_or(0, |dir| dir.count().saturating_sub(1));
         ProcessStats {
             resident_bytes: kilobytes(&status, "VmRSS:"),
             private_bytes: kilobytes(&status, "RssAnon:"),
@@ -59,8 +60,8 @@ impl ProcessStats {
 
 /// Reads the CPU time of this process in seconds, and its resident memory in bytes.
 pub(super) fn usage() -> (f64, u64) {
-    let resident_bytes = kilobytes(&read("/proc/self/status"), "VmRSS:");
-    (cpu_seconds(&read("/proc/self/stat")), resident_bytes)
+    let resident_bytes = kilobytes(&read("self/status"), "VmRSS:");
+    (cpu_seconds(&read("self/stat")), resident_bytes)
 }
 
 fn cpu_seconds(stat: &str) -> f64 {
@@ -80,12 +81,15 @@ pub fn recent_private_bytes() -> u64 {
 }
 
 fn private_bytes() -> u64 {
-    kilobytes(&read("/proc/self/status"), "RssAnon:")
+    kilobytes(&read("self/status"), "RssAnon:")
 }
 
 /// Returns a file of `/proc`, or nothing if it cannot be read. Such a file has no length, so
 /// [`fs::read_to_string`] would read it in many short pieces.
-fn read(path: &str) -> String {
+fn read(name: &str) -> String {
+    let Some(path) = kvd_os::procfs().map(|procfs| procfs.join(name)) else {
+        return String::new();
+    };
     let mut text = String::with_capacity(4096);
     let read = fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text));
     read.map(|_| text).unwrap_or_default()

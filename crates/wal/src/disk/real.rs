@@ -139,18 +139,7 @@ impl DiskFile for RealFile {
         if size >= bytes {
             return Ok(());
         }
-        #[cfg(target_os = "linux")]
-        {
-            use rustix::fs::{FallocateFlags, fallocate};
-            use rustix::io::Errno;
-            match fallocate(&self.file, FallocateFlags::empty(), size, bytes - size) {
-                Ok(()) => return Ok(()),
-                // Some file systems cannot reserve space. They get a sparse file.
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
-        self.file.set_len(bytes)
+        kvd_os::grow(&self.file, size, bytes)
     }
 
     fn is_unlinked(&self) -> bool {
@@ -159,8 +148,7 @@ impl DiskFile for RealFile {
 
     fn drop_cache(&self) {
         // This is only a hint, so a refusal does no harm.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        let _ = kvd_os::evict(&self.file, 0, 0);
     }
 }
 

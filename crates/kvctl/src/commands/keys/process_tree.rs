@@ -43,8 +43,7 @@ pub(super) struct ProcessTree {
 impl ProcessTree {
     pub(super) fn spawn(command: &mut Command) -> io::Result<ProcessTree> {
         let child_exits = unix::signal(SignalKind::child())?;
-        #[cfg(target_os = "linux")]
-        if let Err(error) = rustix::process::set_child_subreaper(Some(getpid())) {
+        if let Err(error) = kvd_os::adopt_orphans() {
             notify(&format!(
                 "Warning: background processes that the command leaves behind may keep running after the \
                  lock is released, because kvctl cannot track them: {error}"
@@ -156,18 +155,21 @@ fn find_descendants(excluded: &[Process]) -> Vec<Process> {
 /// Lists the processes with their parents. Returns none if `/proc` is missing or has the IDs of another
 /// namespace.
 fn running_processes() -> Vec<(Process, Pid)> {
+    let Some(procfs) = kvd_os::procfs() else {
+        return Vec::new();
+    };
     let own_id = getpid().as_raw_nonzero().to_string();
-    if !fs::read_link("/proc/self").is_ok_and(|link| link.to_str() == Some(&own_id)) {
+    if !fs::read_link(procfs.join("self")).is_ok_and(|link| link.to_str() == Some(&own_id)) {
         return Vec::new();
     }
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let entries = fs::read_dir(procfs).into_iter().flatten().flatten();
     entries.filter_map(|entry| read_process(entry.file_name().to_str()?.parse().ok()?)).collect()
 }
 
 /// Reads a process and its parent from the file that `proc_pid_stat(5)` describes. Returns `None` if the
 /// process has ended.
 fn read_process(id: i32) -> Option<(Process, Pid)> {
-    let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
+    let stat = fs::read(kvd_os::procfs()?.join(format!("{id}/stat"))).ok()?;
     // The program's name precedes the fields, and may contain any byte.
     let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
     let mut fields = fields.split_whitespace();

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, IoSliceMut};
-use std::num::NonZeroU64;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kvd_base::disk_calls::timed;
-use rustix::fs::{Advice, FsWord, MemfdFlags, fadvise, memfd_create, statfs};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 use crate::backend::read_error;
 use crate::error::{Error, Result};
@@ -24,8 +21,6 @@ use crate::storage::page_cache::evict;
 const EXTENSION: &str = ".seg";
 /// The granularity, in bytes, at which a disk fails to read.
 const PAGE_BYTES: usize = 4096;
-/// The type of tmpfs in `statfs`.
-const TMPFS: FsWord = 0x0102_1994;
 
 pub(super) struct Folder {
     /// `None` with the in-memory engine, whose segment files are in memory too.
@@ -46,9 +41,9 @@ struct FileSystem {
 impl FileSystem {
     /// Probes the file system at `path`. `None` stands for files in memory.
     fn probe(path: Option<&Path>) -> Arc<FileSystem> {
-        let is_in_memory = match path.map(statfs) {
+        let is_in_memory = match path.map(kvd_os::is_tmpfs) {
             None => true,
-            Some(Ok(file_system)) => file_system.f_type == TMPFS,
+            Some(Ok(is_tmpfs)) => is_tmpfs,
             Some(Err(error)) => {
                 tracing::debug!(%error, "cannot determine the file system type; assuming a disk");
                 false
@@ -119,9 +114,7 @@ impl Folder {
         options.read(true).write(true).create_new(true).mode(0o600);
         let file = match self.path {
             Some(_) => timed(&path, || options.open(&path)),
-            None => {
-                memfd_create(SEGMENTS, MemfdFlags::CLOEXEC).map(File::from).map_err(io::Error::from)
-            }
+            None => kvd_os::anonymous_file(SEGMENTS),
         }
         .map_err(io_at(&path))?;
         // Hand the file to the folder's owner at once, so that an interrupted `sudo kvutl defrag` leaves no
@@ -182,10 +175,9 @@ impl SegmentFile {
     pub(super) fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let FileSystem { is_in_memory, lacks_nowait } = &*self.file_system;
         if !lacks_nowait.load(Ordering::Relaxed) {
-            let buffers = &mut [IoSliceMut::new(buffer)];
-            match preadv2(&self.file, buffers, offset, ReadWriteFlags::NOWAIT) {
-                Err(Errno::OPNOTSUPP) => lacks_nowait.store(true, Ordering::Relaxed),
-                length => return length == Ok(buffer.len()),
+            match kvd_os::read_cached(&self.file, offset, buffer) {
+                Some(is_filled) => return is_filled,
+                None => lacks_nowait.store(true, Ordering::Relaxed),
             }
         }
         *is_in_memory && self.file.read_exact_at(buffer, offset).is_ok()
@@ -193,7 +185,7 @@ impl SegmentFile {
 
     /// Asks the kernel to load these bytes into the page cache, without waiting for them.
     pub(super) fn prefetch(&self, offset: u64, length: u64) {
-        if let Err(error) = fadvise(&self.file, offset, NonZeroU64::new(length), Advice::WillNeed) {
+        if let Err(error) = kvd_os::prefetch(&self.file, offset, length) {
             tracing::trace!(%error, "cannot prefetch from a segment");
         }
     }
