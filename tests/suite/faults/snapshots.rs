@@ -1,12 +1,9 @@
-//! Clients that ask for many snapshots or hashes, stop reading, or leave.
+//! Clients that ask for many snapshots, stop reading, or leave.
 
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::future::try_join_all;
-use kvd_api::pb::etcdserverpb::{
-    CompactionRequest, HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse,
-};
+use kvd_api::pb::etcdserverpb::{CompactionRequest, PutRequest, SnapshotRequest, SnapshotResponse};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::requests;
@@ -204,24 +201,5 @@ async fn a_full_member_sends_snapshots_but_lets_none_hold_back_a_compaction() ->
     ensure!(error.to_string().contains("lacks space"), "{error}");
     let put = member.kvctl(&["put", "after", "1"])?;
     ensure!(put.status.success(), "{put:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn many_hashes_take_few_threads() -> Result<()> {
-    let cluster = Cluster::start(1, &[]).await?;
-    let member = &cluster.members[0];
-    fill(member).await?;
-    let tasks = format!("/proc/{}/task", member.pid().context("it runs")?);
-    let before = fs::read_dir(&tasks)?.count();
-    let maintenance = member.maintenance().await?;
-    let hashes = (0..40).map(|_| {
-        let mut maintenance = maintenance.clone();
-        async move { maintenance.hash_kv(HashKvRequest { revision: 0 }).await }
-    });
-    try_join_all(hashes).await?;
-    // Idle threads stay for some seconds.
-    let after = fs::read_dir(&tasks)?.count();
-    ensure!(after < before + 12, "{before} threads, then {after}");
     Ok(())
 }

@@ -82,12 +82,13 @@ pub async fn read_from_disk<T: Send + 'static>(
 }
 
 async fn queue<T: Send + 'static>(
-    semaphore: &'static Arc<FairSemaphore>,
+    semaphore: &Arc<FairSemaphore>,
     threads: Handle,
     client: ClientId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    let semaphore = Arc::clone(semaphore);
     // Use a separate task, because the caller is not polled while its client does not read. It would be
     // granted a permit and never use it, blocking other reads.
     let mut task = AbortOnDrop(tasks::spawn(async move {
@@ -119,12 +120,9 @@ impl MemberContext {
         &self,
         scan: impl FnOnce(&Store) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let permit = self.requests.scans.acquire(ClientId::default(), 1, 1).await;
-        off_thread(&self.store, move |store| {
-            let _permit = permit;
-            scan(store)
-        })
-        .await
+        let store = self.store.clone();
+        let scans = &self.requests.scans;
+        queue(scans, Handle::current(), ClientId::default(), 0, move || scan(&store)).await
     }
 }
 
@@ -147,4 +145,65 @@ pub async fn blocking<T: Send + 'static>(
 /// Converts the panic or cancellation of a task to an internal error.
 pub fn unfinished(error: JoinError) -> Error {
     Error::Internal(format!("work on another thread did not finish: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::mpsc;
+    use std::time::{Duration, Instant};
+
+    use futures_util::{FutureExt, poll};
+
+    use super::*;
+
+    async fn until(what: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out waiting until {what}");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// This counts jobs, not threads. A job releases its permit just before its thread becomes idle, so tokio
+    /// sometimes starts a spare thread, which exits after ten idle seconds.
+    #[tokio::test]
+    async fn scans_beyond_the_limit_wait_without_a_thread() {
+        const SCANS: usize = 40;
+        const LIMIT: usize = limits::HASHES_AT_ONCE as usize;
+        let semaphore = FairSemaphore::new(limits::HASHES_AT_ONCE);
+        let client = ClientId::default();
+        let starts = Arc::new(AtomicUsize::new(0));
+        let mut releases = Vec::new();
+        let mut callers = Vec::new();
+        for _ in 0..SCANS {
+            let (release, hold) = mpsc::channel::<()>();
+            let starts = Arc::clone(&starts);
+            let scan = move || {
+                starts.fetch_add(1, Ordering::SeqCst);
+                hold.recv().expect_err("the sender is only dropped");
+                Ok(())
+            };
+            let mut caller = queue(&semaphore, Handle::current(), client, 0, scan).boxed();
+            assert!(poll!(&mut caller).is_pending());
+            releases.push(release);
+            callers.push(caller);
+        }
+        let started = || starts.load(Ordering::SeqCst);
+        until("each scan runs or waits", || started() + semaphore.waiting(client) == SCANS).await;
+        assert_eq!(started(), LIMIT);
+
+        // The callers of the running scans go away, and so does the caller of the next scan.
+        callers.drain(..=LIMIT);
+        tokio::task::yield_now().await;
+        assert_eq!(semaphore.waiting(client), SCANS - LIMIT, "a running scan lost its permit");
+
+        // The other callers are not polled, as if their clients had stopped reading.
+        drop(releases);
+        until("the other scans have started", || started() >= SCANS - 1).await;
+        for caller in callers {
+            caller.await.expect("the scan succeeds");
+        }
+        assert_eq!(started(), SCANS - 1, "a scan started without a caller");
+    }
 }
