@@ -103,7 +103,7 @@ fn check(store: &Store, flushed: u64) -> u64 {
 
 /// The child process. Does nothing unless the parent has started it.
 #[test]
-#[ignore = "started by the other tests"]
+#[ignore = "not a test: the other tests in this file run it as a child process and kill it"]
 fn child() {
     let (Ok(dir), Ok(engine)) = (std::env::var(DIR), std::env::var(ENGINE)) else {
         return;
