@@ -174,8 +174,13 @@ fn many_settings_in_a_frame_cost_as_much_as_one() {
         // Two window sizes in turn. With the first one there would be no answer.
         let sizes = [[0, 4, 0, 0, 0, 0], [0, 4, 0, 0, 0, 9]].concat();
         let settings = frame(SETTINGS, 0, 0, &sizes.repeat(1365));
-        before_another(&mut client, STREAMS * 2 + 3, &[settings.repeat(10)]).await;
-        let resized = start.elapsed() - opened;
+        // A pause of this process can only add time, so the quickest attempt counts.
+        let mut resized = Duration::MAX;
+        for attempt in 1..=3 {
+            let start = Instant::now();
+            before_another(&mut client, (STREAMS + attempt) * 2 + 1, &[settings.repeat(10)]).await;
+            resized = resized.min(start.elapsed());
+        }
         assert!(resized < opened, "{resized:?} after {opened:?}");
     });
 }

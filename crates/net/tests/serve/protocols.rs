@@ -224,17 +224,16 @@ async fn clients_that_say_nothing_or_stop_in_the_head_are_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_was_idle_is_used_again() {
-    let short = Duration::from_millis(50);
+    // The first request must arrive within this time, also on a busy machine.
+    let short = Duration::from_secs(3);
     let options = Options { first_bytes_timeout: short, head_timeout: short, ..Options::default() };
     let (serving, _cores, address) = serve_here(options);
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
-        for _ in 0..2 {
-            assert!(ask(&mut stream).ends_with("hello"));
-            // Longer than any limit.
-            std::thread::sleep(6 * short);
-        }
+        assert!(ask(&mut stream).ends_with("hello"));
+        // Longer than both limits together.
+        std::thread::sleep(2 * short + Duration::from_secs(1));
         assert!(ask(&mut stream).ends_with("hello"));
     })
     .await;

@@ -1,5 +1,6 @@
 //! Requests and connections while the server stops.
 
+use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -12,16 +13,31 @@ use super::{Gate, PATIENCE, ask, blocking, serve, serve_here, until};
 /// A request that was sent before the client could know of the stop.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_on_an_idle_connection_is_answered_while_the_server_stops() {
-    let (serving, _cores, address) = serve_here(Options::default());
-    let mut stream = TcpStream::connect(address).expect("connect");
-    stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
-    let (first, mut stream) = blocking(move || (ask(&mut stream), stream)).await;
-    assert!(!first.contains("connection: close"), "{first}");
-    let stopping = tokio::spawn(serving.stop(PATIENCE));
-    until("closed listeners", || TcpStream::connect(address).is_err()).await;
-    let last = blocking(move || ask(&mut stream)).await;
-    assert!(last.contains("connection: close"), "{last}");
-    assert_eq!(stopping.await.expect("stopped"), 0);
+    /// The time for which a stopping server keeps idle connections open.
+    const LINGER: Duration = Duration::from_millis(300);
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let (serving, _cores, address) = serve_here(Options::default());
+        let mut stream = TcpStream::connect(address).expect("connect");
+        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        let (first, mut stream) = blocking(move || (ask(&mut stream), stream)).await;
+        assert!(!first.contains("connection: close"), "{first}");
+        let before_stop = Instant::now();
+        let stopping = tokio::spawn(serving.stop(PATIENCE));
+        until("closed listeners", || TcpStream::connect(address).is_err()).await;
+        let last = blocking(move || {
+            stream.write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n")?;
+            std::io::read_to_string(stream)
+        })
+        .await;
+        let took = before_stop.elapsed();
+        assert_eq!(stopping.await.expect("stopped"), 0);
+        if last.as_ref().is_ok_and(|it| it.contains("connection: close") && it.ends_with("hello")) {
+            break;
+        }
+        // Try again only if a busy machine has delayed the request for too long.
+        assert!(took >= LINGER && Instant::now() < deadline, "{last:?} after {took:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -283,8 +283,8 @@ async fn appending_waits_while_too_much_is_queued() {
     let mut store = LogStore::open(options).expect("a fresh log");
     disk.inject(FaultPoint::Sync, 0, Fault::Stall(std::time::Duration::from_millis(100)));
     let first = vec![entry(1, 0, commands(1, 500))];
-    store.append(first, IOFlushed::noop()).await.expect("queued");
     let started = std::time::Instant::now();
+    store.append(first, IOFlushed::noop()).await.expect("queued");
     append(&mut store, vec![entry(1, 1, commands(1, 500))]).await.expect("durable");
     assert!(started.elapsed() >= std::time::Duration::from_millis(150), "it did not wait");
 }

@@ -10,7 +10,7 @@ use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 use crate::harness::{Cluster, ELECTION, Setup, eventually};
 
 /// Starts a cluster whose election timeout never ends during a test. The first member leads.
-fn start_without_timeouts(size: u64) -> Cluster {
+pub(crate) fn start_without_timeouts(size: u64) -> Cluster {
     let setup = Setup { election: Duration::from_secs(3600), ..Setup::default() };
     let mut cluster = Cluster::prepare(size, setup);
     cluster.begin_with_first_as_leader();

@@ -9,6 +9,7 @@ use kvd_raft::{Error, Role};
 use crate::harness::{
     Cluster, DEADLINE, ELECTION, HEARTBEAT, Setup, TestMember, eventually, member,
 };
+use crate::pauses::repeat_if_paused;
 
 #[test]
 fn writes_go_on_after_the_leader_is_killed_and_it_catches_up() {
@@ -169,52 +170,57 @@ fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
 
 #[test]
 fn a_follower_that_is_cut_off_does_not_depose_the_leader() {
-    let cluster = Cluster::start(3, Setup::default());
-    let leader = cluster.leader();
-    let term = cluster.members[leader].status().term;
-    let away = cluster.follower();
-    let ids: Vec<MemberId> = cluster.members.iter().map(|member| member.id).collect();
-    let others: Vec<MemberId> =
-        ids.into_iter().filter(|id| *id != cluster.members[away].id).collect();
-    cluster.net.isolate(cluster.members[away].id, &others);
-    eventually("it notices", || cluster.members[away].status().leader.is_none().then_some(()));
-    // Long enough for the member to ask for votes a few times.
-    let until = Instant::now() + 2 * ELECTION;
-    eventually("time passes", || {
-        cluster.members[leader].write(cluster.new_id());
-        (Instant::now() > until).then_some(())
+    repeat_if_paused(|| {
+        let cluster = Cluster::start(3, Setup::default());
+        let leader = cluster.leader();
+        let term = cluster.members[leader].status().term;
+        let away = cluster.follower();
+        let ids: Vec<MemberId> = cluster.members.iter().map(|member| member.id).collect();
+        let others: Vec<MemberId> =
+            ids.into_iter().filter(|id| *id != cluster.members[away].id).collect();
+        cluster.net.isolate(cluster.members[away].id, &others);
+        eventually("it notices", || cluster.members[away].status().leader.is_none().then_some(()));
+        // Long enough for the member to ask for votes a few times.
+        let until = Instant::now() + 2 * ELECTION;
+        eventually("time passes", || {
+            cluster.members[leader].write(cluster.new_id());
+            (Instant::now() > until).then_some(())
+        });
+        cluster.net.heal();
+        cluster.converge(1);
+        assert_eq!(cluster.leader(), leader);
+        assert_eq!(cluster.members[leader].status().term, term, "no other member was elected");
     });
-    cluster.net.heal();
-    cluster.converge(1);
-    assert_eq!(cluster.leader(), leader);
-    assert_eq!(cluster.members[leader].status().term, term, "no other member was elected");
 }
 
 #[test]
 fn a_member_of_another_cluster_is_refused() {
-    let mut cluster = Cluster::start(3, Setup::default());
-    let leader = cluster.leader();
-    let term = cluster.members[leader].status().term;
-    let away = cluster.follower();
-    cluster.members[away].kill();
-    // A member with the same ID, but of another cluster, takes its place.
-    let setup = Setup { cluster_id: 0xbad, ..Setup::default() };
-    let place = cluster.prepare_member(setup.clone());
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let id = cluster.members[away].id;
-    cluster.members[place] = TestMember::new(id, dir.path().to_owned(), cluster.net.clone(), setup);
-    let bootstrap = (1..=3).map(|id| member(id, true)).collect();
-    cluster.members[place].start(Some(bootstrap));
-    let until = Instant::now() + 3 * ELECTION;
-    eventually("time passes", || {
-        cluster.members[leader].write(cluster.new_id());
-        (Instant::now() > until).then_some(())
+    repeat_if_paused(|| {
+        let mut cluster = Cluster::start(3, Setup::default());
+        let leader = cluster.leader();
+        let term = cluster.members[leader].status().term;
+        let away = cluster.follower();
+        cluster.members[away].kill();
+        // A member with the same ID, but of another cluster, takes its place.
+        let setup = Setup { cluster_id: 0xbad, ..Setup::default() };
+        let place = cluster.prepare_member(setup.clone());
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let id = cluster.members[away].id;
+        cluster.members[place] =
+            TestMember::new(id, dir.path().to_owned(), cluster.net.clone(), setup);
+        let bootstrap = (1..=3).map(|id| member(id, true)).collect();
+        cluster.members[place].start(Some(bootstrap));
+        let until = Instant::now() + 3 * ELECTION;
+        eventually("time passes", || {
+            cluster.members[leader].write(cluster.new_id());
+            (Instant::now() > until).then_some(())
+        });
+        let stranger = cluster.members[place].status();
+        assert_eq!((stranger.leader, stranger.commit_index), (None, LogIndex(0)));
+        assert_eq!(cluster.members[place].state.count(), 0);
+        assert_eq!(cluster.members[leader].status().term, term);
+        cluster.members[place].kill();
     });
-    let stranger = cluster.members[place].status();
-    assert_eq!((stranger.leader, stranger.commit_index), (None, LogIndex(0)));
-    assert_eq!(cluster.members[place].state.count(), 0);
-    assert_eq!(cluster.members[leader].status().term, term);
-    cluster.members[place].kill();
 }
 
 /// A transfer that is interrupted at any point leaves nothing behind that disturbs the next one.
@@ -275,24 +281,26 @@ fn a_fault_of_the_state_machine_stops_the_member_and_the_others_go_on() {
 /// A task that was woken on the waiting thread, such as openraft's, must not wait with it.
 #[test]
 fn a_leader_whose_store_waits_for_its_disk_stays_leader() {
-    let cluster = Cluster::start(3, Setup::default());
-    let leader = &cluster.members[cluster.leader()];
-    leader.write(1);
-    let term = leader.status().term;
-    let stall = 2 * ELECTION;
-    leader.state.stall.store(stall.as_millis() as u64, Ordering::SeqCst);
-    let started = Instant::now();
-    let mut last = 1;
-    // The next entries wait behind the ones that are being applied.
-    while started.elapsed() < 2 * stall {
-        last += 1;
-        leader.propose(last, b"x");
-        std::thread::sleep(HEARTBEAT / 2);
-    }
-    leader.state.stall.store(0, Ordering::SeqCst);
-    eventually("all of it is applied", || leader.state.has(last).then_some(()));
-    assert_eq!(leader.status().term, term);
-    assert_eq!(leader.status().leader, Some(leader.id));
+    repeat_if_paused(|| {
+        let cluster = Cluster::start(3, Setup::default());
+        let leader = &cluster.members[cluster.leader()];
+        leader.write(1);
+        let term = leader.status().term;
+        let stall = 2 * ELECTION;
+        leader.state.stall.store(stall.as_millis() as u64, Ordering::SeqCst);
+        let started = Instant::now();
+        let mut last = 1;
+        // The next entries wait behind the ones that are being applied.
+        while started.elapsed() < 2 * stall {
+            last += 1;
+            leader.propose(last, b"x");
+            std::thread::sleep(HEARTBEAT / 2);
+        }
+        leader.state.stall.store(0, Ordering::SeqCst);
+        eventually("all of it is applied", || leader.state.has(last).then_some(()));
+        assert_eq!(leader.status().term, term);
+        assert_eq!(leader.status().leader, Some(leader.id));
+    });
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod harness;
 mod members;
 mod net;
 mod partitions;
+mod pauses;
 mod reads;
 mod replication;
 mod slow_disks;

@@ -9,20 +9,18 @@ use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 use kvd_raft::{Change, Error, Role};
 use tokio::task::coop;
 
-use crate::harness::{Cluster, ELECTION, Setup, eventually, member};
+use crate::failover::start_without_timeouts;
+use crate::harness::{Cluster, DEADLINE, ELECTION, Setup, eventually, member};
 
 #[test]
 fn leadership_is_handed_over_quickly_and_by_one_term() {
-    let cluster = Cluster::start(3, Setup::default());
-    let old = &cluster.members[cluster.leader()];
-    old.write(1);
+    let cluster = start_without_timeouts(3);
+    let old = &cluster.members[0];
     let term = old.status().term;
-    let target = cluster.members[cluster.follower()].id;
-    let started = Instant::now();
-    let new = old.wait(old.node().transfer_leadership(Some(target))).expect("handed over");
-    let took = started.elapsed();
-    assert_eq!(new, target);
-    assert!(took < Duration::from_secs(5), "it took {took:?}");
+    let target = cluster.members[1].id;
+    let transfer = old.node().transfer_leadership(Some(target));
+    let new = old.wait(async { tokio::time::timeout(DEADLINE, transfer).await });
+    assert_eq!(new.expect("it waits for no election timeout").expect("handed over"), target);
     assert_eq!(cluster.members[cluster.leader()].id, target);
     assert_eq!(old.status().term, Term(term.0 + 1));
     assert_ne!(old.status().role, Role::Leader);

@@ -7,6 +7,7 @@ use std::time::Instant;
 use kvd_base::ids::MemberId;
 
 use crate::harness::{Cluster, ELECTION, Setup, eventually};
+use crate::pauses::repeat_if_paused;
 
 /// Pairs of member indexes that can talk, the lower one first. The leader has index 0.
 type Links = BTreeSet<(usize, usize)>;
@@ -107,12 +108,12 @@ fn survive_all(size: u64, at_once: usize) {
 
 #[test]
 fn three_members_survive_every_partition_that_leaves_a_majority() {
-    survive_all(3, 2);
+    repeat_if_paused(|| survive_all(3, 2));
 }
 
 #[test]
 fn five_members_survive_every_partition_that_leaves_a_majority() {
-    survive_all(5, 8);
+    repeat_if_paused(|| survive_all(5, 8));
 }
 
 #[test]

@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, ELECTION, Setup, eventually};
 
 /// An entry that is not committed may be lost with its leader. A reader would wait for it in vain.
 #[test]
 fn a_read_index_is_of_a_committed_entry() {
-    let mut cluster = Cluster::prepare(3, Setup::default());
+    // A handover may take two election timeouts, and this one waits for slow disks.
+    let mut cluster = Cluster::prepare(3, Setup { election: 10 * ELECTION, ..Setup::default() });
     let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
     for (member, disk) in cluster.members.iter_mut().zip(&disks) {
         member.disk = Arc::new(disk.clone());
     }
-    cluster.begin();
+    cluster.begin_with_first_as_leader();
     let old = cluster.leader();
     cluster.members[old].write(1);
     cluster.converge(1);

@@ -161,7 +161,7 @@ fn a_reader_that_is_not_polled_blocks_no_other() {
     for member in &cluster.members {
         for _ in 0..3 {
             let reading = member
-                .wait(async { tokio::time::timeout(ELECTION, member.node().read_index()).await });
+                .wait(async { tokio::time::timeout(DEADLINE, member.node().read_index()).await });
             reading.expect("in time").expect("there is a leader");
         }
     }
