@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvd_api::pb::etcdserverpb::HashKvResponse;
+use kvd_api::pb::etcdserverpb::{HashKvResponse, StatusResponse};
 use tempfile::TempDir;
 
 use crate::member::Member;
@@ -12,6 +12,10 @@ use crate::wait;
 
 /// Longest time until a cluster serves.
 pub const READY_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The flag for tests that an election would fail, so that a pause of two seconds causes none. It delays the
+/// start of a cluster by a few seconds, and raises the shortest TTL of a lease to five seconds.
+pub const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=3000";
 
 /// A cluster of `kvd` processes in one temporary folder.
 #[derive(Debug)]
@@ -119,9 +123,9 @@ impl Cluster {
 
     /// Returns the index of the leader, as a majority of the running members see it.
     ///
-    /// Errors: when there is no leader within ten seconds.
+    /// Errors: when there is no leader within [`READY_DEADLINE`].
     pub async fn leader(&self) -> Result<usize> {
-        wait::until("one leader", Duration::from_secs(10), || async {
+        wait::until("one leader", READY_DEADLINE, || async {
             let mut leads = None;
             let mut running = 0;
             let mut agree = 0;
@@ -130,7 +134,7 @@ impl Cluster {
                     continue;
                 }
                 running += 1;
-                let Ok(status) = member.status().await else {
+                let Some(status) = quick_status(member).await else {
                     continue;
                 };
                 let own_id = status.header.context("a status has a header")?.member_id;
@@ -140,7 +144,9 @@ impl Cluster {
             }
             let (index, id) = leads.context("nobody leads")?;
             for member in &self.members {
-                if member.pid().is_some() && member.status().await.is_ok_and(|s| s.leader == id) {
+                if member.pid().is_some()
+                    && quick_status(member).await.is_some_and(|s| s.leader == id)
+                {
                     agree += 1;
                 }
             }
@@ -191,4 +197,9 @@ impl Cluster {
         })
         .await
     }
+}
+
+/// Returns `None` unless the member answers within two seconds, because the test may have paused it.
+async fn quick_status(member: &Member) -> Option<StatusResponse> {
+    tokio::time::timeout(Duration::from_secs(2), member.status()).await.ok()?.ok()
 }

@@ -1,6 +1,6 @@
 //! A minimal HTTP/1.1 client that shows the bytes that a server sends.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -78,9 +78,12 @@ pub fn request_within(
     let mut buffer = [0; 16 * 1024];
     // Some servers do not close the connection when asked to.
     while !is_whole(&bytes) {
-        match stream.read(&mut buffer)? {
-            0 => break,
-            read => bytes.extend_from_slice(&buffer[..read]),
+        match stream.read(&mut buffer) {
+            Ok(0) => break,
+            Ok(read) => bytes.extend_from_slice(&buffer[..read]),
+            // A read with a timeout is interrupted when this process is suspended and resumed.
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error.into()),
         }
     }
     parse(&String::from_utf8_lossy(&bytes))

@@ -405,11 +405,11 @@ impl Member {
 
     /// Returns the member's status.
     ///
-    /// Errors: when the member does not answer within two seconds.
+    /// Errors: when the member does not answer within [`wait::SHORT_DEADLINE`].
     pub async fn status(&self) -> Result<StatusResponse> {
         let ask =
             async { Ok(self.maintenance().await?.status(StatusRequest {}).await?.into_inner()) };
-        tokio::time::timeout(Duration::from_secs(2), ask).await.context("no status in 2 s")?
+        tokio::time::timeout(wait::SHORT_DEADLINE, ask).await.context("no status in time")?
     }
 
     /// Returns the hash of the member's data at `revision`; 0 means the current one.

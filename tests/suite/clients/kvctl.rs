@@ -80,8 +80,7 @@ async fn progress_asked_for_right_behind_a_watch_is_told() -> Result<()> {
 #[tokio::test]
 async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let arguments = ["--heartbeat-interval=50", "--election-timeout=500"];
-    let mut cluster = Cluster::start(3, &arguments).await?;
+    let mut cluster = Cluster::start(3, &[]).await?;
     let target = Cluster::start(1, &[]).await?;
     let url = target.members[0].client_url();
     let mut watch =

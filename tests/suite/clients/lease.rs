@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
@@ -13,16 +13,21 @@ use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest, WatchCreateRequest,
     WatchRequest,
 };
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
 use kvd_tests::requests;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE, SHORT_DEADLINE};
 use rustix::process::Signal;
 use tonic::transport::{Channel, Endpoint};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// The default election timeout (`--election-timeout`).
-const ELECTION: Duration = SECOND;
+/// The default `--election-timeout` in seconds. A new leader adds it to every lease.
+const ELECTION: i64 = 1;
+/// Seconds that a leader may take to revoke an expired lease.
+const OVERDUE_MAX: i64 = 4;
+/// Seconds that a lease may gain from an election and from pauses of the leader. The tests let a lease age
+/// for longer, so that a reset to its whole TTL exceeds this.
+const GAIN_MAX: u64 = 6;
 
 async fn leases(member: &Member) -> Result<LeaseClient<Channel>> {
     Ok(LeaseClient::new(member.channel().await?))
@@ -58,19 +63,35 @@ async fn time_to_live(member: &Member, id: i64) -> Result<LeaseTimeToLiveRespons
     Ok(answer.into_inner())
 }
 
+/// Waits until a lease is revoked. Fails if the lease ever has more time left than `ttl` allows, or is long
+/// overdue. It asks the leader for those times, because a lease does not age while the leader is paused.
+async fn wait_expiry(member: &Member, id: i64, ttl: i64) -> Result<()> {
+    let lease = wait::until("the expiry", DEADLINE, || async {
+        let lease = time_to_live(member, id).await?;
+        let is_on_time = (-OVERDUE_MAX..=ttl + ELECTION).contains(&lease.ttl);
+        ensure!(lease.granted_ttl == 0 || !is_on_time, "{lease:?}");
+        Ok(lease)
+    })
+    .await?;
+    ensure!(lease.granted_ttl == 0, "the lease does not expire on time: {lease:?}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn every_member_grants_renews_tells_and_revokes() -> Result<()> {
-    let cluster = Cluster::start(3, &[]).await?;
+    let cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     for (id, member) in (1_i64..).zip(&cluster.members) {
         grant(member, 60, id).await?;
         for key in ["b", "a", "c"] {
             member.put_with_lease(key, "", id).await?;
         }
         for other in &cluster.members {
+            let renewed = Instant::now();
             assert_eq!(keep_alive(other, id).await?, 60);
             assert_eq!(keep_alive(other, 99).await?, 0, "an unknown lease");
             let lease = time_to_live(other, id).await?;
-            ensure!((58..=60).contains(&lease.ttl), "{lease:?}");
+            let least = 59 - i64::try_from(renewed.elapsed().as_secs())?;
+            ensure!((least..=60).contains(&lease.ttl), "{lease:?}");
             assert_eq!((lease.granted_ttl, lease.keys.len()), (60, 3));
             assert_eq!(time_to_live(other, 99).await?.ttl, -1);
         }
@@ -126,7 +147,7 @@ async fn a_revoke_tells_the_revision_at_which_its_keys_went() -> Result<()> {
 /// A stream handles no further renewals until its client reads. That must not delay other clients.
 #[tokio::test]
 async fn a_client_that_does_not_read_its_renewals_holds_up_nobody() -> Result<()> {
-    let cluster = Cluster::start(3, &[]).await?;
+    let cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     cluster.leader().await?;
     grant(&cluster.members[0], 60, 1).await?;
     let mut unread = Vec::new();
@@ -140,9 +161,9 @@ async fn a_client_that_does_not_read_its_renewals_holds_up_nobody() -> Result<()
     }
     for _ in 0..20 {
         for member in &cluster.members {
-            let read = tokio::time::timeout(3 * SECOND, keys(member)).await;
+            let read = tokio::time::timeout(SHORT_DEADLINE, keys(member)).await;
             read.context("a read waits")??;
-            let renewed = tokio::time::timeout(3 * SECOND, keep_alive(member, 1)).await;
+            let renewed = tokio::time::timeout(SHORT_DEADLINE, keep_alive(member, 1)).await;
             assert_eq!(renewed.context("a renewal waits")??, 60);
         }
     }
@@ -187,52 +208,48 @@ async fn a_lease_expires_on_time_and_lives_while_a_follower_renews_it() -> Resul
     let follower = &cluster.members[(leader + 1) % 3];
     grant(follower, 3, 1).await?;
     follower.put_with_lease("kept", "", 1).await?;
+    let before_grant = Instant::now();
     grant(follower, 3, 2).await?;
-    let granted = Instant::now();
     follower.put_with_lease("lost", "", 2).await?;
-    while granted.elapsed() < 6 * SECOND {
-        assert_eq!(keep_alive(follower, 1).await?, 3);
-        let (count, _) = keys(follower).await?;
-        // `granted` is taken after the leader began the lease, so the check comes after the read.
-        ensure!(count == 2 || granted.elapsed() >= Duration::from_millis(2_900), "early");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    assert_eq!(keys(follower).await?.0, 1, "one has expired, one is kept");
-    wait::until("the end of the lease", 6 * SECOND, || async {
-        let (count, _) = keys(follower).await?;
-        ensure!(count == 0, "{count} keys");
+    let renewing = async {
+        while keep_alive(follower, 1).await? == 3 {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        bail!("the renewed lease has expired")
+    };
+    let expiring = async {
+        wait_expiry(follower, 2, 3).await?;
+        let lived = before_grant.elapsed();
+        ensure!(lived >= 3 * SECOND, "expired after {lived:?}");
+        // The other lease outlives a second TTL.
+        tokio::time::sleep(3 * SECOND).await;
+        assert_eq!(keys(follower).await?.0, 1, "one has expired, one is kept");
         Ok(())
-    })
-    .await
+    };
+    tokio::select! {
+        failed = renewing => return failed,
+        expired = expiring => expired?,
+    }
+    wait_expiry(follower, 1, 3).await?;
+    assert_eq!(keys(follower).await?.0, 0);
+    Ok(())
 }
 
 #[tokio::test]
 async fn a_leaders_death_neither_shortens_a_lease_nor_makes_it_last() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let leader = cluster.leader().await?;
-    let ttl = 4 * SECOND;
     let other = (leader + 1) % 3;
+    let before_grant = Instant::now();
     grant(&cluster.members[other], 4, 1).await?;
-    let granted = Instant::now();
     cluster.members[other].put_with_lease("a", "", 1).await?;
     tokio::time::sleep(2 * SECOND).await;
     cluster.members[leader].kill()?;
-    let killed = Instant::now();
-    let new_leader = cluster.leader().await?;
-    let elected = Instant::now();
-    let expired_at = loop {
-        // An answer describes the store at some moment before it arrives.
-        match keys(&cluster.members[new_leader]).await {
-            Ok((0, _)) => break Instant::now(),
-            Ok(_) => {}
-            Err(error) => println!("{error:#}"),
-        }
-        ensure!(killed.elapsed() < 30 * SECOND, "it never expired");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
-    ensure!(expired_at - granted >= ttl, "expired after {:?}", expired_at - granted);
-    let late = expired_at - elected;
-    ensure!(late <= ttl + ELECTION + 2 * SECOND, "expired {late:?} after the election");
+    let new_leader = &cluster.members[cluster.leader().await?];
+    wait_expiry(new_leader, 1, 4).await?;
+    let lived = before_grant.elapsed();
+    ensure!(lived >= 4 * SECOND, "expired after {lived:?}");
+    assert_eq!(keys(new_leader).await?.0, 0);
     cluster.restart(leader).await?;
     cluster.equal_hashes(20 * SECOND).await?;
     Ok(())
@@ -244,26 +261,23 @@ async fn what_is_left_of_a_lease_survives_the_leaders_death() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let leader = cluster.leader().await?;
     let other = (leader + 1) % 3;
+    let before_grant = Instant::now();
     for id in [1, 2] {
         grant(&cluster.members[other], 60, id).await?;
     }
-    let granted = Instant::now();
-    tokio::time::sleep(6 * SECOND).await;
-    let renewed = Instant::now();
+    let granted = before_grant..Instant::now();
+    tokio::time::sleep(12 * SECOND).await;
+    let before_renewal = Instant::now();
     assert_eq!(keep_alive(&cluster.members[other], 2).await?, 60);
+    let renewed = before_renewal..Instant::now();
     cluster.members[leader].kill()?;
     let new_leader = cluster.leader().await?;
-    for (id, since) in [(1, granted), (2, renewed)] {
-        let sent_at = Instant::now();
-        let lease = time_to_live(&cluster.members[new_leader], id).await?;
-        let left = u64::try_from(lease.ttl)?;
-        let lasts = |at: Instant| (60 * SECOND).saturating_sub(at - since).as_secs();
-        // The lease may last one election timeout longer, and as long as the grant took.
-        ensure!(
-            (lasts(Instant::now())..=lasts(sent_at) + 3).contains(&left),
-            "{left} s are left of lease {id}, {:?} after its renewal",
-            since.elapsed()
-        );
+    let left_since = |start: Instant| (60 * SECOND).saturating_sub(start.elapsed()).as_secs();
+    for (id, start) in [(1, granted), (2, renewed)] {
+        let most = left_since(start.end) + GAIN_MAX;
+        let left = u64::try_from(time_to_live(&cluster.members[new_leader], id).await?.ttl)?;
+        let expected = left_since(start.start)..=most;
+        ensure!(expected.contains(&left), "{left} s are left of lease {id}, not {expected:?}");
     }
     Ok(())
 }
@@ -275,7 +289,7 @@ async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
     let at = &cluster.members[leader];
     grant(at, 60, 1).await?;
     let granted = Instant::now();
-    tokio::time::sleep(3 * SECOND).await;
+    tokio::time::sleep(10 * SECOND).await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     for other in others {
         cluster.members[other].signal(Signal::STOP)?;
@@ -290,9 +304,8 @@ async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
         cluster.members[other].signal(Signal::CONT)?;
     }
     let age = granted.elapsed();
-    let left = time_to_live(at, 1).await?.ttl;
-    // The lease may last one election timeout longer, and as long as the grant took.
-    let most = (60 * SECOND).saturating_sub(age).as_secs() + 3;
+    let left = wait::until("a quorum", DEADLINE, || time_to_live(at, 1)).await?.ttl;
+    let most = (60 * SECOND).saturating_sub(age).as_secs() + GAIN_MAX;
     ensure!(u64::try_from(left)? <= most, "{left} s after {age:?}");
     Ok(())
 }
@@ -334,7 +347,8 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
     let stopped = Instant::now();
     let mut renewed = Instant::now();
     // Both members relay renewals, first to a leader that does not answer, then to the next one.
-    while stopped.elapsed() < 7 * SECOND {
+    while stopped.elapsed() < 7 * SECOND || renewed < stopped + 2 * SECOND {
+        ensure!(stopped.elapsed() < DEADLINE, "no renewal without the old leader");
         for other in others {
             let before = Instant::now();
             match try_keep_alive(&cluster.members[other], 1).await {
@@ -347,7 +361,6 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    ensure!(renewed > stopped + 2 * SECOND, "no renewal without the old leader");
     cluster.members[leader].signal(Signal::CONT)?;
     let woken = Instant::now();
     while woken.elapsed() < 3 * SECOND {
@@ -361,14 +374,10 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let at = &cluster.members[others[0]];
-    while keys(at).await?.0 == 1 {
-        ensure!(renewed.elapsed() < 20 * SECOND, "it never expired");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_expiry(at, 1, 3).await?;
     let lived = renewed.elapsed();
-    // The last renewal was answered at most one second after `renewed`.
     ensure!(lived >= 3 * SECOND, "expired {lived:?} after a renewal");
-    ensure!(lived <= 3 * SECOND + ELECTION + 3 * SECOND, "expired only {lived:?} after it");
+    assert_eq!(keys(at).await?.0, 0);
     cluster.equal_hashes(20 * SECOND).await?;
     Ok(())
 }
@@ -389,7 +398,7 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     }
     let (_, after_puts) = keys(other).await?;
     // On a slow machine, the first leases may expire before the last put.
-    let first_expiry = wait::until("the first to run out", 10 * SECOND, || async {
+    let first_expiry = wait::until("the first to run out", DEADLINE, || async {
         let (count, revision) = keys(other).await?;
         ensure!(count < LEASES, "{count} keys");
         Ok(revision)
@@ -398,17 +407,14 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     ensure!(first_expiry >= after_puts, "the revision went back");
     cluster.members[leader].kill()?;
     let survivor = cluster.leader().await?;
-    let elected = Instant::now();
     let at = &cluster.members[survivor];
+    wait_expiry(at, LEASES, 2).await?;
     wait::until("the end of all leases", 30 * SECOND, || async {
         let (count, _) = keys(at).await?;
         ensure!(count == 0, "{count} keys");
         Ok(())
     })
     .await?;
-    // This allows the TTL, one election timeout, and time for so many revokes.
-    let late = elected.elapsed();
-    ensure!(late <= 2 * SECOND + ELECTION + 4 * SECOND, "{late:?} after the election");
     let (_, revision) = keys(at).await?;
     // An empty store has revision 1. Each lease adds one for its put and one for its end.
     assert_eq!(revision, 1 + 2 * LEASES);

@@ -346,8 +346,7 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_get_their_turn_when_the_leader_is_killed() -> Result<()> {
-    let mut cluster =
-        Cluster::start(3, &["--heartbeat-interval=50", "--election-timeout=500"]).await?;
+    let mut cluster = Cluster::start(3, &[]).await?;
     let leader = cluster.leader().await?;
     let here = (leader + 1) % 3;
     let there = (leader + 2) % 3;
@@ -394,8 +393,7 @@ fn wants_leader<T>(message: T) -> Request<T> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_that_want_a_leader_end_without_one() -> Result<()> {
-    let arguments = ["--heartbeat-interval=50", "--election-timeout=500"];
-    let mut cluster = Cluster::start(3, &arguments).await?;
+    let mut cluster = Cluster::start(3, &[]).await?;
     let channel = cluster.members[0].channel().await?;
     let mut watches = WatchClient::new(channel.clone());
     let create = WatchRequest {
@@ -461,7 +459,7 @@ async fn calls_that_want_a_leader_wait_for_an_election() -> Result<()> {
     let watched = tokio::spawn(async move { watcher.watch(wants_leader(open)).await });
     // The other streams of the connection go on.
     let local = RangeRequest { serializable: true, ..requests::get("k") };
-    tokio::time::timeout(SECOND, KvClient::new(channel).range(local)).await??;
+    tokio::time::timeout(SHORT_DEADLINE, KvClient::new(channel).range(local)).await??;
     ensure!(!written.is_finished() && !watched.is_finished(), "refused at once");
     for other in paused {
         other.signal(Signal::CONT)?;

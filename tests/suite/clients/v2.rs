@@ -391,11 +391,13 @@ async fn the_history_has_a_thousand_events() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ttl_ends_a_directory_and_all_below_it() -> Result<()> {
     let (_cluster, address) = single(&[]).await?;
-    http::form(&address, "PUT", "/v2/keys/d?dir=true", "ttl=2")?;
+    http::form(&address, "PUT", "/v2/keys/d?dir=true", "ttl=5")?;
+    let before = std::time::Instant::now();
     let reply = http::form(&address, "PUT", "/v2/keys/d/x", "value=1&ttl=1000")?.json()?;
     ensure!(reply["node"]["expiration"].is_string(), "{reply}");
-    assert_eq!(reply["node"]["ttl"], 1000);
-    http::form(&address, "PUT", "/v2/keys/kept", "value=1&ttl=2")?;
+    let least = 1000 - before.elapsed().as_secs();
+    ensure!((Some(least)..=Some(1000)).contains(&reply["node"]["ttl"].as_u64()), "{reply}");
+    http::form(&address, "PUT", "/v2/keys/kept", "value=1&ttl=5")?;
     http::form(&address, "PUT", "/v2/keys/kept?prevExist=true", "value=1&ttl=")?;
     let mut watch = Watch::start(&address, "/d/x?wait=true")?;
     let event = watch.next()?;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::RangeRequest;
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::requests::{self, put};
 use kvd_tests::wait;
 
@@ -117,7 +117,7 @@ async fn a_member_whose_log_is_gone_catches_up_by_snapshot() -> Result<()> {
 
 #[tokio::test]
 async fn sigterm_of_the_leader_hands_leadership_over_at_the_next_term() -> Result<()> {
-    let mut cluster = Cluster::start(3, &[]).await?;
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     put_many(&cluster, 0, "k", 10).await?;
     let leader = cluster.leader().await?;
     let other = (leader + 1) % 3;
@@ -140,8 +140,7 @@ async fn sigterm_of_the_leader_hands_leadership_over_at_the_next_term() -> Resul
 
 #[tokio::test]
 async fn a_minority_serves_serializable_reads_but_no_others() -> Result<()> {
-    let mut cluster =
-        Cluster::start(3, &["--heartbeat-interval", "50", "--election-timeout", "250"]).await?;
+    let mut cluster = Cluster::start(3, &[]).await?;
     put_many(&cluster, 0, "k", 10).await?;
     cluster.equal_hashes(AGREE).await?;
     cluster.members[0].kill()?;

@@ -178,7 +178,7 @@ async fn take_over(server: Server) -> Result<()> {
     ensure!(guarded.contains("--old-cluster-lost"), "{guarded}");
 
     // The cutover is not noticed by clients that were moved.
-    let lease = new.lease_grant(3, 0).await?;
+    let lease = new.lease_grant(5, 0).await?;
     let mut renewals = new.lease_keep_alive(lease.id);
     let leased = PutOptions::new().lease(lease.id);
     new.put("alive", "1", leased).await?;
@@ -201,7 +201,7 @@ async fn take_over(server: Server) -> Result<()> {
     }
     server.stop().await?;
     // Longer than the lease lasts without its renewals.
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    tokio::time::sleep(Duration::from_secs(7)).await;
     ensure!(renewals.next().await.is_some(), "the lease is gone");
     ensure!(new.value("alive").await?.is_some(), "its key is gone");
     stop.store(true, Ordering::Relaxed);

@@ -207,12 +207,17 @@ async fn forwarded_writes_do_not_hide_a_slow_direct_writer() -> Result<()> {
     };
     let moved = write(client(&cluster)?, Duration::from_millis(5));
     let direct = write(client(&source)?, Duration::from_millis(300));
-    let status = wait_phase(&cluster, "following").await?;
-    let count = |name: &str| status[name].as_i64().unwrap_or(0);
-    ensure!(
-        (1..=8).contains(&count("direct_writes")) && count("writes") > count("direct_writes"),
-        "{status}"
-    );
+    // The status counts the writes of a short period, in which a busy machine may not run a writer.
+    wait::until("the count of both writers", DEADLINE, || async {
+        let status = wait_phase(&cluster, "following").await?;
+        let count = |name: &str| status[name].as_i64().unwrap_or(0);
+        ensure!(
+            (1..=8).contains(&count("direct_writes")) && count("writes") > count("direct_writes"),
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
     let refused = kvctl(&cluster, TAKE_OVER)?;
     ensure!(String::from_utf8(refused.stderr)?.contains("did not come through"));
     moved.abort();

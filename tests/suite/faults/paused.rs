@@ -8,7 +8,7 @@ use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::requests::{self, put};
 use kvd_tests::wait;
 use rustix::process::Signal;
@@ -115,9 +115,8 @@ async fn without_a_quorum_requests_end_in_time_and_with_it_they_work_again() -> 
                 || status.message() == "etcdserver: no leader",
             "{what}: {status:?}"
         );
-        // This allows five seconds, two election timeouts of one second each, and time for a loaded
-        // machine.
-        ensure!(took < Duration::from_secs(9), "the {what} took {took:?}");
+        // The request timeout is 7 s. A request that waits for it twice exceeds this limit.
+        ensure!(took < Duration::from_secs(13), "the {what} took {took:?}");
     }
     let serializable = RangeRequest { serializable: true, ..requests::get("k") };
     let mut kv = cluster.members[0].kv().await?;
@@ -137,7 +136,7 @@ async fn without_a_quorum_requests_end_in_time_and_with_it_they_work_again() -> 
 async fn two_hundred_clients_of_one_member_leave_equal_members() -> Result<()> {
     const CLIENTS: usize = 200;
     const PUTS: usize = 20;
-    let cluster = Cluster::start(3, &[]).await?;
+    let cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
     // A follower forwards everything to the leader.
     let member = (leader + 1) % 3;

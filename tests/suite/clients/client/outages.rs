@@ -49,7 +49,7 @@ async fn relay(address: String) -> Result<(String, watch::Sender<bool>)> {
 async fn a_lock_whose_answer_never_came_is_given_up() -> Result<()> {
     let (cluster, client) = start().await?;
     let (address, answers) = relay(cluster.members[0].client_address()).await?;
-    let remote = Client::builder([address]).request_timeout(Duration::from_secs(2));
+    let remote = Client::builder([address]).request_timeout(Duration::from_secs(5));
     let session = Session::new(&remote.build()?, 60).await?;
     answers.send_replace(false);
     let (lock, campaign) = tokio::join!(session.lock("l"), session.campaign("e", "a"));

@@ -9,13 +9,14 @@ use kvd_tests::cluster::Cluster;
 use super::bucket::{Behavior, Bucket};
 use super::{URL, read, restore, wait_fresh};
 
-const INTERVAL: Duration = Duration::from_secs(2);
+/// The test allows a busy machine one more interval, so this must be longer than its pauses.
+const INTERVAL: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -> Result<()> {
     let destination = tempfile::tempdir()?;
     let url = format!("file://{}", destination.path().display());
-    let mut cluster = Cluster::start(3, &["--backup-to", &url, "--backup-interval", "2s"]).await?;
+    let mut cluster = Cluster::start(3, &["--backup-to", &url, "--backup-interval", "4s"]).await?;
     cluster.members[0].put("a", "0").await?;
     wait_fresh(&cluster.members[0]).await?;
     let uploader = super::uploader(&cluster).await?;
