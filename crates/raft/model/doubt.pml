@@ -9,22 +9,6 @@
  *   one_leader_per_term   No term has two leaders.
  *   no_lost_write         The leader of a term has every entry that was committed in an earlier term.
  *
- * ASSUMPTION AND KNOWN GAPS
- *
- * The model holds only under one assumption, which the code does not enforce: no member loses its copy of
- * the memberships after a new voter has campaigned while its addition was uncommitted. Otherwise the damaged
- * member may have supported a candidate that no other voter knows of, and Round::knows_voters accepts
- * evidence that is too weak. `check gap-leader gap-witnesses` prints a trace for each kind of evidence.
- *
- *   gap-leader      The voters are A and B. The leader adds C, sends the entry only to C, and loses it in a
- *                   power cut. A elects B in term 2, then elects C in term 3, and commits a write with C.
- *                   A loses its log and its vote. B answers as the leader of the highest term, so A follows
- *                   B, and they commit another history.
- *   gap-witnesses   The voters are A, B and C. The leader A promotes D, and sends the entry only to D.
- *                   B elects C in term 2. A votes for D in term 3, and loses its log and its vote. B and C
- *                   answer with term 2, so A follows C, and they commit a write. B's vote then elects D,
- *                   which lacks that write.
- *
  * BOUNDS
  *
  * No scenario combines all of these maximums: 4 members, 3 terms, 3 entries per term, 2 changes of the
@@ -37,6 +21,7 @@
  * - There are no messages. A request and its reply are one step, which may happen at any time or never. So
  *   there are no timeouts, leases or pre-votes, and no request outlives its sender's role. A leader keeps
  *   counting the votes and acknowledgements of a member that has since been damaged.
+ * - A new voter introduces itself to the smallest majority, in the same step as it gets its first vote.
  * - Steps that only disable others are left out: a refused vote, a heartbeat, and a restart without a loss.
  * - Entries have no content. A new leader's blank entry stands for a write, too, and is synced at once.
  * - A member that has never been a voter is a learner, or has not been added yet. Leaders may replicate to
@@ -79,9 +64,6 @@
 #ifndef INSTANT
 #define INSTANT 0      /* 1 makes all known voters answer a round at the same instant */
 #endif
-#ifndef GAP
-#define GAP 0          /* 1 lifts the assumption, and looks only for a lost write */
-#endif
 
 /* The rules. -DWITHOUT=NAME removes one, and `check` describes each. */
 #define VOTE_BOUND 1
@@ -104,6 +86,8 @@
 #define HIGHEST_LEADER 18
 #define NO_SELF_REMOVAL 19
 #define CUT_OFF_REMOVED 20
+#define INTRODUCTION 21
+#define LEADER_COMMIT 22
 #ifndef WITHOUT
 #define WITHOUT 0
 #endif
@@ -154,7 +138,7 @@ short copy[MEMBERS];             /* the changes that a member remembers, even if
 short first_log[TERMS + 1];      /* the log with which the leader of a term began */
 short committed;
 short counted;                   /* the entries that the leader of their own term has committed */
-bit had_early_candidate;         /* a new voter campaigned before its addition was committed */
+#define HAS_COMMITTED(t) ((t) == 1 || IN_TERM(counted, t))
 
 /* wal::Doubt. The bound is 0 without a doubt. */
 short bound[DAMAGED];
@@ -258,7 +242,7 @@ inline commit() {
 inline win_if_elected() {
   voters = VOTERS(log[me]);
   if
-  :: IS_MAJORITY(grants[me], voters) && !(GAP && first_log[term[me]]) ->
+  :: IS_MAJORITY(grants[me], voters) ->
     printf("  %d leads term %d\n", me, term[me]);
     one_leader_per_term = first_log[term[me]] == 0;
     assert(one_leader_per_term);
@@ -285,6 +269,20 @@ inline grant(v) {
   grants[me] = grants[me] | BIT(v)
 }
 
+/* doubt::introduction. The smallest majority of up to four voters leaves out one of them, or none of two. */
+#define IS_NEW_VOTER (VOTERS(log[me]) & ~EVER_VOTERS(log[me] & committed) & BIT(me))
+#define RECEIVERS(v) (VOTERS(log[me]) & ~BIT(v) & ~stalled | BIT(me))
+#define MAY_LEAVE_OUT(v) \
+  ((VOTERS(log[me]) & BIT(v)) && COUNT(RECEIVERS(v)) == COUNT(VOTERS(log[me])) / 2 + 1)
+
+/* An uncommitted change is the last one in its log. */
+inline introduce(left_out) {
+  printf("%d introduces itself to %d\n", me, RECEIVERS(left_out));
+  entry = (log[me] & change[1] -> change[1] : change[0]);
+  for (n : 0 .. MEMBERS - 1) { copy[n] = copy[n] | (RECEIVERS(left_out) & BIT(n) -> entry : 0) }
+  skip
+}
+
 /* NodeContext::allow_elections. openraft lets a removed voter campaign until it learns of the commit. */
 #define MAY_CAMPAIGN(t) \
   (t <= TERMS && term[me] < t && IS_RUNNING(me) && (RECENT_VOTERS(log[me]) & BIT(me)) && \
@@ -294,9 +292,7 @@ inline campaign(t) {
   printf("%d campaigns in term %d with log %d\n", me, t, log[me]);
   term[me] = t;
   step_down(me);
-  grants[me] = BIT(me);
-  had_early_candidate = had_early_candidate ||
-    !GAP && damaged != BIT(DAMAGED) - 1 && !(EVER_VOTERS(log[me] & committed) & BIT(me))
+  grants[me] = BIT(me)
 }
 
 #define NEXT_ENTRY ((IN_TERM(log[me], term[me]) + 1) * FIRST_ENTRY(term[me]))
@@ -323,7 +319,7 @@ inline append(stalls) {
   (CHANGES > 0 && v < MEMBERS && (v != me || !RULE(NO_SELF_REMOVAL)) && \
    MAY_APPEND && !change[(CHANGES + 1) % 2] && \
    (VOTERS(log[me]) & BIT(me)) && !IN_TERM(ALL_CHANGES & ~counted, term[me]) && \
-   (term[me] == 1 || IN_TERM(counted, term[me])) && \
+   HAS_COMMITTED(term[me]) && \
    ((VOTERS(log[me]) & BIT(v)) -> VOTERS(log[me]) != BIT(v) : !(EVER_VOTERS(log[me]) & BIT(v))))
 
 /* Removes the voter `v`, or gives the member `v` its vote. */
@@ -367,9 +363,6 @@ inline drop_last_entry() {
   log[me] = log[me] - entry
 }
 
-/* The assumption in the header. */
-#define MAY_LOSE_COPY (!had_early_candidate)
-
 /* wal::recovery::assess_loss. */
 inline suffer_damage() {
   damaged = damaged | BIT(me);
@@ -382,11 +375,11 @@ inline suffer_damage() {
     :: CHANGES == 0 -> bound[me] = ANY_ENTRY_OF(term[me])
     fi;
     if
-    :: CHANGES > 0 && MAY_LOSE_COPY -> forgetful = forgetful | BIT(me)
+    :: CHANGES > 0 -> forgetful = forgetful | BIT(me)
     :: true
     fi;
     drop_last_entry()
-  :: MAY_LOSE_COPY ->
+  :: true ->
     bound[me] = ANY_TERM;
     synced[me] = ANY_TERM;
     forgetful = forgetful | BIT(me)
@@ -405,7 +398,6 @@ inline suffer_damage() {
   :: else
   fi;
   copy[me] = ((forgetful & BIT(me)) || !RULE(COPY) -> log[me] & ALL_CHANGES : copy[me]);
-  had_early_candidate = had_early_candidate && damaged != BIT(DAMAGED) - 1;
   printf("%d is damaged: log %d, bound %d, lost copy %d\n", me, log[me], bound[me], forgetful >> me & 1)
 }
 
@@ -486,7 +478,8 @@ inline decide() {
     fi
   }
   is_complete = is_complete && (!(forgetful & BIT(me)) || !RULE(WHOLE_COPY) || has_witnesses ||
-    round[me].leader_term >= (RULE(HIGHEST_LEADER) -> round[me].highest_term : 1));
+    round[me].leader_term >= (RULE(HIGHEST_LEADER) -> round[me].highest_term : 1) &&
+    (HAS_COMMITTED(round[me].leader_term) || !RULE(LEADER_COMMIT)));
 
   m = bound[me];
   if
@@ -539,6 +532,16 @@ end:
 #endif
       :: FOR_ANY_PEER(GRANTS_VOTE)
       fi;
+      if
+      :: new_term && IS_NEW_VOTER && RULE(INTRODUCTION) ->
+        if
+        :: MAY_LEAVE_OUT(0) -> d_step { introduce(0) }
+        :: MAY_LEAVE_OUT(1) -> d_step { introduce(1) }
+        :: MAY_LEAVE_OUT(2) -> d_step { introduce(2) }
+        :: MAY_LEAVE_OUT(3) -> d_step { introduce(3) }
+        fi
+      :: else
+      fi;
       d_step {
         if :: new_term -> campaign(new_term) :: else fi;
         if :: peer != me -> grant(peer) :: else fi;
@@ -566,10 +569,7 @@ end:
       stalled = 0;
       had_power_cut = true
     }
-  :: atomic {
-      me < DAMAGED && !(damaged & BIT(me)) && IS_RUNNING(me) && (log[me] || MAY_LOSE_COPY) ->
-      suffer_damage()
-    }
+  :: atomic { me < DAMAGED && !(damaged & BIT(me)) && IS_RUNNING(me) -> suffer_damage() }
   :: atomic {
       FOR_ANY_PEER(IS_TRUSTED_LEADER);
       d_step {

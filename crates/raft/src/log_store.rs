@@ -83,6 +83,14 @@ impl LogStore {
         self.memberships.update(|it| it.append(&stored)).map_err(wal::Error::into_io)
     }
 
+    /// Adds a membership that a new voter has [introduced](crate::election::doubt::introduction) to the copy
+    /// next to the Raft vote, and waits until the copy is durable.
+    pub(crate) async fn save_introduction(&self, membership: &StoredMembership) -> io::Result<()> {
+        self.memberships.update(|it| it.append(membership)).map_err(wal::Error::into_io)?;
+        // Changes become durable in order, so an empty append waits for the copy.
+        durably(|done| self.wal.append(Vec::new(), done)).await
+    }
+
     /// Brings the log in line with `applied`, the last entry that is durable in the state machine.
     ///
     /// This member may apply an entry that a quorum has stored before its own log has it on disk. A power cut

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::adapter::type_config::{PeerNode, TypeConfig, Vote};
+use crate::election::doubt::introduction;
 use crate::limits::Purpose;
 use crate::log_store::LogStore;
 use crate::options::ProtocolLevel;
@@ -238,12 +239,28 @@ fn check_backlog(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
 }
 
 impl Network {
+    /// Fails if this member may be a voter that the others do not know, and cannot
+    /// [introduce itself](introduction) to a majority.
+    async fn introduce_new_voter(&self) -> Result<(), Unreachable<TypeConfig>> {
+        let known = self.log.memberships.get().memberships;
+        if let Some(membership) = known.uncommitted_addition(self.peers.identity.member_id)
+            && !introduction::introduce(&self.peers, membership.clone()).await
+        {
+            return Err(Unreachable::from_string("this new voter cannot reach a majority"));
+        }
+        Ok(())
+    }
+
     async fn ask_for_vote(
         &self,
         request: &VoteRequest<TypeConfig>,
         kind: codec::VoteKind,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         check_append_connection(&self.peer)?;
+        let started = Instant::now();
+        if kind == codec::VoteKind::Vote {
+            self.introduce_new_voter().await?;
+        }
         let mut client = self.peer.client(Purpose::Control);
         let message = self.peer.request(codec::vote_request_out(request, kind));
         let call = client.request_vote(message);
@@ -253,7 +270,6 @@ impl Network {
         } else {
             limits.vote()
         };
-        let started = Instant::now();
         let reply = self.peer.call_within(limit, call).await?;
         if reply.granted && kind == codec::VoteKind::Vote {
             self.log.vote_pause.extend(started.elapsed());

@@ -34,19 +34,23 @@
 //! - In each known membership, fewer than half of the voters may have forgotten a membership. A change adds
 //!   or removes one voter, so a quorum of the next membership includes at least half of the current voters,
 //!   and one of them would have reported it.
-//! - The leader of the highest term responds. A successor would have needed one of its voters.
+//! - The leader of the highest term responds, and has committed an entry in that term. A successor would
+//!   have needed that entry, so it would be one of the voters that the leader knows.
 //!
 //! Older versions report no memberships, so the last two rules require that a member with the newest log
 //! reports them. Without evidence the doubt remains.
 //!
-//! The last two rules also assume that no new voter has campaigned before its addition was committed. The
-//! Spin model in `crates/raft/model` shows a lost write for each of them without that assumption.
+//! The member may also have voted for a new voter whose addition no other voter has received. So such a
+//! candidate first sends an [`introduction`] to a majority, and the second rule then reveals it.
 //!
 //! The request is a pre-vote for term 0, which changes no state and which older versions also respond to.
+//!
+//! The Spin model in `crates/raft/model` checks these rules.
 //!
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
 
 pub(crate) mod copy;
+pub(crate) mod introduction;
 mod memberships;
 #[cfg(test)]
 mod model;
@@ -191,14 +195,19 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
     Round { asker, responses, memberships }
 }
 
+/// Returns a pre-vote for term 0, which asks a member about its log without changing its vote.
+fn question(asker: MemberId) -> pb::VoteRequest {
+    let request = VoteRequest::new(Vote::new(0, asker), None);
+    codec::vote_request_out(&request, codec::VoteKind::PreVote)
+}
+
 async fn ask(
     context: &NodeContext,
     id: MemberId,
     node: &PeerNode,
 ) -> Option<(Response, Memberships)> {
     let peer = context.peers.get(id, node);
-    let question = VoteRequest::new(Vote::new(0, context.options.member_id), None);
-    let request = peer.request(codec::vote_request_out(&question, codec::VoteKind::PreVote));
+    let request = peer.request(question(context.options.member_id));
     let mut client = peer.client(Purpose::Control);
     let reply: pb::VoteReply = peer.call(client.request_vote(request)).await.ok()?;
     let vote = reply.vote?;

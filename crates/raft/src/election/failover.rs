@@ -258,7 +258,7 @@ async fn ask_voters(
     let old = leader.leader_id.voted_for;
     let vote = Vote::new(leader.leader_id.term + 1, me);
     let request = VoteRequest::new(vote, context.log.last().map(id_in));
-    let request = pb::VoteRequest {
+    let request = &pb::VoteRequest {
         leader_is_gone: true,
         ..codec::vote_request_out(&request, codec::VoteKind::PreVote)
     };
@@ -267,7 +267,7 @@ async fn ask_voters(
     ballot.note(old, VoterResponse::Abstains);
     let mut responses: FuturesUnordered<_> = others
         .iter()
-        .map(|&id| async move { (id, ask_voter(context, id, request).await) })
+        .map(|&id| async move { (id, ask_voter(context, id, request.clone()).await) })
         .collect();
     loop {
         if let Ok(agrees) = outcome.try_recv() {

@@ -179,6 +179,7 @@ pub(crate) fn vote_request_out(
         pre_vote: kind == VoteKind::PreVote,
         leadership_transfer: request.leadership_transfer_from.is_some(),
         leader_is_gone: false,
+        introduction: None,
     }
 }
 

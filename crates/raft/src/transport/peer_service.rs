@@ -125,7 +125,12 @@ impl Peer for PeerService {
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteReply>, Status> {
         let from = sender(&request)?;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        if let Some(position) = request.introduction.take() {
+            let (_, membership) = codec::position_in(position).map_err(malformed)?;
+            let save = self.context.log.save_introduction(&membership);
+            save.await.map_err(|error| peer_unavailable(error.to_string()))?;
+        }
         let pre_vote = request.pre_vote;
         let leader_is_gone = request.leader_is_gone;
         let is_transfer = request.leadership_transfer;

@@ -6,7 +6,10 @@ use std::time::{Duration, Instant};
 use kvd_base::ids::MemberId;
 use kvd_raft::{Change, Damage, Role, wal};
 
-use crate::harness::{CLUSTER_ID, Cluster, ELECTION, Setup, TestMember, eventually, member};
+use crate::failover::start_without_timeouts;
+use crate::harness::{
+    CLUSTER_ID, Cluster, DEADLINE, ELECTION, Setup, TestMember, eventually, member,
+};
 
 /// The command that is acknowledged and then damaged.
 const VICTIM: u64 = 777;
@@ -350,4 +353,84 @@ fn a_member_in_doubt_does_not_wait_for_a_removed_one() {
     cluster.members[damaged].state = Default::default();
     cluster.members[damaged].start(Some((1..=4).map(|id| member(id, true)).collect()));
     assert_recovers(&cluster, &[1]);
+}
+
+/// Lets the leader of four founders send the entry that adds a voter to that voter alone, and then stops all
+/// five. Members 1 to 3 do not know the newcomer, whose index is [`NEWCOMER`].
+fn cluster_with_an_unknown_voter() -> Cluster {
+    let mut cluster = start_without_timeouts(4);
+    cluster.members[1..].iter_mut().for_each(crash);
+    cluster.prepare_member(cluster.members[0].setup.clone());
+    cluster.members[NEWCOMER].start(None);
+    let id = cluster.members[NEWCOMER].id;
+    let node = cluster.members[0].node();
+    let basis = node.basis().expect("the leader");
+    cluster.members[0].wait(async {
+        let arrival = tokio::time::timeout(DEADLINE, async {
+            while !cluster.members[NEWCOMER].status().voters.contains(&id) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        });
+        tokio::select! {
+            result = node.change(&basis, Change::Add(member(id.0, true))) => panic!("{result:?}"),
+            result = arrival => result.expect("the newcomer gets the entry"),
+        }
+    });
+    eventually("the newcomer logs the entry", || {
+        let status = cluster.members[NEWCOMER].status();
+        (status.last_index == cluster.members[0].status().last_index).then_some(())
+    });
+    cluster.members[NEWCOMER].kill();
+    cluster.members[0].kill();
+    cluster.members.iter_mut().for_each(|it| it.setup = Setup::default());
+    cluster
+}
+
+const NEWCOMER: usize = 4;
+
+fn term_of(cluster: &Cluster, place: usize) -> u64 {
+    cluster.members[place].status().term.0
+}
+
+#[test]
+fn an_unknown_voter_requests_no_vote_before_a_majority_knows_it() {
+    let mut cluster = cluster_with_an_unknown_voter();
+    let [witness, abstainer] = [1, 2];
+    // Without pre-votes, the newcomer campaigns even if it cannot win.
+    cluster.members[NEWCOMER].setup.pre_vote = false;
+    cluster.members[witness].start(None);
+    cluster.members[NEWCOMER].start(None);
+    let term = term_of(&cluster, witness);
+    let first_campaign = term_of(&cluster, NEWCOMER).max(term) + 1;
+    eventually("it has campaigned twice", || {
+        (term_of(&cluster, NEWCOMER) > first_campaign + 1).then_some(())
+    });
+    assert_eq!(term_of(&cluster, witness), term, "the witness was asked for its vote");
+
+    // A member without its vote completes the majority for the introduction, but elects nobody.
+    delete_log_and_vote(&cluster.members[abstainer]);
+    cluster.members[abstainer].start(None);
+    eventually("the witness is asked for its vote", || {
+        (term_of(&cluster, witness) > term).then_some(())
+    });
+
+    // The introduction outlasts a crash and the log, so the witness now waits for the newcomer too.
+    cluster.members[NEWCOMER].kill();
+    crash(&mut cluster.members[witness]);
+    delete_the_log(&cluster.members[witness]);
+    cluster.members[witness].start(None);
+    let awaited = format!(", {:x}", cluster.members[NEWCOMER].id);
+    eventually("the witness asks the newcomer", || {
+        cluster.members[witness].status().doubt.filter(|doubt| doubt.ends_with(&awaited))
+    });
+}
+
+#[test]
+fn an_unknown_voter_is_elected_if_no_other_member_can_be() {
+    let mut cluster = cluster_with_an_unknown_voter();
+    for place in [1, 2, NEWCOMER] {
+        cluster.members[place].start(None);
+    }
+    cluster.members[cluster.leader()].write(5);
+    assert_recovers(&cluster, &[1, 2, 3, 4, 5]);
 }

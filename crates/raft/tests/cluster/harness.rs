@@ -43,6 +43,7 @@ pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>
 pub(crate) struct Setup {
     pub(crate) cluster_id: u64,
     pub(crate) election: Duration,
+    pub(crate) pre_vote: bool,
     pub(crate) snapshot_count: u64,
     pub(crate) catchup_entries: u64,
     pub(crate) segments_max: usize,
@@ -56,6 +57,7 @@ impl Default for Setup {
         Setup {
             cluster_id: CLUSTER_ID,
             election: ELECTION,
+            pre_vote: true,
             snapshot_count: 10_000,
             catchup_entries: 5_000,
             segments_max: usize::MAX,
@@ -107,7 +109,7 @@ impl TestMember {
             snapshot_dir: self.dir.join("snapshots"),
             heartbeat: HEARTBEAT,
             election: self.setup.election,
-            pre_vote: true,
+            pre_vote: self.setup.pre_vote,
             snapshot_count: self.setup.snapshot_count,
             catchup_entries: self.setup.catchup_entries,
             segment_bytes: 1 << 20,

@@ -53,6 +53,21 @@ impl Memberships {
         self.all().map(|it| *it.log_id()).collect()
     }
 
+    /// Returns true if an entry of `term` or a later term is known to be committed.
+    pub(crate) fn has_commit_since(&self, term: u64) -> bool {
+        self.committed.is_some_and(|entry| entry.leader_id.term >= term)
+    }
+
+    /// Returns the newest membership in which `id` votes, unless `id` is a founder or its addition to the
+    /// voters is known to be committed.
+    pub(crate) fn uncommitted_addition(&self, id: MemberId) -> Option<&StoredMembership> {
+        let has_voter = |it: &&StoredMembership| it.voter_ids().any(|voter| voter == id);
+        if has_voter(&self.all().next()?) {
+            return None;
+        }
+        self.later.values().rfind(has_voter)
+    }
+
     pub(crate) fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
         self.all().flat_map(|it| it.get_joint_config())
     }

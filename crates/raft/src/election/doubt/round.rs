@@ -110,7 +110,9 @@ impl Round {
             .memberships
             .voter_sets()
             .all(|voters| 2 * self.count(voters, |it| it.has_lost_memberships) < voters.len());
-        is_reported && (has_witnesses || self.leader(self.term()).is_some())
+        let has_leader =
+            self.leader(self.term()).is_some() && self.memberships.has_commit_since(self.term());
+        is_reported && (has_witnesses || has_leader)
     }
 
     /// Returns true if a majority once synced an entry that no voter has any more.
@@ -139,5 +141,37 @@ impl Round {
         } else {
             "it is waiting for a leader".into()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adapter::type_config::{Membership, PeerNode, StoredMembership, log_id};
+
+    /// One of two voters has lost its log and its vote, and the other leads term 2.
+    fn decide_with_commit_in(term: u64) -> Step {
+        let voters = BTreeSet::from([MemberId(1), MemberId(2)]);
+        let nodes = BTreeMap::from_iter(voters.iter().map(|id| (*id, PeerNode::default())));
+        let membership = Membership::new(vec![voters], nodes).expect("valid");
+        let mut round = Round { asker: MemberId(1), ..Round::default() };
+        let stored = StoredMembership::new(Some(log_id(1, 0)), membership);
+        round.memberships.commit(Some(log_id(term, term)), &stored);
+        let own = Response { has_lost_memberships: true, ..Response::default() };
+        let leader = Response {
+            term: 2,
+            leads: true,
+            last: Some(LogId { term: 2, index: 2 }),
+            reports_memberships: true,
+            ..Response::default()
+        };
+        round.responses = BTreeMap::from([(MemberId(1), own), (MemberId(2), leader)]);
+        round.decide(Doubt { bound: Doubt::ANY_TERM, synced: Some(Doubt::ANY_TERM) }, &round)
+    }
+
+    #[test]
+    fn a_leader_is_evidence_of_the_voters_only_after_it_has_committed_in_its_term() {
+        assert_eq!(decide_with_commit_in(1), Step::Wait);
+        assert_eq!(decide_with_commit_in(2), Step::SpendVote(2));
     }
 }
