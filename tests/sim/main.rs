@@ -20,6 +20,7 @@
 //!      ├ hangs      a run of its own, in which one disk hangs for a long time
 //!      ├ logs       committed entries never change
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
+//!      ├ renewals   a run of its own, in which the next leader has missed a lease renewal
 //!      ├ history    every response to the `callers` and `watchers` equals the state at its revision
 //!      └ leases     neither early nor late
 //! ```
@@ -69,6 +70,7 @@ mod once;
 mod operator;
 mod paths;
 mod paused;
+mod renewals;
 mod replay;
 mod seeds;
 mod stores;
@@ -286,4 +288,15 @@ fn writes_resume_after_a_handover_without_a_successor() -> Result<()> {
 #[ignore = "runs under the simulated clock: see writes_resume_after_a_handover_without_a_successor"]
 fn blocked_leader() -> Result<()> {
     seeds::play(swarm::firewalls::play_blocked_leader)
+}
+
+#[test]
+fn a_new_leader_learns_of_a_renewal_that_it_missed() -> Result<()> {
+    seeds::all("missed_renewal", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_new_leader_learns_of_a_renewal_that_it_missed"]
+fn missed_renewal() -> Result<()> {
+    seeds::play(renewals::play)
 }
