@@ -17,8 +17,8 @@ use crate::timers::Timers;
 /// The seeds of CI. Add each seed that has found a fault. A further draw belongs after the others, so that
 /// these keep their events.
 pub const SEEDS: &[u64] = &[
-    43, 73, 107, 154, 229, 231, 304, 1001, 1002, 1003, 1004, 1012, 2018, 3005, 10003, 10005, 10121,
-    10127, 10234, 10259, 10401, 30233, 41105,
+    43, 73, 107, 154, 229, 231, 304, 508, 1001, 1002, 1003, 1004, 1012, 2018, 3005, 10003, 10005,
+    10121, 10127, 10234, 10259, 10401, 30233, 41105,
 ];
 /// The seeds that CI runs twice: short ones that have both engines and a backup.
 pub const REPLAYED_SEEDS: &[u64] = &[43, 107, 10259];
