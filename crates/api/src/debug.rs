@@ -46,7 +46,7 @@ hide! {
     v3electionpb::CampaignRequest { name, lease; value }
     v3electionpb::ProclaimRequest { leader; value }
     kvdcommandpb::Authenticate { name, auth_revision, is_adopted; token_digest }
-    kvdcommandpb::CopiedRecord { key; pair }
+    kvdcommandpb::CopiedRecord { key, runs; pair }
     kvdcommandpb::V2Request {
         method, path, dir, recursive, prev_index, prev_exist, refresh, now, ttl, lease;
         value, prev_value

@@ -99,4 +99,6 @@ pub use services::txn::{Compare, CompareBuilder, Op, OpResponse, Txn};
 #[cfg(feature = "tls")]
 pub use tls::TlsOptions;
 pub use tonic::Code;
-pub use watch::{Watch, WatchOptions, WatchResponse, WatchStream, WatchUpdate};
+pub use watch::{
+    Watch, WatchFragment, WatchFragments, WatchOptions, WatchResponse, WatchStream, WatchUpdate,
+};

@@ -8,7 +8,9 @@ pub(crate) mod compaction;
 pub(crate) mod continuity;
 pub(crate) mod download;
 pub(crate) mod lease_copy;
+mod runs;
 pub(crate) mod snapshot;
+mod stand_ins;
 pub(crate) mod users;
 
 use std::pin::{Pin, pin};
@@ -19,8 +21,8 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, OptionFuture};
 use kvd_api::pb::kvdcommandpb::FollowState;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-use kvd_api::pb::mvccpb::{Event, KeyValue};
-use kvd_client::{Client, EventType, WatchOptions, WatchResponse, WatchUpdate};
+use kvd_api::pb::mvccpb::Event;
+use kvd_client::{Client, EventType, WatchOptions};
 use kvd_member::cluster::members;
 use kvd_mvcc::{RevKey, Revision};
 use kvd_raft::Role;
@@ -32,6 +34,7 @@ use tokio::time::{sleep, timeout};
 use self::batches::Batches;
 use self::compaction::{follow_compaction, is_compacted};
 use crate::Migration;
+use crate::divergence::Outcomes;
 use crate::source::{SourceCluster, header_of};
 use crate::steps::{advance_phase, failed, give_up, propose_copy, source_error};
 use crate::{account, compare, direct_writes, divergence, fence, guard, held_leases, identity};
@@ -280,37 +283,47 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
     let options = WatchOptions::new().from_key().revision(copied);
     let mut monitoring = pin!(monitor(migration, client));
     let mut watch = tokio::select! {
-        watch = client.watch("", options) => match watch {
+        watch = client.watch_fragments("", options) => match watch {
             Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
             watch => watch.map_err(source_error)?,
         },
         silent = &mut monitoring => return silent,
     };
+    let store = &migration.member.store;
     let mut waiting = Batches::after(copied);
+    let mut repeated = Outcomes::default();
+    // False while the rest of the last revision may still come.
+    let mut is_whole = true;
     let mut proposing: Option<Proposing<'_>> = None;
     loop {
-        if proposing.is_none()
-            && let Some(copy) = waiting.take()
-        {
-            proposing = Some(Box::pin(async move {
-                lease_copy::copy_attached(migration, client, &copy).await?;
-                propose_copy(migration, &copy).await
-            }));
+        if proposing.is_none() {
+            if waiting.full() == 0 && waiting.needs_folding(store) {
+                kvd_raft::let_others_run(|| waiting.fold(store))?;
+            }
+            if let Some(copy) = if is_whole { waiting.take() } else { waiting.take_full() } {
+                proposing = Some(Box::pin(async move {
+                    lease_copy::copy_attached(migration, client, &copy).await?;
+                    propose_copy(migration, &copy).await
+                }));
+            }
         }
+        let should_read =
+            proposing.is_none() || waiting.full() < BATCHES_MAX && !waiting.needs_folding(store);
         tokio::select! {
             silent = &mut monitoring => return silent,
-            update = watch.next_update(), if waiting.full() < BATCHES_MAX => match update {
-                Ok(WatchUpdate::Response(mut response)) => {
+            fragment = watch.next(), if should_read => match fragment {
+                Ok(mut fragment) => {
                     let is_copied = |it: &Event| it.kv.as_ref().is_some_and(|it| it.mod_revision <= copied);
-                    let repeated = response.events.partition_point(is_copied);
-                    divergence::check_events(migration, copied, &response.events[..repeated]).await?;
-                    response.events.drain(..repeated);
-                    add(&mut waiting, response)?;
+                    let copied_count = fragment.events.partition_point(is_copied);
+                    fragment.events.drain(..copied_count).for_each(|event| repeated.add(event));
+                    is_whole = fragment.is_last;
+                    if is_whole || !fragment.events.is_empty() {
+                        divergence::check_events(migration, copied, std::mem::take(&mut repeated)).await?;
+                    }
+                    add(&mut waiting, fragment.events)?;
                 }
-                // The next connection could lead to another cluster, so it begins with the checks.
-                Ok(WatchUpdate::Interrupted(error)) => return Err(source_error(error)),
-                Ok(_) => {}
                 Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
+                // The next connection could lead to another cluster, so it begins with the checks.
                 Err(error) => return Err(source_error(error)),
             },
             Some(is_next) = OptionFuture::from(proposing.as_mut()) => {
@@ -354,11 +367,11 @@ async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
     }
 }
 
-/// Adds the events of whole revisions.
+/// Adds the next events.
 ///
 /// Fails if a revision is missing.
-fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
-    for event in response.events {
+fn add(waiting: &mut Batches, events: Vec<Event>) -> Result<()> {
+    for event in events {
         let is_deletion = event.r#type == EventType::Delete as i32;
         let pair = event.kv.unwrap_or_default();
         let last = waiting.last();
@@ -376,10 +389,9 @@ fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
                 )));
             }
         };
-        // As in every store, the record of a deletion has the key alone.
         let pair =
-            if is_deletion { KeyValue { key: pair.key, ..KeyValue::default() } } else { pair };
-        waiting.add(RevKey::new(revision, is_deletion), pair.encode_to_vec().into());
+            if is_deletion { runs::tombstone(pair.key) } else { pair.encode_to_vec().into() };
+        waiting.add(RevKey::new(revision, is_deletion), pair);
     }
     Ok(())
 }

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::AmendFollowState;
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -103,16 +104,37 @@ pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
     Ok(header.revision)
 }
 
-/// Checks the source cluster's `events` of a `revision` that is copied already.
+/// What the events of one revision do to its first [`COMPARED_KEYS_MAX`] keys.
+#[derive(Default)]
+pub(crate) struct Outcomes {
+    /// The pair after each key's last event, or `None` if that deletes it.
+    pairs: BTreeMap<Bytes, Option<KeyValue>>,
+    /// True if one of these keys has several events.
+    has_repeated_key: bool,
+}
+
+impl Outcomes {
+    pub(crate) fn add(&mut self, event: Event) {
+        let is_put = event.r#type != EventType::Delete as i32;
+        if let Some(pair) = event.kv
+            && (self.pairs.len() < COMPARED_KEYS_MAX || self.pairs.contains_key(&pair.key))
+        {
+            let previous = self.pairs.insert(pair.key.clone(), is_put.then_some(pair));
+            self.has_repeated_key |= previous.is_some();
+        }
+    }
+}
+
+/// Checks the `outcomes` of the source cluster's events in a `revision` that is copied already.
 ///
 /// Fails with [`Error::Refused`] if they prove a divergence, or if the store cannot be read.
 pub(crate) async fn check_events(
     migration: &Migration,
     revision: i64,
-    events: &[Event],
+    outcomes: Outcomes,
 ) -> Result<()> {
-    if events.is_empty()
-        || kvd_raft::let_others_run(|| fit(&migration.member.store, revision, events))?
+    if outcomes.pairs.is_empty()
+        || kvd_raft::let_others_run(|| fit(&migration.member.store, revision, &outcomes))?
     {
         return Ok(());
     }
@@ -121,21 +143,13 @@ pub(crate) async fn check_events(
     Err(record(migration, &evidence).await)
 }
 
-/// Returns true if `events` lead to the pairs that `store` has at `revision`.
-fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
-    // The last event of a key decides.
-    let mut outcomes = BTreeMap::new();
-    for event in events {
-        if let Some(pair) = &event.kv {
-            let is_put = event.r#type != EventType::Delete as i32;
-            outcomes.insert(&pair.key[..], is_put.then_some(pair));
-        }
-    }
-    let knows_before = outcomes.len() == events.len() && store.compacted_revision() < revision;
-    for (key, pair) in outcomes.into_iter().take(COMPARED_KEYS_MAX) {
+/// Returns true if `outcomes` are the pairs that `store` has at `revision`.
+fn fit(store: &Store, revision: i64, outcomes: &Outcomes) -> Result<bool> {
+    let knows_before = !outcomes.has_repeated_key && store.compacted_revision() < revision;
+    for (key, pair) in &outcomes.pairs {
         let deletes_nothing =
             pair.is_none() && knows_before && read_pair(store, key, revision - 1)?.is_none();
-        if deletes_nothing || read_pair(store, key, revision)?.as_ref() != pair {
+        if deletes_nothing || read_pair(store, key, revision)? != *pair {
             return Ok(false);
         }
     }

@@ -21,7 +21,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use self::key_index::{KeyIndex, KeyState};
 use self::key_tree::{CountLimits, Key, KeySlot, Span};
@@ -165,6 +165,11 @@ impl Index {
         let state = self.state.read();
         let all = (Bound::Unbounded, Bound::Unbounded);
         state.keys.count(all, state.current, CountLimits::default()).0
+    }
+
+    /// Blocks the writer until the guard is dropped.
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, IndexContent> {
+        self.state.read()
     }
 
     /// Blocks all readers until the guard is passed to [`Self::replace`] or [`Self::unlock`].

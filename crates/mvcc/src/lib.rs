@@ -101,6 +101,7 @@ pub use storage::segments::{SEGMENT_BYTES_MAX, rebuild, search_records};
 pub use store::Store;
 pub use transfer::build::Builder;
 pub use transfer::content::Content;
+pub use transfer::copied::copied_record;
 pub use transfer::edits::{Changes, TableEdit};
 pub use transfer::replace::Replacement;
 pub use transfer::snapshot::SnapshotReader;

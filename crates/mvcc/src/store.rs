@@ -173,6 +173,31 @@ impl Store {
         });
     }
 
+    /// Calls `each`, in order, with the keys after `key` that exist at `revision`, until it returns false.
+    /// `each` must not use the store.
+    ///
+    /// Fails if `revision` is compacted or in the future.
+    pub fn visit_keys_after(
+        &self,
+        key: &[u8],
+        revision: i64,
+        mut each: impl FnMut(&[u8]) -> bool,
+    ) -> Result<()> {
+        let mut resume = None;
+        let mut should_continue = true;
+        loop {
+            let content = self.parts().index.read();
+            content.check(revision)?;
+            resume = content.visit_keys_after(resume.as_deref().unwrap_or(key), revision, |key| {
+                should_continue = each(key);
+                should_continue
+            });
+            if resume.is_none() || !should_continue {
+                return Ok(());
+            }
+        }
+    }
+
     /// Returns the hash of the history up to `revision`, or up to the current revision if it is 0. It equals
     /// etcd's hash for the same history. If a recent compaction was at `revision`, returns the hash that it
     /// computed. Visits all keys but reads no values. Call it from a thread that may block.

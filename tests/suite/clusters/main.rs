@@ -11,6 +11,7 @@ mod follow;
 mod follow_changes;
 mod follow_checks;
 mod follow_closed;
+mod follow_deletes;
 mod follow_faults;
 mod follow_guards;
 mod follow_last_copy;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::options::WatchOptions;
@@ -36,6 +36,21 @@ impl Client {
         tokio::spawn(Task::new(self.clone(), queue, dropped, tell).run());
         stream
     }
+
+    /// Returns the request for a watch in this client's namespace.
+    pub(super) fn watch_request(
+        &self,
+        key: impl AsRef<[u8]>,
+        options: WatchOptions,
+    ) -> WatchCreateRequest {
+        let mut request = options.into_request(key);
+        if request.key.is_empty() {
+            // The server would replace an empty key by this one, outside of the namespace.
+            request.key = Bytes::from_static(&[0]);
+        }
+        self.space().enter(&mut request.key, &mut request.range_end);
+        request
+    }
 }
 
 /// A stream for many watches. It is cheap to clone and ends with its last handle and watch.
@@ -57,12 +72,7 @@ impl WatchStream {
         // The last slot is for the error that ends the watch.
         let (sender, responses) = mpsc::channel(UNREAD_MAX + 1);
         let (created, creation) = oneshot::channel();
-        let mut request = options.into_request(key);
-        if request.key.is_empty() {
-            // The server would replace an empty key by this one, outside of the namespace.
-            request.key = Bytes::from_static(&[0]);
-        }
-        self.client.space().enter(&mut request.key, &mut request.range_end);
+        let request = self.client.watch_request(key, options);
         let entry = Entry::new(request, sender, created, self.client.request_timeout());
         // Made first, so that the watch is dropped with this future.
         let mut watch = Watch {

@@ -11,6 +11,7 @@
 //! compacted, or if the same request can never succeed.
 //!
 //! Large responses arrive in fragments, which are joined: a response always has whole revisions.
+//! Only `Client::watch_fragments` passes them on as they are.
 //!
 //! Each watch has a bounded buffer. If the buffer of the only watch is full, the stream is not
 //! read, which holds the server back. On a shared stream the full watch is cancelled at the server
@@ -18,6 +19,7 @@
 //!
 //! Source: etcd `Watch` service; `client/v3/watch.go`.
 
+mod fragments;
 mod handle;
 mod options;
 mod response;
@@ -26,6 +28,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use fragments::{WatchFragment, WatchFragments};
 pub use handle::{Watch, WatchStream, WatchUpdate};
 pub use options::WatchOptions;
 pub use response::WatchResponse;

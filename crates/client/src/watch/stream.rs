@@ -16,7 +16,7 @@ use kvd_api::wire;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use super::response::{Joiner, WatchResponse};
 use crate::channel::Connection;
@@ -31,7 +31,8 @@ pub(super) const UNREAD_MAX: usize = 16;
 /// Maximum number of waiting requests to the task, and from the task to the server.
 pub(super) const REQUESTS_MAX: usize = 16;
 /// First and longest pause before a stream is opened again.
-const REOPEN_PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+pub(super) const REOPEN_PAUSE: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(500));
 /// The ID in a response that concerns no watch, or all of them.
 const NO_WATCH: i64 = -1;
 
@@ -294,13 +295,7 @@ impl Task {
                         }
                     }
                     Ok(None) => return Ended::Broken(stream_ended(&self.client)),
-                    Err(status) => {
-                        if never_answered(&status) {
-                            wire.connection.failed();
-                        }
-                        let endpoint = wire.connection.endpoint();
-                        return Ended::Broken(stream_failed(&status, endpoint));
-                    }
+                    Err(status) => return Ended::Broken(broken(&wire.connection, &status)),
                 },
             }
         }
@@ -445,18 +440,26 @@ impl Task {
 
 /// Returns true for a permanent error, and for a missing leader: a member reports it only to
 /// clients that asked for this report.
-fn ends_watches(error: &Error) -> bool {
+pub(super) fn ends_watches(error: &Error) -> bool {
     !error.is_temporary() || error.wire() == Some(WireError::NoLeader)
 }
 
-fn stream_ended(client: &Client) -> Error {
+/// Converts the status that has ended a stream, and gives up its connection if that is the cause.
+pub(super) fn broken(connection: &Connection, status: &Status) -> Error {
+    if never_answered(status) {
+        connection.failed();
+    }
+    stream_failed(status, connection.endpoint())
+}
+
+pub(super) fn stream_ended(client: &Client) -> Error {
     Error::ConnectionLost {
         endpoint: client.endpoint_list(),
         reason: "the server closed the watch stream".to_owned(),
     }
 }
 
-fn canceled(message: wire::WatchResponse) -> Error {
+pub(super) fn canceled(message: wire::WatchResponse) -> Error {
     Error::WatchCanceled {
         header: message.header.unwrap_or_default(),
         compact_revision: message.compact_revision,
@@ -476,6 +479,6 @@ fn progress() -> WatchRequest {
     request(RequestUnion::ProgressRequest(WatchProgressRequest {}))
 }
 
-fn request(union: RequestUnion) -> WatchRequest {
+pub(super) fn request(union: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(union) }
 }

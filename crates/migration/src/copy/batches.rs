@@ -3,19 +3,28 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use kvd_api::pb::kvdcommandpb::{CopiedRecord, FollowCopy};
-use kvd_mvcc::{RevKey, Revision};
+use kvd_api::pb::kvdcommandpb::FollowCopy;
+use kvd_mvcc::{RevKey, Revision, Store, copied_record};
+use kvd_state::apply;
+use kvd_state::error::Result;
 use prost::Message;
 
+use super::runs::{self, Folding};
+
 /// Bytes after which a batch ends with its revision.
-const BATCH_BYTES: usize = 1 << 20;
+pub(super) const BATCH_BYTES: usize = 1 << 20;
+/// Bytes of new records at which the open batch is [folded](runs). Only a large revision or a gap gets there.
+pub(super) const FOLD_BYTES: usize = 2 * BATCH_BYTES;
 
 /// Records that wait for the log.
 pub(crate) struct Batches {
     full: VecDeque<FollowCopy>,
     /// The last batch, which still grows.
     open: FollowCopy,
+    /// The size of its records before folding, in total and up to the last fold.
     open_bytes: usize,
+    folded_bytes: usize,
+    folding: Folding,
     last: Revision,
 }
 
@@ -26,6 +35,8 @@ impl Batches {
             full: VecDeque::new(),
             open: FollowCopy { after: revision, ..FollowCopy::default() },
             open_bytes: 0,
+            folded_bytes: 0,
+            folding: Folding::default(),
             last: Revision::new(revision, 0),
         }
     }
@@ -64,10 +75,22 @@ impl Batches {
         if is_done {
             self.close();
         }
-        let record = CopiedRecord { key: Bytes::copy_from_slice(key.as_bytes()), pair };
+        let record = copied_record(key, pair);
         self.last = key.revision();
         self.open_bytes += record.encoded_len();
         self.open.records.push(record);
+    }
+
+    /// Returns true if the open batch should be folded before more records are added.
+    pub(crate) fn needs_folding(&self, store: &Store) -> bool {
+        self.open_bytes - self.folded_bytes >= FOLD_BYTES
+            && apply::protocol_level(store) >= runs::LEVEL
+    }
+
+    /// Shrinks the deletions in the open batch. Fails unless `store` has applied all earlier batches.
+    pub(crate) fn fold(&mut self, store: &Store) -> Result<()> {
+        self.folded_bytes = self.open_bytes;
+        self.folding.fold(&mut self.open, store)
     }
 
     fn close(&mut self) {
@@ -75,6 +98,8 @@ impl Batches {
             FollowCopy { after: self.last.main.max(self.open.compacted), ..FollowCopy::default() };
         self.full.push_back(std::mem::replace(&mut self.open, next));
         self.open_bytes = 0;
+        self.folded_bytes = 0;
+        self.folding = Folding::default();
     }
 
     /// Takes the first full batch, if there is one.

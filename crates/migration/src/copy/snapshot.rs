@@ -11,22 +11,21 @@
 //! If the older copy was whole, all changes up to the compacted revision are one step, the gap. So clients
 //! can read all the time. The limit is [`GAP_BYTES_MAX`].
 
-use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::{FollowCopy, FollowUsers};
-use kvd_api::pb::mvccpb::KeyValue;
 use kvd_bbolt::{Cursor, Reader};
 use kvd_client::Client;
-use kvd_mvcc::{RangeOptions, RevKey, Revision, Store};
+use kvd_mvcc::{RevKey, Revision, Store};
 use kvd_state::apply::v2;
 use kvd_state::error::{Error, Result};
-use prost::Message;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::batches::Batches;
-use super::{continuity, download, users};
+use super::stand_ins::StandIns;
+use super::{continuity, download, runs, users};
 use crate::Migration;
 use crate::divergence;
 use crate::histories::key_of;
@@ -37,6 +36,12 @@ const BATCHES_AHEAD: usize = 2;
 
 /// Most bytes of a gap. Readers and writers wait while it is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
+
+/// Number of the copy's keys that are read at once, in the search for deleted ones.
+const KEYS_AT_ONCE: usize = 1024;
+
+/// A batch, and the sender that reports that it has been applied.
+type Proposal = (FollowCopy, oneshot::Sender<()>);
 
 /// The outcome of reading a snapshot.
 enum ReadOutcome {
@@ -53,17 +58,19 @@ enum ReadOutcome {
 /// Copies everything that a snapshot has and the copy has not. Returns false if the copy `is_whole` and the
 /// gap is too large.
 pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool) -> Result<bool> {
-    let (sender, mut batches) = mpsc::channel(BATCHES_AHEAD);
+    let (sender, mut batches) = mpsc::channel::<Proposal>(BATCHES_AHEAD);
     let store = migration.member.store.clone();
     let reading =
         download::read(migration, client, move |file| read(file, &store, is_whole, &sender));
     let proposing = async move {
-        while let Some(batch) = batches.recv().await {
+        while let Some((batch, applied)) = batches.recv().await {
             if !propose_copy(migration, &batch).await? {
                 return Err(failed(
                     "another member is copying the source cluster at the same time",
                 ));
             }
+            // The reader waits only for some batches.
+            let _ = applied.send(());
         }
         Ok(())
     };
@@ -93,7 +100,7 @@ fn read(
     file: &Reader,
     store: &Store,
     is_whole: bool,
-    to: &mpsc::Sender<FollowCopy>,
+    to: &mpsc::Sender<Proposal>,
 ) -> Result<ReadOutcome> {
     let compacted = compacted(file)?;
     let copied = store.current_revision();
@@ -103,18 +110,19 @@ fn read(
     {
         return Ok(ReadOutcome::Diverged(revision));
     }
-    let mut gone =
-        if compacted > copied { deleted_keys(file, store, compacted)? } else { HashSet::new() };
+    let has_gap = is_whole && compacted > copied;
+    let mut survivors = if compacted > copied && store.keys_count() > 0 {
+        Some(Survivors::read(file, compacted)?)
+    } else {
+        None
+    };
+    let mut stand_ins =
+        if has_gap { None } else { StandIns::plan(|| records(file), store, compacted)? };
     // Old releases of etcd also remove the deletions of the compacted revision itself.
     let deleted_at = (compacted - 1).max(copied + 1);
-    let mut to_log = Sender {
-        to,
-        batches: if is_whole && compacted > copied {
-            Batches::with_gap(copied, compacted)
-        } else {
-            Batches::after(copied)
-        },
-    };
+    let batches =
+        if has_gap { Batches::with_gap(copied, compacted) } else { Batches::after(copied) };
+    let mut to_log = Sender { to, store, batches, applied: None };
     let mut records = records(file)?;
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
@@ -124,8 +132,15 @@ fn read(
                 "the source cluster has keys of the v2 API, which cannot be migrated",
             ));
         }
-        if main > deleted_at {
-            to_log.delete(&mut gone, deleted_at)?;
+        while let Some(stand_ins) = &mut stand_ins
+            && let Some((revision, pairs)) = stand_ins.next_before(main)?
+        {
+            for pair in pairs {
+                to_log.add(to_log.next_in(revision).key(), pair)?;
+            }
+        }
+        if let Some(survivors) = survivors.take_if(|_| main > deleted_at) {
+            to_log.delete_others(&survivors, copied, deleted_at)?;
         }
         if main > copied {
             to_log.add(key, pair)?;
@@ -134,7 +149,9 @@ fn read(
             return Ok(ReadOutcome::GapTooLarge);
         }
     }
-    to_log.delete(&mut gone, deleted_at)?;
+    if let Some(survivors) = survivors {
+        to_log.delete_others(&survivors, copied, deleted_at)?;
+    }
     to_log.finish()?;
     let users = users::read(file)?;
     Ok(ReadOutcome::Sent { compacted, users })
@@ -156,36 +173,44 @@ pub(crate) fn compacted(file: &Reader) -> Result<i64> {
     Ok(compacted)
 }
 
-/// Returns the keys of the copy that have no record in `file` up to its `compacted` revision.
-fn deleted_keys(file: &Reader, store: &Store, compacted: i64) -> Result<HashSet<Bytes>> {
-    let mut keys = keys(store)?;
-    let mut records = records(file)?;
-    while let Some((position, pair)) = records.next_pair()? {
-        let position = RevKey::decode(&position)?;
-        if keys.is_empty() || position.revision().main > compacted {
-            break;
+/// The keys that have a record in a snapshot up to its compacted revision. To save memory, only their
+/// 128-bit hashes are kept.
+struct Survivors {
+    hasher: RandomState,
+    sorted_hashes: Vec<[u64; 2]>,
+}
+
+impl Survivors {
+    fn read(file: &Reader, compacted: i64) -> Result<Survivors> {
+        let mut survivors = Survivors { hasher: RandomState::new(), sorted_hashes: Vec::new() };
+        let mut records = records(file)?;
+        while let Some((position, pair)) = records.next_pair()? {
+            let position = RevKey::decode(&position)?;
+            if position.revision().main > compacted {
+                break;
+            }
+            survivors.sorted_hashes.push(survivors.hash(&key_of(&(position, pair))?));
         }
-        keys.remove(&key_of(&(position, pair))?);
+        survivors.sorted_hashes.sort_unstable();
+        Ok(survivors)
     }
-    Ok(keys)
-}
 
-/// Returns all keys of the copy.
-fn keys(store: &Store) -> Result<HashSet<Bytes>> {
-    let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
-    let pairs = store.range(b"\0", b"\0", &options)?.kvs;
-    pairs.into_iter().map(decode_key).collect()
-}
+    fn hash(&self, key: &[u8]) -> [u64; 2] {
+        [0_u8, 1].map(|half| self.hasher.hash_one((half, key)))
+    }
 
-fn decode_key(pair: Bytes) -> Result<Bytes> {
-    let pair = KeyValue::decode(pair).map_err(|error| Error::Internal(error.to_string()))?;
-    Ok(pair.key)
+    fn contains(&self, key: &[u8]) -> bool {
+        self.sorted_hashes.binary_search(&self.hash(key)).is_ok()
+    }
 }
 
 /// Sends batches to the log.
 struct Sender<'a> {
-    to: &'a mpsc::Sender<FollowCopy>,
+    to: &'a mpsc::Sender<Proposal>,
+    store: &'a Store,
     batches: Batches,
+    /// Reports that the last batch has been applied.
+    applied: Option<oneshot::Receiver<()>>,
 }
 
 impl Sender<'_> {
@@ -194,19 +219,38 @@ impl Sender<'_> {
         while let Some(batch) = self.batches.take_full() {
             self.send(batch)?;
         }
+        if self.batches.needs_folding(self.store) {
+            if let Some(applied) = self.applied.take() {
+                applied.blocking_recv().map_err(|_| interrupted())?;
+            }
+            self.batches.fold(self.store)?;
+        }
         Ok(())
     }
 
-    /// Deletes keys at `revision`, after its own records.
-    fn delete(&mut self, gone: &mut HashSet<Bytes>, revision: i64) -> Result<()> {
-        for key in std::mem::take(gone) {
-            let last = self.batches.last();
-            let sub = if last.main == revision { last.sub + 1 } else { 0 };
-            let deletion = KeyValue { key, ..KeyValue::default() };
-            let at = Revision::new(revision, sub).tombstone_key();
-            self.add(at, deletion.encode_to_vec().into())?;
+    /// Returns the position after the records that `revision` already has.
+    fn next_in(&self, revision: i64) -> Revision {
+        let last = self.batches.last();
+        Revision::new(revision, if last.main == revision { last.sub + 1 } else { 0 })
+    }
+
+    /// Deletes, in `revision`, the keys that the copy has at revision `copied` and that are no `survivors`.
+    fn delete_others(&mut self, survivors: &Survivors, copied: i64, revision: i64) -> Result<()> {
+        let mut last_key = Bytes::new();
+        loop {
+            let mut keys = Vec::new();
+            self.store.visit_keys_after(&last_key, copied, |key| {
+                keys.push(Bytes::copy_from_slice(key));
+                keys.len() < KEYS_AT_ONCE
+            })?;
+            match keys.last() {
+                Some(key) => last_key = key.clone(),
+                None => return Ok(()),
+            }
+            for key in keys.into_iter().filter(|key| !survivors.contains(key)) {
+                self.add(self.next_in(revision).tombstone_key(), runs::tombstone(key))?;
+            }
         }
-        Ok(())
     }
 
     fn finish(mut self) -> Result<()> {
@@ -216,8 +260,14 @@ impl Sender<'_> {
         Ok(())
     }
 
-    fn send(&self, batch: FollowCopy) -> Result<()> {
-        // The receiver is gone if a step has failed.
-        self.to.blocking_send(batch).map_err(|_| failed("the copy was interrupted"))
+    fn send(&mut self, batch: FollowCopy) -> Result<()> {
+        let (sender, applied) = oneshot::channel();
+        self.applied = Some(applied);
+        self.to.blocking_send((batch, sender)).map_err(|_| interrupted())
     }
+}
+
+/// Returns the error of the reading thread after a step has failed.
+fn interrupted() -> Error {
+    failed("the copy was interrupted")
 }

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::{Options, Position, Writer};
+use crate::{Options, Position, Writer, copied_record};
 
 fn open(dir: &tempfile::TempDir) -> (Store, Writer) {
     let options = Options {
@@ -98,7 +98,8 @@ fn records_before_a_copied_gap_are_removed_even_after_a_restart() {
         };
         let newest = [(Revision::new(9, 0).key(), pair.encode_to_vec().into())];
         let hold = store.parts().records.compaction_hold();
-        writer.copy_gap(&newest, 9).expect("copies");
+        let copied = newest.clone().map(|(key, pair)| copied_record(key, pair));
+        writer.copy_gap(&copied, 9).expect("copies");
         writer.commit(Position::default());
         if restarts {
             drop((store, writer));

@@ -1,7 +1,7 @@
 //! The content of the index, which its lock protects.
 
 use super::meters::Meters;
-use super::{KeyRange, Previous, RangeEnd};
+use super::{KeyRange, Previous, RangeEnd, SLICE};
 use crate::error::{Error, Result};
 use crate::index::key_index::{KeyIndex, KeyState, RecordId};
 use crate::index::key_tree::{CountLimits, Key, KeySlot, KeyTree};
@@ -83,6 +83,25 @@ impl IndexContent {
         self.current = self.current.max(revision);
     }
 
+    /// Hides the records that were added above `revision`, until the current revision is raised again.
+    pub(crate) fn hide_after(&mut self, revision: i64) {
+        self.current = revision;
+    }
+
+    /// Calls `each` with the next keys after `key` that exist at revision `at`, until it returns false or a
+    /// slice of the index has been visited. Returns the key to resume after, or `None` at the end.
+    pub(crate) fn visit_keys_after(
+        &self,
+        key: &[u8],
+        at: i64,
+        mut each: impl FnMut(&[u8]) -> bool,
+    ) -> Option<Key> {
+        let everything = KeyRange::new(b"", b"\0");
+        self.slice_at(everything, Some(key), Some(at), SLICE, |key, entry| {
+            entry.get(at).is_none() || each(key)
+        })
+    }
+
     pub(crate) fn set_compacted(&mut self, revision: i64) {
         self.compacted = revision;
         self.meters.compact(revision);
@@ -97,7 +116,7 @@ impl IndexContent {
         self.compacted
     }
 
-    pub(super) fn check(&self, requested: i64) -> Result<()> {
+    pub(crate) fn check(&self, requested: i64) -> Result<()> {
         if requested > self.current {
             return Err(Error::FutureRevision { requested, current: self.current });
         }

@@ -2,13 +2,19 @@
 //!
 //! [`Writer::txn`] assigns its own revisions. Here the records keep the revisions that they have at the
 //! source, so that the copy has the same content and the same `HashKV`.
+//!
+//! Like a [deletion](crate::WriteTxn::delete_range), a large revision is written in slices that stay above
+//! the current revision and outside the last commit. Readers, watchers and a restart see all of it or none.
 
 use bytes::Bytes;
+use kvd_api::pb::kvdcommandpb::CopiedRecord;
 
-use crate::error::{Error, Result};
+use super::copied::{Slices, check_order};
+use crate::error::Result;
 use crate::index::IndexContent;
 use crate::index::restore::restore_record;
 use crate::revision::RevKey;
+use crate::watch::record_key;
 use crate::write::Writer;
 
 impl Writer {
@@ -20,26 +26,19 @@ impl Writer {
     ///
     /// Returns the revisions that look like a lease's expiry: those that only delete keys of a single lease.
     ///
-    /// Fails with [`Error::Corrupt`] if a record is out of order or cannot be decoded.
-    pub fn copy(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<Vec<i64>> {
-        self.check_order(records)?;
+    /// Fails with [`Error::Corrupt`](crate::Error::Corrupt) if a record is out of order or cannot be decoded.
+    pub fn copy(&mut self, records: &[CopiedRecord], is_partial: bool) -> Result<Vec<i64>> {
+        let after = self.store().current_revision();
+        check_order(records, after)?;
+        let main =
+            |record: &CopiedRecord| RevKey::decode(&record.key).ok().map(|it| it.revision().main);
         let mut expired = Vec::new();
-        for revision in records.chunk_by(|(a, _), (b, _)| a.revision().main == b.revision().main) {
-            if self.copy_revision(revision, is_partial)? {
+        for revision in records.chunk_by(|a, b| main(a) == main(b)) {
+            if self.copy_revision(Slices::new(revision, after), is_partial)? {
                 expired.push(self.store().current_revision());
             }
         }
         Ok(expired)
-    }
-
-    fn check_order(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
-        let newest = self.store().current_revision();
-        let are_newer = records.iter().all(|(key, _)| key.revision().main > newest);
-        if are_newer && records.is_sorted_by(|(a, _), (b, _)| a < b) {
-            Ok(())
-        } else {
-            Err(Error::corrupt("copied records", "the revisions are out of order"))
-        }
     }
 
     /// Skips ahead to revision `compacted`, when the store being copied has compacted revisions that this
@@ -47,14 +46,23 @@ impl Writer {
     /// all of them at once, and a watcher that would miss events is cancelled.
     ///
     /// Fails like [`Writer::copy`].
-    pub fn copy_gap(&mut self, records: &[(RevKey, Bytes)], compacted: i64) -> Result<()> {
-        self.check_order(records)?;
+    pub fn copy_gap(&mut self, records: &[CopiedRecord], compacted: i64) -> Result<()> {
+        let after = self.store().current_revision();
+        check_order(records, after)?;
         self.open_unit();
         let parts = self.parts();
-        parts.records.stage(records.to_vec(), Vec::new());
+        // Staging may wait for the disk, so it has a pass of its own, which does not block readers.
+        let mut slices = Slices::new(records, after);
+        while !slices.is_done() {
+            let slice = slices.next(&parts.index.read())?;
+            self.stage_slice(slice, slices.is_done());
+        }
         let mut content = parts.index.lock();
-        for (key, pair) in records {
-            restore_record(&mut content, key, pair.clone())?;
+        let mut slices = Slices::new(records, after);
+        while !slices.is_done() {
+            for (key, pair) in slices.next(&content)? {
+                restore_record(&mut content, &key, pair)?;
+            }
         }
         content.raise_current(compacted);
         let previous = content.compacted();
@@ -68,26 +76,51 @@ impl Writer {
     }
 
     /// Copies the records of one revision. Returns true if it only deletes keys of a single lease.
-    fn copy_revision(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<bool> {
+    fn copy_revision(&mut self, mut slices: Slices<'_>, is_partial: bool) -> Result<bool> {
         self.open_unit();
         let parts = self.parts();
-        // A watcher that is created after this check reads the records from the store, as with any write.
-        let for_watchers =
-            (parts.hub.has_synced_watchers() && !is_partial).then(|| records.to_vec());
-        // Add the records before the index entries, so that a reader finds every record that the index refers
-        // to.
-        parts.records.stage(records.to_vec(), Vec::new());
-        let mut content = parts.index.lock();
-        let ends_lease = ends_lease(&content, records)?;
-        for (key, pair) in records {
-            restore_record(&mut content, key, pair.clone())?;
+        let previous = parts.index.current();
+        let mut main = previous;
+        let mut ended_lease = None;
+        loop {
+            let records = slices.next(&parts.index.read())?;
+            let is_last = slices.is_done();
+            // Add the records before the index entries, so that a reader finds every record that the index
+            // refers to.
+            self.stage_slice(records.clone(), is_last);
+            let mut content = parts.index.lock();
+            for (key, pair) in &records {
+                if ended_lease != Some(0) {
+                    let lease = deleted_lease(&content, key, pair);
+                    let is_same = ended_lease.is_none_or(|ended| ended == lease);
+                    ended_lease = Some(if is_same { lease } else { 0 });
+                }
+                restore_record(&mut content, key, pair.clone())?;
+                main = key.revision().main;
+            }
+            if is_last {
+                content.raise_current(main);
+                parts.index.unlock(content);
+                if !is_partial {
+                    parts.hub.publish(main, Some(records));
+                }
+                return Ok(ended_lease.is_some_and(|lease| lease != 0));
+            }
+            content.hide_after(previous);
+            parts.index.unlock(content);
+            if !is_partial {
+                parts.hub.stage(&records);
+            }
         }
-        let main = content.current();
-        parts.index.unlock(content);
-        if !is_partial {
-            parts.hub.publish(main, for_watchers);
+    }
+
+    /// Passes a slice to the records. Unless it is the last, it is written early, to free its memory.
+    fn stage_slice(&self, slice: Vec<(RevKey, Bytes)>, is_last: bool) {
+        if is_last {
+            self.parts().records.stage(slice, Vec::new());
+        } else if !slice.is_empty() {
+            self.parts().records.stage_part(slice);
         }
-        Ok(ends_lease)
     }
 
     /// Compacts at `revision`, as the source did. If the source's newest records were compacted away, raises
@@ -116,20 +149,9 @@ impl Writer {
     }
 }
 
-/// Returns true if the records delete keys of one lease and do nothing else.
-fn ends_lease(content: &IndexContent, records: &[(RevKey, Bytes)]) -> Result<bool> {
-    let mut ended = 0;
-    for (key, pair) in records {
-        if !key.is_tombstone() {
-            return Ok(false);
-        }
-        let lease = content.lease(&key.decode_pair(pair.clone())?.key);
-        if lease == 0 || (ended != 0 && ended != lease) {
-            return Ok(false);
-        }
-        ended = lease;
-    }
-    Ok(ended != 0)
+/// Returns the lease of the key that a record deletes, or 0 if the key has none or the record is a put.
+fn deleted_lease(content: &IndexContent, key: &RevKey, pair: &[u8]) -> i64 {
+    if key.is_tombstone() { content.lease(record_key(pair)) } else { 0 }
 }
 
 #[cfg(test)]
@@ -138,7 +160,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::{EngineKind, Options, Position, RangeOptions, Revision, Store};
+    use crate::{EngineKind, Options, Position, RangeOptions, Revision, Store, copied_record};
 
     fn opened(dir: &tempfile::TempDir) -> (Store, Writer) {
         let options = Options { engine: EngineKind::Redb, ..Options::default() };
@@ -178,6 +200,57 @@ mod tests {
         }
     }
 
+    fn to_copy(records: &[(RevKey, Bytes)]) -> Vec<CopiedRecord> {
+        records.iter().map(|(key, pair)| copied_record(*key, pair.clone())).collect()
+    }
+
+    /// Returns a source with 300 leased keys and one more revision, which deletes 3 to 99 and 250 to 298, and
+    /// a copy that lacks that revision.
+    fn copy_before_deletion(dirs: &[tempfile::TempDir; 2]) -> (Store, Store, Writer) {
+        let name = |number: u32| Bytes::from(format!("k{number:03}"));
+        let (source, mut writer) = opened(&dirs[0]);
+        for number in 0..300 {
+            writer.txn().put(name(number), "v".into(), 7).expect("puts");
+        }
+        commit(&mut writer, 1);
+        let (copy, mut copier) = opened(&dirs[1]);
+        copier.copy(&to_copy(&records(&source)), false).expect("copies");
+        commit(&mut copier, 1);
+        writer.txn().delete_keys((3..100).chain(250..299).map(name));
+        commit(&mut writer, 2);
+        (source, copy, copier)
+    }
+
+    /// Returns the deletion of [`copy_before_deletion`] as its first record with `runs`.
+    fn deletion(source: &Store, runs: &[u32]) -> [CopiedRecord; 1] {
+        let first = to_copy(&records(source)).swap_remove(300);
+        [CopiedRecord { runs: runs.to_vec(), ..first }]
+    }
+
+    #[test]
+    fn runs_become_the_tombstones_of_the_source() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (source, copy, mut copier) = copy_before_deletion(&dirs);
+        let expired = copier.copy(&deletion(&source, &[0, 96, 150, 49]), false).expect("copies");
+        commit(&mut copier, 2);
+        assert_eq!(expired, [302]);
+        assert_eq!(records(&copy), records(&source));
+        assert_eq!(copy.leased_keys(), source.leased_keys());
+    }
+
+    #[test]
+    fn readers_and_a_restart_see_nothing_of_an_unfinished_revision() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (source, copy, mut copier) = copy_before_deletion(&dirs);
+        copy.flush().expect("flushes");
+        // The last run has too many keys, so the copy stops after several slices.
+        assert!(copier.copy(&deletion(&source, &[0, 96, 150, 51]), false).is_err());
+        assert_eq!((copy.current_revision(), copy.keys_count()), (301, 300));
+        drop((copy, copier));
+        let (copy, _) = opened(&dirs[1]);
+        assert_eq!((copy.current_revision(), copy.keys_count()), (301, 300));
+    }
+
     #[test]
     fn a_copy_has_the_history_and_the_hash_of_its_source_also_after_a_restart() {
         let source_dir = tempfile::tempdir().unwrap();
@@ -193,7 +266,7 @@ mod tests {
             .chunk_by(|(a, _), (b, _)| a.revision().main / 8 == b.revision().main / 8)
             .enumerate()
         {
-            copier.copy(records, true).expect("copies");
+            copier.copy(&to_copy(records), true).expect("copies");
             commit(&mut copier, number as u64 + 1);
         }
         copier.copy_compaction(20).expect("compacts");
@@ -228,7 +301,7 @@ mod tests {
         let (source, mut writer) = opened(&source_dir);
         let (copy, mut copier) = opened(&copy_dir);
         write_history(&mut writer);
-        copier.copy(&records(&source), false).expect("copies");
+        copier.copy(&to_copy(&records(&source)), false).expect("copies");
         commit(&mut copier, 1);
         let copied = copy.current_revision();
 
@@ -253,8 +326,8 @@ mod tests {
         });
         let rest = &rest[rest.partition_point(|(key, _)| key.revision().main <= copied)..];
         let rest: Vec<_> = rest.iter().cloned().chain(gone).collect();
-        copier.copy_gap(&rest, compacted).expect("copies");
-        copier.copy(later, false).expect("copies");
+        copier.copy_gap(&to_copy(&rest), compacted).expect("copies");
+        copier.copy(&to_copy(later), false).expect("copies");
         commit(&mut copier, 2);
         copy.wait_compacted(compacted);
         assert_eq!(
@@ -279,10 +352,12 @@ mod tests {
                 ..KeyValue::default()
             };
             let key = Revision::new(main, sub).key();
-            (key, Bytes::from(pair.encode_to_vec()))
+            copied_record(key, pair.encode_to_vec().into())
         };
         assert!(writer.copy(&[record(1, 0)], false).is_err());
         assert!(writer.copy(&[record(5, 1), record(5, 0)], false).is_err());
+        let with_run = CopiedRecord { runs: vec![0, 1], ..record(5, 0) };
+        assert!(writer.copy(&[with_run, record(5, 1)], false).is_err());
         assert_eq!(store.current_revision(), 1);
         writer.copy(&[record(5, 0)], false).expect("copies");
         assert_eq!(store.current_revision(), 5);

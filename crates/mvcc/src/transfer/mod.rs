@@ -2,6 +2,7 @@
 
 pub(crate) mod build;
 pub(crate) mod content;
+pub(crate) mod copied;
 pub(crate) mod copy;
 pub(crate) mod edits;
 pub(crate) mod replace;

@@ -30,7 +30,8 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{
-    AmendFollowState, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+    AmendFollowState, CopiedRecord, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers,
+    LeaseRecord,
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{LeaseChange, RevKey, Store, Table, Writer};
@@ -422,21 +423,16 @@ impl Following {
             return Ok(false);
         }
         let is_partial = self.state().phase() == Phase::Copying;
-        let records: Vec<_> = copy
-            .records
-            .iter()
-            .map(|record| Ok((RevKey::decode(&record.key)?, record.pair.clone())))
-            .collect::<kvd_mvcc::Result<_>>()?;
         if !is_partial && copy.after > 0 && copy.compacted > copy.after {
-            writer.copy_gap(&records, copy.compacted)?;
+            writer.copy_gap(&copy.records, copy.compacted)?;
             return Ok(true);
         }
         // Lock the queue before writing to the store. Otherwise `take_arrivals` could return a store revision
         // whose summary is not in the queue yet.
         let mut arrivals = (!is_partial).then(|| self.arrivals.lock());
-        let expired = writer.copy(&records, is_partial)?;
+        let expired = writer.copy(&copy.records, is_partial)?;
         if let Some(mut arrivals) = arrivals.take() {
-            note_arrivals(&mut arrivals, &records, &expired);
+            note_arrivals(&mut arrivals, &copy.records, &expired)?;
         }
         let is_reached = is_partial || copy.compacted <= store.current_revision();
         if copy.compacted > 0 && is_reached {
@@ -448,9 +444,13 @@ impl Following {
 
 /// Queues a summary ([`Arrival`]) of each revision in `records`, which were copied from the source cluster.
 /// `expired` lists, in order, the revisions that look like lease expiries.
-fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], expired: &[i64]) {
-    for (key, pair) in records {
-        let revision = key.revision().main;
+fn note_arrivals(
+    arrivals: &mut VecDeque<Arrival>,
+    records: &[CopiedRecord],
+    expired: &[i64],
+) -> Outcome<()> {
+    for CopiedRecord { key, pair, .. } in records {
+        let revision = RevKey::decode(key)?.revision().main;
         if arrivals.back().is_some_and(|last| last.revision == revision) {
             continue;
         }
@@ -467,12 +467,17 @@ fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], 
     }
     let surplus = arrivals.len().saturating_sub(ARRIVALS_MAX);
     arrivals.drain(..surplus);
+    Ok(())
 }
 
 /// Returns true if a migration step only copies a few keys, and is therefore quick to apply. A phase change
 /// never qualifies, because a cutover visits every key that has a lease.
 pub(super) fn is_small(follow: &Follow) -> bool {
-    matches!(&follow.step, Some(Step::Copy(copy)) if copy.records.len() <= limits::INLINE_RANGE_KEYS)
+    let Some(Step::Copy(copy)) = &follow.step else {
+        return false;
+    };
+    copy.records.len() <= limits::INLINE_RANGE_KEYS
+        && copy.records.iter().all(|record| record.runs.is_empty())
 }
 
 /// At the cutover, grants the source cluster's leases here with their full TTL and attaches their keys. A

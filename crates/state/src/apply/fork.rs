@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kvd_base::ids::LogIndex;
-use kvd_mvcc::{Position, Revision};
+use kvd_mvcc::{Position, Revision, copied_record};
 
 use super::applier::ApplierParts;
 use super::{backup, follow};
@@ -44,7 +44,7 @@ pub(super) fn fork(
         // Write a placeholder record with an empty key to move the store to the new revision, as a restore
         // does.
         let marker = Revision::new(revision, 0).key();
-        writer.copy_gap(&[(marker, Bytes::new())], revision)?;
+        writer.copy_gap(&[copied_record(marker, Bytes::new())], revision)?;
         writer.note_time(seconds);
         following.note_change(writer);
         tracing::info!(

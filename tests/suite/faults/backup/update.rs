@@ -1,5 +1,5 @@
 //! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
-//! Only an upgrade from a lower protocol level (`KVD_OLDER`) has to be finalized.
+//! An upgrade from a lower protocol level has to be finalized.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{kvctl, open, restore, wait_fresh};
 
-const FINALIZED: &str = "finalized: only releases that support protocol level 4";
+const FINALIZED: &str = "finalized: only releases that support protocol level 5";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -110,12 +110,15 @@ async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
-async fn an_upgrade_within_one_protocol_level_can_always_be_rolled_back() -> Result<()> {
+async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
     let old = programs::released()?.join("kvd");
     let destination = tempfile::tempdir()?;
     let to = format!("--backup-to=file://{}", destination.path().display());
     let mut cluster =
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
+    restart_with(&mut cluster, 0, None).await?;
+    wait_upgrade_status(&cluster, "supports level 4").await?;
+    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
     for program in [None, Some(&*old), None] {
         for index in 0..3 {
             restart_with(&mut cluster, index, program).await?;
@@ -124,9 +127,11 @@ async fn an_upgrade_within_one_protocol_level_can_always_be_rolled_back() -> Res
         wait_fresh(&cluster.members[0]).await?;
         kvctl(&cluster.members[0], &["backup", "verify"])?;
     }
-    wait_upgrade_status(&cluster, FINALIZED).await?;
+    wait_upgrade_status(&cluster, "or wait 23h").await?;
     ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with(FINALIZED));
-    restart_with(&mut cluster, 0, Some(&old)).await
+    ensure!(restart_with(&mut cluster, 0, Some(&old)).await.is_err());
+    ensure!(cluster.members[0].log().contains("uses protocol level 5"));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

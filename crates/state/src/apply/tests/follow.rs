@@ -1,6 +1,5 @@
 //! Following another cluster: the order of the states, who takes writes, and copied records.
 
-use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::authpb::Role;
 use kvd_api::pb::etcdserverpb::LeaseGrantRequest;
@@ -8,10 +7,10 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{
-    CopiedRecord, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+    CopyLeases, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
 };
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_mvcc::Revision;
+use kvd_mvcc::{Revision, copied_record};
 use prost::Message;
 
 use super::harness::Harness;
@@ -49,10 +48,7 @@ fn copied(after: i64, lease: i64) -> Follow {
         lease,
     };
     let key = Revision::new(revision, 0).key();
-    let record = CopiedRecord {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        pair: pair.encode_to_vec().into(),
-    };
+    let record = copied_record(key, pair.encode_to_vec().into());
     let copy = FollowCopy { after, records: vec![record], compacted: 0 };
     Follow { step: Some(Step::Copy(copy)), ..Follow::default() }
 }

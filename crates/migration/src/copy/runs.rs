@@ -1,0 +1,167 @@
+//! Folds the tombstones of a large deletion into runs, so that its log entry stays small.
+//!
+//! A revision must be one log entry, and members hold several copies of an entry while they write and send
+//! it. But they already have the keys that it deletes, and a range delete or a lease's end deletes them in
+//! order. So a tombstone that follows another is replaced by its distance from that one in the store:
+//!
+//! ```text
+//!  keys      a   b   c   d   e   f
+//!  deleted   ●   ●   ●       ●          the tombstone of a, then: keep 0, delete 2, keep 1, delete 1
+//! ```
+//!
+//! Any other record stays as it is, so folding never changes what a batch means.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use kvd_api::pb::kvdcommandpb::FollowCopy;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_mvcc::{RevKey, Revision, Store};
+use kvd_state::error::Result;
+use prost::Message;
+
+use crate::histories::key_of;
+
+/// The protocol level of runs.
+pub(super) const LEVEL: u32 = 5;
+/// Maximum number of keys that a run keeps. It limits the search for a key that is far away.
+const KEPT_MAX: u32 = 1024;
+
+/// Returns the pair in the record of a deletion. As in every store, it has the key alone.
+pub(super) fn tombstone(key: Bytes) -> Bytes {
+    KeyValue { key, ..KeyValue::default() }.encode_to_vec().into()
+}
+
+/// Folds one batch, repeatedly while it grows.
+#[derive(Default)]
+pub(super) struct Folding {
+    /// Number of the batch's records that are already folded.
+    done: usize,
+    /// The last change, if it was a deletion.
+    last_deleted: Option<(Revision, Bytes)>,
+    /// The keys that the batch puts. Runs must not cover them, because a put may erase a key's history.
+    put_keys: HashSet<Bytes>,
+}
+
+impl Folding {
+    /// Folds the records that were added to `batch` since the last call.
+    ///
+    /// Fails if `store` cannot be read at the revision before the batch.
+    pub(super) fn fold(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<()> {
+        for record in batch.records.split_off(self.done) {
+            let position = RevKey::decode(&record.key)?;
+            let key = key_of(&(position, record.pair.clone()))?;
+            let previous = self.last_deleted.take();
+            if !position.is_tombstone() {
+                self.put_keys.insert(key);
+                batch.records.push(record);
+                continue;
+            }
+            let revision = position.revision();
+            let kept = match previous {
+                Some((last, last_key))
+                    if last == Revision::new(revision.main, revision.sub - 1)
+                        && record.pair == tombstone(key.clone()) =>
+                {
+                    self.count_between(store, batch.after, &last_key, &key)?
+                }
+                _ => None,
+            };
+            match (kept, batch.records.last_mut()) {
+                (Some(kept), Some(first)) => match first.runs.last_mut() {
+                    Some(deleted) if kept == 0 && *deleted < u32::MAX => *deleted += 1,
+                    _ => first.runs.extend([kept, 1]),
+                },
+                _ => batch.records.push(record),
+            }
+            self.last_deleted = Some((revision, key));
+        }
+        self.done = batch.records.len();
+        Ok(())
+    }
+
+    /// Counts the keys between `from` and `to` at `revision`. Returns `None` if a run cannot reach `to`.
+    fn count_between(
+        &self,
+        store: &Store,
+        revision: i64,
+        from: &[u8],
+        to: &[u8],
+    ) -> Result<Option<u32>> {
+        let mut count = 0;
+        let mut distance = None;
+        store.visit_keys_after(from, revision, |key| {
+            if self.put_keys.contains(key) {
+                return false;
+            }
+            distance = (key == to).then_some(count);
+            count += 1;
+            key < to && count <= KEPT_MAX
+        })?;
+        Ok(distance)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_api::pb::kvdcommandpb::CopiedRecord;
+    use kvd_mvcc::{Options, Position, copied_record};
+
+    use super::*;
+
+    fn name(number: u32) -> Bytes {
+        format!("k{number:04}").into()
+    }
+
+    /// A put that does not continue the history of its key, as after a compaction.
+    fn put(main: i64, sub: i64, number: u32) -> CopiedRecord {
+        let pair = KeyValue {
+            key: name(number),
+            create_revision: main,
+            mod_revision: main,
+            version: 1,
+            ..KeyValue::default()
+        };
+        copied_record(Revision::new(main, sub).key(), pair.encode_to_vec().into())
+    }
+
+    #[test]
+    fn a_folded_batch_is_small_and_writes_the_same_records() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (store, mut writer) = kvd_mvcc::open(dir.path(), Options::default()).expect("opens");
+        let keys: Vec<_> = (0..4000).map(|number| put(2, number.into(), number)).collect();
+        writer.copy(&keys, false).expect("copies");
+
+        let deleted = (10..100) // across a key that is put
+            .chain((100..200).step_by(3))
+            .chain(3000..3010) // far away
+            .chain(0..5) // backwards
+            .chain([5000, 5001]); // missing
+        let tombstones = (0..).zip(deleted).map(|(sub, number)| {
+            copied_record(Revision::new(9, sub).tombstone_key(), tombstone(name(number)))
+        });
+        let next_revision = copied_record(Revision::new(10, 0).tombstone_key(), tombstone(name(6)));
+        let records: Vec<_> = [put(5, 0, 50), put(5, 1, 102)]
+            .into_iter()
+            .chain(tombstones)
+            .chain([next_revision])
+            .collect();
+
+        let mut batch = FollowCopy { after: 2, ..FollowCopy::default() };
+        let mut folding = Folding::default();
+        for chunk in records.chunks(25) {
+            batch.records.extend_from_slice(chunk);
+            folding.fold(&mut batch, &store).expect("folds");
+        }
+        assert_eq!(batch.records.len(), 10, "{batch:?}");
+        writer.copy(&batch.records, true).expect("copies");
+        writer.commit(Position::default());
+        let mut content = store.content().expect("has content");
+        let written: Vec<_> = std::iter::from_fn(|| Some(content.next_records().expect("reads")))
+            .take_while(|page| !page.is_empty())
+            .flatten()
+            .map(|(key, pair)| copied_record(key, pair))
+            .collect();
+        assert_eq!(written[keys.len()..], records);
+    }
+}
