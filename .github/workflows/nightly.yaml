@@ -1,5 +1,6 @@
 # Runs the random tests with fresh seeds. A failure prints the seed that replays it.
-# Also checks the model of doubt, the advisories of dependencies, and the API of kvd-client against the last release.
+# Also checks the model of doubt, the advisories of dependencies, and the API of kvd-client against the last release,
+# and runs the tutorial on other platforms.
 name: nightly
 
 on:
@@ -58,6 +59,34 @@ jobs:
         with:
           persist-credentials: false
       - run: .ci/release build-programs package build-image try-image
+
+  ports:
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [aarch64, portable]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - if: matrix.target == 'aarch64'
+        run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
+      - run: make ${{ matrix.target }}
+
+  # The only job that links and runs the programs on a Mac.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked --profile quick -p kvd -p kvctl -p kvutl
+      - run: tests/foreign/guides --tutorial target/quick
 
   check:
     strategy:
