@@ -7,9 +7,10 @@ TEST_ARGS ?=
 # Long runs take a fresh seed, unless SEED replays one.
 RUN_SEED := $(or $(SEED),$(shell date +%s))
 RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
-BUILD_DIR = $(shell realpath -m "$(or $(CARGO_TARGET_DIR),target)")
+# Not `realpath -m`, which macOS lacks.
+BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz model nightly soak cluster clean-cluster
+.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz model planted machine aarch64 portable nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -68,6 +69,7 @@ verify: tidy lint
 tidy:
 	.ci/tidy
 	.ci/client-api
+	tests/planted/run --check
 	benches/plot.py | diff docs/nodes.svg -
 	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
 
@@ -125,11 +127,13 @@ compare:
 		$(if $(ETCD),--etcd $(ETCD)) $(COMPARE_ARGS)
 
 # Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and
-# make sim SEED=42 replays one. TEST names another test than the general one.
+# make sim SEED=42 replays one. With TWICE=1 each seed runs twice, and fails if its runs differ. TEST names
+# another test than the general one.
 sim: SEEDS ?= $(if $(SEED),1,100)
 sim: TEST := clusters_survive_their_faults
 sim:
-	$(if $(SEED),KVD_SEED=$(SEED)) KVD_SIM_SEEDS=$(SEEDS) KVD_SIM_FRESH=$(SEEDS) KVD_MUST_RUN=1 \
+	$(if $(SEED),KVD_SEED=$(SEED)) $(if $(TWICE),KVD_SIM_TWICE=$(TWICE)) \
+		KVD_SIM_SEEDS=$(SEEDS) KVD_SIM_FRESH=$(SEEDS) KVD_MUST_RUN=1 \
 		$(CARGO) test --workspace $(RUNNER) --test sim -- --nocapture $(TEST)
 
 # Power cuts and kills of log and store alone, seeded: make sim-disk SEED=42 replays one run.
@@ -207,10 +211,30 @@ fuzz:
 model:
 	crates/raft/model/check
 
-# The model, and the random tests with seeds that CI has not tried: make nightly ETCD=….
+# Plants each bug of tests/planted in a scratch copy, and reports which check finds it.
+planted:
+	tests/planted/run $(PATCHES)
+
+# The package under systemd, Docker, Swarm, NFS and power cuts, in a virtual machine: make machine JOBS="nfs power".
+# Requires qemu-system-x86 and e2fsprogs. The first run builds the machine, which requires root, mmdebstrap and micromamba.
+machine: $(if $(KVD_PACKAGES),,programs)
+	tests/machine/run $(JOBS)
+
+# The programs for aarch64 under emulation: the tutorial, data directories of x86-64, and the tests of three crates.
+# Requires micromamba, gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user.
+aarch64:
+	tests/ports/aarch64
+
+# Checks the programs for macOS, and runs the tutorial on Linux with the fallbacks that macOS uses. Requires micromamba.
+portable:
+	tests/ports/portable
+
+# The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
+# Set NIGHTLY to run only some of them.
+NIGHTLY ?= test sim parity damage fuzz model planted aarch64 portable machine
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
-		$(MAKE) --keep-going test sim parity damage model fuzz
+		$(MAKE) --keep-going TWICE=1 $(NIGHTLY)
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build

@@ -28,7 +28,24 @@ jobs:
       - run: >-
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
-      - run: make nightly ETCD="$RUNNER_TEMP/etcd"
+      # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
+      - run: make nightly NIGHTLY="test sim parity damage fuzz model" ETCD="$RUNNER_TEMP/etcd"
+
+  # The guest runs Debian 12, so the programs must be built with an older glibc than that of Ubuntu 24.04.
+  virtual-machine:
+    runs-on: ubuntu-22.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The job `upgrade` builds the last release from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install -y qemu-system-x86 mmdebstrap debian-archive-keyring
+      - run: sudo env "PATH=$PATH" tests/machine/image "$RUNNER_TEMP/machine"
+      - run: make machine KVD_MACHINE_IMAGE="$RUNNER_TEMP/machine"
 
   # These checks of .ci/run depend on the runner's kernel and processor, so they block neither a change nor a release.
   machine:
@@ -60,13 +77,13 @@ jobs:
           persist-credentials: false
       - run: .ci/release build-programs package build-image try-image
 
-  ports:
+  targets:
     strategy:
       fail-fast: false
       matrix:
-        target: [aarch64, portable]
+        target: [planted, aarch64, portable]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
         with:
