@@ -6,7 +6,8 @@ A cut replaces the disk with one that fails all I/O, without a flush, so the pag
 that the kernel has sent to the disk survive, even if it has not flushed them. The first cut follows the first
 write of a new member, and every second cut comes during compactions and defragmentations.
 
-Exits with 3 if a write is lost, and with 1 after any other failure. It formats /dev/vdc, so run it only as a job.
+Exits with 3 if a write is lost or the member refuses its data after a cut, and with 1 after any other failure.
+It formats /dev/vdc, so run it only as a job.
 """
 
 import json
@@ -26,6 +27,7 @@ from typing import Any
 SECTORS = 2 * 1024**3 // 512
 LOG = Path("/root/kvd.log")
 TIMEOUT_SECONDS = 120
+DATA_LOST = 3
 
 # The value and revision of each acknowledged write, by key.
 acknowledged: dict[str, tuple[str, int]] = {}
@@ -86,7 +88,10 @@ def start_member(flags: list[str]) -> Iterator[subprocess.Popen[bytes]]:
     with LOG.open("w") as log:
         member = subprocess.Popen(["kvd", "--data-dir=/data/a/b", "--snapshot-count=200", *flags], stderr=log)
     try:
-        wait_until("the member to serve", lambda: "ready to serve client requests" in LOG.read_text())
+        wait_until("the start", lambda: member.poll() is not None or "ready to serve" in LOG.read_text())
+        if member.poll() is not None:
+            print(f"the member has exited: {LOG.read_text().splitlines()[-1]}")
+            sys.exit(DATA_LOST if acknowledged else 1)
         yield member
     finally:
         member.kill()
@@ -128,11 +133,10 @@ def main() -> None:
     for number in range(int(cuts) + 1):
         with start_member(flags) as member:
             lost = count_lost_writes()
-            print(
-                f"{file_system}, {number} cuts: {len(acknowledged)} writes, {len(compactions)} compactions, {lost} lost"
-            )
+            load = f"{len(acknowledged)} writes, {len(compactions)} compactions"
+            print(f"{file_system}, {number} cuts: {load}, {lost} lost")
             if lost:
-                sys.exit(3)
+                sys.exit(DATA_LOST)
             if number < int(cuts):
                 cut_under_load(member, number)
 
