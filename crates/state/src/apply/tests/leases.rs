@@ -114,10 +114,11 @@ fn expiries_count_only_in_the_term_of_their_leader() {
     let mut harness = Harness::new();
     harness.request(grant(7, 600)).expect("granted");
     let expire = |term| Request::LeaseExpire(LeaseExpire { id: 7, term });
-    let error = wire(harness.request(expire(TERM + 1)));
-    assert_eq!(error, WireError::LeaderChanged);
-    let error = wire(harness.request(checkpoint(7, 300, TERM + 1)));
-    assert_eq!(error, WireError::LeaderChanged);
+    // A deposed leader's request reaches the log with an earlier term.
+    for term in [TERM - 1, TERM + 1] {
+        assert_eq!(wire(harness.request(expire(term))), WireError::LeaderChanged);
+        assert_eq!(wire(harness.request(checkpoint(7, 300, term))), WireError::LeaderChanged);
+    }
     assert_eq!(record(&harness, 7).map(|lease| lease.remaining_ttl), Some(0));
     harness.request(checkpoint(7, 300, TERM)).expect("noted");
     assert_eq!(record(&harness, 7).map(|lease| lease.remaining_ttl), Some(300));
