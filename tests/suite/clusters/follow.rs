@@ -340,7 +340,9 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     ensure!(refused == Some(WireError::FollowsReadOnly), "{refused:?}");
     old.put("a", "1", PutOptions::new()).await?;
     ensure!(new.value("a").await?.as_deref() == Some(&b"1"[..]));
-    let mut watch = new.watch("a", WatchOptions::new()).await?;
+    // The watch may reach a member that has not applied the put yet.
+    let next = revision(&old).await? + 1;
+    let mut watch = new.watch("a", WatchOptions::new().revision(next)).await?;
     old.delete("a", DeleteOptions::new()).await?;
     let events = watch.next().await?.events;
     ensure!(events[0].r#type == EventType::Delete as i32, "{events:?}");
