@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange, Visited};
@@ -122,7 +123,8 @@ pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     let hold = parts.index.holds.hold(revision);
     // A previous value is safe from compaction if its event is newer than `floor`. Take the minimum, because
     // installing a snapshot may have lowered the compacted revision.
-    let floor = parts.index.holds.floor().min(parts.index.compacted());
+    let floor = parts.index.holds.floor().max(parts.history_start.load(Ordering::SeqCst));
+    let floor = floor.min(parts.index.compacted());
     let (revisions, lengths) = events
         .iter()
         .map(|event| match parts.index.get(&event.key(), event.mod_revision() - 1) {

@@ -34,6 +34,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     queue.set_finished(state.compacted());
     let parts = Arc::new(StoreParts {
         hub: Hub::new(state.current()).within(options.watch_bytes),
+        history_start: state.compacted().into(),
         index: Index::new(state),
         records,
         ledger: Ledger::default(),

@@ -1,6 +1,7 @@
 //! The parts of an open store, which its handles and threads share.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
@@ -22,6 +23,9 @@ pub(crate) struct StoreParts {
     pub(crate) queue: Queue,
     pub(crate) edits: Edits,
     pub(crate) hashes: CompactionHashes,
+    /// The compacted revision when the store was opened, or when it last skipped compacted revisions of a
+    /// store that it copies. Records before it may differ from the original's, so no response may depend on them.
+    pub(crate) history_start: AtomicI64,
     pub(crate) hub: Hub,
     pub(crate) recent_digests: RecentDigests,
     /// Keeps `HashKV` from collecting revisions from the key index while a compaction or a snapshot

@@ -206,7 +206,8 @@ impl Store {
     /// `storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv> {
         let parts = self.parts();
-        match parts.hashes.get(revision) {
+        let has_seen_removals = revision > parts.history_start.load(Ordering::SeqCst);
+        match parts.hashes.get(revision).filter(|_| has_seen_removals) {
             Some(hash) => Ok(HashKv { current_revision: parts.index.current(), ..hash }),
             None => self.hash_history(revision),
         }

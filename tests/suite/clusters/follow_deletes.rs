@@ -27,6 +27,11 @@ async fn start_source(program: Option<&Path>, keys: usize) -> Result<(Cluster, C
     let cluster = Cluster::start_program(program, 1, &[]).await?;
     let source = client(&cluster)?.with_timeout(DEADLINE);
     source.lease_grant(3600, LEASE).await?;
+    put_keys(&source, keys).await?;
+    Ok((cluster, source))
+}
+
+async fn put_keys(source: &Client, keys: usize) -> Result<()> {
     for first in (0..keys).step_by(50) {
         let puts = (first..first + 50).map(|number| {
             let lease = if number % 2 == 0 { LEASE } else { 0 };
@@ -34,7 +39,7 @@ async fn start_source(program: Option<&Path>, keys: usize) -> Result<(Cluster, C
         });
         source.txn(Txn::new().and_then(puts)).await?;
     }
-    Ok((cluster, source))
+    Ok(())
 }
 
 fn prepare_standby(source: &Cluster, size: usize) -> Result<Cluster> {
@@ -146,6 +151,27 @@ async fn large_deletions_in_a_snapshot_are_copied_in_little_memory() -> Result<(
         expect_deletions(&standby, deleted, (1..KEYS).step_by(2)).await?;
     }
     Ok(())
+}
+
+/// The standby never had the keys, so their tombstones cannot be folded into runs.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_missed_the_puts_and_their_deletion_catches_up_in_little_memory()
+-> Result<()> {
+    let (source_cluster, source) = start_source(None, 50).await?;
+    let mut standby = start_standby(&source_cluster, 1).await?;
+    standby.members[0].kill()?;
+
+    put_keys(&source, KEYS).await?;
+    source.delete("things/", DeleteOptions::new().prefix()).await?;
+    let deleted = revision(&source).await?;
+    source.set("later", "1").await?;
+    source.compact(deleted, true).await?;
+    let new_copy = peak_memory(&start_standby(&source_cluster, 1).await?)?;
+    standby.start_all().await?;
+    catch_up(&source, &standby).await?;
+    wait_phase(&standby, "following").await?;
+    check_growth(&standby, new_copy, "catching up")?;
+    expect_deletions(&standby, deleted, 0..KEYS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

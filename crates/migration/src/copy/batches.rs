@@ -15,6 +15,12 @@ use super::runs::{self, Folding};
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// Bytes of new records at which the open batch is [folded](runs). Only a large revision or a gap gets there.
 pub(super) const FOLD_BYTES: usize = 2 * BATCH_BYTES;
+/// Most bytes of a gap before folding. Readers and writers wait while it is applied.
+const GAP_BYTES_MAX: usize = 64 << 20;
+/// Number of copies of a log entry that the leader of three members holds at once.
+const ENTRY_COPIES: usize = 6;
+/// Approximate memory that a decoded record takes besides its bytes.
+const RECORD_MEMORY: usize = 200;
 
 /// Records that wait for the log.
 pub(crate) struct Batches {
@@ -24,6 +30,8 @@ pub(crate) struct Batches {
     /// The size of its records before folding, in total and up to the last fold.
     open_bytes: usize,
     folded_bytes: usize,
+    /// The part of `open_bytes` that folding has saved.
+    saved_bytes: usize,
     folding: Folding,
     last: Revision,
 }
@@ -36,6 +44,7 @@ impl Batches {
             open: FollowCopy { after: revision, ..FollowCopy::default() },
             open_bytes: 0,
             folded_bytes: 0,
+            saved_bytes: 0,
             folding: Folding::default(),
             last: Revision::new(revision, 0),
         }
@@ -48,12 +57,12 @@ impl Batches {
         batches
     }
 
-    /// Returns the number of bytes in the open batch, if it is a gap.
-    pub(crate) fn gap_bytes(&self) -> usize {
-        match self.open.compacted {
-            0 => 0,
-            _ => self.open_bytes,
-        }
+    /// Returns true if the open batch is a gap that would take too long to apply, or more than `memory_max`
+    /// bytes of a member's memory.
+    pub(crate) fn is_gap_too_large(&self, memory_max: usize) -> bool {
+        let memory = ENTRY_COPIES * (self.open_bytes - self.saved_bytes)
+            + RECORD_MEMORY * self.open.records.len();
+        self.open.compacted > 0 && (self.open_bytes > GAP_BYTES_MAX || memory > memory_max)
     }
 
     /// Returns the revision of the last record.
@@ -90,7 +99,8 @@ impl Batches {
     /// Shrinks the deletions in the open batch. Fails unless `store` has applied all earlier batches.
     pub(crate) fn fold(&mut self, store: &Store) -> Result<()> {
         self.folded_bytes = self.open_bytes;
-        self.folding.fold(&mut self.open, store)
+        self.saved_bytes += self.folding.fold(&mut self.open, store)?;
+        Ok(())
     }
 
     fn close(&mut self) {
@@ -99,6 +109,7 @@ impl Batches {
         self.full.push_back(std::mem::replace(&mut self.open, next));
         self.open_bytes = 0;
         self.folded_bytes = 0;
+        self.saved_bytes = 0;
         self.folding = Folding::default();
     }
 

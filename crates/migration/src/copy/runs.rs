@@ -44,10 +44,12 @@ pub(super) struct Folding {
 }
 
 impl Folding {
-    /// Folds the records that were added to `batch` since the last call.
+    /// Folds the records that were added to `batch` since the last call. Returns the approximate number of
+    /// bytes that this saves.
     ///
     /// Fails if `store` cannot be read at the revision before the batch.
-    pub(super) fn fold(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<()> {
+    pub(super) fn fold(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<usize> {
+        let mut saved_bytes = 0;
         for record in batch.records.split_off(self.done) {
             let position = RevKey::decode(&record.key)?;
             let key = key_of(&(position, record.pair.clone()))?;
@@ -68,16 +70,22 @@ impl Folding {
                 _ => None,
             };
             match (kept, batch.records.last_mut()) {
-                (Some(kept), Some(first)) => match first.runs.last_mut() {
-                    Some(deleted) if kept == 0 && *deleted < u32::MAX => *deleted += 1,
-                    _ => first.runs.extend([kept, 1]),
-                },
+                (Some(kept), Some(first)) => {
+                    saved_bytes += record.encoded_len();
+                    match first.runs.last_mut() {
+                        Some(deleted) if kept == 0 && *deleted < u32::MAX => *deleted += 1,
+                        _ => {
+                            first.runs.extend([kept, 1]);
+                            saved_bytes -= size_of::<[u32; 2]>();
+                        }
+                    }
+                }
                 _ => batch.records.push(record),
             }
             self.last_deleted = Some((revision, key));
         }
         self.done = batch.records.len();
-        Ok(())
+        Ok(saved_bytes)
     }
 
     /// Counts the keys between `from` and `to` at `revision`. Returns `None` if a run cannot reach `to`.

@@ -9,7 +9,7 @@
 //! revision. No watch can begin there, and the compaction of the copy removes them again.
 //!
 //! If the older copy was whole, all changes up to the compacted revision are one step, the gap. So clients
-//! can read all the time. The limit is [`GAP_BYTES_MAX`].
+//! can read all the time. A gap is one log entry, so its [size is limited](Batches::is_gap_too_large).
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -34,8 +34,8 @@ use crate::steps::{compact, failed, propose_copy, propose_step};
 /// Number of batches that are read ahead.
 const BATCHES_AHEAD: usize = 2;
 
-/// Most bytes of a gap. Readers and writers wait while it is applied.
-const GAP_BYTES_MAX: usize = 64 << 20;
+/// The percentage of `--memory-limit` that a gap may take.
+const GAP_MEMORY_PERCENT: u64 = 33;
 
 /// Number of the copy's keys that are read at once, in the search for deleted ones.
 const KEYS_AT_ONCE: usize = 1024;
@@ -60,8 +60,11 @@ enum ReadOutcome {
 pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool) -> Result<bool> {
     let (sender, mut batches) = mpsc::channel::<Proposal>(BATCHES_AHEAD);
     let store = migration.member.store.clone();
-    let reading =
-        download::read(migration, client, move |file| read(file, &store, is_whole, &sender));
+    let gap_memory = migration.member.config.memory_limit / 100 * GAP_MEMORY_PERCENT;
+    let gap_memory_max = usize::try_from(gap_memory).unwrap_or(usize::MAX);
+    let reading = download::read(migration, client, move |file| {
+        read(file, &store, is_whole, gap_memory_max, &sender)
+    });
     let proposing = async move {
         while let Some((batch, applied)) = batches.recv().await {
             if !propose_copy(migration, &batch).await? {
@@ -100,6 +103,7 @@ fn read(
     file: &Reader,
     store: &Store,
     is_whole: bool,
+    gap_memory_max: usize,
     to: &mpsc::Sender<Proposal>,
 ) -> Result<ReadOutcome> {
     let compacted = compacted(file)?;
@@ -122,7 +126,7 @@ fn read(
     let deleted_at = (compacted - 1).max(copied + 1);
     let batches =
         if has_gap { Batches::with_gap(copied, compacted) } else { Batches::after(copied) };
-    let mut to_log = Sender { to, store, batches, applied: None };
+    let mut to_log = Sender { to, store, batches, gap_memory_max, applied: None };
     let mut records = records(file)?;
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
@@ -142,15 +146,19 @@ fn read(
         if let Some(survivors) = survivors.take_if(|_| main > deleted_at) {
             to_log.delete_others(&survivors, copied, deleted_at)?;
         }
+        // The next record may complete the gap, which would send it.
+        if to_log.is_gap_too_large() {
+            return Ok(ReadOutcome::GapTooLarge);
+        }
         if main > copied {
             to_log.add(key, pair)?;
-        }
-        if to_log.batches.gap_bytes() > GAP_BYTES_MAX {
-            return Ok(ReadOutcome::GapTooLarge);
         }
     }
     if let Some(survivors) = survivors {
         to_log.delete_others(&survivors, copied, deleted_at)?;
+    }
+    if to_log.is_gap_too_large() {
+        return Ok(ReadOutcome::GapTooLarge);
     }
     to_log.finish()?;
     let users = users::read(file)?;
@@ -209,6 +217,7 @@ struct Sender<'a> {
     to: &'a mpsc::Sender<Proposal>,
     store: &'a Store,
     batches: Batches,
+    gap_memory_max: usize,
     /// Reports that the last batch has been applied.
     applied: Option<oneshot::Receiver<()>>,
 }
@@ -228,6 +237,10 @@ impl Sender<'_> {
         Ok(())
     }
 
+    fn is_gap_too_large(&self) -> bool {
+        self.batches.is_gap_too_large(self.gap_memory_max)
+    }
+
     /// Returns the position after the records that `revision` already has.
     fn next_in(&self, revision: i64) -> Revision {
         let last = self.batches.last();
@@ -235,6 +248,7 @@ impl Sender<'_> {
     }
 
     /// Deletes, in `revision`, the keys that the copy has at revision `copied` and that are no `survivors`.
+    /// Stops early if that makes the gap too large.
     fn delete_others(&mut self, survivors: &Survivors, copied: i64, revision: i64) -> Result<()> {
         let mut last_key = Bytes::new();
         loop {
@@ -244,8 +258,8 @@ impl Sender<'_> {
                 keys.len() < KEYS_AT_ONCE
             })?;
             match keys.last() {
-                Some(key) => last_key = key.clone(),
-                None => return Ok(()),
+                Some(key) if !self.is_gap_too_large() => last_key = key.clone(),
+                _ => return Ok(()),
             }
             for key in keys.into_iter().filter(|key| !survivors.contains(key)) {
                 self.add(self.next_in(revision).tombstone_key(), runs::tombstone(key))?;

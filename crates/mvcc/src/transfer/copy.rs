@@ -6,6 +6,8 @@
 //! Like a [deletion](crate::WriteTxn::delete_range), a large revision is written in slices that stay above
 //! the current revision and outside the last commit. Readers, watchers and a restart see all of it or none.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::CopiedRecord;
 
@@ -67,6 +69,7 @@ impl Writer {
         content.raise_current(compacted);
         let previous = content.compacted();
         content.set_compacted(compacted);
+        parts.history_start.store(compacted, Ordering::SeqCst);
         parts.index.unlock(content);
         parts.hub.reset(compacted);
         // The skipped revisions are incomplete, so an incremental backup must not continue across them.
@@ -144,6 +147,7 @@ impl Writer {
     /// events is cancelled, and a backup that has missed them starts again with a full backup.
     pub fn end_copy(&mut self) {
         let parts = self.parts();
+        parts.history_start.store(parts.index.compacted(), Ordering::SeqCst);
         parts.edits.begin_removal(parts.index.compacted());
         parts.hub.reset(parts.index.current());
     }
@@ -156,10 +160,13 @@ fn deleted_lease(content: &IndexContent, key: &RevKey, pair: &[u8]) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use kvd_api::pb::mvccpb::KeyValue;
     use prost::Message;
 
     use super::*;
+    use crate::watch::Event;
     use crate::{EngineKind, Options, Position, RangeOptions, Revision, Store, copied_record};
 
     fn opened(dir: &tempfile::TempDir) -> (Store, Writer) {
@@ -289,6 +296,8 @@ mod tests {
             }
         };
         compare(&copy);
+        // The source's compaction has hashed records that the copy never had.
+        assert_eq!(copy.hash_kv(20).unwrap(), source.hash_history(20).unwrap());
         copy.flush().expect("flush");
         drop((copy, copier));
         compare(&opened(&copy_dir).0);
@@ -337,6 +346,28 @@ mod tests {
         let hash = |store: &Store| store.hash_history(0).unwrap().hash;
         assert_eq!(hash(&copy), hash(&source));
         assert!(copy.range(b"", b"\0", &RangeOptions { revision: copied, ..everything }).is_err());
+    }
+
+    #[test]
+    fn a_copy_returns_no_previous_value_from_before_its_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let (copy, mut copier) = opened(&dir);
+        let pair = |key: KeyValue| Bytes::from(KeyValue { key: "k".into(), ..key }.encode_to_vec());
+        let put =
+            KeyValue { create_revision: 2, mod_revision: 2, version: 1, ..KeyValue::default() };
+        let deletion = (Revision::new(3, 0).tombstone_key(), pair(KeyValue::default()));
+        let records = [(Revision::new(2, 0).key(), pair(put)), deletion.clone()];
+        copier.copy(&to_copy(&records), true).expect("copies");
+        commit(&mut copier, 1);
+        let events = [Arc::new(Event::new(deletion.0, deletion.1))];
+        let previous_lengths = || crate::listing::previous(copy.parts(), &events).lengths;
+        assert_ne!(previous_lengths(), [0]);
+
+        let _stalled_reader = copy.parts().index.holds.hold(2);
+        copier.copy_compaction(3).expect("compacts");
+        copier.end_copy();
+        commit(&mut copier, 2);
+        assert_eq!(previous_lengths(), [0]);
     }
 
     #[test]
