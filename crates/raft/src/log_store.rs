@@ -147,8 +147,7 @@ impl LogStore {
         // entry that is missing because it was just purged or replaced then shows up as a later purge point
         // or vote.
         let is_held = last.is_none_or(|last| {
-            let held = self.wal.last_of_each_term(last.index, last.index);
-            held.first() == Some(&id_out(last))
+            self.contains(last)
                 || self.wal.bounds().0.is_some_and(|purged| purged.index >= last.index)
         });
         let (_, end) = self.wal.bounds();
@@ -168,6 +167,11 @@ impl LogStore {
             last.index,
             end.map_or(0, |end| end.index)
         ))
+    }
+
+    /// Returns true if the log has the entry `id`, and has not purged it.
+    pub(crate) fn contains(&self, id: LogId) -> bool {
+        self.wal.last_of_each_term(id.index, id.index).first() == Some(&id_out(id))
     }
 
     /// Returns the entries that this log may have lost, if any; see [`crate::election::doubt`].

@@ -243,7 +243,8 @@ impl Network {
     /// [introduce itself](introduction) to a majority.
     async fn introduce_new_voter(&self) -> Result<(), Unreachable<TypeConfig>> {
         let known = self.log.memberships.get().memberships;
-        if let Some(membership) = known.uncommitted_addition(self.peers.identity.member_id)
+        let me = self.peers.identity.member_id;
+        if let Some(membership) = known.uncommitted_addition(me, |id| self.log.contains(id))
             && !introduction::introduce(&self.peers, membership.clone()).await
         {
             return Err(Unreachable::from_string("this new voter cannot reach a majority"));

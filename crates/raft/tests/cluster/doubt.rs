@@ -407,8 +407,8 @@ fn an_unknown_voter_requests_no_vote_before_a_majority_knows_it() {
     });
     assert_eq!(term_of(&cluster, witness), term, "the witness was asked for its vote");
 
-    // A member without its vote completes the majority for the introduction, but elects nobody.
-    delete_log_and_vote(&cluster.members[abstainer]);
+    // A member in doubt completes the majority for the introduction, but elects nobody.
+    delete_the_log(&cluster.members[abstainer]);
     cluster.members[abstainer].start(None);
     eventually("the witness is asked for its vote", || {
         (term_of(&cluster, witness) > term).then_some(())

@@ -54,7 +54,8 @@ async fn send(peer: &Peer, request: &pb::VoteRequest) -> VoterResponse {
     let call = client.request_vote(peer.request(request.clone()));
     // As for a vote, the receiver syncs its disk first.
     match peer.call_within(peer.limits.vote(), call).await {
-        Ok(_) => VoterResponse::Agrees,
-        Err(_) => VoterResponse::Abstains,
+        // A member that has lost its copy saves none until its doubt has ended.
+        Ok(reply) if !reply.has_lost_memberships => VoterResponse::Agrees,
+        _ => VoterResponse::Abstains,
     }
 }

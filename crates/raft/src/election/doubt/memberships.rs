@@ -58,14 +58,17 @@ impl Memberships {
         self.committed.is_some_and(|entry| entry.leader_id.term >= term)
     }
 
-    /// Returns the newest membership in which `id` votes, unless `id` is a founder or its addition to the
-    /// voters is known to be committed.
-    pub(crate) fn uncommitted_addition(&self, id: MemberId) -> Option<&StoredMembership> {
-        let has_voter = |it: &&StoredMembership| it.voter_ids().any(|voter| voter == id);
-        if has_voter(&self.all().next()?) {
+    /// Returns the newest membership whose entry `is_in_log`, unless `id` is a founder or its addition to the
+    /// voters is known to be committed. The others were overwritten, or introduced by another candidate.
+    pub(crate) fn uncommitted_addition(
+        &self,
+        id: MemberId,
+        is_in_log: impl Fn(LogId) -> bool,
+    ) -> Option<&StoredMembership> {
+        if self.all().next()?.voter_ids().any(|voter| voter == id) {
             return None;
         }
-        self.later.values().rfind(has_voter)
+        self.later.values().rfind(|it| it.log_id().is_some_and(&is_in_log))
     }
 
     pub(crate) fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
@@ -95,5 +98,32 @@ impl Memberships {
             memberships.append(&position_in(position).ok()?.1);
         }
         Some(memberships)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adapter::type_config::{Membership, log_id};
+
+    /// Returns the membership at `index` with the voters 1 to `voters`.
+    fn membership(index: u64, voters: u64) -> StoredMembership {
+        let voters = BTreeSet::from_iter((1..=voters).map(MemberId));
+        let nodes = BTreeMap::from_iter(voters.iter().map(|id| (*id, PeerNode::default())));
+        let membership = Membership::new(vec![voters], nodes).expect("valid");
+        StoredMembership::new(Some(log_id(1, index)), membership)
+    }
+
+    #[test]
+    fn a_new_voter_introduces_the_membership_in_its_own_log() {
+        let mut known = Memberships::default();
+        known.commit(Some(log_id(1, 1)), &membership(0, 2));
+        known.append(&membership(2, 3));
+        known.append(&membership(3, 4));
+        let is_in_log = |id: LogId| id.index <= 2;
+        assert_eq!(known.uncommitted_addition(MemberId(3), is_in_log), Some(&membership(2, 3)));
+        assert_eq!(known.uncommitted_addition(MemberId(1), is_in_log), None);
+        known.commit(Some(log_id(1, 2)), &membership(2, 3));
+        assert_eq!(known.uncommitted_addition(MemberId(3), is_in_log), None);
     }
 }
