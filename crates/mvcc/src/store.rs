@@ -206,8 +206,7 @@ impl Store {
     /// `storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv> {
         let parts = self.parts();
-        let has_seen_removals = revision > parts.history_start.load(Ordering::SeqCst);
-        match parts.hashes.get(revision).filter(|_| has_seen_removals) {
+        match self.compaction_hashes().into_iter().find(|hash| hash.revision == revision) {
             Some(hash) => Ok(HashKv { current_revision: parts.index.current(), ..hash }),
             None => self.hash_history(revision),
         }
@@ -258,9 +257,11 @@ impl Store {
         })
     }
 
-    /// Returns the hashes that the last compactions computed, ordered by revision.
+    /// Returns the hashes that the last compactions computed, ordered by revision. Omits a compaction that
+    /// this store has copied without the records that it removed.
     pub fn compaction_hashes(&self) -> Vec<HashKv> {
-        self.parts().hashes.all()
+        let start = self.parts().history_start.load(Ordering::SeqCst);
+        self.parts().hashes.all().into_iter().filter(|hash| hash.revision > start).collect()
     }
 
     /// Returns a CRC-32C of all revisions and metadata tables. It combines stored checksums, so it reads no

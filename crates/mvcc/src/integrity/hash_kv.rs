@@ -91,8 +91,4 @@ impl CompactionHashes {
     pub(crate) fn all(&self) -> Vec<HashKv> {
         self.0.lock().clone()
     }
-
-    pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
-        self.0.lock().iter().find(|hash| hash.revision == revision).copied()
-    }
 }
