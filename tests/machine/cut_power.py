@@ -121,10 +121,10 @@ def cut_under_load(member: subprocess.Popen[bytes], number: int) -> None:
         client.result()
 
 
-def count_lost_writes() -> int:
+def count_lost_writes(writes: dict[str, tuple[str, int]]) -> int:
     pairs = call("GET", "/v1/kv/k/?prefix").get("kvs", [])
     stored = {pair["key"]: (pair["value"], pair["mod_revision"]) for pair in pairs}
-    return sum(stored.get(key) != expected for key, expected in acknowledged.items())
+    return sum(stored.get(key) != expected for key, expected in writes.items())
 
 
 def main() -> None:
@@ -132,7 +132,9 @@ def main() -> None:
     shell(f"wipefs --all --quiet /dev/vdc; mkfs.{file_system} -q /dev/vdc")
     for number in range(int(cuts) + 1):
         with start_member(flags) as member:
-            lost = count_lost_writes()
+            lost = count_lost_writes(acknowledged)
+            if count_lost_writes({"k/never-written": ("", 1)}) != 1:
+                sys.exit("the test cannot detect a lost write")
             load = f"{len(acknowledged)} writes, {len(compactions)} compactions"
             print(f"{file_system}, {number} cuts: {load}, {lost} lost")
             if lost:
