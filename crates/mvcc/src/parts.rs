@@ -24,7 +24,7 @@ pub(crate) struct StoreParts {
     pub(crate) edits: Edits,
     pub(crate) hashes: CompactionHashes,
     /// The compacted revision when the store was opened, or when it last skipped compacted revisions of a
-    /// store that it copies. Records before it may differ from the original's, so no response may depend on them.
+    /// store that it copies. Earlier records may differ from the source's, so no response may use them.
     pub(crate) history_start: AtomicI64,
     pub(crate) hub: Hub,
     pub(crate) recent_digests: RecentDigests,
