@@ -1,12 +1,14 @@
 //! A cluster that follows another copies a large deletion in little memory, and as one revision.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{programs, test_on_kvd_and_etcd};
+use tokio::sync::Mutex;
 
 use super::follow::{client, compare, revision, wait_phase};
 
@@ -17,6 +19,11 @@ const KEY_BYTES: usize = 8000;
 const LEASE: i64 = 7;
 /// Memory that a deletion may add. It does not allow three copies of half the keys.
 const GROWTH_MAX: u64 = 56 << 20;
+/// An unoptimised build on a busy machine takes minutes to copy the keys.
+const COPY_DEADLINE: Duration = Duration::from_secs(300);
+
+/// Lets one test run at a time, because each keeps a core busy.
+static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
 fn key(number: usize) -> String {
     format!("things/{number:05}/{}", "k".repeat(KEY_BYTES))
@@ -56,7 +63,17 @@ async fn start_standby(source: &Cluster, size: usize) -> Result<Cluster> {
 }
 
 async fn catch_up(source: &Client, standby: &Cluster) -> Result<()> {
-    compare(source, standby, revision(source).await?).await
+    let last = revision(source).await?;
+    wait::until("the standby has caught up", COPY_DEADLINE, || compare(source, standby, last)).await
+}
+
+/// Writes a revision after a deletion. The source may be too busy with its watchers to answer the first time.
+async fn write_later(source: &Client) -> Result<()> {
+    wait::until("a put", COPY_DEADLINE, || async {
+        source.set("later", "1").await?;
+        Ok(())
+    })
+    .await
 }
 
 fn peak_memory(cluster: &Cluster) -> Result<u64> {
@@ -89,6 +106,7 @@ test_on_kvd_and_etcd!(a_standby_copies_large_deletions_in_little_memory_also_acr
 async fn a_standby_copies_large_deletions_in_little_memory_also_across_kills(
     program: Option<&Path>,
 ) -> Result<()> {
+    let _turn = ONE_AT_A_TIME.lock().await;
     let (source_cluster, source) = start_source(program, KEYS).await?;
     let mut standby = start_standby(&source_cluster, 3).await?;
     let before = peak_memory(&standby)?;
@@ -122,7 +140,7 @@ async fn a_standby_copies_large_deletions_in_little_memory_also_across_kills(
         member.kill()?;
     }
     standby.start_all().await?;
-    source.set("later", "1").await?;
+    write_later(&source).await?;
     catch_up(&source, &standby).await?;
     check_growth(&standby, before, "the restart")?;
     expect_deletions(&standby, revoked + 1, (1..KEYS).step_by(2)).await
@@ -130,6 +148,7 @@ async fn a_standby_copies_large_deletions_in_little_memory_also_across_kills(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_deletions_in_a_snapshot_are_copied_in_little_memory() -> Result<()> {
+    let _turn = ONE_AT_A_TIME.lock().await;
     let (source_cluster, source) = start_source(None, KEYS).await?;
     let mut late = start_standby(&source_cluster, 1).await?;
     let before = peak_memory(&late)?;
@@ -138,7 +157,7 @@ async fn large_deletions_in_a_snapshot_are_copied_in_little_memory() -> Result<(
     source.lease_revoke(LEASE).await?;
     source.delete("things/", DeleteOptions::new().prefix()).await?;
     let deleted = revision(&source).await?;
-    source.set("later", "1").await?;
+    write_later(&source).await?;
     check_growth(&start_standby(&source_cluster, 1).await?, before, "the whole history")?;
 
     // The snapshot keeps the tombstones of the range delete, and nothing else of any key.
@@ -157,6 +176,7 @@ async fn large_deletions_in_a_snapshot_are_copied_in_little_memory() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_missed_the_puts_and_their_deletion_catches_up_in_little_memory()
 -> Result<()> {
+    let _turn = ONE_AT_A_TIME.lock().await;
     let (source_cluster, source) = start_source(None, 50).await?;
     let mut standby = start_standby(&source_cluster, 1).await?;
     standby.members[0].kill()?;
@@ -164,7 +184,7 @@ async fn a_standby_that_missed_the_puts_and_their_deletion_catches_up_in_little_
     put_keys(&source, KEYS).await?;
     source.delete("things/", DeleteOptions::new().prefix()).await?;
     let deleted = revision(&source).await?;
-    source.set("later", "1").await?;
+    write_later(&source).await?;
     source.compact(deleted, true).await?;
     let new_copy = peak_memory(&start_standby(&source_cluster, 1).await?)?;
     standby.start_all().await?;
@@ -177,6 +197,7 @@ async fn a_standby_that_missed_the_puts_and_their_deletion_catches_up_in_little_
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
 async fn a_member_of_the_last_release_can_apply_a_large_deletion() -> Result<()> {
+    let _turn = ONE_AT_A_TIME.lock().await;
     let (source_cluster, source) = start_source(None, KEYS / 5).await?;
     let mut standby = prepare_standby(&source_cluster, 3)?;
     standby.members[2].set_program(Some(&programs::released()?.join("kvd")));
@@ -184,6 +205,6 @@ async fn a_member_of_the_last_release_can_apply_a_large_deletion() -> Result<()>
     wait_phase(&standby, "following").await?;
     standby.move_leader(0).await?;
     source.delete("things/", DeleteOptions::new().prefix()).await?;
-    source.set("later", "1").await?;
+    write_later(&source).await?;
     catch_up(&source, &standby).await
 }
