@@ -49,19 +49,22 @@ struct Answer {
     processes: BTreeMap<String, Process>,
 }
 
-/// Tells processes apart. etcd and kvd up to 0.4.0 report only their start time.
+/// Tells processes apart.
 #[derive(PartialEq)]
-struct Process {
-    start_time: f64,
-    nonce: f64,
+enum Process {
+    Nonce(f64),
+    /// For etcd and kvd up to 0.4.0. It is less reliable: under an emulator, it differs between threads.
+    StartTime(f64),
 }
 
 impl Process {
     /// Returns the member ID and the process that has reported `metrics`.
     fn identify(metrics: &Metrics) -> Option<(String, Process)> {
-        let process = Process {
-            start_time: metrics.sum("process_start_time_seconds"),
-            nonce: metrics.sum("kvd_process_nonce"),
+        let nonce = metrics.sum("kvd_process_nonce");
+        let process = if nonce == 0.0 {
+            Process::StartTime(metrics.sum("process_start_time_seconds"))
+        } else {
+            Process::Nonce(nonce)
         };
         Some((metrics.member_id()?, process))
     }
