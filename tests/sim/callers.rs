@@ -21,8 +21,7 @@ use crate::watchers::Goal;
 
 /// Number of keys. Their names have one digit.
 const KEYS: u32 = 8;
-/// How long a reader waits for a response. It is longer than most pauses, so that responses from before a
-/// pause are seen.
+/// A reader's timeout. It is longer than most pauses, so that the reader sees responses from before a pause.
 const LONG_PATIENCE: Duration = Duration::from_secs(8);
 /// Most revisions by which a compaction, a read of the past or a comparison goes back.
 const PAST: i64 = 60;

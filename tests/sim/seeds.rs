@@ -20,7 +20,7 @@ const CLOCK: &str = concat!(include_str!("clock.c"), include_str!("host.c"));
 /// A run hangs if its list of steps does not grow for this long. A busy machine only slows it down.
 const DEADLINE: Duration = Duration::from_secs(600);
 
-/// How often each seed runs.
+/// The number of runs per seed.
 #[derive(Clone, Copy, PartialEq)]
 enum Runs {
     Once,

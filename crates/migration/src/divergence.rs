@@ -104,7 +104,7 @@ pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
     Ok(header.revision)
 }
 
-/// What the events of one revision do to its first [`COMPARED_KEYS_MAX`] keys.
+/// The effect of one revision's events on its first [`COMPARED_KEYS_MAX`] keys.
 #[derive(Default)]
 pub(crate) struct Outcomes {
     /// The pair after each key's last event, or `None` if that deletes it.
