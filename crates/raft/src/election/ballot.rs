@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::{Stream, StreamExt};
 use kvd_base::ids::MemberId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -64,6 +65,23 @@ impl Ballot {
         {
             // The caller may have stopped waiting.
             let _ = outcome.send(leads);
+        }
+    }
+
+    /// Records `responses` until they decide the `outcome`, and returns it. Returns false if they end first.
+    pub(crate) async fn tally(
+        &self,
+        mut responses: impl Stream<Item = (MemberId, VoterResponse)> + Unpin,
+        mut outcome: oneshot::Receiver<bool>,
+    ) -> bool {
+        loop {
+            if let Ok(agrees) = outcome.try_recv() {
+                return agrees;
+            }
+            match responses.next().await {
+                Some((id, response)) => self.note(id, response),
+                None => return false,
+            }
         }
     }
 

@@ -25,7 +25,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_base::ids::MemberId;
@@ -262,22 +261,14 @@ async fn ask_voters(
         leader_is_gone: true,
         ..codec::vote_request_out(&request, codec::VoteKind::PreVote)
     };
-    let (ballot, mut outcome) = Ballot::new(Arc::clone(membership));
+    let (ballot, outcome) = Ballot::new(Arc::clone(membership));
     ballot.note(me, VoterResponse::Agrees);
     ballot.note(old, VoterResponse::Abstains);
-    let mut responses: FuturesUnordered<_> = others
+    let responses: FuturesUnordered<_> = others
         .iter()
         .map(|&id| async move { (id, ask_voter(context, id, request.clone()).await) })
         .collect();
-    loop {
-        if let Ok(agrees) = outcome.try_recv() {
-            return agrees;
-        }
-        match responses.next().await {
-            Some((id, response)) => ballot.note(id, response),
-            None => return false,
-        }
-    }
+    ballot.tally(responses, outcome).await
 }
 
 async fn ask_voter(context: &NodeContext, id: MemberId, request: pb::VoteRequest) -> VoterResponse {

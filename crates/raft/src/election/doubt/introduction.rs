@@ -10,7 +10,6 @@
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_base::ids::MemberId;
@@ -30,23 +29,15 @@ pub(crate) async fn introduce(peers: &Peers, membership: StoredMembership) -> bo
         introduction: Some(codec::position_out(None, &membership)),
         ..super::question(me)
     };
-    let (ballot, mut outcome) = Ballot::new(Arc::clone(&membership));
+    let (ballot, outcome) = Ballot::new(Arc::clone(&membership));
     ballot.note(me, VoterResponse::Agrees);
     let is_other_voter = |id: MemberId| id != me && membership.voter_ids().any(|voter| voter == id);
-    let mut responses: FuturesUnordered<_> = membership
+    let responses: FuturesUnordered<_> = membership
         .nodes()
         .filter(|(id, _)| is_other_voter(**id))
         .map(|(id, node)| async move { (*id, send(&peers.get(*id, node), request).await) })
         .collect();
-    loop {
-        if let Ok(has_majority) = outcome.try_recv() {
-            return has_majority;
-        }
-        match responses.next().await {
-            Some((id, response)) => ballot.note(id, response),
-            None => return false,
-        }
-    }
+    ballot.tally(responses, outcome).await
 }
 
 async fn send(peer: &Peer, request: &pb::VoteRequest) -> VoterResponse {
