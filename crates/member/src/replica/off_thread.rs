@@ -121,9 +121,17 @@ impl MemberContext {
         scan: impl FnOnce(&Store) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let store = self.store.clone();
-        let scans = &self.requests.scans;
-        queue(scans, Handle::current(), ClientId::default(), 0, move || scan(&store)).await
+        blocking_in_turn(&self.requests.scans, move || scan(&store)).await
     }
+}
+
+/// Runs `work` on a thread that may block, once it has a permit of `semaphore`. Work that has started
+/// continues if the caller gives up.
+pub async fn blocking_in_turn<T: Send + 'static>(
+    semaphore: &Arc<FairSemaphore>,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    queue(semaphore, Handle::current(), ClientId::default(), 0, work).await
 }
 
 /// Runs `read` on a thread that may block.
@@ -184,7 +192,7 @@ mod tests {
                 hold.recv().expect_err("the sender is only dropped");
                 Ok(())
             };
-            let mut caller = queue(&semaphore, Handle::current(), client, 0, scan).boxed();
+            let mut caller = blocking_in_turn(&semaphore, scan).boxed();
             assert!(poll!(&mut caller).is_pending());
             releases.push(release);
             callers.push(caller);

@@ -2,6 +2,7 @@
 
 mod pending_compaction;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use kvd_api::error::WireError;
@@ -13,9 +14,8 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::ids::MemberId;
-use kvd_member::admission::ClientId;
 use kvd_member::replica::context::MemberContext;
-use kvd_member::replica::off_thread::off_thread;
+use kvd_member::replica::off_thread::blocking_in_turn;
 use kvd_member::replica::status;
 use kvd_state::apply::{Applied, Reply};
 
@@ -118,25 +118,22 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
 ///
 /// Fails on a store error, or if a reader blocks the last compaction ([`pending_compaction::finish`]). In the
 /// latter case, all other unused space has still been freed.
-pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
+pub(crate) async fn defragment_store(member: &Arc<MemberContext>) -> Result<()> {
     pending_compaction::catch_up(member).await;
-    let reclaimer = member.budget.reclaimer.clone();
-    let metrics = &member.metrics;
-    let inflight = metrics.defrag_inflight.clone();
-    let times = metrics.backend_defrag.clone();
-    let permit = member.requests.defragmentations.acquire(ClientId::default(), 1, 1).await;
-    let copying = member.space.copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
+    let semaphore = &member.requests.defragmentations;
+    let member = Arc::clone(member);
     // Everything runs inside the closure, because it must continue if the caller gives up.
-    off_thread(&member.store, move |store| {
-        let _until_done = (copying, permit);
+    blocking_in_turn(semaphore, move || {
+        let MemberContext { store, metrics, space, budget, .. } = &*member;
+        let _copying = space.copying(store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
         tracing::info!("starting defragment");
         let started = Instant::now();
-        inflight.inc();
-        let compaction = pending_compaction::finish(store, &reclaimer);
+        metrics.defrag_inflight.inc();
+        let compaction = pending_compaction::finish(store, &budget.reclaimer);
         let result = store.defragment();
-        inflight.dec();
+        metrics.defrag_inflight.dec();
         let took = started.elapsed();
-        times.observe(took.as_secs_f64());
+        metrics.backend_defrag.observe(took.as_secs_f64());
         match result.map_err(Error::from).and_then(|sizes| compaction.map(|()| sizes)) {
             Ok(sizes) => {
                 tracing::info!(

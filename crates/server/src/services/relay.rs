@@ -8,6 +8,8 @@
 //!
 //! This member authorizes the caller. The target member trusts it, as with every call on the peer port.
 
+use std::sync::Arc;
+
 use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
@@ -58,7 +60,7 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     Err(Error::Refused(format!("kvd: member {id:x}: {reason}")))
 }
 
-pub(crate) async fn run(member: &MemberContext, task: Task) -> Result<Report> {
+pub(crate) async fn run(member: &Arc<MemberContext>, task: Task) -> Result<Report> {
     match task {
         Task::Busiest(_) => return Ok(operations::busiest_names(&member.busiest)),
         Task::Defragment(_) => maintenance::defragment_store(member).await?,
