@@ -126,10 +126,14 @@ impl Round {
     /// lost.
     pub(super) fn obstacle(&self, doubt: Doubt) -> String {
         let silent = Vec::from_iter(self.silent().iter().map(|id| format!("{id:x}"))).join(", ");
+        let has_current_leader = self.leader(self.term()).is_some_and(|it| it.reports_memberships);
         if !silent.is_empty() && doubt.has_lost_vote() {
             format!("it is waiting for a response from {silent}")
         } else if !silent.is_empty() {
             format!("it is waiting for a leader, or for a response from {silent}")
+        } else if !self.knows_voters() && has_current_leader {
+            "it has lost the list of voters, and is waiting for the leader to commit an entry"
+                .into()
         } else if !self.knows_voters() {
             "it has lost the list of voters, and is waiting for a leader that runs this version of \
              kvd; if the cluster has a leader, upgrade the leader or replace this member"
@@ -149,8 +153,10 @@ mod tests {
     use super::*;
     use crate::adapter::type_config::{Membership, PeerNode, StoredMembership, log_id};
 
+    const LOST_ALL: Doubt = Doubt { bound: Doubt::ANY_TERM, synced: Some(Doubt::ANY_TERM) };
+
     /// One of two voters has lost its log and its vote, and the other leads term 2.
-    fn decide_with_commit_in(term: u64) -> Step {
+    fn round_with_commit_in(term: u64) -> Round {
         let voters = BTreeSet::from([MemberId(1), MemberId(2)]);
         let nodes = BTreeMap::from_iter(voters.iter().map(|id| (*id, PeerNode::default())));
         let membership = Membership::new(vec![voters], nodes).expect("valid");
@@ -166,12 +172,21 @@ mod tests {
             ..Response::default()
         };
         round.responses = BTreeMap::from([(MemberId(1), own), (MemberId(2), leader)]);
-        round.decide(Doubt { bound: Doubt::ANY_TERM, synced: Some(Doubt::ANY_TERM) }, &round)
+        round
     }
 
     #[test]
     fn a_leader_is_evidence_of_the_voters_only_after_it_has_committed_in_its_term() {
-        assert_eq!(decide_with_commit_in(1), Step::Wait);
-        assert_eq!(decide_with_commit_in(2), Step::SpendVote(2));
+        let (before, after) = (round_with_commit_in(1), round_with_commit_in(2));
+        assert_eq!(before.decide(LOST_ALL, &before), Step::Wait);
+        assert_eq!(after.decide(LOST_ALL, &after), Step::SpendVote(2));
+    }
+
+    #[test]
+    fn an_upgrade_is_advised_only_if_the_leader_is_older() {
+        let mut round = round_with_commit_in(1);
+        assert!(!round.obstacle(LOST_ALL).contains("upgrade"));
+        round.responses.get_mut(&MemberId(2)).expect("the leader").reports_memberships = false;
+        assert!(round.obstacle(LOST_ALL).contains("upgrade the leader"));
     }
 }
