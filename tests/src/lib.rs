@@ -35,6 +35,7 @@ pub mod http;
 pub mod linearizable;
 pub mod member;
 pub mod mirror;
+pub mod pauses;
 pub mod pki;
 pub mod ports;
 pub mod printed;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::pauses::repeat_if_paused;
 use kvd_tests::programs;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
@@ -54,6 +55,10 @@ async fn next_leader(member: &Member, term: u64, deadline: Duration) -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_longer_election_timeout_leads_only_if_no_other_can() -> Result<()> {
+    repeat_if_paused(fail_over_beside_an_arbiter).await
+}
+
+async fn fail_over_beside_an_arbiter() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let [arbiter, first, second] = order_by_id(&cluster).await?;
     cluster.members[arbiter].terminate(DEADLINE).await?;

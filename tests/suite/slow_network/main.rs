@@ -6,11 +6,11 @@
 mod elections;
 
 use std::path::Path;
-use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::pauses::repeat_if_paused;
 use kvd_tests::relay::Network;
 use kvd_tests::requests;
 use kvd_tests::wait::{self, DEADLINE};
@@ -51,27 +51,8 @@ async fn term(cluster: &Cluster) -> Result<u64> {
     Ok(cluster.members[0].status().await?.raft_term)
 }
 
-/// Runs [`serve_through_each`]. The network runs in this process, so a long pause of it rightly causes an
-/// election. An attempt that fails after such a pause is repeated, at most twice.
 async fn works_at(round_trip: Duration, rounds: usize) -> Result<Cluster> {
-    const PAUSE_MAX: Duration = Duration::from_millis(500);
-    for _ in 0..2 {
-        let mut attempt = pin!(serve_through_each(round_trip, rounds));
-        let mut pause = Duration::ZERO;
-        let mut last_tick = Instant::now();
-        let outcome = loop {
-            let outcome = tokio::time::timeout(Duration::from_millis(10), &mut attempt).await;
-            pause = pause.max(std::mem::replace(&mut last_tick, Instant::now()).elapsed());
-            if let Ok(outcome) = outcome {
-                break outcome;
-            }
-        };
-        match outcome {
-            Err(error) if pause > PAUSE_MAX => println!("after a pause of {pause:?}: {error:#}"),
-            _ => return outcome,
-        }
-    }
-    serve_through_each(round_trip, rounds).await
+    repeat_if_paused(async || serve_through_each(round_trip, rounds).await).await
 }
 
 /// Writes and reads through every member, again and again. Fails if a request fails or the leader
