@@ -165,8 +165,8 @@ impl Caller {
         let comparisons = self.random.random_range(0..3);
         let mut txn = TxnRequest {
             compare: (0..comparisons).map(|_| self.draw_comparison()).collect(),
-            success: operations([self.draw_range(), self.draw_range()].map(Request::RequestRange)),
-            failure: operations([Request::RequestRange(self.draw_range())]),
+            success: operations([self.draw_txn_read(), self.draw_txn_read()]),
+            failure: operations([self.draw_txn_read()]),
         };
         // The writes go between reads, which must see the state before and after them.
         if self.random.random_ratio(5, 6) {
@@ -176,6 +176,13 @@ impl Caller {
             }
         }
         txn
+    }
+
+    fn draw_txn_read(&mut self) -> Request {
+        Request::RequestRange(RangeRequest {
+            serializable: self.random.random(),
+            ..self.draw_range()
+        })
     }
 
     /// Returns puts of one or two keys, and sometimes the deletion of the keys between them.

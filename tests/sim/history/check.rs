@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::request_op::Request;
-use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
 use super::model::{Change, Model, Response};
 
@@ -77,6 +77,7 @@ impl<'a> Index<'a> {
         }
         let (is_serializable, past_revision) = match &call.request {
             Request::RequestRange(range) => (range.serializable, range.revision),
+            Request::RequestTxn(txn) => (is_serializable(txn), 0),
             _ => (false, 0),
         };
         ensure!(is_serializable || *revision >= call.known_revision, "a stale read");
@@ -110,6 +111,12 @@ impl<'a> Index<'a> {
         }
         Ok(())
     }
+}
+
+/// As in etcd, a transaction may be stale only if it consists of serializable ranges.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let mut requests = txn.success.iter().chain(&txn.failure).map(|it| &it.request);
+    requests.all(|it| matches!(it, Some(Request::RequestRange(range)) if range.serializable))
 }
 
 /// Returns the first value that a request puts, or the key of a plain delete.

@@ -135,6 +135,23 @@ fn a_read_must_not_go_back_in_time() {
 }
 
 #[test]
+fn a_transaction_may_be_stale_only_if_all_its_ranges_are_serializable() {
+    let with_other_branch = |serializable| {
+        let branch = |serializable| {
+            let request = Some(list(RangeRequest { serializable, ..Default::default() }));
+            vec![RequestOp { request }]
+        };
+        let txn =
+            TxnRequest { compare: vec![], success: branch(true), failure: branch(serializable) };
+        let response = Response::Txn { succeeded: true, responses: vec![listed(&at_2())] };
+        Example::new().with(Request::RequestTxn(txn), 3, (2, response))
+    };
+    let example = with_other_branch(true);
+    check(&example.calls, &example.revisions).unwrap();
+    with_other_branch(false).assert_rejected("a stale read");
+}
+
+#[test]
 fn a_write_must_not_go_back_in_time() {
     for (number, revision) in [(1, 3), (2, 4)] {
         let mut example = Example::new();
