@@ -13,8 +13,8 @@ pub const TIE_REMEDY: &str = "Start all members, so that a majority can determin
                               data directories in case you chose the wrong ones. Then run `kvctl \
                               alarm disarm`.";
 /// The way out for a member that may have lost log entries, if no leader can bring it up to date.
-pub const DOUBT_REMEDY: &str = "Start the other members. Only if they are permanently lost, or a majority \
-    has lost entries, restore a backup or start the member with the newest log once with \
+pub const DOUBT_REMEDY: &str = "Start the other members. Only if they are permanently lost, or all respond \
+    and still elect no leader, restore a backup or start the member with the newest log once with \
     --force-new-cluster. Either way, writes missing from that backup or log are lost.";
 /// The first step after a quorum loss.
 pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \

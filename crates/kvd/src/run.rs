@@ -169,7 +169,7 @@ impl Run<'_> {
         let early = tokio::select! {
             () = self.opening.prepare(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),
-            ending = start::removed_early(&server, &self.security) => Some(ending),
+            ending = start::excluded_early(&server, &self.security) => Some(ending),
             never = self.opening.open_without_leader(server.member()) => match never {},
             never = self.notifier.track(server.member(), &self.opening) => match never {},
             signal = signals.next() => {

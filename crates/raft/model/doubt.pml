@@ -22,6 +22,8 @@
  *   there are no timeouts, leases or pre-votes, and no request outlives its sender's role. A leader keeps
  *   counting the votes and acknowledgements of a member that has since been damaged.
  * - A new voter introduces itself to the smallest majority, in the same step as it gets its first vote.
+ *   That majority may include a member that has lost its copy. The code leaves such a member out, which is
+ *   one of the model's choices.
  * - Steps that only disable others are left out: a refused vote, a heartbeat, and a restart without a loss.
  * - Entries have no content. A new leader's blank entry stands for a write, too, and is synced at once.
  * - A member that has never been a voter is a learner, or has not been added yet. Leaders may replicate to
@@ -34,7 +36,8 @@
  *   writes that were never acknowledged.
  * - The checks of transport/evidence.rs and the refusal of removed senders are left out. They stop some
  *   members earlier, but only if the right members can reach each other.
- * - There are no snapshots, older versions or forced clusters. Nothing checks that a doubt ever ends.
+ * - There are no snapshots, older versions, forced clusters or emptied data directories. Nothing checks that
+ *   a doubt ever ends.
  *
  * Traces print sets of members and logs as numbers, with the bits that are described below.
  */

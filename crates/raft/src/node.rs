@@ -260,6 +260,11 @@ impl Node {
         });
     }
 
+    /// Marks this member as [outdated](Status::outdated). `lost` says which of its data is missing.
+    pub fn learn_loss(&self, lost: String) {
+        self.parts.context.status.send_if_modified(|status| status.note_loss(lost));
+    }
+
     /// Returns the time since which a peer has been reachable, or `None` if it is unreachable.
     pub fn connected_since(&self, id: MemberId) -> Option<std::time::Instant> {
         self.parts.context.peers.connected_since(id)

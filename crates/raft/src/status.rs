@@ -54,6 +54,13 @@ impl Status {
         self.doubt.is_none() && self.outdated.is_none()
     }
 
+    /// Sets `outdated`, and returns true, unless it is set already.
+    pub(crate) fn note_loss(&mut self, lost: String) -> bool {
+        let is_news = self.outdated.is_none();
+        self.outdated.get_or_insert(lost);
+        is_news
+    }
+
     /// Marks the node as stopped by `fault`. An earlier fault is not overwritten.
     pub(crate) fn fail(&mut self, fault: String) {
         self.fault.get_or_insert(fault);
@@ -65,8 +72,8 @@ impl Status {
 pub enum Damage {
     /// A file of the log. The next start repairs it.
     Log,
-    /// The state machine has applied an entry that conflicts with the leader's log, so the store must be
-    /// replaced.
+    /// The state machine has applied an entry that conflicts with the leader's log. The cluster has lost
+    /// committed writes, and this store may be their only copy.
     Store,
 }
 

@@ -11,7 +11,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::ids::{MemberId, Term};
 use kvd_member::cluster::damage::{self, Monitor};
 use kvd_member::cluster::lease::expiry_loop;
-use kvd_member::cluster::removal::{outdated, removed};
+use kvd_member::cluster::removal::{removed, retire};
 use kvd_member::cluster::{compactor, corruption, no_space, protocol};
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
@@ -20,6 +20,7 @@ use kvd_raft::Role;
 use kvd_state::apply::{self, STORAGE_VERSION};
 use kvd_state::auth::Auth;
 use kvd_state::datadir::damage::{Damage, DamageKind};
+use kvd_state::datadir::identity;
 use kvd_telemetry::metrics::SAMPLE_INTERVAL;
 use tokio::task::JoinSet;
 
@@ -121,7 +122,8 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
             return supervisor.end(match now.damage {
                 Some(kvd_raft::Damage::Log) => Ending::Damaged(Damage::new(DamageKind::Log, fault)),
                 Some(kvd_raft::Damage::Store) => {
-                    Ending::Damaged(Damage::new(DamageKind::Minority, fault))
+                    let why = identity::contradicted(&member.config, member.member_id, fault);
+                    Ending::Failed(retire(&member, why).await)
                 }
                 None => Ending::Failed(format!("consensus failed: {fault}")),
             });
@@ -131,8 +133,8 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
             return supervisor.end(Ending::Removed);
         }
         if let Some(lost) = &now.outdated {
-            let why = outdated(&member, lost).await;
-            return supervisor.end(Ending::Failed(why));
+            let why = identity::outdated(&member.config, member.member_id, lost);
+            return supervisor.end(Ending::Failed(retire(&member, why).await));
         }
         // A member that is installing a snapshot gets no heartbeats, so do not report its leader as lost.
         let is_deaf = now.leader.is_none() && member.node.received_percent().is_some();

@@ -118,8 +118,12 @@ fn is_log(file: std::fs::DirEntry) -> bool {
     file.path().extension() == Some("wal".as_ref())
 }
 
-/// Returns if the cluster removed this member before any leader contacted it.
-pub fn removed_early<'a>(server: &'a Server, security: &'a Security) -> LocalBoxFuture<'a, Ending> {
+/// Returns if, before any leader has contacted this member, a peer shows that it was removed or has lost its
+/// data directory.
+pub fn excluded_early<'a>(
+    server: &'a Server,
+    security: &'a Security,
+) -> LocalBoxFuture<'a, Ending> {
     Box::pin(async move {
         let config = &server.member().config;
         let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);
@@ -142,16 +146,15 @@ pub fn removed_early<'a>(server: &'a Server, security: &'a Security) -> LocalBox
         };
         let dialer = security.dialer();
         let is_receiving = || server.node().received_percent().is_some();
-        join::removal::learned(
-            dialer.as_ref(),
-            &urls,
-            cluster_id,
-            member_id,
-            is_blank,
-            is_receiving,
-        )
-        .await;
-        server.node().learn_removal();
+        let dialer = dialer.as_ref();
+        let removal =
+            join::removal::learned(dialer, &urls, cluster_id, member_id, is_blank, is_receiving);
+        let status = || server.member().status();
+        let loss = join::emptied::learned(dialer, &urls, cluster_id, member_id, status);
+        tokio::select! {
+            () = removal => server.node().learn_removal(),
+            loss = loss => server.node().learn_loss(loss),
+        }
         server.ended().await
     })
 }

@@ -1,4 +1,4 @@
-//! Faulty disks: one fails to sync, and one is an older copy.
+//! Faulty disks: one fails to sync, one is an older copy, and one is emptied.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, copy_dir};
+use kvd_tests::pauses::repeat_if_paused;
 use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{printed, requests, shim, wait};
 use rand::RngCore;
@@ -117,6 +118,81 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     printed::add_settings(&mut cluster.members[away], &flags);
     cluster.restart(away).await?;
     assert_eq!(get(&cluster, away, "since").await?.context("since")?, "1");
+    Ok(())
+}
+
+/// Lets members 0 and 1 acknowledge the key `since` without member 2, and stops them. Member 1 then gets
+/// back its data directory from before that write. No running member knows what it has lost.
+async fn lose_the_second_copy_of_a_write() -> Result<Cluster> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    cluster.move_leader(0).await?;
+    cluster.members[1].kill()?;
+    let data = cluster.members[1].data_dir();
+    let copy = cluster.folder().join("copy");
+    copy_dir(&data, &copy)?;
+    cluster.restart(1).await?;
+    // After a regular exit, the store lists all members as started.
+    cluster.members[2].put("before", "1").await?;
+    cluster.members[2].terminate(SHORT_DEADLINE).await?;
+    cluster.members[0].put("since", "1").await?;
+    cluster.members[1].kill()?;
+    cluster.members[0].terminate(SHORT_DEADLINE).await?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(&copy, &data)?;
+    Ok(cluster)
+}
+
+/// Waits until the member exits with `reason`. Its next start must refuse at once. Returns that log.
+async fn exits_for_good(cluster: &mut Cluster, member: usize, reason: &str) -> Result<String> {
+    for is_restart in [false, true] {
+        if is_restart {
+            cluster.spawn(member)?;
+        }
+        let status = cluster.members[member].wait_exit(SHORT_DEADLINE).await?;
+        let log = cluster.members[member].log();
+        ensure!(status.code() == Some(1) && log.contains(reason), "{status}: {log}");
+    }
+    Ok(cluster.members[member].log())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_starts_first_with_an_emptied_disk_elects_no_leader() -> Result<()> {
+    repeat_if_paused(async || {
+        let mut cluster = lose_the_second_copy_of_a_write().await?;
+        fs::remove_dir_all(cluster.members[1].data_dir())?;
+        cluster.spawn(1)?;
+        wait::until("its start without an answer", SHORT_DEADLINE, || async {
+            ensure!(cluster.members[1].log().contains("starting a member"));
+            Ok(())
+        })
+        .await?;
+        cluster.spawn(2)?;
+        exits_for_good(&mut cluster, 1, "its data directory was empty").await?;
+        cluster.restart(0).await?;
+        cluster.members[2].wait_ready(SHORT_DEADLINE).await?;
+        assert_eq!(get(&cluster, 2, "since").await?.context("since")?, "1");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_keeps_the_last_copy_of_a_write_that_the_cluster_has_lost() -> Result<()> {
+    repeat_if_paused(lose_a_write).await
+}
+
+async fn lose_a_write() -> Result<()> {
+    let mut cluster = lose_the_second_copy_of_a_write().await?;
+    cluster.spawn(1)?;
+    cluster.restart(2).await?;
+    cluster.spawn(0)?;
+    let log = exits_for_good(&mut cluster, 0, "the cluster has lost acknowledged writes").await?;
+    printed::command(&log, "kvctl member replace")?;
+    let mut save = printed::shell(printed::command(&log, "kvutl snapshot save")?)?;
+    let saved = save.current_dir(cluster.folder()).output()?;
+    ensure!(saved.status.success(), "{saved:?}");
+    let snapshot = fs::read(cluster.folder().join("removed.db"))?;
+    ensure!(snapshot.windows(5).any(|bytes| bytes == b"since"), "the snapshot lacks the write");
     Ok(())
 }
 

@@ -33,15 +33,12 @@ pub async fn note_removal(member: &Arc<MemberContext>) {
     }
 }
 
-/// Marks the data directory as unusable because it was restored from an older copy. `lost` describes the
-/// missing data. Returns a message that tells the operator what to do.
-pub async fn outdated(member: &Arc<MemberContext>, lost: &str) -> String {
+/// Marks the data directory as unusable. Returns `reason`, which later starts will also report.
+pub async fn retire(member: &Arc<MemberContext>, reason: String) -> String {
     let member = Arc::clone(member);
-    let lost = lost.to_owned();
     tasks::spawn_blocking(move || {
-        let reason = identity::outdated(&member.config, member.member_id, &lost);
         if let Err(error) = identity::mark_unusable(&member.config, &reason) {
-            tracing::error!(%error, "cannot mark the data directory as outdated; do not use it again");
+            tracing::error!(%error, "cannot mark the data directory as unusable; do not use it again");
         }
         reason
     })

@@ -199,11 +199,7 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     // Tell the peer, so that it logs the loss too. If the call fails, the reason appears only in this
     // member's log.
     drop(timeout(LOSS_REPORT_TIMEOUT, client.probe(peer.request(message))).await);
-    context.status.send_if_modified(|status| {
-        let is_news = status.outdated.is_none();
-        status.outdated.get_or_insert(lost);
-        is_news
-    });
+    context.status.send_if_modified(|status| status.note_loss(lost));
 }
 
 /// Logs a report, received from the address `sender`, that `peer` has lost data. If a different process

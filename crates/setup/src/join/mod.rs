@@ -11,6 +11,7 @@
 //! Source: etcd `server/etcdserver/bootstrap.go`, `cluster_util.go`, `api/membership/cluster.go`
 //! (`ValidateClusterAndAssignIDs`).
 
+pub mod emptied;
 mod initial_cluster;
 pub mod remote;
 pub mod removal;

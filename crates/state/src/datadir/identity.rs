@@ -39,6 +39,9 @@ const REMOVED: &str = "This member has been permanently removed from its cluster
 /// The text at the start of `member/removed` if the member was excluded for having lost acknowledged writes.
 const OUTDATED: &str = "the data of this member is an older copy, or its disk lost what was synced";
 
+/// The text at the start of `member/removed` if the member has applied writes that the cluster has lost.
+const CONTRADICTED: &str = "the cluster has lost acknowledged writes that this member has applied";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster_id: u64,
@@ -207,7 +210,27 @@ pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
 /// restored from an old image. `lost` describes what is missing. The message explains how to replace the
 /// member.
 pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
-    let remedy = if config.rejoins_by_itself {
+    format!(
+        "{OUTDATED}: {lost}. Its latest votes and acknowledgements are gone, so it must not \
+         take part any more. If this is a clone of a member that runs elsewhere, only delete the clone; \
+         otherwise {}",
+        replacement(config, member_id)
+    )
+}
+
+/// Builds the error message for a member whose applied entries conflict with the leader's log. `conflict`
+/// describes the entries. The message explains how to save the writes and replace the member.
+pub fn contradicted(config: &Config, member_id: MemberId, conflict: &str) -> String {
+    format!(
+        "{CONTRADICTED}: {conflict}. This happens if another member started with an emptied or older data \
+         directory. This data may be the only copy of those writes, so save it with {}. Then {}",
+        super::remedies::save_command(config),
+        replacement(config, member_id)
+    )
+}
+
+fn replacement(config: &Config, member_id: MemberId) -> String {
+    if config.rejoins_by_itself {
         "at its next start the member sets this data aside and joins the cluster again".to_owned()
     } else {
         let wal: String =
@@ -218,12 +241,7 @@ pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
             kvd_api::health::replace_command(&config.name, member_id.0),
             config.member_dir().display(),
         )
-    };
-    format!(
-        "{OUTDATED}: {lost}. Its latest votes and acknowledgements are gone, so it must not \
-         take part any more. If this is a clone of a member that runs elsewhere, only delete the clone; \
-         otherwise {remedy}"
-    )
+    }
 }
 
 fn refuse_removed(config: &Config) -> Result<()> {
@@ -233,7 +251,7 @@ fn refuse_removed(config: &Config) -> Result<()> {
         return fs::remove_file(&path).map_err(|source| Error::Io { path, source });
     }
     let what = match fs::read_to_string(&path) {
-        Ok(text) if text.starts_with(OUTDATED) => text,
+        Ok(text) if text.starts_with(OUTDATED) || text.starts_with(CONTRADICTED) => text,
         Ok(_) => format!(
             "the member has been permanently removed from the cluster, and member IDs are never reused. \
              {}. To join again, move the data directory away, add the member with `kvctl member add \

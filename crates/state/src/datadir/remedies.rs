@@ -76,9 +76,14 @@ fn directory_flags(config: &Config) -> String {
 pub fn save_removed(config: &Config) -> String {
     format!(
         "If another member was started with --force-new-cluster, this data may hold the only copy of some \
-         writes: first save a snapshot with `kvutl snapshot save {} removed.db`, and keep the directory",
-        directory_flags(config)
+         writes: first save a snapshot with {}, and keep the directory",
+        save_command(config)
     )
+}
+
+/// Returns the quoted command that saves the data of a member which has left its cluster.
+pub(super) fn save_command(config: &Config) -> String {
+    format!("`kvutl snapshot save {} removed.db`", directory_flags(config))
 }
 
 /// Returns recovery advice for when no member has a healthy store, starting with the option that loses least.

@@ -134,6 +134,10 @@ impl Round {
         } else if !self.knows_voters() && has_current_leader {
             "it has lost the list of voters, and is waiting for the leader to commit an entry"
                 .into()
+        } else if !self.knows_voters() && self.responses.values().all(|it| it.reports_memberships) {
+            "it has lost the list of voters, and too few other members can confirm it, so it recovers \
+             only if they elect a leader without it"
+                .into()
         } else if !self.knows_voters() {
             "it has lost the list of voters, and is waiting for a leader that runs this version of \
              kvd; if the cluster has a leader, upgrade the leader or replace this member"
@@ -183,9 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_is_advised_only_if_the_leader_is_older() {
+    fn an_upgrade_is_advised_only_if_a_member_is_older() {
         let mut round = round_with_commit_in(1);
-        assert!(!round.obstacle(LOST_ALL).contains("upgrade"));
+        assert!(round.obstacle(LOST_ALL).contains("waiting for the leader to commit"));
+        round.responses.get_mut(&MemberId(2)).expect("the leader").leads = false;
+        assert!(round.obstacle(LOST_ALL).contains("only if they elect a leader"));
         round.responses.get_mut(&MemberId(2)).expect("the leader").reports_memberships = false;
         assert!(round.obstacle(LOST_ALL).contains("upgrade the leader"));
     }
