@@ -1,6 +1,8 @@
 //! Faulty disks: one fails to sync, one is an older copy, and one is emptied.
 
 use std::fs;
+use std::io::Write;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -166,6 +168,9 @@ async fn a_member_that_starts_first_with_an_emptied_disk_elects_no_leader() -> R
             Ok(())
         })
         .await?;
+        // A client that stays connected delays the exit beyond the first election.
+        let mut client = TcpStream::connect(cluster.members[1].client_address())?;
+        client.write_all(b"PUT /v1/kv/key HTTP/1.1\r\nHost: kvd\r\nContent-Length: 1\r\n\r\n")?;
         cluster.spawn(2)?;
         exits_for_good(&mut cluster, 1, "its data directory was empty").await?;
         cluster.restart(0).await?;

@@ -67,6 +67,16 @@ fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
     }
 }
 
+/// Refuses votes, entries and snapshots once this member knows that it has lost data. It keeps running until
+/// its clients have left, and must not count towards a quorum meanwhile.
+fn check_is_not_outdated(context: &NodeContext) -> Result<(), Status> {
+    if context.status.borrow().outdated.is_some() {
+        Err(peer_unavailable("this member has lost data, and is stopping"))
+    } else {
+        Ok(())
+    }
+}
+
 /// Reports an incoming snapshot to the metrics. Dropping it without calling [`Receiving::succeed`] counts as
 /// a failure.
 struct Receiving {
@@ -125,6 +135,7 @@ impl Peer for PeerService {
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteReply>, Status> {
         let from = sender(&request)?;
+        check_is_not_outdated(&self.context)?;
         let mut request = request.into_inner();
         if let Some(position) = request.introduction.take() {
             let (_, membership) = codec::position_in(position).map_err(malformed)?;
@@ -210,6 +221,7 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let from = sender(&request)?;
         check_vote_is_known(&self.context)?;
+        check_is_not_outdated(&self.context)?;
         // Refuse a snapshot at once while the disk is hung. Each attempt would leave a blocked thread on this
         // member, and delay compactions on the sender.
         if self.context.hung_call().is_some() {
@@ -333,6 +345,7 @@ impl Replies {
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(request)) => {
                     let request = request?;
+                    check_is_not_outdated(&self.context)?;
                     self.carries_entries |= !request.entries.is_empty();
                     let bytes = request.encoded_len() as u64;
                     self.context.options.events.peer_received(self.from, bytes);

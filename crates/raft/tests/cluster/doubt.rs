@@ -296,6 +296,20 @@ fn a_follower_that_is_sent_another_term_for_an_applied_index_stops() {
     assert!(!cluster.members[leader].state.has(2));
 }
 
+#[test]
+fn a_member_that_has_learned_of_a_loss_elects_no_leader_while_it_stops() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let leader = cluster.leader();
+    let (outdated, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.members[leader].write(1);
+    cluster.converge(1);
+    crash(&mut cluster.members[third]);
+    cluster.members[outdated].node().learn_loss("its disk was emptied".into());
+    crash(&mut cluster.members[leader]);
+    cluster.members[third].start(None);
+    assert_no_leader(&cluster);
+}
+
 /// Adds a voter, starts it, and waits until it votes.
 fn grow(cluster: &mut Cluster, leader: usize) -> usize {
     let place = cluster.prepare_member(Setup::default());
