@@ -167,7 +167,11 @@ mod tests {
         let mut round = Round { asker: MemberId(1), ..Round::default() };
         let stored = StoredMembership::new(Some(log_id(1, 0)), membership);
         round.memberships.commit(Some(log_id(term, term)), &stored);
-        let own = Response { has_lost_memberships: true, ..Response::default() };
+        let own = Response {
+            reports_memberships: true,
+            has_lost_memberships: true,
+            ..Response::default()
+        };
         let leader = Response {
             term: 2,
             leads: true,
