@@ -95,16 +95,8 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
 
     let name = cluster.members[away].name().to_owned();
     let remedy = format!("`kvctl member replace {name}`");
-    // The first start finds the error, and the second must refuse at once.
-    for _ in 0..2 {
-        cluster.spawn(away)?;
-        let status = cluster.members[away].wait_exit(SHORT_DEADLINE).await?;
-        let log = cluster.members[away].log();
-        ensure!(status.code() == Some(1), "{status}: {log}");
-        for text in ["an older copy", &remedy] {
-            ensure!(log.contains(text), "no {text:?} in {log}");
-        }
-    }
+    cluster.spawn(away)?;
+    exits_for_good(&mut cluster, away, &["an older copy", &remedy]).await?;
     wait::until("the leader says it", SHORT_DEADLINE, || async {
         let log = cluster.members[leader].log();
         ensure!(log.contains("older copy") && log.contains(&id), "{log}");
@@ -144,15 +136,18 @@ async fn lose_the_second_copy_of_a_write() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Waits until the member exits with `reason`. Its next start must refuse at once. Returns that log.
-async fn exits_for_good(cluster: &mut Cluster, member: usize, reason: &str) -> Result<String> {
+/// Waits until the member exits and logs `texts`. Its next start must do the same. Returns that log.
+async fn exits_for_good(cluster: &mut Cluster, member: usize, texts: &[&str]) -> Result<String> {
     for is_restart in [false, true] {
         if is_restart {
             cluster.spawn(member)?;
         }
         let status = cluster.members[member].wait_exit(SHORT_DEADLINE).await?;
         let log = cluster.members[member].log();
-        ensure!(status.code() == Some(1) && log.contains(reason), "{status}: {log}");
+        ensure!(status.code() == Some(1), "{status}: {log}");
+        for text in texts {
+            ensure!(log.contains(text), "no {text:?} in {log}");
+        }
     }
     Ok(cluster.members[member].log())
 }
@@ -172,7 +167,7 @@ async fn a_member_that_starts_first_with_an_emptied_disk_elects_no_leader() -> R
         let mut client = TcpStream::connect(cluster.members[1].client_address())?;
         client.write_all(b"PUT /v1/kv/key HTTP/1.1\r\nHost: kvd\r\nContent-Length: 1\r\n\r\n")?;
         cluster.spawn(2)?;
-        exits_for_good(&mut cluster, 1, "its data directory was empty").await?;
+        exits_for_good(&mut cluster, 1, &["its data directory was empty"]).await?;
         cluster.restart(0).await?;
         cluster.members[2].wait_ready(SHORT_DEADLINE).await?;
         assert_eq!(get(&cluster, 2, "since").await?.context("since")?, "1");
@@ -191,7 +186,8 @@ async fn lose_a_write() -> Result<()> {
     cluster.spawn(1)?;
     cluster.restart(2).await?;
     cluster.spawn(0)?;
-    let log = exits_for_good(&mut cluster, 0, "the cluster has lost acknowledged writes").await?;
+    let log =
+        exits_for_good(&mut cluster, 0, &["the cluster has lost acknowledged writes"]).await?;
     printed::command(&log, "kvctl member replace")?;
     let mut save = printed::shell(printed::command(&log, "kvutl snapshot save")?)?;
     let saved = save.current_dir(cluster.folder()).output()?;
