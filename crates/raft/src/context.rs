@@ -1,6 +1,7 @@
 //! The context that a node's handles and tasks share.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use kvd_base::disk_calls::PendingCall;
@@ -75,6 +76,9 @@ pub(crate) struct NodeContext {
     /// Throttles repeated warnings, such as those about refused peers.
     pub(crate) refusals: LogLimit,
     pub(crate) log: LogStore,
+    /// Set by the prober as soon as it finds that the log has lost data. `Status::outdated`, which stops the
+    /// member, follows once the peer has been told.
+    pub(crate) has_lost_data: AtomicBool,
     /// Lets concurrent readers share one check with the quorum that this member is still the leader.
     pub(crate) confirmations: Rounds<Confirmation>,
     /// A random non-zero number drawn at startup, by which peers notice that this member has restarted.

@@ -142,6 +142,7 @@ impl Node {
             refusals: LogLimit::one_a_minute(),
             stalled: stalled.subscribe(),
             log,
+            has_lost_data: false.into(),
             confirmations: Rounds::default(),
             process: rand::random::<u64>().max(1),
             runtime: Handle::current(),

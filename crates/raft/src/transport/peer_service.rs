@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -70,7 +71,7 @@ fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
 /// Refuses votes, entries and snapshots once this member knows that it has lost data. It keeps running until
 /// its clients have left, and must not count towards a quorum meanwhile.
 fn check_is_not_outdated(context: &NodeContext) -> Result<(), Status> {
-    if context.status.borrow().outdated.is_some() {
+    if context.has_lost_data.load(Ordering::Relaxed) || context.status.borrow().outdated.is_some() {
         Err(peer_unavailable("this member has lost data, and is stopping"))
     } else {
         Ok(())

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -183,8 +184,8 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
 }
 
 /// Checks that this member's log still has the vote and entries that `peer` saw it store (`evidence`). If
-/// data is missing, pauses campaigning, tells the peer, and sets `Status::outdated` to the reason why this
-/// member must stop.
+/// data is missing, stops voting and campaigning, tells the peer, and sets `Status::outdated` to the reason
+/// why this member must stop.
 async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::Evidence>) {
     let Some(pb::Evidence { term, last }) = evidence else {
         return;
@@ -192,6 +193,7 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     let Some(lost) = context.log.lost(term, last.map(codec::log_id_in)) else {
         return;
     };
+    context.has_lost_data.store(true, Ordering::Relaxed);
     context.log.vote_pause.extend(2 * LOSS_REPORT_TIMEOUT);
     context.allow_elections();
     let message = pb::ProbeRequest { process: context.process, lost: lost.clone() };
