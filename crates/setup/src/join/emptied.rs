@@ -31,8 +31,7 @@ pub async fn learned(
     status: impl Fn() -> Status,
 ) -> String {
     let knows_as_started = |cluster: remote::Cluster| {
-        cluster.id == cluster_id
-            && cluster.members.iter().any(|it| it.id == member_id && !it.client_urls.is_empty())
+        cluster.id == cluster_id && cluster.started().contains(&member_id)
     };
     let ask = async |url: &String| {
         while has_new_log(&status()) {

@@ -128,15 +128,13 @@ pub async fn has_been_bootstrapped(
                 continue;
             }
         };
-        // Members publish their URLs once the cluster has a leader.
-        let mut started = cluster.members.clone();
-        started.retain(|member| !member.client_urls.is_empty());
+        let started = cluster.started();
         if !started.is_empty() {
             state = ClusterState::Existing;
         }
         let url = &cluster.url;
         ensure!(
-            started.iter().all(|member| member.id != id),
+            !started.contains(&id),
             "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
              --data-dir is empty; use the data directory that it was started with, or run {}, and \
              start the member with the flags that it prints. That needs a quorum: without one, run \

@@ -31,6 +31,13 @@ pub struct Cluster {
     pub members: Vec<Member>,
 }
 
+impl Cluster {
+    /// Returns the IDs of the members that have started. They publish their URLs once the cluster has a leader.
+    pub fn started(&self) -> Vec<MemberId> {
+        self.members.iter().filter(|it| !it.client_urls.is_empty()).map(|it| it.id).collect()
+    }
+}
+
 /// A member of a running cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Member {
