@@ -2,10 +2,10 @@
 
 use std::ffi::OsString;
 use std::future::poll_fn;
+use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 use std::task::Poll;
-use std::{fs, io};
 
 use kvd_base::go::error::os_error;
 use kvd_base::go::quote::quote;
@@ -104,9 +104,9 @@ impl Signals {
     }
 
     /// Also catches `signal`, unless kvctl was started to ignore it, as by `nohup`. A command would no longer
-    /// inherit that. Does nothing without `/proc`, which tells whether the signal is ignored.
+    /// inherit that.
     pub(crate) fn catch_unless_ignored(&mut self, signal: Signal) -> Result<(), Failure> {
-        if ignored_signals().is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) == 0) {
+        if !is_ignored(signal) {
             self.0.push(listen(signal)?);
         }
         Ok(())
@@ -125,11 +125,12 @@ impl Signals {
     }
 }
 
-/// Returns the mask of the signals that this process ignores, in which signal 1 is the lowest bit.
-fn ignored_signals() -> Option<u128> {
-    let status = fs::read_to_string(kvd_os::procfs()?.join("self/status")).ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u128::from_str_radix(mask.trim(), 16).ok()
+/// Returns true if this process ignores `signal`. Rust has no safe call for this, so it asks a shell, which
+/// cannot trap a signal that it was started to ignore. Returns false if there is no shell.
+fn is_ignored(signal: Signal) -> bool {
+    let script = format!("trap 'exit 1' {0}; kill -{0} $$; exit 0", signal.as_raw());
+    let shell = std::process::Command::new("/bin/sh").args(["-c", &script]).env_clear().output();
+    shell.is_ok_and(|output| output.status.success())
 }
 
 fn listen(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {

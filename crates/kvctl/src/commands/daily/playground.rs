@@ -1,7 +1,7 @@
 //! playground: a cluster on this machine that is gone with Ctrl-C.
 
 use std::fs::File;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -159,7 +159,10 @@ async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), 
 
 /// Returns free ports, the default one first if it is free. They are free until another program takes them.
 fn ports(count: usize) -> Result<Vec<u16>, Failure> {
-    let default = TcpListener::bind(("127.0.0.1", DEFAULT_PORT)).into_iter().map(Ok);
+    let address = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT));
+    // On macOS, the bind succeeds even if another program listens on that port of all addresses.
+    let is_free = TcpListener::bind(address).is_ok() && TcpStream::connect(address).is_err();
+    let default = is_free.then(|| TcpListener::bind(address)).into_iter().flatten().map(Ok);
     let others = std::iter::repeat_with(|| TcpListener::bind("127.0.0.1:0"));
     let listeners = default.chain(others).take(count);
     // All are held until the last one is known, so that none comes twice.
