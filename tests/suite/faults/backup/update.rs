@@ -119,6 +119,12 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
     restart_with(&mut cluster, 0, None).await?;
     wait_upgrade_status(&cluster, "supports level 4").await?;
     ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
+    wait::until("the note on an old member's status", DEADLINE, || async {
+        let note = String::from_utf8(cluster.members[1].kvctl(&["upgrade", "status"])?.stderr)?;
+        ensure!(note.contains("level 5 has not been finalized"), "{note}");
+        Ok(())
+    })
+    .await?;
     for program in [None, Some(&*old), None] {
         for index in 0..3 {
             restart_with(&mut cluster, index, program).await?;

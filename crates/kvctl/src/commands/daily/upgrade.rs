@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use kvd_api::PROTOCOL_LEVEL;
 use kvd_client::{Code, UpgradeStatus};
 use serde_json::json;
 
-use super::{Session, wants_json};
+use super::{Session, notify, wants_json};
 use crate::args::{Globals, UpgradeCommand};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -37,7 +38,15 @@ pub(crate) async fn upgrade(
         });
         return Ok(writeln!(to.out, "{fields}")?);
     }
-    Ok(writeln!(to.out, "{}", describe(&status))?)
+    writeln!(to.out, "{}", describe(&status))?;
+    if status.finalized && status.protocol_level < PROTOCOL_LEVEL {
+        let note = format!(
+            "The member that responded runs an older release than kvctl, so this refers to the previous \
+             upgrade. An upgrade to protocol level {PROTOCOL_LEVEL} has not been finalized."
+        );
+        notify(to, &note)?;
+    }
+    Ok(())
 }
 
 fn describe(status: &UpgradeStatus) -> String {
