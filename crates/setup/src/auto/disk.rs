@@ -126,12 +126,13 @@ impl Disk {
             tracing::warn!(
                 data = %path.display(),
                 kept_as = %kept_as.display(),
-                remedy = "if the cluster was recovered with --force-new-cluster, the data that was set \
-                    aside may be the only copy of some writes, and it is overwritten if this member is \
-                    removed again. To keep it, copy it to DIR/member, where DIR is a new directory, and \
-                    save a snapshot with `kvutl snapshot save --data-dir=DIR removed.db`",
-                "this member was removed from the cluster, or its data is an older copy: the data is \
-                 set aside, and the member joins again"
+                remedy = format!(
+                    "if the cluster has lost writes, for example through --force-new-cluster, this may be \
+                     their only copy, and it is overwritten if this member is removed again. {}",
+                    kvd_state::datadir::remedies::SAVE_SET_ASIDE
+                ),
+                "this member was removed from the cluster, or its data no longer matches the cluster's: \
+                 the data is set aside, and the member joins again"
             );
         }
         Ok(())

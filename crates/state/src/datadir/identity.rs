@@ -221,11 +221,16 @@ pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
 /// Builds the error message for a member whose applied entries conflict with the leader's log. `conflict`
 /// describes the entries. The message explains how to save the writes and replace the member.
 pub fn contradicted(config: &Config, member_id: MemberId, conflict: &str) -> String {
+    let replacement = replacement(config, member_id);
+    // A member that rejoins by itself has usually restarted before anyone reads this.
+    let remedy = if config.rejoins_by_itself {
+        format!(", but {replacement}. {}", super::remedies::SAVE_SET_ASIDE)
+    } else {
+        format!(", so save it with {}. Then {replacement}", super::remedies::save_command(config))
+    };
     format!(
         "{CONTRADICTED}: {conflict}. This happens if another member started with an emptied or older data \
-         directory. This data may be the only copy of those writes, so save it with {}. Then {}",
-        super::remedies::save_command(config),
-        replacement(config, member_id)
+         directory. This data may be the only copy of those writes{remedy}"
     )
 }
 
@@ -236,8 +241,8 @@ fn replacement(config: &Config, member_id: MemberId) -> String {
         let wal: String =
             config.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect();
         format!(
-            "replace the member: run {}, move {}{wal} away, and start it with the flags that the \
-             command prints",
+            "replace the member: while all other members are up, run {}, move {}{wal} away, and start it \
+             with the flags that the command prints",
             kvd_api::health::replace_command(&config.name, member_id.0),
             config.member_dir().display(),
         )
