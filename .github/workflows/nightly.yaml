@@ -31,9 +31,12 @@ jobs:
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
       - run: make nightly NIGHTLY="test sim parity damage fuzz model" ETCD="$RUNNER_TEMP/etcd"
 
-  # The guest runs Debian 12, so the programs must be built with an older glibc than that of Ubuntu 24.04.
   virtual-machine:
-    runs-on: ubuntu-22.04
+    runs-on: ubuntu-24.04
+    # The guest runs Debian 12, so the programs must be built with its glibc. Building the guest requires mounts.
+    container:
+      image: docker.io/library/rust:bookworm
+      options: --privileged
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
@@ -43,9 +46,10 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: sudo apt-get update && sudo apt-get install -y qemu-system-x86 mmdebstrap debian-archive-keyring
-      - run: sudo env "PATH=$PATH" tests/machine/image "$RUNNER_TEMP/machine"
-      - run: make machine KVD_MACHINE_IMAGE="$RUNNER_TEMP/machine"
+      - run: apt-get update && apt-get install -y e2fsprogs mmdebstrap qemu-system-x86
+      # The checkout belongs to the runner's user, and the container runs as root.
+      - run: git config --global --add safe.directory "$PWD"
+      - run: make machine
 
   # These checks of .ci/run depend on the runner's kernel and processor, so they block neither a change nor a release.
   machine:
