@@ -32,7 +32,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns the IDs of the members that have started. They publish their URLs once the cluster has a leader.
+    /// Returns the members that have started. They publish their URLs once the cluster has a leader.
     pub fn started(&self) -> Vec<MemberId> {
         self.members.iter().filter(|it| !it.client_urls.is_empty()).map(|it| it.id).collect()
     }
