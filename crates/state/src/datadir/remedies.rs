@@ -83,7 +83,8 @@ pub fn save_removed(config: &Config) -> String {
 
 /// Advice for saving the data that a member with autopilot has set aside before it joined again.
 pub const SAVE_SET_ASIDE: &str = "To keep the old data, copy `member.removed` from the data directory to \
-    DIR/member, where DIR is a new directory, and run `kvutl snapshot save --data-dir=DIR removed.db`";
+    DIR/member, where DIR is a new directory. With --wal-dir, also copy the log that was set aside to \
+    DIR/member/wal. Then run `kvutl snapshot save --data-dir=DIR removed.db`";
 
 /// Returns the quoted command that saves the data of a member which has left its cluster.
 pub(super) fn save_command(config: &Config) -> String {
