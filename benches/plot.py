@@ -11,8 +11,6 @@ from collections import defaultdict
 from pathlib import Path
 
 COLOURS = {"kvd": "#0f766e", "etcd": "#b45309"}
-# The latency below which a server carries a load: P99_MS_MAX in compare/src/nodes.rs.
-LIMIT_MS = 100
 WIDTH, LEFT, TOP, DECADE, BAR, GAP = 720, 160, 70, 125, 20, 14
 
 
@@ -59,8 +57,7 @@ def main() -> None:
     print(f'<g font-size="16" font-weight="bold">{text(16, 26, "p99 latency under Kubernetes load (lower is better)")}</g>')
     print(text(16, 46, "The larger of write and event p99. Three members and their clients on two cores; log scale."))
     for tick in (1, 10, 100, 1_000, 10_000):
-        colour = "#555" if tick == LIMIT_MS else "#ddd"
-        print(f'<path d="M{position(tick)} {TOP - 8}V{y}" stroke="{colour}"/>')
+        print(f'<path d="M{position(tick)} {TOP - 8}V{y}" stroke="#ddd"/>')
         print(text(position(tick), y + 18, f"{tick:,} ms", "middle"))
     print(*bars, "</svg>", sep="\n")
 
