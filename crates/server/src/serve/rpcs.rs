@@ -76,8 +76,8 @@ rpcs! {
         unary::handler "MemberPromote" Admin Voters Always cluster::promote;
     }
     "etcdserverpb.Maintenance" {
-        // Users may list alarms. The handler lets only administrators change them.
-        unary::handler "Alarm" User Voters Always maintenance::alarm;
+        // Health checks list alarms with a member's certificate. Only administrators may change alarms.
+        unary::handler "Alarm" Identified Voters Always maintenance::alarm;
         unary::handler "Status" User All Always maintenance::status;
         unary::handler "Defragment" Admin Voters Always maintenance::defragment;
         unary::handler "Hash" Admin Voters Always maintenance::hash;

@@ -28,8 +28,8 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     if request.action != AlarmAction::Get as i32 {
         member
             .authorize(|view| {
-                view.admin(caller.as_ref())?;
-                view.fresh(caller.as_ref())
+                view.somebody(caller.as_ref())?;
+                view.admin(caller.as_ref())
             })
             .await?;
     }

@@ -17,6 +17,8 @@ pub enum Rule {
     Open,
     /// Needs no permission, but a token must be valid if one is sent.
     Anyone,
+    /// Requires a valid token or an admitted certificate, whose name need not be a user's.
+    Identified,
     /// Requires any authenticated user. The service checks their permissions for the keys.
     User,
     /// Requires any authenticated user, and is checked for each message of the stream.
@@ -41,7 +43,8 @@ impl Rule {
     pub fn check(self, view: &View, caller: Option<&Caller>) -> Verdict {
         match self {
             Rule::Public | Rule::Open | Rule::Anyone | Rule::Messages => Ok(()),
-            Rule::User => view.somebody(caller),
+            Rule::Identified if caller.is_some() => view.fresh(caller),
+            Rule::Identified | Rule::User => view.somebody(caller),
             Rule::LastAdmin => {
                 Rule::Admin.check(view.last_admins().as_ref().unwrap_or(view), caller)
             }
