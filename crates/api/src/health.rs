@@ -16,6 +16,11 @@ pub const TIE_REMEDY: &str = "Start all members, so that a majority can determin
 pub const DOUBT_REMEDY: &str = "Start the other members. Only if they are permanently lost, or all respond \
     and still elect no leader, restore a backup or start the member with the newest log once with \
     --force-new-cluster. Either way, writes missing from that backup or log are lost.";
+/// The remedy for members that reach each other, but cannot establish TLS connections.
+pub const PEER_TLS_REMEDY: &str = "Correct the peer certificates or the peer TLS settings: \
+    `kvd --check-config` verifies a member's certificate, and every member needs its peer certificate and \
+    CA before any peer URL becomes https. Members reload changed files. Avoid restarts that the fix does \
+    not require, because only established connections work.";
 /// The first step after a quorum loss.
 pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \
     still be serving clients on the other side of a partition.";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvd_api::health::{Condition, State};
 
-use crate::{ClusterView, differences, flood, links, quorum, quotas};
+use crate::{ClusterView, differences, flood, links, peer_tls, quorum, quotas};
 
 /// Time that a member has to check its backup.
 pub const BACKUP_WAIT: Duration = Duration::from_secs(12);
@@ -65,6 +65,12 @@ pub fn judge(view: &ClusterView) -> Judgement {
     let conditions = bad_conditions(view);
     let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) =
         conditions.iter().partition(|it| it.name == "alarms");
+    let tls_failures = merge(&Vec::from_iter(others.extract_if(.., |it| peer_tls::is_failure(it))));
+    // A member that fails a handshake is running, so a disaster recovery could lose its writes.
+    if let Some(outage) = outage.as_mut().filter(|_| !tls_failures.is_empty()) {
+        outage.remedy = format!("Start any stopped members. {}", peer_tls::FIX_TLS_FIRST);
+        outage.runbook = None;
+    }
     if outage.is_some() {
         others.retain(|it| it.name != "leader");
     }
@@ -86,6 +92,7 @@ pub fn judge(view: &ClusterView) -> Judgement {
     let findings = &mut judgement.findings;
     findings.extend(outage);
     findings.extend(alarms);
+    findings.extend(tls_failures);
     findings.extend(quorum::of_members(view));
     findings.extend(broken_links);
     findings.extend(merge(&others));

@@ -14,6 +14,7 @@ mod findings;
 mod flood;
 mod links;
 mod load;
+mod peer_tls;
 mod quorum;
 mod quotas;
 mod refusals;

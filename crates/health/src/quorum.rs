@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::escape::shell_word;
 
 use crate::refusals::{refused_member, refusing_member};
-use crate::{ClusterView, Finding, MemberView, Presence};
+use crate::{ClusterView, Finding, MemberView, Presence, peer_tls};
 
 /// The runbook of [`ClusterView::recovery`].
 pub const RECOVERY_RUNBOOK: &str = "docs/runbooks.md#two-of-three-members-are-lost";
@@ -106,8 +106,15 @@ pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
     let mut members = Vec::from_iter(&view.members);
     members.retain(|it| !is_part_of_outage(view, it));
     members.sort_by_key(|it| !it.votes());
-    let mut findings =
-        Vec::from_iter(members.iter().filter_map(|it| absence(it, &records, view.has_quorum)));
+    let mut findings = Vec::from_iter(members.iter().filter_map(|viewed| {
+        if !viewed.presence.is_running()
+            && view.members.iter().any(|it| peer_tls::fails(it, viewed))
+        {
+            let problem = format!("member {} is cut off by failing TLS connections", viewed.name());
+            return Some(Finding::new(problem, peer_tls::FIX_TLS_FIRST));
+        }
+        absence(viewed, &records, view.has_quorum)
+    }));
     let voters = Voters::of(view);
     if let Some(first) = findings.first_mut()
         && view.has_quorum

@@ -154,6 +154,7 @@ impl Run<'_> {
             signal = signals.next() => return stopped_early(signal),
         };
         forced::record(&server.member().config)?;
+        self.security.report_to(server.member());
         let client_listeners = self.client_listeners(&listeners);
         let peers = self.serve_peers(&server, listeners.peer)?;
         let mut clients =

@@ -31,6 +31,7 @@ pub mod join;
 pub mod memory;
 pub mod misspelled;
 pub mod notes;
+mod peer_certificate;
 pub mod ports;
 mod quota;
 pub mod recovery;

@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use kvd_base::urls::Url;
+use kvd_member::replica::context::MemberContext;
 use kvd_net::serve::{Listener, Secure, address_of};
-use kvd_net::tls::{self, Find, Live, PeerDialer, Port, Watch};
+use kvd_net::tls::{self, Find, Live, PeerDialer, Port, TlsReporter, Watch};
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
 use tracing::info;
 
 use crate::auto::find::Finder;
+use crate::peer_certificate;
 use crate::settings::Settings;
 
 /// The sockets by the flag that lists their URLs.
@@ -130,6 +132,7 @@ pub struct Security {
     client: Arc<Live>,
     peer: Arc<Live>,
     finder: Option<Arc<dyn Find>>,
+    reporter: Arc<TlsReporter>,
     _watch: Option<Watch>,
 }
 
@@ -156,7 +159,9 @@ impl Security {
             Some(Watch::start(watched, settings.tls_recheck_interval)?)
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
-        Ok(Security { client, peer, finder, _watch: watch })
+        let name = settings.member.name.clone();
+        let reporter = Arc::new(TlsReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
+        Ok(Security { client, peer, finder, reporter, _watch: watch })
     }
 
     /// Reads the certificates as [`Security::open`] does, but generates none.
@@ -169,10 +174,19 @@ impl Security {
         {
             // A validity of 0 is refused before anything is generated.
             if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
-                Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
+                let live = Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
+                if port == Port::Peer {
+                    peer_certificate::warn_if_refused(settings, &live);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Starts testing TLS connections to the peers, and adds the results to the member's health conditions.
+    pub fn report_to(&self, member: &MemberContext) {
+        member.reporters.add(&self.reporter);
+        self.peer_dialer().keep_testing();
     }
 
     /// Returns the dialer for other members.

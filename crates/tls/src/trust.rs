@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use crate::chain::Purpose;
-use crate::{explain, names, signature};
+use crate::{explain, has_issued, names, signature};
 
 /// The trusted certificates.
 #[derive(Debug)]
@@ -50,6 +50,14 @@ impl Roots {
     /// The subjects, from which a client can tell which certificate to show.
     pub fn subjects(&self) -> &[DistinguishedName] {
         &self.subjects
+    }
+
+    /// Returns true if one of the certificates that `other` trusts is among these, or was issued by one.
+    pub fn vouch_for_any_of(&self, other: &Roots) -> bool {
+        other.certificates.iter().any(|certificate| {
+            self.contains(certificate)
+                || self.certificates.iter().any(|root| has_issued(root, certificate))
+        })
     }
 
     pub(crate) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {

@@ -9,5 +9,6 @@ mod rest;
 mod secrets;
 mod tls;
 mod tls_expiry;
+mod tls_peers;
 mod tls_ports;
 mod tls_rotation;

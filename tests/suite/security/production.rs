@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::AlarmRequest;
+use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::production::{Production, TRAFFIC_KEY};
 use kvd_tests::{printed, wait};
@@ -110,5 +113,47 @@ async fn common_names_in_older_encodings_name_their_user_and_weak_keys_are_refus
         printf 'GET /version HTTP/1.0\r\n\r\n' | openssl s_client -quiet -cipher DEFAULT@SECLEVEL=0 \
             -cert user.crt -key user.key -connect ${KVCTL_ENDPOINTS##*/} 2>&1 | grep alert"#,
     )?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn doctor_reports_a_peer_port_that_trusts_the_clients_ca() -> Result<()> {
+    let mut production = Production::prepare(&[])?;
+    production.run("kvctl certs user other --dir=other")?;
+    let other_ca =
+        format!("--trusted-ca-file={}/other/ca.crt", production.cluster.folder().display());
+    for member in &mut production.cluster.members[1..] {
+        member.add_arguments(&["--peer-cert-allowed-cn="]);
+    }
+    production.launch().await?;
+    production.stop_traffic();
+    // This CA has the same name as the peers' CA.
+    production.cluster.members[2].add_arguments(&[&other_ca]);
+    production.cluster.members[2].terminate(wait::DEADLINE).await?;
+    production.cluster.restart(2).await?;
+    let member = &production.cluster.members[0];
+    let findings = printed::at(member, "! kvctl doctor --production --command-timeout=30s")?;
+    ensure!(findings.contains("\nm1: the peer port admits client certificates"), "{findings}");
+    ensure!(!findings.contains("cannot be checked"), "{findings}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_certificate_without_a_user_may_only_check_health() -> Result<()> {
+    let production = Production::start(&[]).await?;
+    production.run(
+        "export KVCTL_CERT=certs/m0.crt KVCTL_KEY=certs/m0.key
+         kvctl endpoint health; kvctl alarm list
+         for command in 'get a' 'member list' 'lease grant 9' 'endpoint status'; do
+             kvctl $command 2>&1 | grep 'permission denied'
+         done",
+    )?;
+    let address = production.cluster.members[0].client_address();
+    let mut client = MaintenanceClient::new(production.identity("m0")?.channel(&address).await?);
+    for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
+        let outcome =
+            client.alarm(AlarmRequest { action: action.into(), ..Default::default() }).await;
+        ensure!(outcome.is_err_and(|status| status.message().ends_with("permission denied")));
+    }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -28,13 +28,16 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
+use super::failures::TlsFailure;
 use super::live::Live;
 use super::registry::{Closing, End, Open, Registration};
-use super::trust::verify_again;
+use super::trust::{explain_peer, verify_again};
 
 /// Most time for a handshake with another member.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Time between two tests of new connections.
+/// Time between two tests of new connections while they succeed.
+const ROUTINE_TEST_PAUSE: Duration = Duration::from_secs(10);
+/// The same while they fail.
 const TEST_PAUSE: Duration = Duration::from_secs(2);
 /// The preface of an HTTP/2 client, with an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -104,22 +107,35 @@ impl PeerDialer {
         }
     }
 
+    /// Tests new connections to the connected members for as long as the runtime lives. Established
+    /// connections would otherwise hide that a peer has changed to a certificate that this member refuses.
+    pub fn keep_testing(self) {
+        tasks::spawn(async move {
+            loop {
+                let has_failed = self.test_members().await.is_err();
+                tokio::time::sleep(if has_failed { TEST_PAUSE } else { ROUTINE_TEST_PAUSE }).await;
+            }
+        });
+    }
+
+    /// Tests all connected members at once, so that a silent member does not hide another's refusal.
     async fn test_members(&self) -> io::Result<()> {
-        for (url, address) in self.live.registry.members() {
+        let tests = self.live.registry.members().into_iter().map(|(url, address)| async move {
             let greeting = async {
                 let mut connection =
                     self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
-                // In TLS 1.3 only a response shows that this member's certificate was accepted.
-                connection.write_all(HTTP2_PREFACE).await?;
-                connection.flush().await?;
-                connection.read_u8().await
+                // In TLS 1.3 only a response shows that this member's certificate was accepted. A refusal may
+                // fail the write, but only the read tells its reason.
+                let sending =
+                    connection.write_all(HTTP2_PREFACE).await.and(connection.flush().await);
+                connection.read_u8().await.and(sending)
             };
             timeout(2 * HANDSHAKE, greeting)
                 .await
                 .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                .map_err(|error| named(&url, &error))?;
-        }
-        Ok(())
+                .map_err(|error| named(&url, &error))
+        });
+        tasks::join_all(tests).await.into_iter().collect()
     }
 
     /// Connects to the member `to` with the peer URL `url`.
@@ -166,19 +182,22 @@ impl PeerDialer {
             None => tasks::spawn_blocking(move || material.dialling()).await?,
         };
         let dialling = result.map_err(io::Error::other)?;
-        let stream = PlainDialer::connect(plain, hints).await.map_err(|error| match address {
-            Some(address) => named(&address.to_string(), &error),
-            None => error,
-        })?;
-        let connecting = TlsConnector::from(dialling.config).connect(name.clone(), stream);
-        let stream = match timeout(HANDSHAKE, connecting).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(explained(error)),
-            Err(_) => {
+        let handshake = async {
+            let stream =
+                PlainDialer::connect(plain, hints).await.map_err(|error| match address {
+                    Some(address) => named(&address.to_string(), &error),
+                    None => error,
+                })?;
+            let connecting = TlsConnector::from(dialling.config).connect(name.clone(), stream);
+            timeout(HANDSHAKE, connecting).await.map_err(|_| {
                 let why = "the member did not finish the TLS handshake in time";
-                return Err(io::Error::new(io::ErrorKind::TimedOut, why));
-            }
+                io::Error::new(io::ErrorKind::TimedOut, why)
+            })?
         };
+        let stream = handshake.await.map_err(|error| {
+            live.failures.record(url, tls_failure(&error));
+            explained(error)
+        })?;
         let closing = Closing::default();
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let open = Open::new(
@@ -198,22 +217,31 @@ impl PeerDialer {
         Ok(Box::new(Watched {
             stream,
             closed: Box::pin(closing.cut.cancelled_owned()),
+            unanswered: Some((live, url.to_owned())),
             _registration: registration,
         }))
     }
 }
 
-/// Explains a response that is not TLS: most likely the member's listener has none.
-fn explained(error: io::Error) -> io::Error {
-    let inner = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
-    match inner {
-        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the member's peer URL is https, but its listener serves plain HTTP",
+/// Returns the failure of TLS within `error`, or `None` if it is an error of the network.
+fn tls_failure(error: &io::Error) -> Option<TlsFailure> {
+    Some(match error.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            TlsFailure::Handshake(
+                "the member's peer URL is https, but its listener serves plain HTTP".to_owned(),
             )
         }
-        _ => kvd_tls::explain_io(error),
+        alert @ rustls::Error::AlertReceived(_) => TlsFailure::Rejected(kvd_tls::explain(alert)),
+        other => TlsFailure::Handshake(explain_peer(other)),
+    })
+}
+
+fn explained(error: io::Error) -> io::Error {
+    match tls_failure(&error) {
+        Some(TlsFailure::Handshake(reason) | TlsFailure::Rejected(reason)) => {
+            io::Error::new(error.kind(), reason)
+        }
+        _ => error,
     }
 }
 
@@ -263,6 +291,8 @@ fn named(url: &str, error: &io::Error) -> io::Error {
 struct Watched {
     stream: TlsStream<Box<dyn Connection>>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Where to record whether the peer at this URL accepts the connection. The first read takes it.
+    unanswered: Option<(Arc<Live>, String)>,
     _registration: Registration,
 }
 
@@ -286,7 +316,17 @@ impl AsyncRead for Watched {
     ) -> Poll<io::Result<()>> {
         self.check(context)?;
         // In TLS 1.3 the refusal of this member's certificate comes after the handshake.
-        Pin::new(&mut self.stream).poll_read(context, buffer).map_err(kvd_tls::explain_io)
+        let outcome = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        if let Some((live, url)) = self.unanswered.take() {
+            let failure = outcome.as_ref().err().and_then(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                    Some(TlsFailure::Closed)
+                }
+                _ => tls_failure(error),
+            });
+            live.failures.record(&url, failure);
+        }
+        Poll::Ready(outcome.map_err(kvd_tls::explain_io))
     }
 }
 

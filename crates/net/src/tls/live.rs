@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use super::error::Error;
+use super::failures::Failures;
 use super::files::{Contents, FileStamps};
 use super::material::Material;
 use super::options::Options;
@@ -54,6 +55,7 @@ pub struct Live {
     /// Locked by the task that tests a newer generation.
     pub(super) generation_test: Arc<tokio::sync::Mutex<()>>,
     pub(super) registry: Registry,
+    pub(super) failures: Failures,
     pub(super) metrics: Arc<Metrics>,
     reading: Mutex<LastRead>,
 }
@@ -99,6 +101,7 @@ impl Live {
             usable_generation: AtomicU64::new(0),
             generation_test: Arc::default(),
             registry: Registry::default(),
+            failures: Failures::default(),
             metrics,
             reading: Mutex::new(LastRead {
                 // After a repair the contents may be older than the files, so the first check reads those.

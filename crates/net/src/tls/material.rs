@@ -20,6 +20,8 @@ use super::trust::{ClientVerifier, Rules, server_trust};
 pub(super) struct Material {
     /// `None` without a certificate. Then the port cannot accept TLS.
     pub(super) server: Option<Arc<ServerConfig>>,
+    /// The certificates that `server` presents.
+    pub(super) server_chain: Option<Vec<CertificateDer<'static>>>,
     /// `None` if clients need no certificate.
     pub(super) client_verifier: Option<Arc<ClientVerifier>>,
     dialling: OnceLock<Result<Dialling, String>>,
@@ -141,6 +143,7 @@ impl Material {
             None => (None, None),
             Some(identity) => accepting(options, identity, roots.as_ref(), &rules, &provider)?,
         };
+        let server_chain = as_server.as_ref().map(|identity| identity.chain.clone());
         let parts = Parts {
             provider,
             options: options.clone(),
@@ -148,8 +151,14 @@ impl Material {
             roots,
             identity: as_client.or(as_server),
         };
-        let material =
-            Material { server, client_verifier, dialling: OnceLock::new(), parts, expiries };
+        let material = Material {
+            server,
+            server_chain,
+            client_verifier,
+            dialling: OnceLock::new(),
+            parts,
+            expiries,
+        };
         if material.parts.roots.is_some() || options.is_self_signed {
             // A certificate for other members must be usable too, so this is checked now.
             let dialling = material.parts.dialling()?;
@@ -167,6 +176,11 @@ impl Material {
         self.dialling
             .get_or_init(|| self.parts.dialling().map_err(|error| error.to_string()))
             .clone()
+    }
+
+    /// Returns the certificates that this member presents when it connects to another.
+    pub(super) fn client_chain(&self) -> Option<&[CertificateDer<'static>]> {
+        Some(&self.parts.identity.as_ref()?.chain)
     }
 
     /// Returns the configuration for connections to other members if it was made before.

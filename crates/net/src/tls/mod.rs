@@ -19,6 +19,8 @@
 //! (`kvd-tls`), the revocation list, and the lists of allowed names. [`san`] adds etcd's rule that
 //! a member's certificate must fit the address that it calls from.
 //!
+//! The dialer records its [`failures`], which [`report`] turns into a health condition.
+//!
 //! Source: etcd `client/pkg/transport` (`listener.go`, `listener_tls.go`), `client/pkg/tlsutil`.
 //! Differs from etcd: it reads the certificate and the revocation list at each handshake and the
 //! trusted certificates once, and never checks a connection again.
@@ -27,12 +29,14 @@ mod accept;
 mod auto;
 mod dialer;
 mod error;
+mod failures;
 mod files;
 mod live;
 mod material;
 mod options;
 mod protocol;
 mod registry;
+mod report;
 mod san;
 mod trust;
 mod watch;
@@ -45,4 +49,5 @@ pub use live::{Live, Port};
 pub use options::Options;
 pub use protocol::Protocol;
 pub use registry::Closing;
+pub use report::TlsReporter;
 pub use watch::Watch;

@@ -58,6 +58,18 @@ fn refuse(refusal: Refusal) -> Error {
     Error::InvalidCertificate(CertificateError::Other(other))
 }
 
+/// Explains why a peer certificate is refused. etcd's text for a name that is not allowed gives no cause.
+pub(super) fn explain_peer(error: &Error) -> String {
+    if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
+        && let Some(Refusal::Names) = cause.downcast_ref()
+    {
+        return "the certificate has none of the names in --peer-cert-allowed-cn or \
+                --peer-cert-allowed-hostname"
+            .to_owned();
+    }
+    kvd_tls::explain(error)
+}
+
 impl Rules {
     fn check(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
         let certificate = read_certificate(leaf)?;
@@ -117,6 +129,13 @@ impl ClientVerifier {
         provider: &CryptoProvider,
     ) -> ClientVerifier {
         ClientVerifier { roots, rules, algorithms: provider.signature_verification_algorithms }
+    }
+
+    /// Returns true if this verifier admits any name from a CA that `other` trusts.
+    pub(super) fn admits_callers_of(&self, other: &ClientVerifier) -> bool {
+        self.rules.allowed_cns.is_empty()
+            && self.rules.allowed_hostnames.is_empty()
+            && self.roots.vouch_for_any_of(&other.roots)
     }
 
     /// Checks the certificates of an open connection again, as of `time` in seconds since 1970.

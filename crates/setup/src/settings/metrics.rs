@@ -16,6 +16,7 @@ impl Settings {
         let client_urls = [&self.listen_client_urls[..], &self.listen_client_http_urls].concat();
         for (setting, on) in [
             ("auto_compaction", !matches!(self.member.auto_compaction, AutoCompaction::Off)),
+            ("client_tls", requires_tls(&client_urls, &self.client_tls)),
             ("client_mtls", requires_mtls(&client_urls, &self.client_tls)),
             ("peer_mtls", requires_mtls(&self.listen_peer_urls, &self.peer_tls)),
         ] {
@@ -25,6 +26,13 @@ impl Settings {
             metrics.setting_misspelled.with_label_values(&[&setting.name, &setting.correct]).set(1);
         }
     }
+}
+
+/// Returns true if every TCP listener uses TLS with a certificate that was not generated.
+fn requires_tls(urls: &[Url], options: &tls::Options) -> bool {
+    urls.iter()
+        .map(Url::scheme)
+        .all(|scheme| scheme.is_unix() || scheme.is_tls() && !options.is_empty())
 }
 
 /// Returns true if every TCP listener requires a certificate. A generated server certificate does not count,

@@ -311,7 +311,7 @@ metrics! {
     debugging_mvcc_keys: IntGauge = "etcd_debugging_mvcc_keys_total";
     /// The version of kvd that is running. 1 for 'version' label with current version.
     build_info: IntGaugeVec = "kvd_build_info" ["version"];
-    /// 1 if auto_compaction, client_mtls or peer_mtls is configured on this member, 0 otherwise.
+    /// 1 if a setting that the production checklist covers is in effect on this member, 0 otherwise.
     setting_enabled: IntGaugeVec = "kvd_setting_enabled" ["setting"];
     /// 1 for each setting that this member ignores because its name is misspelled.
     setting_misspelled: IntGaugeVec = "kvd_setting_misspelled" ["name", "correct"];
@@ -434,6 +434,8 @@ metrics! {
     tls_certificate_expiry: IntGaugeVec = "kvd_tls_certificate_not_after_seconds" ["port", "file"];
     /// The number of times that changed TLS files were read, by result.
     tls_reloads: IntCounterVec = "kvd_tls_reloads_total" ["port", "result"];
+    /// 1 for each peer that is reachable, but to which new TLS connections fail.
+    tls_peer_failing: IntGaugeVec = "kvd_tls_peer_failing" ["url", "reason"];
     /// 1 if the TLS files on disk are unusable and older ones stay in use, 0 otherwise.
     tls_reload_failing: IntGaugeVec = "kvd_tls_reload_failing" ["port"];
     /// The number of connections that were refused before their first request.

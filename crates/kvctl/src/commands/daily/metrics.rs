@@ -79,7 +79,8 @@ impl Metrics {
 
 /// Returns the value of a label. Names of methods, files and ports have no quotes in them.
 fn value_of<'l>(labels: &'l str, name: &str) -> Option<&'l str> {
-    labels.split(',').find_map(|label| {
+    // A value may contain commas.
+    labels.split("\",").find_map(|label| {
         let (label_name, value) = label.split_once("=\"")?;
         (label_name == name).then(|| value.trim_end_matches('"'))
     })

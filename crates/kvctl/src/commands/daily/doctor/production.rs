@@ -26,8 +26,13 @@ pub(super) async fn check(client: &Client, examination: &mut Examination) {
     let mut findings = Vec::from_iter(check_size(&examination.contacts));
     findings.extend(members.iter().filter_map(check_initial_cluster));
     findings.extend(check_compaction(client, &members, &mut examination.notes).await);
-    findings.extend(check_settings(&members));
-    findings.extend(check_authentication(client).await);
+    let authentication = check_authentication(client).await;
+    let has_authentication = authentication.is_none();
+    findings.extend(check_settings(&members, has_authentication));
+    if has_authentication {
+        findings.extend(check_peer_trust(&members));
+    }
+    findings.extend(authentication);
     findings.extend(members.iter().flat_map(check_spelling));
     examination.findings.extend(
         findings
@@ -73,14 +78,19 @@ impl MemberSettings {
     }
 
     fn is_off(&self, setting: &str) -> bool {
-        self.metrics.by("kvd_setting_enabled", "setting").get(setting) == Some(&0.0)
+        self.setting(setting) == Some(false)
+    }
+
+    /// Returns `None` if the member does not report the setting.
+    fn setting(&self, name: &str) -> Option<bool> {
+        self.metrics.by("kvd_setting_enabled", "setting").get(name).map(|value| *value > 0.0)
     }
 }
 
 /// Returns one finding that names all affected members, or `None` if there are none.
 fn check_each(
     members: &[MemberSettings],
-    is_affected: fn(&MemberSettings) -> bool,
+    is_affected: impl Fn(&MemberSettings) -> bool,
     problem: &str,
     remedy: &str,
 ) -> Option<Finding> {
@@ -150,7 +160,10 @@ async fn check_compaction(
     Some(finding)
 }
 
-fn check_settings(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
+fn check_settings(
+    members: &[MemberSettings],
+    has_authentication: bool,
+) -> impl Iterator<Item = Finding> {
     let findings = [
         check_each(
             members,
@@ -167,7 +180,11 @@ fn check_settings(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
         ),
         check_each(
             members,
-            |it| it.is_off("client_mtls"),
+            // Passwords over TLS can replace client certificates.
+            |it| {
+                it.is_off("client_mtls")
+                    && !(has_authentication && it.setting("client_tls") == Some(true))
+            },
             "the client port accepts connections without mTLS",
             "Listen only on https:// client URLs, and set --cert-file, --key-file, --trusted-ca-file and \
              --client-cert-auth. `kvctl certs member NAME HOST` creates the files.",
@@ -178,6 +195,29 @@ fn check_settings(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
             "the peer port accepts connections without mTLS",
             "Anyone who reaches that port can read the whole store. Listen only on https:// peer URLs, and \
              set --peer-cert-file, --peer-key-file, --peer-trusted-ca-file and --peer-client-cert-auth.",
+        ),
+    ];
+    findings.into_iter().flatten()
+}
+
+/// No permission applies on the peer port, so it must not admit the certificates of users.
+fn check_peer_trust(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
+    let findings = [
+        check_each(
+            members,
+            |it| it.setting("peer_trusts_clients") == Some(true),
+            "the peer port admits client certificates, whose holders can read and write all data there",
+            "Set --peer-cert-allowed-cn to the common names in the members' peer certificates, and restart \
+             one member at a time. Or give the peers a CA of their own.",
+        ),
+        check_each(
+            members,
+            |it| {
+                it.setting("peer_mtls") == Some(true) && it.setting("peer_trusts_clients").is_none()
+            },
+            "cannot check whether the peer port admits client certificates",
+            "Upgrade these members to kvd 0.6.0 or later, or check by hand that they have \
+             --peer-cert-allowed-cn or a separate peer CA.",
         ),
     ];
     findings.into_iter().flatten()

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use http::StatusCode;
 use kvd_api::error::NotServing;
-use kvd_api::health::{START_MISSING, replace_command};
+use kvd_api::health::{PEER_TLS_REMEDY, START_MISSING, replace_command};
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::escape;
 use kvd_base::tasks;
@@ -19,6 +19,7 @@ use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
 use crate::failure::{Diagnosis, Failure};
 
 const REFUSING_PEERS: &str = "kvd_network_refusing_peers";
+const TLS_FAILURES: &str = "kvd_tls_peer_failing";
 const ASK_ANOTHER: &str =
     "To see the state of the cluster, specify another member with --endpoints.";
 
@@ -47,9 +48,21 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
     findings
 }
 
-/// Finds a member without a leader that its peers refuse.
+/// Finds a member without a leader that its peers refuse, or whose TLS connections to them fail.
 async fn of_refused_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
+    let failures = metrics.each(TLS_FAILURES, "url").zip(metrics.each(TLS_FAILURES, "reason"));
+    let failures = Vec::from_iter(
+        failures
+            .map(|((url, _), (reason, _))| format!("its TLS connections to {url} fail: {reason}")),
+    );
+    if metrics.lacks_leader() && !failures.is_empty() {
+        return Some(Finding {
+            problem: format!("the member at {endpoint} has no leader; {}", failures.join("; ")),
+            remedy: PEER_TLS_REMEDY.to_owned(),
+            runbook: Some("docs/runbooks.md#peer_certificates".to_owned()),
+        });
+    }
     let peers = metrics.each(REFUSING_PEERS, "Remote");
     let refusals = peers.zip(metrics.each(REFUSING_PEERS, "reason"));
     let refusals = Vec::from_iter(refusals.filter_map(|((peer, _), (label, _))| {

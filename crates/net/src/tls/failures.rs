@@ -1,0 +1,53 @@
+//! Remembers the peers to which new connections fail because of TLS.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Time for which attempts must keep failing. A peer that exits may close one connection after its handshake.
+const DURATION_MIN: Duration = Duration::from_secs(1);
+/// Time after which a URL that is no longer dialled is forgotten. Tests of new connections come more often.
+const LIFETIME: Duration = Duration::from_secs(15);
+
+/// The reason why a peer that is reachable cannot be used.
+#[derive(Clone, Debug)]
+pub(super) enum TlsFailure {
+    /// The handshake failed, usually because this member refuses the peer's certificate.
+    Handshake(String),
+    /// The peer sent an alert.
+    Rejected(String),
+    /// The peer finished the handshake and closed the connection, as it does after a failed address check.
+    Closed,
+}
+
+struct Streak {
+    failure: TlsFailure,
+    first: Instant,
+    last: Instant,
+}
+
+/// The current streak of failures for each peer URL.
+#[derive(Default)]
+pub(super) struct Failures(Mutex<BTreeMap<String, Streak>>);
+
+impl Failures {
+    /// Records an attempt. `failure` is `None` if it succeeded, or if the peer was unreachable.
+    pub(super) fn record(&self, url: &str, failure: Option<TlsFailure>) {
+        let mut streaks = self.0.lock();
+        streaks.retain(|_, streak| streak.last.elapsed() < LIFETIME);
+        let last = Instant::now();
+        let first = streaks.remove(url).map_or(last, |streak| streak.first);
+        if let Some(failure) = failure {
+            streaks.insert(url.to_owned(), Streak { failure, first, last });
+        }
+    }
+
+    /// Returns each URL whose attempts keep failing, with its latest failure.
+    pub(super) fn lasting(&self) -> Vec<(String, TlsFailure)> {
+        (self.0.lock().iter())
+            .filter(|(_, it)| it.last - it.first >= DURATION_MIN && it.last.elapsed() < LIFETIME)
+            .map(|(url, streak)| (url.clone(), streak.failure.clone()))
+            .collect()
+    }
+}

@@ -1,0 +1,122 @@
+//! Reports certificates that peers cannot use, and a peer port that trusts the clients' CA.
+
+use std::sync::Arc;
+
+use kvd_api::health::{Condition, PEER_TLS_REMEDY};
+use kvd_base::clock::unix_seconds;
+use kvd_base::escape;
+use kvd_member::replica::health::Reporter;
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+
+use super::failures::TlsFailure;
+use super::live::Live;
+use super::trust::{explain_peer, verify_again};
+
+impl Live {
+    /// Returns why a peer with the same settings would refuse this member's certificate when it connects to
+    /// `host`, or `None` if it would accept it.
+    pub fn fault_as_server(&self, host: &str) -> Option<String> {
+        let material = self.material();
+        let chain = material.server_chain.as_ref()?;
+        let name = ServerName::try_from(host).ok()?;
+        match material.dialling() {
+            Ok(dialling) => verify_again(&dialling.trust, chain, &name, unix_seconds())
+                .err()
+                .as_ref()
+                .map(explain_peer),
+            Err(why) => Some(why),
+        }
+    }
+
+    /// As [`Live::fault_as_server`], for the connections that this member makes. It cannot check the address
+    /// that they come from.
+    pub fn fault_as_client(&self) -> Option<String> {
+        let material = self.material();
+        let verifier = material.client_verifier.as_ref()?;
+        verifier
+            .verify_again(material.client_chain()?, unix_seconds())
+            .err()
+            .as_ref()
+            .map(explain_peer)
+    }
+}
+
+/// Adds the state of the peer port's TLS to a member's health conditions and metrics.
+#[derive(Debug)]
+pub struct TlsReporter {
+    member_name: String,
+    client: Arc<Live>,
+    peer: Arc<Live>,
+    /// The labels in the metric of failures.
+    exported: Mutex<Vec<[String; 2]>>,
+}
+
+impl TlsReporter {
+    /// Makes the reporter for a member's two ports.
+    pub fn new(member_name: String, client: Arc<Live>, peer: Arc<Live>) -> TlsReporter {
+        TlsReporter { member_name, client, peer, exported: Mutex::default() }
+    }
+
+    /// Returns the URL of each peer to which TLS connections fail, and the reason.
+    fn failures(&self) -> Vec<[String; 2]> {
+        let failures = self.peer.failures.lasting().into_iter();
+        failures
+            .map(|(url, failure)| [url, escape::line(&self.explain(failure)).into_owned()])
+            .collect()
+    }
+
+    fn explain(&self, failure: TlsFailure) -> String {
+        match failure {
+            TlsFailure::Handshake(reason) => reason,
+            // An alert says little, so this member's own verdict on its certificate is preferred.
+            TlsFailure::Rejected(alert) => {
+                format!(
+                    "the peer rejects this member: {}",
+                    self.peer.fault_as_client().unwrap_or(alert)
+                )
+            }
+            TlsFailure::Closed => {
+                "the peer disconnects after the handshake, as it does if this member's \
+                certificate lacks the address that it connects from"
+                    .to_owned()
+            }
+        }
+    }
+
+    fn peer_port_trusts_clients(&self) -> bool {
+        match (&self.peer.material().client_verifier, &self.client.material().client_verifier) {
+            (Some(peers), Some(clients)) => peers.admits_callers_of(clients),
+            _ => false,
+        }
+    }
+}
+
+impl Reporter for TlsReporter {
+    fn conditions(&self) -> Vec<Condition> {
+        let name = &self.member_name;
+        (self.failures().iter())
+            .map(|[url, reason]| format!("new TLS connections from {name} to {url} fail: {reason}"))
+            .map(|cause| Condition::bad("peer_certificates", cause, PEER_TLS_REMEDY))
+            .collect()
+    }
+
+    fn collect_metrics(&self) {
+        let metrics = &self.peer.metrics;
+        let trusts_clients = self.peer_port_trusts_clients();
+        metrics
+            .setting_enabled
+            .with_label_values(&["peer_trusts_clients"])
+            .set(trusts_clients.into());
+        let failures = self.failures();
+        let mut exported = self.exported.lock();
+        // A concurrent scrape may miss the series during a reset, so only a change causes one.
+        if *exported != failures {
+            metrics.tls_peer_failing.reset();
+            for labels in &failures {
+                metrics.tls_peer_failing.with_label_values(labels).set(1);
+            }
+            *exported = failures;
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Verifies the member's own peer certificate for `--check-config`, as a peer would.
+//!
+//! A fault is only a warning, because the peers may trust other CAs, or know this member by another URL.
+
+use kvd_net::tls::Live;
+use tracing::warn;
+
+use crate::settings::Settings;
+
+/// Logs a warning for each reason why a peer with the same settings would refuse the certificate.
+pub(crate) fn warn_if_refused(settings: &Settings, peer: &Live) {
+    // Plain URLs count too, because a cluster that turns on peer TLS gets its certificates first.
+    for url in &settings.advertise_peer_urls {
+        if let Some((host, _)) = url.host_and_port()
+            && let Some(error) = peer.fault_as_server(host)
+        {
+            warn!(%url, error, "peers would refuse this member's certificate when they connect with TLS: \
+                check --peer-cert-file");
+        }
+    }
+    if let Some(error) = peer.fault_as_client() {
+        warn!(
+            error,
+            "peers would refuse this member's certificate when it connects with TLS: check \
+            --peer-cert-file, or --peer-client-cert-file if it is set"
+        );
+    }
+}
