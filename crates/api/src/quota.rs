@@ -1,7 +1,23 @@
-//! Writes the usage of a quota for people and programs.
+//! The defaults and bounds of a quota, and its usage in words.
 
-use crate::pb::kvdpb::QuotaUsage;
+use crate::pb::kvdpb::{Quota, QuotaUsage};
 use kvd_base::go;
+
+/// Maximum length of a quota's prefix, and of the user or address of a rate limit.
+pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;
+/// By default, a prefix quota limits its uncompacted revisions to this multiple of its byte limit.
+const HISTORY_FACTOR: u64 = 4;
+/// Lower bound of a prefix quota's default limit on its uncompacted revisions, in bytes.
+const HISTORY_BYTES_MIN: u64 = 1_000_000;
+
+impl Quota {
+    /// Derives the history limit from the byte limit, unless it is set.
+    pub fn fill_default_history(&mut self) {
+        let default =
+            self.bytes.map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN));
+        self.history_bytes = self.history_bytes.or(default);
+    }
+}
 
 /// An amount that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

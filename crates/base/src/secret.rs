@@ -5,6 +5,9 @@ use std::fmt;
 /// The text that stands for a secret.
 pub const HIDDEN: &str = "…";
 
+/// The longest password that bcrypt can hash.
+pub const PASSWORD_BYTES_MAX: usize = 72;
+
 /// A password or token. It has no `Display`, and `Debug` prints [`HIDDEN`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);

@@ -5,6 +5,9 @@ use std::path::Path;
 
 use crate::settings_file;
 
+/// Maximum number of brackets that are open at the same time.
+const DEPTH_MAX: usize = 100;
+
 /// Reads a text file for a start, as [`settings_file::load`] does.
 pub fn load(path: &Path) -> io::Result<String> {
     decode(settings_file::load(path)?)
@@ -25,6 +28,24 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
         [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).map_err(io::Error::other),
         _ => String::from_utf8(bytes).map_err(io::Error::other),
     }
+}
+
+/// Checks that YAML lists and maps are not nested too deeply. The time that the YAML library needs grows
+/// with the square of the open brackets.
+pub fn check_depth(text: &str) -> io::Result<()> {
+    let mut open = 0_usize;
+    for byte in text.bytes() {
+        match byte {
+            b'[' | b'{' => open += 1,
+            b']' | b'}' => open = open.saturating_sub(1),
+            _ => {}
+        }
+        if open > DEPTH_MAX {
+            let what = format!("brackets are nested more than {DEPTH_MAX} levels deep");
+            return Err(io::Error::other(what));
+        }
+    }
+    Ok(())
 }
 
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {

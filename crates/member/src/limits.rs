@@ -99,5 +99,3 @@ pub const DRAIN_DEADLINE: Duration = Duration::from_millis(1_500);
 pub const LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// A request that a rate limit would delay longer than this is refused instead.
 pub const RATE_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Maximum length in bytes of a quota's key prefix, and of the user name in a rate limit.
-pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;

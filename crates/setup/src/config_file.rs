@@ -39,8 +39,6 @@ const NOT_IN_FILE: [&str; 6] = [
 
 /// Maximum size of the file, in bytes.
 const BYTES_MAX: u64 = 1024 * 1024;
-/// Maximum number of brackets that are open at the same time.
-const DEPTH_MAX: usize = 100;
 
 /// The maps with the settings of TLS.
 const TRANSPORT: [&str; 2] = ["client-transport-security", "peer-transport-security"];
@@ -71,28 +69,10 @@ fn read_short(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Checks that lists and maps are not nested too deeply. The time that the YAML library needs grows
-/// with the square of the open brackets.
-fn check_depth(text: &str) -> io::Result<()> {
-    let mut open = 0_usize;
-    for byte in text.bytes() {
-        match byte {
-            b'[' | b'{' => open += 1,
-            b']' | b'}' => open = open.saturating_sub(1),
-            _ => {}
-        }
-        if open > DEPTH_MAX {
-            let what = format!("brackets are nested more than {DEPTH_MAX} levels deep");
-            return Err(io::Error::other(what));
-        }
-    }
-    Ok(())
-}
-
 /// Decodes a file, and refuses one that is nested too deeply.
 fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let text = kvd_base::text_file::decode(bytes)?;
-    check_depth(&text)?;
+    kvd_base::text_file::check_depth(&text)?;
     Ok(text)
 }
 

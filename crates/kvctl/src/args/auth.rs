@@ -1,4 +1,4 @@
-//! Arguments of the commands about users and roles. Texts are etcdctl's.
+//! Arguments of the commands about users and roles. Texts are etcdctl's, except for `auth apply`.
 
 use std::ffi::OsString;
 
@@ -6,8 +6,40 @@ use clap::{Args, Subcommand};
 
 use super::common::Ignored;
 
+const APPLY_LONG: &str =
+    "Makes users, roles, quotas and rate limits match a YAML file, and prints the \
+    changes.\nA listed user or role gets exactly what the file says. For example:
+
+enabled: true
+users:
+  - {name: root, passwordEnv: ROOT_PASSWORD, roles: [root]}
+  - {name: shop, passwordFile: shop.password, roles: [shop]}
+roles:
+  - {name: shop, permissions: [{access: readwrite, prefix: shop/}]}
+quotas:
+  - {prefix: shop/, bytes: 200MB, keys: 100000}
+limits:
+  - {user: shop, requests: 1000}
+";
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "apply [options] <file>")]
+pub(crate) struct AuthApplyArgs {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// Print the changes without making them
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Delete unlisted users, roles, quotas and limits, but only of the kinds that the file lists
+    #[arg(long)]
+    pub(crate) prune: bool,
+}
+
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AuthCommand {
+    /// Makes users, roles, quotas and rate limits match a file
+    #[command(long_about = APPLY_LONG)]
+    Apply(AuthApplyArgs),
     /// Disables authentication
     Disable(Ignored),
     /// Enables authentication

@@ -71,7 +71,7 @@ pub(crate) struct Globals {
     insecure_skip_tls_verify: bool,
     /// identify secure client using this TLS certificate file
     #[arg(long, global = true, hide = true, value_name = "string")]
-    cert: Option<String>,
+    pub(crate) cert: Option<String>,
     /// identify secure client using this TLS key file
     #[arg(long, global = true, hide = true, value_name = "string")]
     key: Option<String>,

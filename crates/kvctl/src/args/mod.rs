@@ -27,8 +27,8 @@ mod tools;
 mod tree;
 
 pub(crate) use auth::{
-    AuthCommand, GrantPermissionArgs, RevokePermissionArgs, RoleCommand, UserAddArgs, UserCommand,
-    UserGetArgs, UserPasswdArgs,
+    AuthApplyArgs, AuthCommand, GrantPermissionArgs, RevokePermissionArgs, RoleCommand,
+    UserAddArgs, UserCommand, UserGetArgs, UserPasswdArgs,
 };
 pub(crate) use certs::{CertsArgs, CertsCommand, MEMBER_COMMON_NAME};
 pub(crate) use cluster::{

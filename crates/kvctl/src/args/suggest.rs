@@ -41,7 +41,7 @@ const VALUES: [(&str, &[&str]); 10] = [
 ];
 const FILES: [&str; 6] = ["cert", "key", "cacert", "dest_cert", "dest_key", "dest_cacert"];
 /// The kind of argument that each command takes, by the command's full name.
-const WORDS: [(&str, Word); 32] = [
+const WORDS: [(&str, Word); 33] = [
     ("get", Word::Key),
     ("put", Word::Key),
     ("del", Word::Key),
@@ -73,6 +73,7 @@ const WORDS: [(&str, Word); 32] = [
     ("revert", Word::Key),
     ("tree", Word::Key),
     ("export", Word::Key),
+    ("auth apply", Word::File),
     ("import", Word::File),
 ];
 

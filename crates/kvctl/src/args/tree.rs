@@ -187,6 +187,7 @@ impl Command {
         matches!(
             self,
             Command::Autopilot(_)
+                | Command::Auth(AuthCommand::Apply(_))
                 | Command::Upgrade(_)
                 | Command::Backup(_)
                 | Command::Follow(_)

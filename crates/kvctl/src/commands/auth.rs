@@ -2,6 +2,12 @@
 //!
 //! Source: etcd `etcdctl/ctlv3/command/{auth,user,role}_command.go`.
 
+mod apply;
+mod current;
+mod file;
+mod model;
+mod plan;
+
 use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_client::{Client, Error, PermissionType, prefix_end};
@@ -21,6 +27,7 @@ pub(crate) async fn auth(
     to: &mut Streams<'_>,
 ) -> Outcome {
     match command {
+        AuthCommand::Apply(args) => apply::run(globals, args, to).await,
         AuthCommand::Enable(args) => {
             let otherwise = "auth enable command does not accept any arguments";
             none(&args.words, otherwise)?;
@@ -154,6 +161,19 @@ async fn user_passwd(globals: &Globals, args: &UserPasswdArgs, to: &mut Streams<
     };
     let session = Session::open(globals, to).await?;
     let answer = session.client.user_change_password(&name, &password).await?;
+    // Differs from etcd: etcdctl also reports success for a user who cannot have a password.
+    match current::can_log_in(&session.client, &name, &password).await {
+        Ok(true) => {}
+        Ok(false) if password.is_empty() => {
+            writeln!(
+                to.err,
+                "Warning: the password is empty, so the user cannot log in with a password"
+            )?;
+        }
+        Ok(false) => return Err(current::password_without_effect(&name)),
+        Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => {}
+        Err(error) => writeln!(to.err, "Warning: cannot test the new password: {error}")?,
+    }
     session.printer.done(to, &Done::new("Password updated", answer.header))
 }
 

@@ -14,7 +14,7 @@ use crate::print::{Printer, Streams, printer};
 pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) printer: Box<dyn Printer>,
-    identity: Identity,
+    pub(crate) identity: Identity,
     tls: Option<TlsOptions>,
 }
 

@@ -2,19 +2,14 @@
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, Prefix, Quota, QuotaUsage, Quotas};
+use kvd_api::quota::LIMIT_NAME_BYTES_MAX;
 use kvd_member::admission::ClientId;
-use kvd_member::limits::LIMIT_NAME_BYTES_MAX;
 use kvd_mvcc::Usage;
 use kvd_state::apply::{self, Applied, v2};
 use kvd_state::config::AutoCompaction;
 
 use super::call::Call;
 use crate::error::{Error, Result};
-
-/// By default, a prefix quota limits its uncompacted revisions to this multiple of its byte limit.
-const HISTORY_FACTOR: u64 = 4;
-/// Lower bound of a prefix quota's default limit on its uncompacted revisions, in bytes.
-const HISTORY_BYTES_MIN: u64 = 1_000_000;
 
 pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     let Call { member, caller, .. } = call;
@@ -25,9 +20,7 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
             "a quota needs at least one limit: on bytes, keys or revision history size".into(),
         ));
     }
-    quota.history_bytes = quota
-        .history_bytes
-        .or(quota.bytes.map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN)));
+    quota.fill_default_history();
     while member.store.usage(&prefix).is_none() {
         let count = Request::CountPrefix(Prefix { prefix: prefix.clone() });
         member.submit(ClientId::default(), caller.clone(), count, Ok(())).await?;

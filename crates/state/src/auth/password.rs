@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 /// Default of `--bcrypt-cost`, as in etcd.
 pub const COST: u32 = 10;
 /// Maximum password length in bytes. Go's bcrypt rejects longer ones, because it would ignore the rest.
-pub const BYTES_MAX: usize = 72;
+pub const BYTES_MAX: usize = kvd_base::secret::PASSWORD_BYTES_MAX;
 
 /// Decodes the result of [`hash`]. Returns `None` if the text is not base64.
 pub fn decode(hashed: &str) -> Option<Vec<u8>> {

@@ -1,5 +1,6 @@
 //! Users, roles and tokens on real members.
 
+mod apply;
 mod audit;
 mod certificates;
 mod changes;

@@ -91,7 +91,7 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
     ))
 }
 
-fn is_shut_out(limit: &RateLimit) -> bool {
+pub(crate) fn is_shut_out(limit: &RateLimit) -> bool {
     [limit.requests, limit.bytes].contains(&Some(0))
 }
 

@@ -45,7 +45,7 @@ pub(crate) use edit::edit;
 pub(crate) use export::export;
 pub(crate) use find::find;
 pub(crate) use import::import;
-pub(crate) use limit::limit;
+pub(crate) use limit::{describe as describe_limit, is_shut_out, limit};
 pub(crate) use metrics::Metrics;
 pub(crate) use past::changes::{diff, write_events};
 pub(crate) use past::from_backup::{range_in_backup, with_backup_hint};
@@ -54,7 +54,7 @@ pub(crate) use past::revert::revert;
 use past::times::past_revision;
 pub(crate) use past::times::{EventTimes, is_time, revision, revision_to_compact};
 pub(crate) use playground::playground;
-pub(crate) use quota::quota;
+pub(crate) use quota::{PATIENCE as QUOTA_TIMEOUT, quota};
 pub(crate) use tree::tree;
 pub(crate) use upgrade::upgrade;
 
@@ -161,7 +161,7 @@ fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
 }
 
 /// Writes a line to standard error, after all data that was written before.
-fn notify(to: &mut Streams<'_>, line: &str) -> Outcome {
+pub(crate) fn notify(to: &mut Streams<'_>, line: &str) -> Outcome {
     to.out.flush()?;
     writeln!(to.err, "{line}")?;
     Ok(())

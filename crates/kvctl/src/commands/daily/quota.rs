@@ -66,7 +66,7 @@ pub(crate) async fn quota(
 }
 
 /// Time limit of `quota set` unless one is given. The members count the keys in steps.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+pub(crate) const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 
 fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
     match words {

@@ -1,0 +1,175 @@
+//! auth apply: makes a cluster's users, roles, quotas and rate limits match a file.
+//!
+//! The command reads the [file](super::file) and the [cluster](super::current), and [plans](super::plan) all
+//! changes before it makes the first. Each change is a request of its own, so the run is not atomic: after an
+//! interruption, the next run plans the rest.
+
+use std::path::Path;
+
+use kvd_client::{Client, Code, RateLimit};
+use kvd_tls::Certificate;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde_json::json;
+
+use super::current::{Current, can_log_in, password_without_effect, permissions};
+use super::file;
+use super::model::{Change, KeyRange};
+use super::plan::{Plan, Planner};
+use crate::args::{AuthApplyArgs, Globals};
+use crate::commands::daily::{QUOTA_TIMEOUT, counted, notify, wants_json};
+use crate::commands::session::{Identity, Session};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Streams<'_>) -> Outcome {
+    let json = wants_json(globals)?;
+    let [path] = &args.words[..] else {
+        return Err(Failure::bad_args("specify one file, or - for standard input"));
+    };
+    let desired = file::read(Path::new(path))?;
+    let session = Session::open(globals, to).await?;
+    let login = match &session.identity {
+        Identity::Anonymous => None,
+        Identity::User { name, .. } => Some(name.as_str()),
+        Identity::Token(_) => {
+            return Err(Failure::bad_args(
+                "the first change would invalidate --auth-jwt-token: log in with --user or a certificate",
+            ));
+        }
+    };
+    let client = &session.client;
+    let current = Current::read(client, &desired).await?;
+    let common_name = common_name(globals);
+    let planner = Planner {
+        desired: &desired,
+        current: &current,
+        login,
+        common_name: common_name.as_deref(),
+        prunes: args.prune,
+    };
+    let Plan { changes, notes } = planner.plan(client).await?;
+    for change in &changes {
+        if !args.dry_run {
+            execute(globals, client, change, to).await.map_err(|mut failure| {
+                failure.message = format!("cannot {change}: {}", failure.message);
+                failure.with_more(
+                    "The earlier changes remain. To make the rest, run the command again.\n",
+                )
+            })?;
+        }
+        if json {
+            writeln!(to.out, "{}", json!({ "change": change.to_string() }))?;
+        } else {
+            writeln!(to.out, "{change}")?;
+        }
+        to.out.flush()?;
+    }
+    for note in &notes {
+        notify(to, note)?;
+    }
+    if changes.is_empty() {
+        return notify(to, "no changes");
+    }
+    let count = counted(changes.len() as u64, "change");
+    if args.dry_run {
+        return notify(to, &format!("dry run: {count} planned, and none made"));
+    }
+    notify(to, &format!("{count} made"))?;
+    if current.is_enabled || desired.enabled == Some(true) {
+        verify_passwords(client, &planner, &changes).await?;
+    }
+    Ok(())
+}
+
+/// Returns the common name in `--cert`. The session has already reported a file that is unusable.
+fn common_name(globals: &Globals) -> Option<String> {
+    let certificate = CertificateDer::from_pem_file(globals.cert.as_ref()?).ok()?;
+    Certificate::read(&certificate).ok()?.common_name
+}
+
+async fn execute(
+    globals: &Globals,
+    client: &Client,
+    change: &Change,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    match change {
+        Change::AddRole(role) => _ = client.role_add(role).await?,
+        Change::Grant(role, KeyRange { key, end }, access) => {
+            client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
+        }
+        Change::Narrow(role, range @ KeyRange { key, end }, access) => {
+            client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
+            // If another range begins at the same key, etcd may keep the old permission beside the new one.
+            if permissions(client, role).await?.get(range) != Some(access) {
+                client.role_revoke_permission(role, key.clone(), end.clone()).await?;
+                client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
+            }
+        }
+        Change::Revoke(role, KeyRange { key, end }) => {
+            client.role_revoke_permission(role, key.clone(), end.clone()).await?;
+        }
+        Change::DeleteRole(role) => _ = client.role_delete(role).await?,
+        Change::AddUser(user, Some(password)) => {
+            _ = client.user_add(user, password.expose()).await?
+        }
+        Change::AddUser(user, None) => _ = client.user_add_without_password(user).await?,
+        Change::SetPassword(user, password) => {
+            _ = client.user_change_password(user, password.expose()).await?
+        }
+        Change::GrantRole(user, role) => _ = client.user_grant_role(user, role).await?,
+        Change::RevokeRole(user, role) => _ = client.user_revoke_role(user, role).await?,
+        Change::DeleteUser(user) => _ = client.user_delete(user).await?,
+        Change::SetQuota(quota) => {
+            let client =
+                client.with_timeout(globals.given_command_timeout().unwrap_or(QUOTA_TIMEOUT));
+            let warning = client.quota_set(quota.clone()).await?.warning;
+            if !warning.is_empty() {
+                notify(to, &format!("warning: {warning}"))?;
+            }
+        }
+        Change::DeleteQuota(prefix) => _ = client.quota_delete(prefix).await?,
+        Change::SetLimit { limit, previous } => set_limit(client, limit, previous.as_ref()).await?,
+        Change::DeleteLimit(limit) => _ = client.rate_limit_delete(limit.clone()).await?,
+        Change::Enable => _ = client.auth_enable().await?,
+    }
+    Ok(())
+}
+
+/// Sets a rate limit, and takes it back if it blocks the caller, whose address only the member knows.
+async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLimit>) -> Outcome {
+    client.rate_limit_set(limit.clone()).await?;
+    // The first response may use up a byte rate, which refuses only the next request.
+    let probe = async {
+        client.member_list(true).await?;
+        client.member_list(true).await
+    };
+    match probe.await {
+        Ok(_) => return Ok(()),
+        Err(error) if error.code() == Some(Code::ResourceExhausted) => {}
+        Err(error) => return Err(error.into()),
+    }
+    match previous {
+        Some(previous) => _ = client.rate_limit_set(previous.clone()).await?,
+        None => _ = client.rate_limit_delete(limit.clone()).await?,
+    }
+    Err(Failure::error(
+        "it would lock you out, and was taken back: raise it, or remove it from the file",
+    ))
+}
+
+/// Logs in with each changed password, because the server also accepts one for a user who cannot have any.
+async fn verify_passwords(client: &Client, planner: &Planner<'_>, changes: &[Change]) -> Outcome {
+    for change in changes {
+        if let Change::SetPassword(user, password) = change
+            && !planner.will_be_blocked(user)
+            && !can_log_in(client, user, password.expose()).await.map_err(|error| {
+                Failure::because(&format!("cannot test the new password of user {user:?}"), &error)
+            })?
+        {
+            return Err(password_without_effect(user));
+        }
+    }
+    Ok(())
+}

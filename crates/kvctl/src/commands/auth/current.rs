@@ -1,0 +1,127 @@
+//! Reads a cluster's users, roles, quotas and rate limits, and tests passwords.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+
+use bytes::Bytes;
+use kvd_api::error::WireError;
+use kvd_api::pb::authpb;
+use kvd_client::{Client, Code, Error, PermissionType, Quota, RateLimit};
+use prost::Message as _;
+
+use super::file::Desired;
+use super::model::{KeyRange, Permissions, limit_key};
+use crate::failure::Failure;
+
+/// The state of the cluster.
+#[derive(Default)]
+pub(super) struct Current {
+    pub(super) is_enabled: bool,
+    /// The roles of each user.
+    pub(super) users: BTreeMap<String, BTreeSet<String>>,
+    pub(super) roles: BTreeMap<String, Permissions>,
+    pub(super) quotas: BTreeMap<Bytes, Quota>,
+    pub(super) limits: BTreeMap<(String, String), RateLimit>,
+}
+
+impl Current {
+    pub(super) async fn read(client: &Client, desired: &Desired) -> Result<Current, Failure> {
+        let mut current = Current { is_enabled: is_enabled(client).await?, ..Current::default() };
+        for user in client.user_list().await?.users {
+            let roles = client.user_get(&user).await?.roles;
+            current.users.insert(user, roles.into_iter().collect());
+        }
+        for role in client.role_list().await?.roles {
+            let permissions = permissions(client, &role).await?;
+            current.roles.insert(role, permissions);
+        }
+        let has_limits = desired.quotas.iter().any(|it| !it.is_empty())
+            || desired.limits.iter().any(|it| !it.is_empty());
+        match tokio::try_join!(client.quota_list(false), client.rate_limit_list(false)) {
+            Ok((usages, limits)) => {
+                let quotas = usages.into_iter().filter_map(|usage| usage.quota);
+                current.quotas = quotas.map(|quota| (quota.prefix.clone(), quota)).collect();
+                current.limits =
+                    limits.into_iter().map(|limit| (limit_key(&limit), limit)).collect();
+            }
+            Err(error) if error.code() != Some(Code::Unimplemented) => return Err(error.into()),
+            Err(_) if has_limits => {
+                return Err(Failure::error(
+                    "this server is etcd or an old kvd, and supports neither quotas nor rate limits: remove \
+                     them from the file",
+                ));
+            }
+            Err(_) => {}
+        }
+        Ok(current)
+    }
+}
+
+async fn is_enabled(client: &Client) -> Result<bool, Error> {
+    match client.auth_status().await {
+        // etcd 3.4 reveals the status only in its response to a login.
+        Err(error) if error.code() == Some(Code::Unimplemented) => match can_log_in(client, "", "")
+            .await
+        {
+            Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => Ok(false),
+            outcome => outcome.map(|_| true),
+        },
+        status => Ok(status?.enabled),
+    }
+}
+
+/// Returns a role's permissions. etcd may list a range twice, and then allows what either entry allows.
+pub(super) async fn permissions(client: &Client, role: &str) -> Result<Permissions, Error> {
+    let mut permissions = Permissions::new();
+    for permission in client.role_get(role).await?.perm {
+        let access = permission.perm_type();
+        let range = KeyRange { key: permission.key, end: permission.range_end };
+        let combined = permissions.entry(range).or_insert(access);
+        if *combined != access {
+            *combined = PermissionType::Readwrite;
+        }
+    }
+    Ok(permissions)
+}
+
+/// Tries a password once. Returns false only if the server says that the authentication failed.
+pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> Result<bool, Error> {
+    match client.with_token(None).authenticate(user, password).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.wire() == Some(WireError::AuthFailed) => Ok(false),
+        // etcd has an error without a code for a user who was created without a password.
+        Err(Error::Etcd { message, .. }) if message.starts_with("auth: authentication failed") => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the failure for a user who cannot log in with a password that was just set.
+pub(super) fn password_without_effect(user: &str) -> Failure {
+    Failure::error(format!("the new password had no effect: user {user:?} cannot log in with it")).with_details(
+        "A user who was created with --no-password can log in only with a certificate. To give such a user \
+         a password, delete the user and add it again.\n",
+    )
+}
+
+/// Returns true if `user` was created without a password. While authentication is off, only a snapshot
+/// shows that.
+pub(super) async fn is_passwordless(client: &Client, user: &str) -> Result<bool, Failure> {
+    fn unreadable(error: impl std::fmt::Display) -> Failure {
+        Failure::error(format!("cannot read the users from a temporary snapshot: {error}")).with_details(
+            "Set TMPDIR to a directory with room for a snapshot. Or remove `enabled` from the file, and run \
+             `kvctl auth enable` afterwards.\n",
+        )
+    }
+    let mut file = tempfile::tempfile().map_err(unreadable)?;
+    let mut snapshot = client.snapshot().await?;
+    while let Some(piece) = snapshot.next().await? {
+        file.write_all(&piece).map_err(unreadable)?;
+    }
+    let reader = kvd_bbolt::Reader::open(file).map_err(unreadable)?;
+    let record = reader.get(b"authUsers", user.as_bytes()).map_err(unreadable)?;
+    let record = record.ok_or_else(|| unreadable(format!("it lacks the user {user:?}")))?;
+    let options = authpb::User::decode(&record[..]).map_err(unreadable)?.options;
+    Ok(options.is_some_and(|options| options.no_password))
+}

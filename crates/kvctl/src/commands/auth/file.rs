@@ -1,0 +1,287 @@
+//! Reads and checks the file of `auth apply`, and the passwords that it refers to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use kvd_api::quota::LIMIT_NAME_BYTES_MAX;
+use kvd_base::amounts::{SIZE_ADVICE, parse_size};
+use kvd_base::secret::{PASSWORD_BYTES_MAX, Secret};
+use kvd_base::text_file;
+use kvd_client::{PermissionType, Quota, RateLimit, prefix_end};
+use serde::Deserialize;
+
+use super::model::{KeyRange, Permissions, ROOT, limit_key};
+use crate::failure::Failure;
+
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// The content of a valid file. A kind that the file does not list is `None`, and is never pruned.
+pub(super) struct Desired {
+    pub(super) enabled: Option<bool>,
+    pub(super) users: Option<BTreeMap<String, User>>,
+    pub(super) roles: Option<BTreeMap<String, Permissions>>,
+    pub(super) quotas: Option<BTreeMap<Bytes, Quota>>,
+    pub(super) limits: Option<BTreeMap<(String, String), RateLimit>>,
+}
+
+pub(super) struct User {
+    /// `None` for a user who logs in with a certificate.
+    pub(super) password: Option<Secret>,
+    pub(super) roles: BTreeSet<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a map with users, roles, quotas, limits or enabled")]
+struct Document {
+    enabled: Option<bool>,
+    users: Option<Vec<UserEntry>>,
+    roles: Option<Vec<RoleEntry>>,
+    quotas: Option<Vec<QuotaEntry>>,
+    limits: Option<Vec<LimitEntry>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase", expecting = "a map with a name")]
+struct UserEntry {
+    name: Option<String>,
+    password_file: Option<PathBuf>,
+    password_env: Option<String>,
+    no_password: bool,
+    roles: BTreeSet<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a map with a name")]
+struct RoleEntry {
+    name: Option<String>,
+    permissions: Vec<PermissionEntry>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+#[serde(expecting = "a map with access and a prefix")]
+struct PermissionEntry {
+    access: String,
+    prefix: Option<String>,
+    key: Option<String>,
+    range_end: Option<String>,
+    all_keys: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase", expecting = "a map with a prefix")]
+struct QuotaEntry {
+    prefix: Option<String>,
+    bytes: Option<String>,
+    keys: Option<u64>,
+    history_bytes: Option<String>,
+    warn_only: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a map with a user or an address")]
+struct LimitEntry {
+    user: Option<String>,
+    address: Option<IpAddr>,
+    requests: Option<u64>,
+    bytes: Option<String>,
+}
+
+/// Reads the file at `path`, or standard input for `-`. The error names the file and the entry.
+pub(super) fn read(path: &Path) -> Result<Desired, Failure> {
+    parse(path).map_err(|why| Failure::invalid_input(format!("{}: {why}", path.display())))
+}
+
+fn parse(path: &Path) -> Result<Desired, String> {
+    let text = if path == Path::new("-") {
+        read_text(io::stdin())
+    } else {
+        File::open(path).and_then(read_text)
+    };
+    let text = text.map_err(|error| error.to_string())?;
+    text_file::check_depth(&text).map_err(|error| error.to_string())?;
+    let document: Document =
+        serde_yaml_ng::from_str(&text).map_err(|error| without_value(&error))?;
+    if let Document { enabled: None, users: None, roles: None, quotas: None, limits: None } =
+        document
+    {
+        return Err("the file is empty: list users, roles, quotas or limits".to_owned());
+    }
+    let folder = path.parent().unwrap_or(path);
+    Ok(Desired {
+        enabled: document.enabled,
+        users: document.users.map(|all| index("users", all, |it| it.check(folder))).transpose()?,
+        roles: document.roles.map(|all| index("roles", all, RoleEntry::check)).transpose()?,
+        quotas: document.quotas.map(|all| index("quotas", all, QuotaEntry::check)).transpose()?,
+        limits: document.limits.map(|all| index("limits", all, LimitEntry::check)).transpose()?,
+    })
+}
+
+fn read_text(source: impl io::Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other("the file is larger than 4 MiB"));
+    }
+    text_file::decode(bytes)
+}
+
+/// Returns the text of an error without the misplaced value that it quotes, which may be a password.
+fn without_value(error: &serde_yaml_ng::Error) -> String {
+    let text = error.to_string();
+    match (text.split_once("invalid type: "), text.rsplit_once(", expected ")) {
+        (Some((place, _)), Some((_, expected))) => format!("{place}expected {expected}"),
+        _ => text,
+    }
+}
+
+/// Checks each entry of the list `name`, and refuses two entries with the same key.
+fn index<E, K: Ord, V>(
+    name: &str,
+    entries: Vec<E>,
+    check: impl Fn(E) -> Result<(K, V), String>,
+) -> Result<BTreeMap<K, V>, String> {
+    let mut map = BTreeMap::new();
+    for (position, entry) in entries.into_iter().enumerate() {
+        let (key, value) = check(entry).map_err(|why| format!("{name}[{position}]: {why}"))?;
+        if map.insert(key, value).is_some() {
+            return Err(format!("{name}[{position}]: duplicate of an earlier entry: combine them"));
+        }
+    }
+    Ok(map)
+}
+
+fn required(field: &str, text: Option<String>, bytes_max: usize) -> Result<String, String> {
+    match text.filter(|text| !text.is_empty()) {
+        None => Err(format!("{field} is missing or empty")),
+        Some(text) if text.len() > bytes_max => {
+            Err(format!("{field} is longer than {bytes_max} bytes"))
+        }
+        Some(text) => Ok(text),
+    }
+}
+
+fn size(field: &str, text: Option<String>) -> Result<Option<u64>, String> {
+    text.map(|text| {
+        parse_size(&text).ok_or_else(|| format!("invalid {field} {text:?}: {SIZE_ADVICE}"))
+    })
+    .transpose()
+}
+
+impl UserEntry {
+    fn check(self, folder: &Path) -> Result<(String, User), String> {
+        let name = required("name", self.name.clone(), kvd_bbolt::KEY_BYTES_MAX)?;
+        if name == ROOT && !self.roles.contains(ROOT) {
+            return Err("the user root must keep the role root: add it to roles".to_owned());
+        }
+        let password = self.password(folder).map_err(|why| format!("user {name:?}: {why}"))?;
+        Ok((name, User { password, roles: self.roles }))
+    }
+
+    fn password(&self, folder: &Path) -> Result<Option<Secret>, String> {
+        let (source, text) = match (&self.password_file, &self.password_env, self.no_password) {
+            (None, None, true) => return Ok(None),
+            (Some(path), None, false) => {
+                let path = folder.join(path);
+                let source = format!("passwordFile {}", path.display());
+                let text = File::open(path)
+                    .and_then(read_text)
+                    .map_err(|error| format!("cannot read {source}: {error}"))?;
+                (source, text.trim_end_matches(['\r', '\n']).to_owned())
+            }
+            (None, Some(variable), false) => {
+                // The error of `var` would quote a password that is not UTF-8.
+                let text = std::env::var(variable)
+                    .map_err(|_| format!("the variable {variable} is not set, or is not UTF-8"))?;
+                (format!("the variable {variable}"), text)
+            }
+            _ => {
+                return Err(
+                    "set exactly one of passwordFile, passwordEnv and noPassword".to_owned()
+                );
+            }
+        };
+        let password =
+            required(&format!("the password in {source}"), Some(text), PASSWORD_BYTES_MAX)?;
+        Ok(Some(Secret::new(password)))
+    }
+}
+
+impl RoleEntry {
+    fn check(self) -> Result<(String, Permissions), String> {
+        let name = required("name", self.name, kvd_bbolt::KEY_BYTES_MAX)?;
+        if name == ROOT {
+            return Err(
+                "the role root is built in, and permits everything: remove this entry".to_owned()
+            );
+        }
+        let permissions = index("permissions", self.permissions, PermissionEntry::check)
+            .map_err(|why| format!("role {name:?}: {why}"))?;
+        Ok((name, permissions))
+    }
+}
+
+impl PermissionEntry {
+    fn check(self) -> Result<(KeyRange, PermissionType), String> {
+        let access =
+            PermissionType::from_str_name(&self.access.to_uppercase()).ok_or_else(|| {
+                format!("invalid access {:?}: use read, write or readwrite", self.access)
+            })?;
+        let range = match (self.prefix, self.key, self.range_end, self.all_keys) {
+            (None, None, None, true) => KeyRange::ALL,
+            (Some(prefix), None, None, false) if !prefix.is_empty() => {
+                KeyRange { end: prefix_end(prefix.as_bytes()), key: prefix.into() }
+            }
+            (None, Some(key), end, false) if !key.is_empty() => {
+                if end.as_ref().is_some_and(|end| *end <= key && end != "\0") {
+                    return Err("rangeEnd must sort after key".to_owned());
+                }
+                KeyRange { key: key.into(), end: end.unwrap_or_default().into() }
+            }
+            _ => {
+                return Err(
+                    "set exactly one of a non-empty prefix, a non-empty key with an optional \
+                            rangeEnd, and `allKeys: true`"
+                        .to_owned(),
+                );
+            }
+        };
+        Ok((range, access))
+    }
+}
+
+impl QuotaEntry {
+    fn check(self) -> Result<(Bytes, Quota), String> {
+        let mut quota = Quota {
+            prefix: required("prefix", self.prefix, LIMIT_NAME_BYTES_MAX)?.into(),
+            bytes: size("bytes", self.bytes)?,
+            keys: self.keys,
+            history_bytes: size("historyBytes", self.history_bytes)?,
+            warn_only: self.warn_only,
+        };
+        if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
+            return Err("set a limit with bytes, keys or historyBytes".to_owned());
+        }
+        quota.fill_default_history();
+        Ok((quota.prefix.clone(), quota))
+    }
+}
+
+impl LimitEntry {
+    fn check(self) -> Result<((String, String), RateLimit), String> {
+        let bytes = size("bytes", self.bytes)?;
+        let mut limit = RateLimit { requests: self.requests, bytes, ..RateLimit::default() };
+        match (self.user, self.address) {
+            (user @ Some(_), None) => limit.user = required("user", user, LIMIT_NAME_BYTES_MAX)?,
+            (None, Some(address)) => limit.address = address.to_canonical().to_string(),
+            _ => return Err("set either user or address".to_owned()),
+        }
+        if limit.requests.or(limit.bytes).is_none() {
+            return Err("set a rate with requests or bytes".to_owned());
+        }
+        Ok((limit_key(&limit), limit))
+    }
+}

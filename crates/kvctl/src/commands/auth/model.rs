@@ -1,0 +1,117 @@
+//! The permissions that `auth apply` compares, and the changes that it makes and prints.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use kvd_base::go::quote::quote;
+use kvd_base::go::size;
+use kvd_base::secret::Secret;
+use kvd_client::{PermissionType, Quota, RateLimit, prefix_end};
+
+use crate::commands::daily::{counted, describe_limit};
+
+/// The name of both the built-in role and the user who must have it.
+pub(super) const ROOT: &str = "root";
+
+pub(super) type Permissions = BTreeMap<KeyRange, PermissionType>;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct KeyRange {
+    pub(super) key: Bytes,
+    /// Empty for a single key, and a zero byte for a range without an end.
+    pub(super) end: Bytes,
+}
+
+impl KeyRange {
+    pub(super) const ALL: KeyRange =
+        KeyRange { key: Bytes::from_static(b"\0"), end: Bytes::from_static(b"\0") };
+}
+
+impl fmt::Display for KeyRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = quote(&self.key);
+        match &self.end[..] {
+            _ if *self == KeyRange::ALL => f.write_str("all keys"),
+            b"" => write!(f, "key {key}"),
+            b"\0" => write!(f, "all keys from {key}"),
+            end if end == prefix_end(&self.key) => write!(f, "prefix {key}"),
+            end => write!(f, "range [{key}, {})", quote(end)),
+        }
+    }
+}
+
+/// Returns the user and the address of a limit, one of which is empty.
+pub(super) fn limit_key(limit: &RateLimit) -> (String, String) {
+    (limit.user.clone(), limit.address.clone())
+}
+
+/// One change to the cluster. The first field names the role or the user.
+pub(super) enum Change {
+    AddRole(String),
+    Grant(String, KeyRange, PermissionType),
+    /// Reduces a `readwrite` permission to reading or writing.
+    Narrow(String, KeyRange, PermissionType),
+    Revoke(String, KeyRange),
+    DeleteRole(String),
+    AddUser(String, Option<Secret>),
+    SetPassword(String, Secret),
+    GrantRole(String, String),
+    RevokeRole(String, String),
+    DeleteUser(String),
+    SetQuota(Quota),
+    DeleteQuota(Bytes),
+    SetLimit {
+        limit: RateLimit,
+        previous: Option<RateLimit>,
+    },
+    DeleteLimit(RateLimit),
+    Enable,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Change::AddRole(role) => write!(f, "add role {role:?}"),
+            Change::Grant(role, range, access) => {
+                write!(
+                    f,
+                    "grant {} on {range} to role {role:?}",
+                    access.as_str_name().to_lowercase()
+                )
+            }
+            Change::Narrow(role, range, access) => {
+                write!(
+                    f,
+                    "restrict role {role:?} to {} on {range}",
+                    access.as_str_name().to_lowercase()
+                )
+            }
+            Change::Revoke(role, range) => write!(f, "revoke {range} from role {role:?}"),
+            Change::DeleteRole(role) => write!(f, "delete role {role:?}"),
+            Change::AddUser(user, _) => write!(f, "add user {user:?}"),
+            Change::SetPassword(user, _) => write!(f, "set the password of user {user:?}"),
+            Change::GrantRole(user, role) => write!(f, "grant role {role:?} to user {user:?}"),
+            Change::RevokeRole(user, role) => write!(f, "revoke role {role:?} from user {user:?}"),
+            Change::DeleteUser(user) => write!(f, "delete user {user:?}"),
+            Change::SetQuota(quota) => {
+                let parts = [
+                    quota.bytes.map(size),
+                    quota.keys.map(|keys| counted(keys, "key")),
+                    quota.history_bytes.map(|bytes| format!("{} of history", size(bytes))),
+                    quota.warn_only.then(|| "warn only".to_owned()),
+                ];
+                let parts = Vec::from_iter(parts.into_iter().flatten()).join(", ");
+                write!(f, "set the quota of {}: {parts}", quote(&quota.prefix))
+            }
+            Change::DeleteQuota(prefix) => write!(f, "delete the quota of {}", quote(prefix)),
+            Change::SetLimit { limit, .. } => {
+                write!(f, "set the rate limit of {}", describe_limit(limit))
+            }
+            Change::DeleteLimit(limit) => {
+                write!(f, "delete the rate limit of {}", describe_limit(limit))
+            }
+            Change::Enable => f.write_str("turn authentication on"),
+        }
+    }
+}

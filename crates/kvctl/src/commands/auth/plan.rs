@@ -1,0 +1,255 @@
+//! Compares the file with the cluster, and orders the changes. Planning changes nothing.
+//!
+//! All grants come before all revocations, so that access which moves to another role or range never lapses.
+//! The caller's own password changes after both, so that an interrupted run can be repeated with the same
+//! login. Authentication is turned on last.
+
+use std::collections::BTreeMap;
+
+use kvd_client::{Client, PermissionType};
+
+use super::current::{Current, can_log_in, is_passwordless};
+use super::file::Desired;
+use super::model::{Change, ROOT};
+use crate::commands::daily::is_shut_out;
+use crate::failure::{Failure, Outcome};
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) changes: Vec<Change>,
+    /// What was not compared or not changed, and why.
+    pub(super) notes: Vec<String>,
+}
+
+pub(super) struct Planner<'a> {
+    pub(super) desired: &'a Desired,
+    pub(super) current: &'a Current,
+    /// The name in `--user`.
+    pub(super) login: Option<&'a str>,
+    /// The common name in `--cert`.
+    pub(super) common_name: Option<&'a str>,
+    pub(super) prunes: bool,
+}
+
+impl Planner<'_> {
+    /// Fails if the file refers to an undefined role, or would lock the caller out.
+    pub(super) async fn plan(&self, client: &Client) -> Result<Plan, Failure> {
+        self.check_roles()?;
+        self.check_caller()?;
+        let mut plan = Plan::default();
+        self.grant(&mut plan.changes);
+        self.revoke(&mut plan);
+        self.set_limits(&mut plan.changes);
+        self.set_passwords(client, &mut plan).await?;
+        match (self.desired.enabled, self.current.is_enabled) {
+            (Some(true), false) => {
+                self.check_administrator(client).await?;
+                plan.changes.push(Change::Enable);
+            }
+            (Some(false), true) => {
+                plan.notes.push(
+                    "authentication stays on: only `kvctl auth disable` turns it off".to_owned(),
+                );
+            }
+            (_, false) => {
+                plan.notes.push("authentication is off, so no permission is enforced".to_owned())
+            }
+            (_, true) => {}
+        }
+        Ok(plan)
+    }
+
+    fn is_caller(&self, user: &str) -> bool {
+        self.login.or(self.common_name) == Some(user)
+    }
+
+    /// Returns true if `key` is to be deleted: the file lists its kind, but not the key.
+    fn is_pruned<K: Ord, V>(&self, listed: &Option<BTreeMap<K, V>>, key: &K) -> bool {
+        self.prunes && listed.as_ref().is_some_and(|listed| !listed.contains_key(key))
+    }
+
+    /// Returns true if root or the caller, neither of whom is pruned, has the role root after the run.
+    fn will_be_administrator(&self, name: &str) -> bool {
+        let listed = self.desired.users.as_ref().and_then(|users| users.get(name));
+        let roles = listed.map(|user| &user.roles).or(self.current.users.get(name));
+        roles.is_some_and(|roles| roles.contains(ROOT))
+    }
+
+    fn check_roles(&self) -> Outcome {
+        for (name, user) in self.desired.users.iter().flatten() {
+            for role in user.roles.iter().filter(|role| *role != ROOT) {
+                let is_listed = self.desired.roles.iter().any(|roles| roles.contains_key(role));
+                let is_kept = self.current.roles.contains_key(role)
+                    && !self.is_pruned(&self.desired.roles, role);
+                if !is_listed && !is_kept {
+                    return Err(Failure::invalid_input(format!(
+                        "user {name:?} has the undefined role {role:?}: add it to the file's roles"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_caller(&self) -> Outcome {
+        if let Some(caller) = self.login.or(self.common_name)
+            && self.current.is_enabled
+            && !self.will_be_administrator(caller)
+        {
+            return Err(Failure::invalid_input(format!(
+                "the file would lock you out, because user {caller:?} would lose the role root: add that \
+                 role, or log in as another administrator"
+            )));
+        }
+        for ((user, _), limit) in self.desired.limits.iter().flatten() {
+            if is_shut_out(limit) && (user == ROOT || self.is_caller(user)) {
+                return Err(Failure::invalid_input(format!(
+                    "a rate of 0 would lock out the administrator {user:?}: remove it from the file's limits"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller has an administrator's certificate or password once authentication is on.
+    async fn check_administrator(&self, client: &Client) -> Outcome {
+        if self.will_be_administrator(ROOT) {
+            if self.common_name.is_some_and(|name| {
+                (name == ROOT || self.is_caller(name)) && self.will_be_administrator(name)
+            }) {
+                return Ok(());
+            }
+            for (name, user) in self.desired.users.iter().flatten() {
+                if user.roles.contains(ROOT)
+                    && user.password.is_some()
+                    && !(self.current.users.contains_key(name)
+                        && is_passwordless(client, name).await?)
+                {
+                    return Ok(());
+                }
+            }
+        }
+        Err(Failure::invalid_input("`enabled: true` could lock you out").with_details(
+            "List the user root with the role root, and either give it a password or connect with its \
+             certificate. If root was created with --no-password, it cannot get a password: run \
+             `kvctl user delete root` first.\n",
+        ))
+    }
+
+    fn grant(&self, changes: &mut Vec<Change>) {
+        for (role, permissions) in self.desired.roles.iter().flatten() {
+            let existing = self.current.roles.get(role);
+            if existing.is_none() {
+                changes.push(Change::AddRole(role.clone()));
+            }
+            for (range, access) in permissions {
+                // A grant replaces the access to its range, so it must include the old access.
+                let combined = match existing.and_then(|it| it.get(range)) {
+                    None => *access,
+                    Some(old) if old == access || *old == PermissionType::Readwrite => continue,
+                    Some(_) => PermissionType::Readwrite,
+                };
+                changes.push(Change::Grant(role.clone(), range.clone(), combined));
+            }
+        }
+        for (name, user) in self.desired.users.iter().flatten() {
+            let existing = self.current.users.get(name);
+            if existing.is_none() {
+                changes.push(Change::AddUser(name.clone(), user.password.clone()));
+            }
+            let missing =
+                user.roles.iter().filter(|role| existing.is_none_or(|it| !it.contains(*role)));
+            changes.extend(missing.map(|role| Change::GrantRole(name.clone(), role.clone())));
+        }
+    }
+
+    fn revoke(&self, Plan { changes, notes }: &mut Plan) {
+        for (name, roles) in &self.current.users {
+            if let Some(user) = self.desired.users.as_ref().and_then(|users| users.get(name)) {
+                let surplus = roles.difference(&user.roles);
+                changes.extend(surplus.map(|role| Change::RevokeRole(name.clone(), role.clone())));
+            } else if self.is_pruned(&self.desired.users, name) && name != ROOT {
+                if self.is_caller(name) {
+                    notes
+                        .push(format!("user {name:?} is not pruned, because it is your own login"));
+                } else {
+                    changes.push(Change::DeleteUser(name.clone()));
+                }
+            }
+        }
+        for (role, existing) in &self.current.roles {
+            if let Some(permissions) = self.desired.roles.as_ref().and_then(|roles| roles.get(role))
+            {
+                changes.extend(existing.iter().filter_map(|(range, old)| {
+                    match permissions.get(range) {
+                        None => Some(Change::Revoke(role.clone(), range.clone())),
+                        Some(access) if access == old || *access == PermissionType::Readwrite => {
+                            None
+                        }
+                        Some(access) => Some(Change::Narrow(role.clone(), range.clone(), *access)),
+                    }
+                }));
+            } else if self.is_pruned(&self.desired.roles, role) && role != ROOT {
+                changes.push(Change::DeleteRole(role.clone()));
+            }
+        }
+    }
+
+    fn set_limits(&self, changes: &mut Vec<Change>) {
+        let Planner { desired, current, .. } = self;
+        for (prefix, quota) in desired.quotas.iter().flatten() {
+            if current.quotas.get(prefix) != Some(quota) {
+                changes.push(Change::SetQuota(quota.clone()));
+            }
+        }
+        let prefixes =
+            current.quotas.keys().filter(|prefix| self.is_pruned(&desired.quotas, prefix));
+        changes.extend(prefixes.cloned().map(Change::DeleteQuota));
+        for (key, limit) in desired.limits.iter().flatten() {
+            let previous = current.limits.get(key);
+            if previous != Some(limit) {
+                changes
+                    .push(Change::SetLimit { limit: limit.clone(), previous: previous.cloned() });
+            }
+        }
+        let limits = current.limits.iter().filter(|(key, _)| self.is_pruned(&desired.limits, key));
+        changes.extend(limits.map(|(_, limit)| Change::DeleteLimit(limit.clone())));
+    }
+
+    /// Returns true if a rate of 0 refuses the user's logins after the run.
+    pub(super) fn will_be_blocked(&self, user: &str) -> bool {
+        let key = (user.to_owned(), String::new());
+        let listed = self.desired.limits.as_ref().and_then(|limits| limits.get(&key));
+        !self.is_pruned(&self.desired.limits, &key)
+            && listed.or(self.current.limits.get(&key)).is_some_and(is_shut_out)
+    }
+
+    async fn set_passwords(&self, client: &Client, Plan { changes, notes }: &mut Plan) -> Outcome {
+        let mut users = Vec::from_iter(self.desired.users.iter().flatten());
+        users.retain(|(name, _)| self.current.users.contains_key(*name));
+        users.sort_by_key(|(name, _)| self.is_caller(name));
+        for (name, user) in users {
+            let Some(password) = &user.password else { continue };
+            let is_blocked =
+                self.current.limits.get(&(name.clone(), String::new())).is_some_and(is_shut_out);
+            let subject = format!("the password of user {name:?}");
+            let is_kept = if !self.current.is_enabled {
+                notes.push(format!("{subject} was not compared, because authentication was off"));
+                false
+            } else if is_blocked {
+                notes.push(format!(
+                    "{subject} was not compared, because a rate of 0 blocks its logins"
+                ));
+                self.will_be_blocked(name)
+            } else {
+                can_log_in(client, name, password.expose()).await.map_err(|error| {
+                    Failure::because(&format!("cannot compare {subject}"), &error)
+                })?
+            };
+            if !is_kept {
+                changes.push(Change::SetPassword(name.clone(), password.clone()));
+            }
+        }
+        Ok(())
+    }
+}
