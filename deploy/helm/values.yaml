@@ -44,11 +44,19 @@ auth:
     # rootPassword: ""
     existingSecret: ""
     existingSecretPasswordKey: password
+  # A Job applies these lists: see examples/shared.yaml. With prune, it deletes what they omit.
+  # users: []
+  # roles: []
+  # quotas: []
+  # limits: []
+  # prune: false
 
 # off, secrets or cert-manager. clientTls and peerTls override it for one side. Peer TLS cannot be added later.
 tls: "off"
 clientTls: ""
 peerTls: ""
+# false lets clients connect over TLS with a password instead of a certificate. It requires auth.rbac.
+# clientCertAuth: true
 
 # The Service for clients. A LoadBalancer gets a private address unless the annotations override that.
 service:

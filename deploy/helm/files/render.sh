@@ -8,6 +8,13 @@ cat /etc/kvd/*.yaml | sed \
   -e "s|@SCHEME@|${SCHEME:-http}|g" \
   >/run/kvd/kvd.yaml
 
+# The peer-name component's default yields to the user's own allowed name or peer files, which it could cut off.
+others=$(grep -v '^peer-cert-allowed-cn: .* # default$' /run/kvd/kvd.yaml)
+if printf '%s\n' "$others" | sed -E 's,(^| )#.*,,; s,-file: "?/etc/kvd-tls/peer/,,g' |
+  awk '/^[^ ]/ { is_peer = tolower($0) ~ /^"?peer-/ } is_peer' | grep -qiE 'allowed-|(cert|key|ca)-file'; then
+  printf '%s\n' "$others" >/run/kvd/kvd.yaml
+fi
+
 # restore-cluster.sh sets these flags for one start. They replace those of the templates.
 if [ -n "${RESTORE:-}" ]; then
   others=$(grep -v '^restore-' /run/kvd/kvd.yaml)

@@ -37,11 +37,14 @@ quota-backend-bytes: {{ include "kvd.fixedQuota" $values | mul 1048576 }}
 
 {{- if ne $values.clientTls "off" }}
 client-transport-security:
-  {{- include "kvd.transportSecurity" (list $values.config "server") | nindent 2 }}
+  {{- include "kvd.transportSecurity" (list $values "server") | nindent 2 }}
 {{- end }}
 {{- if ne $values.peerTls "off" }}
 peer-transport-security:
-  {{- include "kvd.transportSecurity" (list $values.config "peer") | nindent 2 }}
+  {{- include "kvd.transportSecurity" (list $values "peer") | nindent 2 }}
+{{- end }}
+{{- with $values.peerName }}
+peer-cert-allowed-cn: {{ . }}
 {{- end }}
 
 {{- with $values.backupTo }}
@@ -82,10 +85,10 @@ follow-key: /etc/kvd-follow/tls/{{ $values.follow.tls.certKeyFilename | default 
 
 {{/*
 Prints the TLS settings of one side, without those that `config` sets by their flag names: in the config file, this
-map would override them. Takes (list CONFIG SIDE), where SIDE is server or peer.
+map would override them. Takes (list VALUES SIDE), where SIDE is server or peer.
 */}}
 {{- define "kvd.transportSecurity" }}
-  {{- $config := first . }}
+  {{- $config := (first .).config }}
   {{- $isPeer := eq (last .) "peer" }}
   {{- $folder := print "/etc/kvd-tls/" (last .) }}
   {{- $settings := dict
@@ -93,6 +96,8 @@ map would override them. Takes (list CONFIG SIDE), where SIDE is server or peer.
     "key-file" (print $folder "/tls.key")
     "trusted-ca-file" (print $folder "/ca.crt")
     "client-cert-auth" true }}
+  {{- /* As in etcd, a CA file alone makes the port require certificates. */}}
+  {{- if not (or $isPeer (first .).clientCertAuth) }}{{ $settings = pick $settings "cert-file" "key-file" }}{{ end }}
   {{- /* The CA belongs to this cluster, and verifying names would cut peers off during a DNS outage. */}}
   {{- if $isPeer }}{{ $_ := set $settings "skip-client-san-verification" true }}{{ end }}
   {{- range keys $settings }}

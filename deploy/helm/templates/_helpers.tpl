@@ -12,6 +12,11 @@ annotations:
 {{- end }}
 {{- end }}
 
+{{/* As kvd.metadata, for a ConfigMap whose variables Flux must not substitute. */}}
+{{- define "kvd.filesMetadata" }}
+  {{- include "kvd.metadata" (set . "annotations" (dict "kustomize.toolkit.fluxcd.io/substitute" "disabled")) }}
+{{- end }}
+
 {{/* Prints a pod's labels and annotations. Takes (dict "values" VALUES "app" LABEL), with optional annotations. */}}
 {{- define "kvd.podMetadata" -}}
 labels:
@@ -122,7 +127,7 @@ The chart's preferences stay beside the user's rules, which select no pod if the
   {{- mergeOverwrite (first .) (omit (last . | default dict) "enabled") | toYaml }}
 {{- end }}
 
-{{/* Prints the variables with which kvctl logs in: by certificate with TLS, otherwise by password. Takes (list VALUES HOST). */}}
+{{/* Prints the variables with which kvctl logs in: by certificate with mTLS, otherwise by password. Takes (list VALUES HOST). */}}
 {{- define "kvd.clientEnv" -}}
 {{- $values := first . -}}
 - name: KVCTL_ENDPOINTS
@@ -141,7 +146,7 @@ The chart's preferences stay beside the user's rules, which select no pod if the
     secretKeyRef:
       name: {{ quote .name }}
       key: {{ quote .key }}
-{{- if eq $values.clientTls "off" }}
+{{- if not $values.clientMtls }}
 - name: KVCTL_USER
   value: root:$(KVD_ROOT_PASSWORD)
 {{- end }}

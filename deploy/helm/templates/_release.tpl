@@ -17,6 +17,11 @@ Prints what an upgrade must keep from the running release, as JSON, and refuses 
       "an empty store. Install kvd with another fullnameOverride, and copy the data with follow.endpoints") }}
   {{- end }}
 
+  {{- if and $statefulSet (not $values.clientCertAuth) (not (contains "KVD_ROOT_PASSWORD" (toJson $statefulSet.spec))) }}
+    {{- fail (cat "clientCertAuth=false could admit every client, because auth.rbac does not turn authentication on in a"
+      "running release. Turn it on with kvctl, upgrade with auth.rbac, and only then set clientCertAuth=false") }}
+  {{- end }}
+
   {{- /* A subchart is also installed by an upgrade of its parent. */}}
   {{- $mayExist := or $isOffline $statefulSet (lookup "v1" "Service" .Release.Namespace $name) }}
   {{- $isNew := or .Release.IsInstall (not $mayExist) | toString }}

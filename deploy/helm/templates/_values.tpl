@@ -64,6 +64,8 @@ The defaults are here and not in values.yaml, where they would hide the older na
     {{- $mode := include "kvd.text" (get $values .) | default $values.tls | default "off" }}
     {{- $_ := set $values . (replace "false" "off" $mode) }}
   {{- end }}
+  {{- $_ := set $values "clientCertAuth" (ne (toString $values.clientCertAuth) "false") }}
+  {{- $_ := set $values "clientMtls" (and $values.clientCertAuth (ne $values.clientTls "off")) }}
   {{- if eq (get $values.config "audit-log-level" | toString) "false" }}
     {{- $_ := set $values.config "audit-log-level" "off" }}
   {{- end }}
@@ -78,6 +80,26 @@ The defaults are here and not in values.yaml, where they would hide the older na
       {{- $_ := set $values "rootSecret" (dict "name" $name "key" "etcd-root-password") }}
       {{- $_ := set $values "rootPassword" (include "kvd.text" $rbac.rootPassword) }}
     {{- end }}
+  {{- end }}
+
+  {{- /* authFile has the kinds that the user has listed. An empty list counts, because it can prune. */}}
+  {{- $_ := set $values "authFile" dict }}
+  {{- range $kind, $entries := pick ($values.auth | default dict) "users" "roles" "quotas" "limits" }}
+    {{- if kindIs "slice" $entries }}{{ $_ := set $values.authFile $kind $entries }}{{ end }}
+  {{- end }}
+
+  {{- /* peerName is the name to which the chart restricts the peer port. It knows only those that it issues. */}}
+  {{- $peerKeys := keys $values.config }}
+  {{- range $key, $_ := get $values.config "peer-transport-security" | default dict }}
+    {{- $peerKeys = append $peerKeys (print "peer-" (lower $key)) }}
+  {{- end }}
+  {{- $hasOwnFiles := contains "/etc/kvd-tls/peer/" (toJson $values.extraVolumeMounts) }}
+  {{- range $peerKeys }}
+    {{- if regexMatch "^peer-(cert-)?allowed-" . }}{{ $_ := set $values "hasOwnPeerName" true }}{{ end }}
+    {{- if regexMatch "^peer-.*(cert|key|ca)-file$" . }}{{ $hasOwnFiles = true }}{{ end }}
+  {{- end }}
+  {{- if and (eq $values.peerTls "cert-manager") (not $values.hasOwnPeerName) (not $hasOwnFiles) }}
+    {{- $_ := set $values "peerName" (print $name "-peer") }}
   {{- end }}
 
   {{- $backupUrl := $values.backupTo | default $values.restoreFrom | default "" }}

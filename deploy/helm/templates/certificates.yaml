@@ -20,7 +20,8 @@ spec:
   commonName: kvd-ca
   secretName: {{ $name }}-ca-tls
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256}
+  # With a new key, a renewed CA would not verify the certificates in use.
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $name }}-self-signed, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1

@@ -23,7 +23,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $mapName }}
-  {{- include "kvd.metadata" (dict "values" $values) | nindent 2 }}
+  {{- include "kvd.filesMetadata" (dict "values" $values) | nindent 2 }}
 data: {{ toJson $data }}
 {{- end }}
 {{- end }}

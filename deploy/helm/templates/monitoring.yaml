@@ -35,7 +35,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ if ne $name "etcd" }}{{ $name }}-{{ end }}kvd-dashboard
-  {{- include "kvd.metadata" (dict "values" $values "labels" (dict "grafana_dashboard" "1")) | nindent 2 }}
+  {{- include "kvd.filesMetadata" (dict "values" $values "labels" (dict "grafana_dashboard" "1")) | nindent 2 }}
 data:
   kvd.json: {{ .Files.Get "files/dashboard.json" | toJson }}
 {{- end }}

@@ -74,6 +74,9 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        # OpenShift's DNS pods listen here.
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     # The Kubernetes API and object storage.
     - ports:
         - port: 443

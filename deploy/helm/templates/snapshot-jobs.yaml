@@ -5,7 +5,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "kvd.backupScripts" $values }}
-  {{- include "kvd.metadata" (dict "values" $values) | nindent 2 }}
+  {{- include "kvd.filesMetadata" (dict "values" $values) | nindent 2 }}
 data:
   {{- (.Files.Glob "files/{backup,drill}.sh").AsConfig | nindent 2 }}
 ---

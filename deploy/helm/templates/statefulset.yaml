@@ -29,7 +29,10 @@ spec:
     {{- $pods }}
   {{- if $values.persistence.enabled }}
   volumeClaimTemplates:
-    - metadata:
+    # Without apiVersion and kind, Argo CD reports a difference after a server-side apply.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         {{- include "kvd.claim" (list $values $values.persistence.size) | nindent 8 }}

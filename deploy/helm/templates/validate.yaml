@@ -62,6 +62,45 @@
     {{- $errors = append $errors "auth.rbac.allowNoneAuthentication=false needs authentication: set auth.rbac.create and auth.rbac.rootPassword" }}
   {{- end }}
 {{- end }}
+{{- if and (not $values.clientCertAuth) (eq $values.clientTls "off") }}
+  {{- $errors = append $errors "clientCertAuth=false means TLS without client certificates: also set tls or clientTls" }}
+{{- else if not (or $values.clientCertAuth $values.rootSecret) }}
+  {{- $errors = append $errors "clientCertAuth=false needs authentication: set auth.rbac.existingSecret or auth.rbac.rootPassword" }}
+{{- end }}
+{{- with $values.authFile }}
+  {{- if $values.follow.endpoints }}
+    {{- $errors = append $errors "auth.users, auth.roles, auth.quotas and auth.limits cannot be combined with follow, because the source cluster owns the users: add them after the migration" }}
+  {{- end }}
+  {{- if not $values.rootSecret }}
+    {{- $errors = append $errors "auth.users, auth.roles, auth.quotas and auth.limits need authentication: set auth.rbac.existingSecret or auth.rbac.rootPassword" }}
+  {{- end }}
+  {{- $roles := list "root" }}
+  {{- range .roles }}
+    {{- if has .name $roles }}
+      {{- $errors = append $errors (printf "auth.roles: the role %q is built in or listed twice: remove the entry" .name) }}
+    {{- end }}
+    {{- $roles = append $roles .name }}
+  {{- end }}
+  {{- range $user := .users }}
+    {{- if eq .name "root" }}
+      {{- $errors = append $errors "auth.users cannot change root: auth.rbac sets its password" }}
+    {{- else if eq (empty .existingSecret) (empty .noPassword) }}
+      {{- $errors = append $errors (printf "auth.users: %q needs either existingSecret or noPassword" .name) }}
+    {{- else if and .noPassword (not $values.clientMtls) }}
+      {{- $errors = append $errors (printf "auth.users: %q could not log in, because noPassword needs mTLS: use existingSecret" .name) }}
+    {{- end }}
+    {{- range .roles }}
+      {{- if not (has . $roles) }}
+        {{- $errors = append $errors (printf "auth.users: %q has the undefined role %q: add it to auth.roles" $user.name .) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- range .limits }}
+    {{- if eq (toString .user) "root" }}
+      {{- $errors = append $errors "auth.limits cannot limit root, as whom the chart's hooks and jobs log in" }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- if and $auth.token (ne (toString $auth.token.enabled) "false") (ne (toString $auth.token.type) "simple") }}
   {{- $errors = append $errors "auth.token supports only the type simple: for JWT, use config.auth-token and mount the keys with extraVolumes" }}
 {{- end }}
@@ -81,8 +120,8 @@
     {{- $errors = append $errors "follow needs follow.endpoints, the client URLs of the source's members" }}
   {{- else if and .endpoints .user (not .existingSecret) }}
     {{- $errors = append $errors "follow.user needs follow.existingSecret, a Secret with that user's password" }}
-  {{- else if and .endpoints .tls (dig "tls" "certFilename" "tls.crt" .) (eq $values.clientTls "off") }}
-    {{- $errors = append $errors "follow.tls has a client certificate, so kvd must require certificates too: set clientTls, or follow.tls.certFilename=\"\" if the source requires none" }}
+  {{- else if and .endpoints .tls (dig "tls" "certFilename" "tls.crt" .) (not $values.clientMtls) }}
+    {{- $errors = append $errors "follow.tls has a client certificate, so kvd must require certificates too: set clientTls and leave clientCertAuth on, or set follow.tls.certFilename=\"\" if the source requires none" }}
   {{- else if and .endpoints $values.restoreFrom }}
     {{- $errors = append $errors "follow and restoreFrom both provide the data of a new cluster: remove one of them" }}
   {{- end }}

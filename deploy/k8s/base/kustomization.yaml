@@ -8,6 +8,10 @@ resources:
   - rbac.yaml
   - pdb.yaml
   - statefulset.yaml
+# Flux's variable substitution would rewrite the variables in these files.
+generatorOptions:
+  annotations:
+    kustomize.toolkit.fluxcd.io/substitute: disabled
 configMapGenerator:
   - name: etcd-config
     files:

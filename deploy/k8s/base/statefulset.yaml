@@ -161,7 +161,10 @@ spec:
             medium: Memory
             sizeLimit: 1Mi
   volumeClaimTemplates:
-    - metadata:
+    # Without apiVersion and kind, Argo CD reports a difference after a server-side apply.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         storageClassName: ssd

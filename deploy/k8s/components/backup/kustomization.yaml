@@ -7,6 +7,10 @@ components:
 resources:
   - cronjob.yaml
   - drill.yaml
+# Flux's variable substitution would rewrite the variables in these files.
+generatorOptions:
+  annotations:
+    kustomize.toolkit.fluxcd.io/substitute: disabled
 configMapGenerator:
   - name: etcd-backup
     files:

@@ -17,6 +17,8 @@ spec:
   privateKey:
     algorithm: ECDSA
     size: 256
+    # With a new key, a renewed CA would not verify the certificates in use.
+    rotationPolicy: Never
   issuerRef:
     name: etcd-self-signed
     kind: Issuer

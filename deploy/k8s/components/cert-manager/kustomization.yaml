@@ -4,6 +4,8 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
   - certificates.yaml
+components:
+  - ../peer-name
 labels:
   - pairs:
       app.kubernetes.io/name: kvd

@@ -5,6 +5,10 @@ kind: Component
 resources:
   - service-monitor.yaml
   - rules.yaml
+# Flux's variable substitution would rewrite the variables in these files.
+generatorOptions:
+  annotations:
+    kustomize.toolkit.fluxcd.io/substitute: disabled
 configMapGenerator:
   - name: kvd-dashboard
     files:

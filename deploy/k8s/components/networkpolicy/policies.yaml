@@ -71,6 +71,11 @@ spec:
           protocol: UDP
         - port: 53
           protocol: TCP
+        # OpenShift's DNS pods listen here.
+        - port: 5353
+          protocol: UDP
+        - port: 5353
+          protocol: TCP
     # The Kubernetes API and object storage. To restrict the destinations, add `to` with an ipBlock. If your
     # object storage uses another port, add it here.
     - ports:

@@ -4,6 +4,10 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
   - nginx.yaml
+# Flux's variable substitution would rewrite the variables in these files.
+generatorOptions:
+  annotations:
+    kustomize.toolkit.fluxcd.io/substitute: disabled
 configMapGenerator:
   - name: kvd-front
     files:

@@ -59,4 +59,9 @@ data:
   tls.key: $(one_line "$name.key")
 YAML
 done >secrets.yaml
-echo "$directory/secrets.yaml: apply this file with kubectl apply -f before you apply the tls-script variant"
+cat <<TEXT
+$directory/secrets.yaml: apply this file with kubectl apply -f before you apply the tls-script variant
+Also restrict the peer port to members, or any client certificate can read and write all data there:
+  Helm:       --set config.peer-cert-allowed-cn=etcd-peer
+  Kustomize:  add the component peer-name after tls
+TEXT

@@ -30,6 +30,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: etcd
+  annotations:
+    kustomize.toolkit.fluxcd.io/substitute: disabled
   labels:
     app: etcd
 spec:
@@ -72,7 +74,10 @@ spec:
                 --initial-cluster-state new \
                 --data-dir /var/run/etcd/default.etcd
   volumeClaimTemplates:
-    - metadata:
+    # Without apiVersion and kind, Argo CD reports a difference after a server-side apply.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         storageClassName: ssd

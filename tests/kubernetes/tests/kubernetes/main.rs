@@ -75,6 +75,12 @@ fn pods_without_claims_lose_nothing() -> Result<()> {
     in_cluster("pods_without_claims_lose_nothing", &[], || session::run("ephemeral"))
 }
 
+#[test]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
+fn two_applications_share_a_release() -> Result<()> {
+    in_cluster("two_applications_share_a_release", &[], || session::run("shared"))
+}
+
 fn commands() -> Result<()> {
     let mut release = names_that_come_late()?;
     std::thread::scope(|threads| {
