@@ -5,5 +5,6 @@
 
 mod curl;
 mod etcdctl;
+mod go_back;
 mod libraries;
 mod mirrors;

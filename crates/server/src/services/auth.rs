@@ -213,7 +213,8 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             Ok(_) if adopted.is_some() && member.upstream.is_data_ours() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply { revision, applied: Applied::TokenAssigned { index } }) => {
-                return Ok((format!("{secret}.{index}"), revision));
+                let level = kvd_state::apply::protocol_level(&member.store);
+                return Ok((simple::format_token(&secret, index, level), revision));
             }
             Ok(other) => {
                 let text = format!("unexpected result for a login: {other:?}");

@@ -1,6 +1,6 @@
 //! Simple tokens: random strings that each member maps to a user.
 //!
-//! A token is `SECRET.INDEX`: 16 random letters, and the index of the log entry that created it. A member
+//! A token is `SECRET_INDEX`: 16 random letters, and the index of the log entry that created it. A member
 //! that has not applied that entry yet waits for it. The log and the members store only the SHA-256 of the
 //! secret, so neither files nor memory reveal a token.
 //!
@@ -108,12 +108,22 @@ impl SimpleTokens {
 }
 
 impl SentToken {
-    /// Parses a token of the form `SECRET.INDEX`. Returns `None` if `text` has any other form.
+    /// Parses a token in either form of [`format_token`]. Returns `None` if `text` has any other form.
     pub fn parse(text: &str) -> Option<SentToken> {
-        let (secret, index) = text.split_once('.')?;
+        let (secret, index) = text.split_once(['_', '.'])?;
         let digest = digest_of(secret)?;
         Some(SentToken { index: LogIndex(index.parse().ok()?), digest })
     }
+}
+
+/// Returns the token for a client: `SECRET_INDEX`, or `SECRET.INDEX` while older members may have to read it.
+///
+/// Differs from etcd, which uses the dot. If a client moves to etcd with such a token, etcd waits until its
+/// own log reaches the index. It refuses the other form at once, so that the client logs in again.
+pub fn format_token(secret: &str, index: LogIndex, protocol_level: u32) -> String {
+    const UNDERSCORE_LEVEL: u32 = 6;
+    let separator = if protocol_level >= UNDERSCORE_LEVEL { '_' } else { '.' };
+    format!("{secret}{separator}{index}")
 }
 
 /// Generates the random part of a new token. Fails if the system's random number generator does.

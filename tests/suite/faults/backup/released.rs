@@ -20,6 +20,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         ("75f6d79", "encrypted", 1_795_024_842),
         ("50dc2ab", "plain", 3_932_786_618),
         ("50dc2ab", "encrypted", 2_708_786_769),
+        ("80a9477", "plain", 3_917_513_515),
+        ("80a9477", "encrypted", 3_888_541_303),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -5,15 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kvd_client::Client;
 use kvd_tests::cluster::Cluster;
-use kvd_tests::programs;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
+use kvd_tests::{printed, programs};
 use serde_json::json;
 
 use super::{kvctl, open, restore, wait_fresh};
 
-const FINALIZED: &str = "finalized: only releases that support protocol level 5";
+const FINALIZED: &str = "finalized: only releases that support protocol level 6";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -117,11 +118,11 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
     let mut cluster =
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
     restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, "supports level 4").await?;
+    wait_upgrade_status(&cluster, "supports level 5").await?;
     ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
     wait::until("the note on an old member's status", DEADLINE, || async {
         let note = String::from_utf8(cluster.members[1].kvctl(&["upgrade", "status"])?.stderr)?;
-        ensure!(note.contains("level 5 has not been finalized"), "{note}");
+        ensure!(note.contains("level 6 has not been finalized"), "{note}");
         Ok(())
     })
     .await?;
@@ -136,7 +137,29 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
     wait_upgrade_status(&cluster, "or wait 23h").await?;
     ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with(FINALIZED));
     ensure!(restart_with(&mut cluster, 0, Some(&old)).await.is_err());
-    ensure!(cluster.members[0].log().contains("uses protocol level 5"));
+    ensure!(cluster.members[0].log().contains("uses protocol level 6"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn tokens_change_their_form_only_when_the_upgrade_is_finalized() -> Result<()> {
+    let old = programs::released()?.join("kvd");
+    let mut cluster = Cluster::start_program(Some(&old), 1, &["--bcrypt-cost=4"]).await?;
+    restart_with(&mut cluster, 0, None).await?;
+    let member = &cluster.members[0];
+    printed::at(
+        member,
+        "kvctl user add root:x && kvctl user grant-role root root && kvctl auth enable",
+    )?;
+    let client = Client::builder(cluster.client_urls()).build()?;
+    let before = client.authenticate("root", "x").await?.token;
+    kvctl(member, &["--user=root:x", "upgrade", "finalize"])?;
+    let after = client.authenticate("root", "x").await?.token;
+    ensure!(before.contains('.') && !after.contains('.'), "{before} {after}");
+    for token in [before, after] {
+        client.with_token(Some(&token)).set("key", "").await?;
+    }
     Ok(())
 }
 
