@@ -40,6 +40,9 @@ impl Backup {
             }
             (Restorability::Broken { cause, .. }, _) => cause,
         };
+        if let Some(mismatch) = self.status.mismatch.lock().clone() {
+            return Condition::bad(NAME, mismatch.cause, mismatch.remedy);
+        }
         Condition::bad(
             NAME,
             format!("the newest state cannot be restored from the backup: {cause}"),
@@ -131,7 +134,8 @@ impl Reporter for Backup {
     }
 
     fn add_status(&self, reply: &mut StandingReply) {
-        if self.settings.is_some() {
+        if let Some(settings) = &self.settings {
+            reply.backup_settings = Some(settings.into());
             let state = self.state();
             reply.backup_is_stuck = self.status.is_stuck(&state);
             reply.backup = Some(state);

@@ -10,6 +10,7 @@
 //! | `turns` | decides which member uploads |
 //! | `upload` | writes full backups and deltas |
 //! | `monitor` | audits the destination, and removes expired objects |
+//! | `mismatch` | notices members with different keys or destinations |
 //! | `ends` | tells how far the destination goes after a quorum loss |
 //! | `verification` | replays the backup up to the current state and compares it |
 //! | `requests` | uploads or verifies at once, for an operator or a stop |
@@ -22,6 +23,7 @@
 mod conditions;
 mod ends;
 mod feature;
+mod mismatch;
 mod monitor;
 mod predecessor;
 mod recovery;

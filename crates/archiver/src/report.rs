@@ -117,7 +117,9 @@ impl Backup {
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
         let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
         let problem = match self.status.verdict(&state) {
-            Restorability::Broken { cause, .. } => Some(cause),
+            Restorability::Broken { cause, .. } => {
+                Some(self.status.mismatch.lock().clone().map_or(cause, |mismatch| mismatch.cause))
+            }
             _ => None,
         };
         let ranges = self.status.ranges(&state);

@@ -59,6 +59,7 @@ impl Uploader {
             self.upload_deltas(),
             self.run_full_backups(),
             self.monitor(),
+            self.watch_mismatch(),
             self.watch_ends()
         );
     }

@@ -12,6 +12,8 @@ use kvd_state::error::Result;
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 
+use crate::mismatch::Mismatch;
+
 /// Time between two warnings about the same fault.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -120,6 +122,8 @@ pub(crate) struct Status {
     pub(crate) lost_writes: Mutex<Vec<(String, i64, i64)>>,
     /// The ends that may have the newest state. Empty while this member has a leader.
     pub(crate) ends: Mutex<Vec<End>>,
+    /// The difference between the members that explains why objects seem to be missing.
+    pub(crate) mismatch: Mutex<Option<Mismatch>>,
     /// The last audit, and the time since which audits have had this verdict.
     finding: Mutex<Option<(Finding, Instant)>>,
     /// True from the failure of an operator's command until the next audit.
@@ -136,6 +140,7 @@ impl Default for Status {
             lost_writes: Mutex::default(),
             predecessors: Mutex::default(),
             ends: Mutex::default(),
+            mismatch: Mutex::default(),
             finding: Mutex::default(),
             is_audit_due: AtomicBool::new(false),
         }
@@ -256,6 +261,12 @@ impl Status {
                 since: self.started(),
             },
         }
+    }
+
+    /// Returns true if the last audit could list the destination, but found objects missing or unusable.
+    pub(crate) fn lacks_objects(&self) -> bool {
+        let finding = self.finding.lock();
+        finding.as_ref().is_some_and(|(it, _)| it.audit.is_ok() && it.problem().is_some())
     }
 
     /// Returns the last audit if it is of the epoch of `state`.

@@ -20,6 +20,7 @@ use kvd_state::backup::point::Point;
 use kvd_state::datadir::directories::remove;
 use kvd_state::error::{Error, Result};
 
+use crate::status::Restorability;
 use crate::upload;
 use crate::uploader::{LISTED_LATE, Uploader, head};
 
@@ -81,6 +82,10 @@ impl Checkpoint {
 /// Fails if the backup is damaged or differs, or could not be read.
 pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     let _only = uploader.verification.lock().await;
+    // A verification first uploads the latest changes, which would break the other members' backup.
+    if uploader.backup.status.verdict(&uploader.state()?) != Restorability::Restorable {
+        uploader.refuse_mismatch().await?;
+    }
     let (compared, mut failures) = match compare_current(uploader).await {
         Ok(plan) => (Some(plan), Vec::new()),
         Err(error @ (Error::Io { .. } | Error::Store(_))) => {
@@ -88,7 +93,12 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
             return Err(error);
         }
         Err(error) if is_inconclusive(&error) => return Err(error),
-        Err(error) => (None, vec![error.to_string()]),
+        Err(error) => {
+            if matches!(error, Error::Repository(kvd_backup::Error::Unreachable(_))) {
+                uploader.refuse_mismatch().await?;
+            }
+            (None, vec![error.to_string()])
+        }
     };
     let state = uploader.state()?;
     failures.extend(scrub(uploader, &state, scope, compared.as_ref()).await?);

@@ -1,9 +1,11 @@
-//! Encryption keys that change.
+//! Encryption keys that change, and members that disagree on the key or the directory.
 
 use std::fs;
 
 use anyhow::{Result, ensure};
-use kvd_tests::wait::DEADLINE;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::printed;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
@@ -55,5 +57,40 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
     ensure!(error.contains("--allow-unencrypted"), "{error}");
     restore(URL, &[&plain, &file("a")?, "--allow-unencrypted"], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("plain"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_another_key_or_directory_is_named_and_finds_no_damage() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let path = folder.path().display();
+    for name in ["a", "b"] {
+        fs::create_dir(folder.path().join(name))?;
+        fs::write(folder.path().join(format!("{name}.key")), name.repeat(64))?;
+    }
+    let to = format!("--backup-to=file://{path}/a");
+    let key = format!("--backup-key-file={path}/a.key");
+    let mut cluster = Cluster::start(3, &[&to, &key, "--election-timeout=5000"]).await?;
+    super::wait_verification(&cluster.members[0], true).await?;
+    let busy = [super::uploader(&cluster).await?, cluster.leader().await?];
+    let odd = (0..3).find(|index| !busy.contains(index)).unwrap_or_default();
+    for (flag, cause) in [
+        (format!("--backup-key-file={path}/b.key"), "different backup keys"),
+        (format!("--backup-to=file://{path}/b"), "different backup destinations"),
+    ] {
+        cluster.members[odd].kill()?;
+        cluster.members[odd].add_arguments(&[&flag]);
+        cluster.restart(odd).await?;
+        for command in ["! kvctl backup verify 2>&1", "! kvctl doctor"] {
+            wait::until(cause, DEADLINE, || async {
+                let text = printed::at(&cluster.members[odd], command)?;
+                ensure!(text.contains(cause) && text.contains(&format!("(m{odd})")), "{text}");
+                ensure!(!text.contains("damaged") && !text.contains("network access"), "{text}");
+                Ok(())
+            })
+            .await?;
+        }
+        ensure!(super::status(&cluster.members[odd])?["proof"]["ok"] == true);
+    }
     Ok(())
 }

@@ -1,0 +1,132 @@
+//! Explains a backup that this member cannot restore because the members' settings differ.
+//!
+//! To a member with another key or directory, an intact backup looks damaged. Different settings alone are no
+//! fault: keys differ during a rotation, and machines may mount one directory at different paths. So they are
+//! compared only when objects seem to be missing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvd_api::health::{State, member_name};
+use kvd_api::member_status::PolledMember;
+use kvd_api::pb::kvdpeerpb::BackupSettings;
+use kvd_backup::KeyId;
+use kvd_base::escape;
+use kvd_member::cluster::members;
+use kvd_state::error::{Error, Result};
+
+use crate::feature::Settings;
+use crate::uploader::Uploader;
+
+/// Time between two comparisons while objects seem to be missing.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A difference between the members.
+#[derive(Clone)]
+pub(crate) struct Mismatch {
+    pub(crate) cause: String,
+    pub(crate) remedy: &'static str,
+}
+
+impl From<&Settings> for BackupSettings {
+    fn from(settings: &Settings) -> BackupSettings {
+        let key = settings.repository.keys().current();
+        BackupSettings {
+            destination: settings.to.to_string().trim_end_matches('/').to_owned(),
+            key_id: if key == KeyId::NONE { String::new() } else { key.to_string() },
+        }
+    }
+}
+
+impl Uploader {
+    /// Keeps the mismatch in the status up to date. Never returns.
+    pub(crate) async fn watch_mismatch(&self) {
+        let status = &self.backup.status;
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let mismatch = if status.lacks_objects() { self.find_mismatch().await } else { None };
+            *status.mismatch.lock() = mismatch;
+        }
+    }
+
+    /// Fails if the members differ, so that a verification does not report that as damage.
+    pub(crate) async fn refuse_mismatch(&self) -> Result<()> {
+        match self.find_mismatch().await {
+            Some(Mismatch { cause, remedy }) => Err(Error::Unknown(format!(
+                "the backup was not verified, because {cause}. {remedy}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    async fn find_mismatch(&self) -> Option<Mismatch> {
+        // The condition `store` reports an unreadable member list.
+        let members = members::statuses(&self.member).await.ok()?;
+        if let Some(destinations) = list_differences(&members, |it| it.destination.clone()) {
+            return Some(Mismatch {
+                cause: format!("the members have different backup destinations: {destinations}"),
+                remedy: "Set the same --backup-to on all members, and restart them one at a time.",
+            });
+        }
+        if let Some(keys) = list_differences(&members, describe_key) {
+            return Some(Mismatch {
+                cause: format!("the members have different backup keys: {keys}"),
+                remedy: "Give all members the same --backup-key-file, and restart them one at a time. \
+                         Keep each of these keys in that file, because parts of the backup may need it.",
+            });
+        }
+        self.find_unshared_directory(&members)
+    }
+
+    /// Detects one path that leads to a separate directory on each machine. For a short time after objects
+    /// are lost, a shared directory looks the same, because the members do not audit it simultaneously.
+    fn find_unshared_directory(&self, members: &[PolledMember]) -> Option<Mismatch> {
+        let destination = self.settings.to.to_string();
+        if !destination.starts_with("file:") || !self.backup.status.lacks_objects() {
+            return None;
+        }
+        let mut others = members.iter().filter(|it| it.member.id != self.member.member_id.0);
+        let other = others.find(|it| can_restore(it))?;
+        Some(Mismatch {
+            cause: format!(
+                "the members see different files in {destination}: {} lacks some that {} found at its \
+                 last check",
+                escape::line(&self.member.config.name),
+                member_name(&other.member)
+            ),
+            remedy: "Make sure that --backup-to is one directory that all members share, and that it is \
+                     mounted on every machine.",
+        })
+    }
+}
+
+fn can_restore(member: &PolledMember) -> bool {
+    let mut conditions = member.answer.iter().flat_map(|answer| &answer.conditions);
+    conditions.any(|it| it.name == "backup_restorable" && it.state() == State::Good)
+}
+
+fn describe_key(settings: &BackupSettings) -> String {
+    match settings.key_id.as_str() {
+        "" => "no key".to_owned(),
+        id => format!("key {id}"),
+    }
+}
+
+/// Lists each value of a setting with its members. Returns `None` if those that report it agree.
+fn list_differences(
+    members: &[PolledMember],
+    value: fn(&BackupSettings) -> String,
+) -> Option<String> {
+    let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for polled in members {
+        if let Ok(answer) = &polled.answer
+            && let Some(settings) = &answer.backup_settings
+        {
+            names.entry(value(settings)).or_default().push(member_name(&polled.member));
+        }
+    }
+    let groups = names
+        .iter()
+        .map(|(value, names)| format!("{} ({})", escape::line(value), names.join(", ")));
+    (names.len() > 1).then(|| Vec::from_iter(groups).join(", "))
+}
