@@ -7,24 +7,38 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context, Result};
-use kvd_state::datadir::{directories, identity, log_location};
+use anyhow::{Context, Result, ensure};
+use kvd_base::urls::texts;
+use kvd_server::Config;
+use kvd_state::datadir::{directories, forced, identity, log_location, spare};
 use kvd_telemetry::audit;
 use rustix::fs::Access;
+use tracing::warn;
 
 use crate::ports::{Listeners, Security};
 use crate::settings::{ClusterState, Discovery, LogOutput, Settings, SystemResolver};
-use crate::{misspelled, recovery};
+use crate::{misspelled, recovery, start};
 
 /// Checks the settings and the files that they name. Returns a sentence that says which kind of start they
 /// are valid for.
 ///
 /// Fails if the start would fail.
 pub fn run(settings: &Settings) -> Result<String> {
-    let config = &settings.member;
+    let mistakes = settings.misspelled.iter().filter(|setting| setting.lacks_unit);
+    let mistakes = Vec::from_iter(mistakes.map(ToString::to_string));
+    ensure!(mistakes.is_empty(), "{}", mistakes.join("; "));
+    let config = &mut settings.member.clone();
+    config.peer_urls = texts(&settings.advertise_peer_urls);
     for output in &settings.log.outputs {
         if let LogOutput::File(path) = output {
-            check_writable(path).with_context(|| {
+            let writable = match path.parent() {
+                // Log rotation creates the directory.
+                Some(dir) if settings.log.rotation.is_some() && !path.exists() => {
+                    directories::check_writable(dir)
+                }
+                _ => check_writable(path),
+            };
+            writable.with_context(|| {
                 format!("cannot write logs to {}; check --log-outputs", path.display())
             })?;
         }
@@ -38,16 +52,39 @@ pub fn run(settings: &Settings) -> Result<String> {
         })?;
     }
     Listeners::check(settings)?;
+    Listeners::warn_if_foreign(settings);
     Security::check(settings)?;
     config.auth.check_keys()?;
+    let has_data = check_data_dir(settings, config)?;
     let data_dir = config.data_dir.display();
-    let has_data = identity::path(config).try_exists().with_context(|| {
+    if has_data {
+        return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.context("cannot start the async runtime")?.block_on(check_first_start(settings))?;
+    Ok(format!("The settings are valid for a first start: {data_dir} contains no member data."))
+}
+
+/// Runs the checks with which a start opens the data directory. Returns true if it contains a member's data.
+fn check_data_dir(settings: &Settings, config: &mut Config) -> Result<bool> {
+    let path = identity::path(config);
+    let has_identity = path.try_exists().with_context(|| {
+        let data_dir = config.data_dir.display();
         format!("cannot read {data_dir}; check --data-dir, and run this as the member's user")
     })?;
+    let is_repairable =
+        spare::damaged_files(&config.member_dir()).iter().any(|(file, _)| *file == path);
+    let has_data = has_identity || is_repairable;
     directories::check(config)?;
-    if has_data {
-        // Without the store, this assumes peers that could replace a deleted log.
-        log_location::check(config, None, true)?;
+    forced::ignore_if_used(config);
+    start::check_membership(settings, config, has_data)?;
+    if identity::is_removed(&config.data_dir) && !config.force_new_cluster {
+        warn!(
+            "this member was removed: autopilot will set its data aside and join the cluster again"
+        );
+    } else if has_identity && !is_repairable {
+        let has_peers = spare::saved_peers(config).is_none_or(|peers| !peers.is_empty());
+        log_location::check(config, None, has_peers)?;
         // A start repairs a store whose engine cannot be read.
         if let Ok(Some(stored)) = kvd_mvcc::engine_of(&config.member_dir().join("store"))
             && stored != config.store.engine
@@ -55,11 +92,12 @@ pub fn run(settings: &Settings) -> Result<String> {
             let wanted = config.store.engine.to_string();
             return Err(kvd_mvcc::Error::WrongEngine { found: stored.to_string(), wanted }.into());
         }
-        return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
+    } else if !has_data && config.force_new_cluster && settings.recovery.is_none() {
+        warn!(
+            "--force-new-cluster: this member has no data, so it starts only if it finds a cluster to join"
+        );
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("cannot start the async runtime")?.block_on(check_first_start(settings))?;
-    Ok(format!("The settings are valid for a first start: {data_dir} contains no member data."))
+    Ok(has_data)
 }
 
 /// Checks a member without data. Only its peers could tell that their cluster is already running, so this

@@ -13,6 +13,7 @@
 //! repeated key is an error, and so are some unknown keys: see `unknown`.
 
 mod plain;
+mod units;
 mod unknown;
 
 use std::io;
@@ -190,9 +191,12 @@ fn add_discovery<'a>(entries: &mut Vec<Entry<'a>>, path: &str, map: &'a Mapping)
 }
 
 fn set(assignments: &mut Assignments, key: &str, flag: &'static Flag, value: &Value) -> Result<()> {
-    let Some(text) = text_of(key, flag, value)? else {
+    let Some(mut text) = text_of(key, flag, value)? else {
         return Ok(());
     };
+    if let Some(number) = whole(value).filter(|number| units::is_forgotten(flag, number)) {
+        text = units::replace(assignments, flag, &number).to_owned();
+    }
     assignments.set(flag, &text, Source::File).map_err(|complaint| {
         unusable(format!(
             "config file: invalid value {:?} for {}: {}",
@@ -612,6 +616,29 @@ mod tests {
         ] {
             let outcome = parsed(&format!("peer-transport-security: {{{keys}}}"));
             assert_eq!(outcome.is_ok(), is_accepted, "{keys}: {outcome:?}");
+        }
+    }
+
+    #[test]
+    fn a_forgotten_unit_is_a_mistake_only_in_kvds_own_durations() {
+        for (key, written, used, mistakes) in [
+            ("backup-keep", "30", "0", 1),
+            ("backup-keep", "'59999999999'", "0", 1),
+            ("backup-keep", "60000000000", "60000000000ns", 0),
+            ("backup-keep", "30s", "30s", 0),
+            ("auto-finalize-upgrade-after", "48", "0", 1),
+            ("scrub-interval", "0.5", "24h", 1),
+            ("scrub-interval", "999_999", "24h", 1),
+            ("scrub-interval", "1000000", "1000000ns", 0),
+            ("scrub-interval", "0", "0ns", 0),
+            ("grpc-keepalive-interval", "30", "30ns", 0),
+        ] {
+            let read = parsed(&format!("{key}: {written}")).expect(key);
+            assert_eq!(
+                (read.get(key), read.misspelled().len()),
+                (used, mistakes),
+                "{key}: {written}"
+            );
         }
     }
 

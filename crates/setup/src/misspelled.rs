@@ -4,6 +4,8 @@
 //! etcd ignores them, so a running cluster may have them, and its members must still be able to restart, join
 //! and restore. Those starts log a warning and set a metric for `kvctl doctor --production`.
 //!
+//! A duration that lacks its unit, such as `backup-keep: 30`, is treated in the same way.
+//!
 //! Differs from etcd: a member with such a setting does not bootstrap a new, empty cluster.
 
 use std::fmt;
@@ -21,6 +23,8 @@ pub struct Misspelled {
     pub name: String,
     /// The name that would have an effect.
     pub correct: String,
+    /// True if the mistake is a duration without a unit, which `--check-config` refuses for any start.
+    pub lacks_unit: bool,
 }
 
 impl fmt::Display for Misspelled {

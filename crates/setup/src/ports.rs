@@ -75,6 +75,16 @@ impl Listeners {
         Ok(())
     }
 
+    /// Warns of each URL that this machine cannot listen on, whichever ports are free. That is no error,
+    /// because the settings may be meant for another machine.
+    pub(crate) fn warn_if_foreign(settings: &Settings) {
+        for (flag, urls) in listen_flags(settings) {
+            for error in urls.iter().filter_map(|url| Listener::probe(url, flag).err()) {
+                tracing::warn!("the member would not start on this machine: {error}");
+            }
+        }
+    }
+
     /// Duplicates the TCP sockets, so that something else can be served on them until the member
     /// starts.
     ///

@@ -8,7 +8,7 @@ use kvd_base::urls::{Members, texts};
 use kvd_server::features::autopilot;
 use kvd_server::{Config, Ending, Server};
 use kvd_state::config::Join;
-use kvd_state::datadir::{damage, forced, identity, log_location};
+use kvd_state::datadir::{damage, forced, identity, log_location, spare};
 use kvd_telemetry::metrics::Metrics;
 use tracing::warn;
 
@@ -43,6 +43,9 @@ async fn complete(
 ) -> anyhow::Result<autopilot::Settings> {
     damage::restore_files(config)?;
     forced::resolve(config)?;
+    // An unreadable directory is reported when the member opens it.
+    let has_data = identity::path(config).try_exists().unwrap_or(true);
+    check_membership(settings, config, has_data)?;
     if let Some(auto) = &settings.autopilot {
         return auto::start::resolve_identity(settings, auto, ports, config).await;
     }
@@ -59,6 +62,40 @@ async fn complete(
         recovery::restore_alone(recovery, ports, config).await?;
     }
     Ok(auto::start::watching(settings))
+}
+
+/// Checks what the data directory records about the member's place in its cluster. It changes nothing,
+/// because `--check-config` calls it too.
+pub(crate) fn check_membership(
+    settings: &Settings,
+    config: &Config,
+    has_data: bool,
+) -> anyhow::Result<()> {
+    // Autopilot sets a removed member's data aside, and ignores `--force-new-cluster` when it joins.
+    if settings.autopilot.is_none() {
+        if identity::is_removed(&config.data_dir) {
+            identity::refuse_removed(config)?;
+        }
+        let restores =
+            settings.recovery.is_some() && settings.initial_cluster_state == ClusterState::New;
+        anyhow::ensure!(
+            !config.force_new_cluster || has_data || restores,
+            "--force-new-cluster: this member has no data in {}: check --data-dir, or remove the flag",
+            config.data_dir.display()
+        );
+    }
+    if config.force_new_cluster {
+        let peers = spare::saved_peers(config).unwrap_or_default();
+        let peer_urls = Vec::from_iter(peers.into_iter().flat_map(|peer| peer.urls)).join(",");
+        if !peer_urls.is_empty() {
+            warn!(
+                peer_urls,
+                "--force-new-cluster expels all other members, even healthy ones, and loses the writes \
+                 that this member lacks: use it only if a majority is permanently lost"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The results of a first start's questions to other members.

@@ -66,12 +66,15 @@ async fn a_misspelled_key_stops_the_first_start_but_not_a_restart() -> Result<()
         let misspelled = format!("{correct}auto_compaction_retention: 1h\n");
         fs::write(&file, &misspelled)?;
         expect_refusal(&mut cluster, "write auto-compaction-retention").await?;
+        fs::write(&file, format!("{correct}backup-keep: 30\n"))?;
+        expect_refusal(&mut cluster, "write a duration with a unit").await?;
         fs::write(&file, correct)?;
         cluster.start_all().await?;
         cluster.members[0].terminate(DEADLINE).await?;
-        fs::write(&file, misspelled)?;
+        fs::write(&file, misspelled + "backup-keep: 30\n")?;
         cluster.restart(0).await?;
         expect_finding(&cluster.members[0], "auto_compaction_retention")?;
+        expect_finding(&cluster.members[0], "backup-keep: 30")?;
     }
     Ok(())
 }
@@ -199,6 +202,11 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
         (&format!("{running}{restore}"), true, "valid for a restart"),
         (generated, true, "valid for a first start"),
         (&format!("{running}backup-key-flie: key"), true, "write backup-key-file"),
+        (&format!("{running}backup-keep: 30"), false, "backup-keep: 30 has no effect"),
+        ("force-new-cluster: true", false, "has no data"),
+        ("data-dir: check.yaml/data", false, "Not a directory"),
+        ("listen-peer-urls: http://192.0.2.1:2380", true, "no interface of this host"),
+        ("log-outputs: [missing/kvd.log]\nenable-log-rotation: true", true, "valid for a first"),
         ("backup-key-flie: key", false, "new, empty cluster"),
         (&copied, false, "did you mean client-cert-auth?"),
         (
@@ -264,5 +272,55 @@ fn check_config_finds_what_would_stop_a_start_or_weaken_it() -> Result<()> {
     let output = process::run_with(command.env("KVD_BACKUP_KEY_FILE", "key"), "")?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(!output.status.success() && errors.contains("backup-key-file in the"), "{output:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_config_knows_the_members_place_in_its_cluster() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    let settings = format!("data-dir: {}\n", cluster.members[2].data_dir().display());
+    let forced = format!("{settings}force-new-cluster: true");
+    wait::until("the warning", DEADLINE, || async {
+        let (is_valid, text) = check_config(cluster.folder(), &forced)?;
+        ensure!(
+            is_valid && text.contains("expels") && text.contains(&cluster.members[0].peer_url()),
+            "{text}"
+        );
+        Ok(())
+    })
+    .await?;
+    let id = cluster.members[2].status().await?.header.context("a header")?.member_id;
+    let remove = format!("kvctl member remove {id:x}");
+    wait::until("the removal", DEADLINE, || async { printed::at(&cluster.members[0], &remove) })
+        .await?;
+    cluster.members[2].wait_exit(DEADLINE).await?;
+    // A forced start would delete the record of the removal, but the check must not.
+    ensure!(check_config(cluster.folder(), &forced)?.0);
+    let (is_valid, text) = check_config(cluster.folder(), &settings)?;
+    ensure!(!is_valid && text.contains("permanently removed"), "{text}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs tmpfs"]
+fn check_config_refuses_a_read_only_directory() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let script =
+        r#"mount -t tmpfs -o ro none "$1" && exec "$0" --check-config --data-dir="$1/data""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script]).arg(binary("kvd")?).arg(folder.path());
+    let output = command.output()?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(!output.status.success() && errors.contains("Read-only file system"), "{output:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_rotation_creates_the_directory_that_check_config_lets_pass() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &["--enable-log-rotation"])?;
+    let log = cluster.folder().join("var/log/kvd.log");
+    cluster.members[0].add_arguments(&[&format!("--log-outputs=stderr,{}", log.display())]);
+    cluster.start_all().await?;
+    ensure!(log.exists());
     Ok(())
 }

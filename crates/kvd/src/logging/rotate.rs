@@ -41,10 +41,13 @@ struct Old {
 }
 
 impl Rotating {
-    /// Opens `path` and appends to it.
+    /// Opens `path` and appends to it. As in etcd, a missing directory is created.
     ///
     /// Fails if it cannot be opened.
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)?;
+        }
         let file = append(path)?;
         Ok(Rotating {
             size: file.metadata()?.len(),

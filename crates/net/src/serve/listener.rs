@@ -104,6 +104,23 @@ impl Listener {
         }
     }
 
+    /// Checks that this machine has the address of `url`, or the directory of its socket file. Does not touch
+    /// the port or the file, which a running member may be using.
+    pub fn probe(url: &Url, flag: &'static str) -> Result<(), BindError> {
+        let result = if url.scheme().is_unix() {
+            Path::new(&url.socket_path()).with_file_name(".").metadata().map(drop)
+        } else {
+            address_of(url).and_then(|mut address| {
+                if address.ip().is_unspecified() {
+                    return Ok(());
+                }
+                address.set_port(0);
+                Socket::new(Domain::for_address(address), Type::STREAM, None)?.bind(&address.into())
+            })
+        };
+        result.map_err(|source| BindError { url: url.clone(), flag, source })
+    }
+
     /// Returns another handle to the same socket, to serve it until this one is served. Returns `None` for a
     /// unix socket, because its file is removed with its only handle.
     ///

@@ -149,7 +149,14 @@ impl Assignments {
 
     /// Records that the setting `name` is ignored, and warns that it should be `correct`.
     pub(crate) fn note_misspelled(&mut self, name: &str, correct: &str) {
-        let setting = Misspelled { name: name.to_owned(), correct: correct.to_owned() };
+        self.note_mistake(Misspelled {
+            name: name.to_owned(),
+            correct: correct.to_owned(),
+            lacks_unit: false,
+        });
+    }
+
+    pub(crate) fn note_mistake(&mut self, setting: Misspelled) {
         self.misspelled.push(setting.clone());
         self.note(move || warn!("{setting}"));
     }

@@ -41,17 +41,26 @@ pub fn prepare(config: &Config) -> Result<()> {
     create(&[&config.data_dir, &member_dir])
 }
 
-/// Fails if [`prepare`] would fail for lack of permission, or because of etcd's data. Changes nothing.
+/// Fails if [`prepare`] would fail or the directories cannot be written. Changes nothing.
 pub fn check(config: &Config) -> Result<()> {
     if !identity::path(config).exists() {
         refuse_etcd_data(config)?;
     }
-    for dir in [&config.member_dir(), &config.wal_path()] {
-        let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-        check_access(existing)
-            .map_err(|source| Error::Io { path: dir.clone(), source: explain(dir, source) })?;
+    let at = |dir: &Path, source| Error::Io { path: dir.to_owned(), source: explain(dir, source) };
+    check_access(&config.data_dir).map_err(|source| at(&config.data_dir, source))?;
+    for dir in [config.member_dir(), config.member_dir().join("store"), config.wal_path()] {
+        check_writable(&dir).map_err(|source| at(&dir, source))?;
     }
     Ok(())
+}
+
+/// Checks that files could be created in `dir`, after creating it if necessary. Changes nothing.
+pub fn check_writable(dir: &Path) -> io::Result<()> {
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    if !existing.is_dir() {
+        return Err(Errno::NOTDIR.into());
+    }
+    Ok(rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
 /// Creates `dirs` and missing directories above them, with mode 0700. As in etcd, warns if one

@@ -48,12 +48,20 @@ pub fn resolve(config: &mut Config) -> Result<()> {
         fs::remove_file(&path).map_err(failed)?;
         return identity::sync_parent(&path);
     }
+    ignore_if_used(config);
+    Ok(())
+}
+
+/// The part of [`resolve`] that changes no file.
+pub fn ignore_if_used(config: &mut Config) {
+    if !config.force_new_cluster || is_pending(config) {
+        return;
+    }
     config.force_new_cluster = false;
     tracing::warn!(
         "--force-new-cluster is ignored, because it already took effect at an earlier start: remove \
          it. To force another new cluster, start once without the flag, and then again with it"
     );
-    Ok(())
 }
 
 /// Ignores `force_new_cluster` on a member that has no data and is joining a cluster. The flag is recorded as

@@ -151,6 +151,10 @@ pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
 pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
     let path = path(config);
     refuse_removed(config)?;
+    if config.force_new_cluster && is_removed(&config.data_dir) {
+        let path = removed_path(config);
+        fs::remove_file(&path).map_err(|source| Error::Io { path, source })?;
+    }
     if let Some(identity) = read(&path)? {
         // An earlier start may have crashed before it synced the directory.
         sync_parent(&path)?;
@@ -249,12 +253,13 @@ fn replacement(config: &Config, member_id: MemberId) -> String {
     }
 }
 
-fn refuse_removed(config: &Config) -> Result<()> {
-    let path = removed_path(config);
-    if config.force_new_cluster && path.exists() {
+/// Fails if `member/removed` forbids a start with this data. Changes nothing.
+pub fn refuse_removed(config: &Config) -> Result<()> {
+    if config.force_new_cluster {
         // `--force-new-cluster` creates a new cluster, so the removal from the old one no longer matters.
-        return fs::remove_file(&path).map_err(|source| Error::Io { path, source });
+        return Ok(());
     }
+    let path = removed_path(config);
     let what = match fs::read_to_string(&path) {
         Ok(text) if text.starts_with(OUTDATED) || text.starts_with(CONTRADICTED) => text,
         Ok(_) => format!(

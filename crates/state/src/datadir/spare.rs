@@ -78,13 +78,18 @@ fn is_damaged(member_dir: &Path, (name, text): &(String, String)) -> bool {
     }
 }
 
+/// Returns the other members as this one last knew them, or `None` if `member/spare` cannot be read.
+pub fn saved_peers(config: &Config) -> Option<Vec<Peer>> {
+    sealed::load(&path(&config.member_dir())).map(|spare: Spare| spare.peers)
+}
+
 /// Returns the other members, from which a damaged store could be fetched. Empty in a single-member cluster.
 pub fn peers(config: &Config) -> Vec<Peer> {
-    let spare: Option<Spare> = sealed::load(&path(&config.member_dir()));
-    if forced::is_pending(config) || spare.as_ref().is_some_and(|it| it.peers.is_empty()) {
+    let saved = saved_peers(config);
+    if forced::is_pending(config) || saved.as_ref().is_some_and(Vec::is_empty) {
         return Vec::new();
     }
-    let mut peers = spare.unwrap_or_default().peers;
+    let mut peers = saved.unwrap_or_default();
     // The peer list in `member/spare` may be missing or out of date, so add the URLs from `--initial-cluster`
     // and `member/identity`.
     let identity = identity::load(&config.data_dir).ok().flatten();
