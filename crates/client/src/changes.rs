@@ -61,6 +61,14 @@ impl Client {
         self.set_credentials(Credentials::Token(token.into()));
     }
 
+    /// Makes a client with a password log in again before its next request.
+    ///
+    /// A refused token is replaced automatically. But an etcd that was restored from a snapshot does not
+    /// refuse earlier tokens: it lets their requests time out.
+    pub fn forget_token(&self) {
+        self.authenticator().forget_token();
+    }
+
     fn set_credentials(&self, credentials: Credentials) {
         let changed = self.shared().change(|current| {
             current.authenticator = Arc::new(Authenticator::new(Some(credentials)));

@@ -285,7 +285,7 @@ impl Client {
         Client { authenticator: Some(Arc::new(Authenticator::new(credentials))), ..self.clone() }
     }
 
-    fn authenticator(&self) -> Arc<Authenticator> {
+    pub(crate) fn authenticator(&self) -> Arc<Authenticator> {
         self.authenticator.clone().unwrap_or_else(|| self.shared.current().authenticator)
     }
 
@@ -447,6 +447,12 @@ impl Client {
         self.authenticator().outdated(error, token)
     }
 
+    /// Returns true if a learner has refused a stream, and there is another endpoint to try.
+    pub(crate) fn can_avoid_learner(&self, error: &Error) -> bool {
+        error.wire() == Some(crate::WireError::NotSupportedForLearner)
+            && self.endpoints().count() > 1
+    }
+
     /// Sends one message that is answered by a stream. Only connecting has a time limit, because a
     /// server may have much to prepare before it answers.
     pub(crate) async fn streaming<M, T, F>(
@@ -474,6 +480,10 @@ impl Client {
                 }
                 Err(status) => {
                     let error = retry::from_status(&status);
+                    if self.can_avoid_learner(&error) && Instant::now() < deadline {
+                        tokio::time::sleep(retry::BACKOFF).await;
+                        continue;
+                    }
                     let is_outdated = self.is_outdated(&error, token.as_ref());
                     if !is_outdated || !refusals.allow_retry(&error).await {
                         return Err(error);

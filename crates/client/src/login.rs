@@ -138,6 +138,13 @@ impl Authenticator {
         outcome.map_err(|_| failed(Error::Canceled))?
     }
 
+    pub(crate) fn forget_token(&self) {
+        let mut state = self.state();
+        if matches!(*state, TokenState::Known(_)) {
+            *state = TokenState::Unknown;
+        }
+    }
+
     /// Returns true if `error` says that the caller's identity is outdated, and another attempt can succeed.
     /// The next call of [`Authenticator::token`] replaces the `attached` token.
     pub(crate) fn outdated(&self, error: &Error, attached: Option<&Token>) -> bool {

@@ -36,7 +36,7 @@ const ATTEMPTS_MAX: usize = 100;
 /// Maximum number of tokens tried for one request.
 const TOKENS_MAX: usize = 3;
 /// Pause between attempts, before jitter.
-const BACKOFF: Duration = Duration::from_millis(25);
+pub(crate) const BACKOFF: Duration = Duration::from_millis(25);
 
 /// The rule for sending a request again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,8 +77,9 @@ fn fate_of(status: &Status) -> Fate {
         // tonic's, when its own queue is gone before the request was put there.
         return match status.code() {
             Code::Unknown if status.message().starts_with("Service was not ready") => Fate::NotSent,
+            // The code of this error depends on etcd's version.
+            _ if status.message() == WireError::NotSupportedForLearner.message() => Fate::Learner,
             Code::Unavailable => Fate::Unavailable,
-            _ if WireError::of(status) == Some(WireError::NotSupportedForLearner) => Fate::Learner,
             _ => Fate::Answered,
         };
     }

@@ -185,7 +185,7 @@ impl Task {
                 Ended::Unused => return,
                 Ended::Broken(error) => error,
             };
-            if ends_watches(&error) {
+            if ends_watches(&self.client, &error) {
                 self.fail_all(&error);
                 continue;
             }
@@ -440,7 +440,10 @@ impl Task {
 
 /// Returns true for a permanent error, and for a missing leader: a member reports it only to
 /// clients that asked for this report.
-pub(super) fn ends_watches(error: &Error) -> bool {
+pub(super) fn ends_watches(client: &Client, error: &Error) -> bool {
+    if client.can_avoid_learner(error) {
+        return false;
+    }
     !error.is_temporary() || error.wire() == Some(WireError::NoLeader)
 }
 
