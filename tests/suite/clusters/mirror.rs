@@ -21,21 +21,21 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 /// TTL in seconds of the leases that must outlast a restart of the mirror on a busy machine.
-const TTL: i64 = 10;
-const RESTORE: &str = "Restore etcd again from a new snapshot";
+pub(super) const TTL: i64 = 10;
+pub(super) const RESTORE: &str = "Restore etcd again from a new snapshot";
 
-fn client(cluster: &Cluster) -> Result<Client> {
+pub(super) fn client(cluster: &Cluster) -> Result<Client> {
     let builder = Client::builder(cluster.client_urls());
     Ok(builder.request_timeout(Duration::from_secs(20)).build()?)
 }
 
-async fn revision(client: &Client) -> Result<i64> {
+pub(super) async fn revision(client: &Client) -> Result<i64> {
     let answer = client.get("any", GetOptions::new()).await?;
     Ok(answer.header.unwrap_or_default().revision)
 }
 
 /// Puts `count` keys. Every other key has `lease`.
-async fn put_many(kvd: &Client, prefix: &str, lease: i64, count: usize) -> Result<()> {
+pub(super) async fn put_many(kvd: &Client, prefix: &str, lease: i64, count: usize) -> Result<()> {
     for first in (0..count).step_by(100) {
         let puts = (first..count.min(first + 100)).map(|number| {
             let options = PutOptions::new().lease(if number % 2 == 0 { lease } else { 0 });
@@ -87,7 +87,7 @@ async fn keep_changing(kvd: &Client, etcd: &Client, stop: &AtomicBool) {
 }
 
 /// Waits until etcd has the current revision of kvd.
-async fn caught_up(kvd: &Cluster, etcd: &Cluster, running: &Process) -> Result<()> {
+pub(super) async fn caught_up(kvd: &Cluster, etcd: &Cluster, running: &Process) -> Result<()> {
     let target = revision(&client(kvd)?).await?;
     let etcd = client(etcd)?;
     wait::until("the mirror", LONG_DEADLINE, || async {
@@ -98,7 +98,7 @@ async fn caught_up(kvd: &Cluster, etcd: &Cluster, running: &Process) -> Result<(
 }
 
 /// Waits until `process` has failed, and checks that it has printed all `texts`.
-async fn fails_with(mut process: Process, texts: &[&str]) -> Result<()> {
+pub(super) async fn fails_with(mut process: Process, texts: &[&str]) -> Result<()> {
     let status = process.wait_exit(LONG_DEADLINE).await?;
     let log = process.log();
     let has_all = texts.iter().all(|text| log.contains(text));
@@ -106,14 +106,17 @@ async fn fails_with(mut process: Process, texts: &[&str]) -> Result<()> {
     Ok(())
 }
 
-async fn succeeds(mut process: Process) -> Result<()> {
+pub(super) async fn succeeds(mut process: Process) -> Result<()> {
     let status = process.wait_exit(LONG_DEADLINE).await?;
     ensure!(status.success(), "{}", process.log());
     Ok(())
 }
 
 /// Restores an etcd with one member, and mirrors `kvd` to it.
-async fn start_mirrored(kvd: &Cluster, arguments: &[&str]) -> Result<(Cluster, Process)> {
+pub(super) async fn start_mirrored(
+    kvd: &Cluster,
+    arguments: &[&str],
+) -> Result<(Cluster, Process)> {
     let mut etcd = restore_etcd(kvd, 1, arguments)?;
     let mut running = mirror::start(kvd, &etcd, &["run"])?;
     running.wait_log("Waiting for etcd", LONG_DEADLINE).await?;
@@ -292,10 +295,11 @@ async fn the_mirror_exits_with_the_cause_and_the_remedy() -> Result<()> {
     client(&etcd)?.set("foreign", "write").await?;
     fails_with(running, &["a client wrote to etcd", RESTORE]).await?;
 
-    let (etcd, running) = start_mirrored(&kvd, &["--max-txn-ops=5"]).await?;
+    let (etcd, mut running) = start_mirrored(&kvd, &["--max-txn-ops=5"]).await?;
     put_many(&source, "many", 0, 6).await?;
-    fails_with(running, &["refuses revision 2", "--max-txn-ops=6"]).await?;
+    running.wait_log("--max-txn-ops=6", LONG_DEADLINE).await?;
     source.compact(revision(&source).await?, true).await?;
+    fails_with(running, &["refuses revision 2", "kvd has compacted", RESTORE]).await?;
     let restarted = mirror::start(&kvd, &etcd, &["run"])?;
     fails_with(restarted, &["kvd has compacted", RESTORE]).await?;
 

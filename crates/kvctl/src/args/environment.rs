@@ -13,6 +13,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 
 use super::matches::{message, read};
+use super::tools::EtcdArgs;
 use crate::failure::Failure;
 
 const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
@@ -20,6 +21,9 @@ const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 /// Variables of `watch`, without their prefix.
 const WATCH_KEY: &str = "WATCH_KEY";
 const WATCH_RANGE_END: &str = "WATCH_RANGE_END";
+/// Variables of `mirror`, without their prefix.
+const DEST_USER: &str = "DEST_USER";
+const DEST_PASSWORD: &str = "DEST_PASSWORD";
 
 /// The variables with a prefix of kvctl or etcdctl.
 #[derive(Debug, Default)]
@@ -46,6 +50,15 @@ impl Environment {
         self.first(WATCH_RANGE_END)
     }
 
+    /// Adds etcd's user and password to the arguments of `mirror`, unless the command line has them.
+    pub(super) fn add_etcd_login(&self, args: &mut EtcdArgs) {
+        let text = |name| self.first(name).map(|value| value.to_string_lossy().into_owned());
+        args.dest_user = args.dest_user.take().or_else(|| text(DEST_USER));
+        if !args.dest_user.as_ref().is_some_and(|user| user.contains(':')) {
+            args.dest_password = text(DEST_PASSWORD);
+        }
+    }
+
     fn first(&self, name: &str) -> Option<OsString> {
         PREFIXES
             .iter()
@@ -59,18 +72,17 @@ impl Environment {
         &self,
         root: &clap::Command,
         matches: &ArgMatches,
-        is_watch: bool,
         warn: &mut dyn FnMut(String),
     ) -> Result<Vec<OsString>, Failure> {
         let mut recognized = vec!["ETCDCTL_API".to_owned(), "KVCTL_API".to_owned()];
-        if is_watch {
-            let watch_names = [WATCH_KEY, WATCH_RANGE_END];
-            recognized.extend(
-                watch_names
-                    .iter()
-                    .flat_map(|name| PREFIXES.map(|prefix| format!("{prefix}{name}"))),
-            );
-        }
+        let own_names: &[&str] = match matches.subcommand_name() {
+            Some("watch") => &[WATCH_KEY, WATCH_RANGE_END],
+            Some("mirror") => &[DEST_USER, DEST_PASSWORD],
+            _ => &[],
+        };
+        recognized.extend(
+            own_names.iter().flat_map(|name| PREFIXES.map(|prefix| format!("{prefix}{name}"))),
+        );
         let mut flags = Vec::new();
         for arg in root.get_arguments().filter(|arg| arg.is_global_set()) {
             let Some(name) = arg.get_long() else { continue };

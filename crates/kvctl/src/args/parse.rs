@@ -9,7 +9,7 @@ use super::environment::{Environment, is_set};
 use super::kv::{Line, LineOp, WatchLine};
 use super::matches::{context, message, read};
 use super::tree::{CommandLine, command, line_command, watch_line_command};
-use super::{Command, Globals, ProfileCommand, WatchArgs};
+use super::{Command, Globals, GoBackArgs, MirrorCommand, ProfileCommand, WatchArgs};
 use super::{habits, help, limits, surplus};
 use crate::failure::Failure;
 use crate::profiles::{self, Profile, Profiles};
@@ -64,8 +64,7 @@ pub(crate) fn parse(
             Ok(Parsed::Run(Box::new(line.globals), Box::new(command)))
         }
         _ => {
-            let is_watch = matches!(command, Command::Watch(_));
-            let mut all = environment.flags(&root, &matches, is_watch, warn)?;
+            let mut all = environment.flags(&root, &matches, warn)?;
             all.extend(words.to_vec());
             let matches = read(&root, &all).map_err(|err| failure(&err, &root, words))?;
             let mut line = from_matches(&matches)?;
@@ -81,6 +80,12 @@ pub(crate) fn parse(
                 watch.is_separated = words.iter().any(|word| word == "--");
                 watch.env_key = environment.watch_key();
                 watch.env_range_end = environment.watch_range_end();
+            }
+            if let Command::Mirror(
+                MirrorCommand::Run(etcd) | MirrorCommand::GoBack(GoBackArgs { etcd, .. }),
+            ) = &mut command
+            {
+                environment.add_etcd_login(etcd);
             }
             Ok(Parsed::Run(Box::new(line.globals), Box::new(command)))
         }

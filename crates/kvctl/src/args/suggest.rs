@@ -156,7 +156,7 @@ fn globals(words: &[OsString]) -> Option<Globals> {
     let root = command().ignore_errors(true);
     let line = read(&root, words).ok()?;
     let environment = Environment::new(std::env::vars_os());
-    let mut all = environment.flags(&root, &line, true, &mut |_| {}).ok()?;
+    let mut all = environment.flags(&root, &line, &mut |_| {}).ok()?;
     all.extend_from_slice(words);
     let matches = read(&root, &all).ok()?;
     let globals = Globals::from_arg_matches(&matches).ok()?;

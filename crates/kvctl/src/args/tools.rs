@@ -123,9 +123,13 @@ pub(crate) struct EtcdArgs {
     /// Key of the client certificate for etcd
     #[arg(long, value_name = "string")]
     pub(crate) dest_key: Option<String>,
-    /// User for etcd, as name or name:password (default: the user for kvd)
+    /// User for etcd, as name or name:password (default: the user for kvd). You can also set
+    /// KVCTL_DEST_USER and KVCTL_DEST_PASSWORD
     #[arg(long, value_name = "string")]
     pub(crate) dest_user: Option<String>,
+    /// Comes only from the environment, which other users cannot read.
+    #[arg(skip)]
+    pub(crate) dest_password: Option<String>,
 }
 
 #[derive(Args, Clone, Debug)]

@@ -25,9 +25,17 @@ pub(crate) async fn run(
     };
     let endpoints = endpoints.to_string_lossy();
     let session = Session::open(globals, to).await?;
-    let identity = match &args.dest_user {
-        Some(user) => Some(Identity::user(user, None, "etcd password: ", to).await?),
-        None => None,
+    let password = args.dest_password.as_deref();
+    let identity = match (&args.dest_user, password, &session.identity) {
+        (Some(user), ..) | (None, Some(_), Identity::User { name: user, .. }) => {
+            Some(Identity::user(user, password, "etcd password: ", to).await?)
+        }
+        (None, Some(_), _) => {
+            return Err(Failure::bad_args(
+                "KVCTL_DEST_PASSWORD requires a user: set KVCTL_DEST_USER or --dest-user",
+            ));
+        }
+        (None, None, _) => None,
     };
     let files = Files {
         cert: args.dest_cert.as_deref(),

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_health::PAUSING_FENCE;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::leases;
-use super::side::{At as _, Side, Step, Stop};
+use super::side::{At as _, Side, Step, Stop, warning};
 use crate::commands::silence::notify;
 use crate::failure::Failure;
 
-/// Time between two checks of the fenced kvd, and what each lease adds to it.
+/// Time between two checks of the fence, and what each lease adds to the time between checks of the leases.
 const INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
 /// Time that a lease is held beyond its TTL, for rounding and slow answers.
@@ -55,14 +55,23 @@ pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: Alarm
          protects the leases of clients that have not moved.",
     );
     let held_until = RefCell::new(None);
-    let guard = Guard { kvd, etcd, cluster_id, alarm, since: Instant::now(), held_until };
+    let guard = Guard {
+        kvd,
+        etcd,
+        cluster_id,
+        alarm,
+        since: Instant::now(),
+        held_until,
+        lease_report: RefCell::default(),
+    };
     let is_held = |id| match &*guard.held_until.borrow() {
         Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
         None => true,
     };
     tokio::select! {
         failure = leases::keep_alive(etcd, is_held) => failure,
-        failure = guard.run() => failure,
+        failure = guard.watch_fence() => failure,
+        failure = guard.watch_leases() => failure,
     }
 }
 
@@ -75,41 +84,63 @@ struct Guard<'s> {
     since: Instant,
     /// How long a client of kvd may rely on each lease. `None` until kvd was asked.
     held_until: RefCell<Option<HashMap<i64, Instant>>>,
+    /// The findings of the last check of the leases, each with a leading space.
+    lease_report: RefCell<String>,
 }
 
 impl Guard<'_> {
-    async fn run(&self) -> Failure {
+    async fn watch_fence(&self) -> Failure {
         let mut final_revision = None;
         let mut last_report = String::new();
         loop {
-            let report = match self.check(&mut final_revision).await {
+            let started = Instant::now();
+            let report = match self.check_fence(&mut final_revision).await {
                 Ok(report) => report,
                 Err(Stop::Retry(reason)) => format!(
                     "Cannot reach {reason}. If you have stopped kvd, it is expected to be unreachable: stop \
                      the mirror too. Otherwise this is a fault: check the connection, and leave the mirror \
                      running. It keeps retrying."
                 ),
+                Err(Stop::Blocked(failure)) => warning(&failure),
                 Err(Stop::Fail(failure)) => return failure,
             };
             if report != last_report {
                 notify(&report);
                 last_report = report;
             }
+            sleep_until(started + INTERVAL).await;
+        }
+    }
+
+    async fn watch_leases(&self) -> Failure {
+        loop {
+            let report = match self.check_leases().await {
+                Ok(report) => report,
+                Err(Stop::Retry(reason)) => format!(" The leases cannot be checked: {reason}."),
+                Err(Stop::Blocked(failure)) => format!(" {}", warning(&failure)),
+                Err(Stop::Fail(failure)) => return failure,
+            };
+            self.lease_report.replace(report);
             let count = self.held_until.borrow_mut().get_or_insert_default().len();
             sleep(pause(count)).await;
         }
     }
 
-    /// Checks the fence and the leases. Returns a description of kvd's state.
-    async fn check(&self, final_revision: &mut Option<i64>) -> Step<String> {
-        let kvd = self.kvd;
-        let answer = kvd.client.alarm_list().await.at(kvd)?;
-        let header = answer.header.unwrap_or_default();
-        if header.cluster_id != self.cluster_id {
+    fn check_cluster(&self, cluster_id: u64) -> Step {
+        if cluster_id != self.cluster_id {
             let reason =
                 "kvd: its endpoints lead to a different cluster from the one that was mirrored";
             return Err(Stop::Retry(reason.to_owned()));
         }
+        Ok(())
+    }
+
+    /// Raises the fence if it is gone. Returns a description of kvd's state.
+    async fn check_fence(&self, final_revision: &mut Option<i64>) -> Step<String> {
+        let kvd = self.kvd;
+        let answer = kvd.client.alarm_list().await.at(kvd)?;
+        let header = answer.header.unwrap_or_default();
+        self.check_cluster(header.cluster_id)?;
         if !answer.alarms.contains(&self.alarm) {
             kvd.client.alarm_raise(&self.alarm).await.at(kvd)?;
             notify(
@@ -117,6 +148,20 @@ impl Guard<'_> {
                 raised it again.",
             );
         }
+        let mut report = format!("kvd is fenced.{}", self.lease_report.borrow());
+        let first = *final_revision.get_or_insert(header.revision) + 1;
+        let last = header.revision;
+        if last >= first {
+            report +=
+                &format!(" kvd accepted revisions {first} to {last}, which etcd does not have.");
+        }
+        Ok(report)
+    }
+
+    /// Notes which leases are alive at kvd. Returns a description of those that clients renew there.
+    async fn check_leases(&self) -> Step<String> {
+        let kvd = self.kvd;
+        self.check_cluster(kvd.roster().await?.cluster_id)?;
         let ids = leases::list(kvd, &kvd.client).await?;
         let grace = pause(ids.len()) + MARGIN;
         let answers = leases::for_each(ids, |id| async move {
@@ -133,7 +178,7 @@ impl Guard<'_> {
             }
         }
         self.held_until.replace(Some(deadlines));
-        let mut report = "kvd is fenced.".to_owned();
+        let mut report = String::new();
         if let Some(id) = renewed.iter().min() {
             let count = renewed.len();
             report +=
@@ -147,12 +192,6 @@ impl Guard<'_> {
                 " WARNING: {count} of them, such as {id:016x}, no longer exist in etcd. Their holders have \
                  lost their keys and locks without noticing: stop kvd now."
             );
-        }
-        let first = *final_revision.get_or_insert(header.revision) + 1;
-        let last = header.revision;
-        if last >= first {
-            report +=
-                &format!(" kvd accepted revisions {first} to {last}, which etcd does not have.");
         }
         Ok(report)
     }

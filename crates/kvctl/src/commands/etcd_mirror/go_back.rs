@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use kvd_client::pb::AlarmMember;
+use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fence::{self, Stage};
 use super::history::{self, Comparison, Feed, OnDisconnect};
 use super::leases;
-use super::side::{At as _, Side, Step, Stop, check_pair, fail};
+use super::side::{At as _, ETCD_IS_FENCED, Side, Step, Stop, check_pair, fail};
 use super::users::{self, Passwords};
 use crate::args::GoBackArgs;
 use crate::commands::child::Signals;
@@ -48,7 +48,9 @@ pub(super) async fn go_back(
         handed_over: fence::alarm(cluster_id, Stage::HandedOver),
     };
     let revision = if fence::is_raised(handover.kvd, &handover.handed_over).await? {
-        handover.confirm().await?
+        // Since that handover, the fence may have been lifted for a while, or etcd replaced.
+        handover.check_alarms().await?;
+        history::check_handover(handover.kvd, etcd).await?
     } else {
         let was_fenced = fence::is_raised(handover.kvd, &handover.pausing).await?;
         match handover.prepare(args).await {
@@ -62,6 +64,9 @@ pub(super) async fn go_back(
         "etcd has taken over at revision {revision}. Move the clients to etcd now.\n\
          Then stop kvd, and stop the mirror last."
     )?;
+    notify(
+        "If a client with a password hangs after it has moved, restart it: etcd may not answer its old token.",
+    );
     Ok(())
 }
 
@@ -148,7 +153,10 @@ impl Handover<'_> {
         if let Some(alarm) = answer.alarms.first() {
             return Err(fail(
                 format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
-                "Fix the cause of the alarm, run `etcdctl alarm disarm`, and try again.",
+                match alarm.alarm() {
+                    AlarmType::Corrupt => ETCD_IS_FENCED,
+                    _ => "Fix the cause of the alarm, run `etcdctl alarm disarm`, and try again.",
+                },
             ));
         }
         let client = &self.kvd.client;
@@ -252,7 +260,10 @@ impl Handover<'_> {
                 notify(&format!("kvd has been fenced for {} ms.", started.elapsed().as_millis()));
                 Ok(revision)
             }
-            revision => Err(slipped(revision, tail.equal_through).into()),
+            revision => {
+                let evidence = format!("etcd is only at revision {}", tail.equal_through);
+                Err(history::lost_writes(revision, &evidence).into())
+            }
         }
     }
 
@@ -312,39 +323,6 @@ impl Handover<'_> {
         kvd.client.alarm_disarm(&self.pausing).await.at(kvd)?;
         Ok(())
     }
-
-    /// Returns kvd's last revision after an earlier command has completed the handover. etcd may have been
-    /// replaced since, so it is checked again, but not compacted: clients may be using it.
-    async fn confirm(&self) -> Step<i64> {
-        let Handover { kvd, etcd, .. } = *self;
-        let last = kvd.revision().await?;
-        let revision = etcd.revision().await?;
-        if revision < last {
-            return Err(slipped(last, revision));
-        }
-        self.check_alarms().await?;
-        if history::oldest_revision(etcd, last).await? > last {
-            return Err(fail(
-                format!(
-                    "kvd was handed over at revision {last}, which etcd has compacted, so kvd and etcd \
-                     cannot be compared"
-                ),
-                "If the clients use this etcd, there is nothing left to do. Otherwise keep kvd's data.",
-            ));
-        }
-        history::compare_samples(kvd, etcd, last).await?;
-        Ok(last)
-    }
-}
-
-fn slipped(last: i64, copied: i64) -> Stop {
-    fail(
-        format!(
-            "kvd is fenced at revision {last}, but etcd has only {copied}: the fence was lifted for a while, or etcd was restored"
-        ),
-        "If no client uses etcd, stop the mirror, run `kvctl alarm disarm` on kvd, restart the mirror, and try \
-         again.",
-    )
 }
 
 /// Repeats `step` while it may succeed later, for at most [`PATIENCE`].

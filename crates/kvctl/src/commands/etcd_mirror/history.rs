@@ -6,13 +6,15 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
+use kvd_base::go::quote::quote;
 use kvd_client::pb::HashKvResponse;
 use kvd_client::{
     Error, EventType, GetOptions, KeyValue, Watch, WatchOptions, WatchStream, WatchUpdate,
 };
 use tokio::time::timeout;
 
-use super::side::{At as _, Side, Step, Stop, fail};
+use super::side::{At as _, Side, Step, Stop, blocked, fail};
 
 const RESTORE: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
     clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \
@@ -23,6 +25,8 @@ const SCAN_WAIT: Duration = Duration::from_secs(600);
 const V3_END: [u8; 16] = [0xff; 16];
 /// Number of keys that must match before etcd is compacted.
 const SAMPLE_KEYS: i64 = 8;
+/// Number of keys per request when all keys are compared.
+const PAGE_KEYS: i64 = 500;
 
 /// Returns the error for an etcd that cannot be brought into step.
 pub(super) fn needs_restore(cause: String) -> Stop {
@@ -182,13 +186,12 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
     let key_count = compare_samples(kvd, etcd, revision).await?;
     let etcd_oldest = oldest_revision(etcd, oldest).await?;
     if etcd_oldest > oldest_revision(kvd, oldest).await? {
-        return Err(fail(
+        return Err(blocked(
             format!(
                 "etcd is compacted at revision {etcd_oldest}, ahead of kvd, so the hashes cannot be compared"
             ),
             &format!(
-                "Turn off etcd's --auto-compaction-retention, run `kvctl compaction {etcd_oldest}` on kvd, \
-                 and restart the mirror."
+                "Turn off etcd's --auto-compaction-retention, and run `kvctl compaction {etcd_oldest}` on kvd."
             ),
         ));
     }
@@ -216,19 +219,87 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
 }
 
 /// Compares the number of keys at `revision`, and the first few keys. Returns the number.
-pub(super) async fn compare_samples(kvd: &Side, etcd: &Side, revision: i64) -> Step<i64> {
-    let (kvd_keys, etcd_keys) = tokio::try_join!(sample(kvd, revision), sample(etcd, revision))?;
+async fn compare_samples(kvd: &Side, etcd: &Side, revision: i64) -> Step<i64> {
+    let (kvd_keys, etcd_keys) = tokio::try_join!(
+        page(kvd, revision, b"\0", SAMPLE_KEYS),
+        page(etcd, revision, b"\0", SAMPLE_KEYS)
+    )?;
     if kvd_keys != etcd_keys {
         return Err(diverged(format!("the keys differ at revision {revision}")));
     }
     Ok(kvd_keys.0)
 }
 
-/// Returns the number of keys at `revision`, and the first of them.
-async fn sample(side: &Side, revision: i64) -> Step<(i64, Vec<KeyValue>)> {
+/// Checks after a handover that etcd has everything that kvd has, and returns kvd's revision. Unlike
+/// [`compare`], it does not compact etcd, because clients may be using it.
+pub(super) async fn check_handover(kvd: &Side, etcd: &Side) -> Step<i64> {
+    let last = kvd.revision().await?;
+    let revision = etcd.revision().await?;
+    if revision < last {
+        return Err(lost_writes(last, &format!("etcd is only at revision {revision}")));
+    }
+    let oldest = oldest_revision(etcd, 1).await?;
+    if oldest > last {
+        return Err(fail(
+            format!(
+                "kvd is fenced at revision {last}, which etcd has compacted, so kvd and etcd cannot be \
+                 compared"
+            ),
+            "If the clients use this etcd, and the handover printed the same revision, there is nothing \
+             left to do. Otherwise keep kvd's data.",
+        ));
+    }
+    let mut do_hashes_differ = false;
+    if oldest < last && oldest == oldest_revision(kvd, 1).await? {
+        let (kvd_hash, etcd_hash) = tokio::try_join!(hash(kvd, last), hash(etcd, last))?;
+        if kvd_hash.hash == etcd_hash.hash {
+            return Ok(last);
+        }
+        do_hashes_differ = etcd_hash.compact_revision.max(1) == oldest;
+    }
+    match first_different_key(kvd, etcd, last).await? {
+        Some(key) => Err(lost_writes(last, &format!("the keys differ, first at {}", quote(&key)))),
+        None if do_hashes_differ => Err(lost_writes(last, "the hashes differ")),
+        None => Ok(last),
+    }
+}
+
+/// Returns the error for a kvd that is fenced at revision `last`, with writes that etcd lacks.
+pub(super) fn lost_writes(last: i64, evidence: &str) -> Stop {
+    fail(
+        format!(
+            "kvd is fenced at revision {last} with writes that etcd does not have ({evidence}): the fence \
+             was lifted for a while, or etcd was restored"
+        ),
+        "If clients use etcd, keep kvd's data, and repeat the lost writes in etcd. To list them, run `kvctl \
+         watch --prefix '' --rev=N` on kvd, where N follows the revision that the handover printed. If no \
+         client uses etcd, stop the mirror, run `kvctl alarm disarm` on kvd, restart the mirror, and try \
+         again.",
+    )
+}
+
+/// Compares all keys and values at `revision`.
+async fn first_different_key(kvd: &Side, etcd: &Side, revision: i64) -> Step<Option<Bytes>> {
+    let mut start = vec![0];
+    loop {
+        let ((_, originals), (_, copies)) = tokio::try_join!(
+            page(kvd, revision, &start, PAGE_KEYS),
+            page(etcd, revision, &start, PAGE_KEYS)
+        )?;
+        let equal = originals.iter().zip(&copies).take_while(|(one, other)| one == other).count();
+        let different = originals.get(equal).into_iter().chain(copies.get(equal));
+        match (different.map(|pair| &pair.key).min(), originals.last()) {
+            (None, Some(last)) => start = [&last.key[..], b"\0"].concat(),
+            (key, _) => return Ok(key.cloned()),
+        }
+    }
+}
+
+/// Returns the number of keys from `start` at `revision`, and the first `limit` of them.
+async fn page(side: &Side, revision: i64, start: &[u8], limit: i64) -> Step<(i64, Vec<KeyValue>)> {
     let options = GetOptions::new().range(V3_END).revision(revision);
     let client = side.client.with_timeout(SCAN_WAIT);
-    let page = client.get(b"\0", options.limit(SAMPLE_KEYS)).await.at(side)?;
+    let page = client.get(start, options.limit(limit)).await.at(side)?;
     Ok((page.count, page.kvs))
 }
 

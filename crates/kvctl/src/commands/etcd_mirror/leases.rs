@@ -25,6 +25,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(250);
 const ROUND_MAX: usize = 1000;
 /// Time limit of a renewal, so that one stuck member does not cost a lease.
 const RENEW_WAIT: Duration = Duration::from_secs(1);
+/// Time that a lease is assumed to have left until its first renewal shows its TTL.
+const UNKNOWN_LEFT: Duration = Duration::from_secs(10);
 
 /// Runs `request` for each lease, some at a time. Returns the results in any order.
 pub(super) async fn for_each<T, F: Future<Output = Step<T>>>(
@@ -99,6 +101,7 @@ pub(super) async fn keep_alive(etcd: &Side, wanted: impl Fn(i64) -> bool) -> Fai
             Ok(count) if count == ROUND_MAX => {}
             // The caller's own requests report an outage.
             Ok(_) | Err(Stop::Retry(_)) => sleep(ROUND_PAUSE).await,
+            Err(Stop::Blocked(_)) => sleep(RENEW_WAIT).await,
             Err(Stop::Fail(failure)) => return failure,
         }
     }
@@ -111,21 +114,31 @@ async fn renew_due(
     renewals: &mut HashMap<i64, Renewal>,
 ) -> Step<usize> {
     let client = &etcd.client.with_timeout(RENEW_WAIT);
-    let ids = list(etcd, client).await?;
+    let mut listed = client.leases().await.at(etcd)?.leases;
+    // etcd lists the leases in the order of their expiry, which only its leader knows.
+    let unknown = listed.iter().filter(|it| wanted(it.id) && !renewals.contains_key(&it.id));
+    if unknown.count() > ROUND_MAX
+        && let Some(leader) = etcd.leader().await
+        && let Ok(answer) = leader.with_timeout(RENEW_WAIT).leases().await
+    {
+        listed = answer.leases;
+    }
+    let ids: HashSet<i64> = listed.iter().map(|lease| lease.id).collect();
     let new_leases = etcd.new_leases.take();
     renewals.retain(|id, _| ids.contains(id) && !new_leases.contains(id));
     let now = Instant::now();
     let mut due = Vec::new();
-    for id in ids.into_iter().filter(|id| wanted(*id)) {
+    for id in listed.iter().map(|lease| lease.id).filter(|id| wanted(*id)) {
         match renewals.get(&id) {
-            None => due.push((now + RENEW_WAIT, id)),
+            None if new_leases.contains(&id) => due.push((now + RENEW_WAIT, id)),
+            None => due.push((now + UNKNOWN_LEFT, id)),
             Some(last) if now >= last.sent + last.ttl / 3 => {
                 due.push((last.sent + last.ttl, id));
             }
             Some(_) => {}
         }
     }
-    due.sort_unstable();
+    due.sort_by_key(|(expiry, _)| *expiry);
     due.truncate(ROUND_MAX);
     let answers = for_each(due.iter().map(|(_, id)| *id), |id| async move {
         match client.lease_renew(id).await.at(etcd) {

@@ -15,7 +15,7 @@ use kvd_client::{
 
 use super::history::{Revision, diverged, needs_restore};
 use super::leases;
-use super::side::{At as _, Side, Step, Stop, fail};
+use super::side::{At as _, Side, Step, Stop, blocked};
 
 /// etcd's default for `--max-txn-ops`.
 const OPERATIONS_MAX: usize = 128;
@@ -87,10 +87,7 @@ fn refusal(etcd: &Side, revision: &Revision, operations: usize, error: Error) ->
         }
         _ => return Err(error).at(etcd),
     };
-    Err(fail(
-        cause,
-        &format!("Restart etcd's members with {limit} or more, and restart the mirror."),
-    ))
+    Err(blocked(cause, &format!("Restart etcd's members with {limit} or more.")))
 }
 
 /// Returns the lease whose end caused `revision`. Returns `None` for a revision that fits a transaction.

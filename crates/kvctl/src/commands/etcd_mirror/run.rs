@@ -12,13 +12,19 @@ use super::fence::{self, Stage};
 use super::history::{self, Comparison, Feed, OnDisconnect};
 use super::leases;
 use super::replay::{Replayed, replay};
-use super::side::{At as _, Roster, Side, Step, Stop, check_pair, fail};
+use super::side::{At as _, Roster, Side, Step, Stop, check_pair, fail, warning};
 use crate::commands::silence::notify;
 use crate::failure::Failure;
 
 const NOT_COPIED: &str = "The mirror copies v3 keys, leases and compactions. It cannot copy v2 keys, \
     quotas, rate limits, or changes to users and roles after the snapshot. A v2 write stops the mirror.";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Limits of the pause while the operator is needed. Each attempt hashes both stores, so the pause is
+/// [`BLOCKED_SPACING`] times the duration of the last comparison.
+const BLOCKED_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BLOCKED_SPACING: u32 = 10;
+/// Time for an unreachable etcd to show that it has applied the revision that was in flight.
+const IN_FLIGHT_WAIT: Duration = Duration::from_secs(30);
 /// Time between two checks of leases, compactions and alarms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,6 +56,9 @@ pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Result<(), Failure> {
         compacted: 1,
         overtaken: 0,
         is_pausing: false,
+        is_blocked: false,
+        verify_time: None,
+        outage: None,
         ended_leases: (0, Vec::new()),
     };
     let alarm = tokio::select! {
@@ -57,7 +66,19 @@ pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Result<(), Failure> {
         failure = admit_late_members(etcd) => return Err(failure),
         handover = mirror.run(kvd) => handover?,
     };
-    Err(fence::guard(&mirror.kvd, etcd, mirror.roster.cluster_id, alarm).await)
+    let recheck = async {
+        // A mirror that starts after the handover has not seen whether the fence has held.
+        if mirror.verify_time.is_none()
+            && let Err(stop) = history::check_handover(&mirror.kvd, etcd).await
+        {
+            notify(&warning(&stop.into()));
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        failure = fence::guard(&mirror.kvd, etcd, mirror.roster.cluster_id, alarm) => Err(failure),
+        never = recheck => never,
+    }
 }
 
 async fn wait_for_roster(kvd: &Side, log: &mut Log) -> Step<Roster> {
@@ -118,6 +139,12 @@ struct Mirror<'s> {
     overtaken: u32,
     /// True if a go-back has fenced kvd, but has not completed the handover.
     is_pausing: bool,
+    /// True from an error that needs the operator until the mirror makes progress.
+    is_blocked: bool,
+    /// The duration of the last comparison.
+    verify_time: Option<Duration>,
+    /// Since when etcd is unreachable, and the highest revision that it can have confirmed.
+    outage: Option<(Instant, i64)>,
     /// Leases that only etcd has, and the revision of kvd by which their keys are deleted.
     ended_leases: (i64, Vec<i64>),
 }
@@ -144,6 +171,17 @@ impl Mirror<'_> {
                     self.overtaken = 0;
                     self.log.wait(&reason).await;
                 }
+                Err(Stop::Blocked(failure)) => {
+                    self.overtaken = 0;
+                    self.is_blocked = true;
+                    self.log.print(format!(
+                        "{} Until then the mirror copies nothing, but keeps retrying, and renewing the \
+                         leases if etcd lets it.",
+                        warning(&failure)
+                    ));
+                    let pause = self.verify_time.unwrap_or_default() * BLOCKED_SPACING;
+                    sleep(pause.clamp(BLOCKED_PAUSE.0, BLOCKED_PAUSE.1)).await;
+                }
                 Err(Stop::Fail(failure)) => return Err(failure),
             }
         }
@@ -152,7 +190,11 @@ impl Mirror<'_> {
     /// Finds both clusters and reads etcd's revision. Returns the alarm of the handover if kvd has it.
     async fn locate(&mut self, given_kvd: &Side) -> Step<Option<AlarmMember>> {
         // Read before the alarms, so that a write after a handover is not mistaken for a divergence.
-        let revision = self.etcd.revision().await?;
+        let revision = match self.etcd.revision().await {
+            Ok(revision) => revision,
+            Err(stop) => return Err(self.find_loss().await.unwrap_or(stop)),
+        };
+        self.outage = None;
         if self.revision == 0 {
             self.revision = revision;
         }
@@ -178,6 +220,23 @@ impl Mirror<'_> {
         check_pair(&self.kvd, self.etcd).await?;
         self.revision = revision;
         Ok(None)
+    }
+
+    /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None` if it
+    /// has not, or cannot be asked.
+    async fn find_loss(&mut self) -> Option<Stop> {
+        // An etcd that has never answered cannot be ahead of kvd.
+        let highest =
+            if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
+        let (since, highest) = *self.outage.get_or_insert((Instant::now(), highest));
+        let oldest = history::oldest_revision(&self.kvd, highest).await.ok()?;
+        let in_flight = i64::from(since.elapsed() < IN_FLIGHT_WAIT);
+        (oldest > highest + in_flight).then(|| {
+            history::needs_restore(format!(
+                "etcd is unavailable and has confirmed no revision after {highest}, but kvd has compacted \
+                 the revisions before {oldest}"
+            ))
+        })
     }
 
     /// Replays revisions. Returns when the state of the clusters must be read again.
@@ -208,8 +267,10 @@ impl Mirror<'_> {
                 };
                 if current > self.revision {
                     feed.request_progress().await?;
+                } else {
+                    self.is_blocked = false;
                 }
-                if Instant::now() >= report_at {
+                if Instant::now() >= report_at && !self.is_blocked {
                     self.report(current);
                     report_at = Instant::now() + REPORT_INTERVAL;
                 }
@@ -224,6 +285,7 @@ impl Mirror<'_> {
                     Replayed::Applied => self.revision = revision.number,
                     Replayed::Overtaken => return Ok(()),
                 }
+                self.is_blocked = false;
             }
             if Instant::now() >= self.verify_at {
                 self.verify().await?;
@@ -234,6 +296,9 @@ impl Mirror<'_> {
     async fn verify(&mut self) -> Step<Comparison> {
         let started = Instant::now();
         let comparison = history::compare(&self.kvd, self.etcd, self.revision).await?;
+        self.verify_time = Some(started.elapsed());
+        self.kvd.has_accepted_user.set(true);
+        self.etcd.has_accepted_user.set(true);
         if comparison == Comparison::Equal {
             self.verified = Some(self.revision);
             self.verify_at =

@@ -1,8 +1,9 @@
 //! One of the two clusters, and the errors of requests to it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, select_ok};
@@ -16,18 +17,35 @@ use crate::failure::{self, Failure};
 /// Time for a member to identify itself.
 const IDENTIFY_WAIT: Duration = Duration::from_secs(1);
 
+/// The remedy for a CORRUPT alarm at etcd.
+pub(super) const ETCD_IS_FENCED: &str = "If this etcd has the addresses of the cluster that kvd was \
+    migrated from, kvd has fenced it: run `kvctl follow finish` on kvd, and then `etcdctl alarm disarm` on \
+    etcd. Otherwise restore etcd again from a snapshot of kvd that has no alarm.";
+
 /// The reason why a step ended early.
 pub(super) enum Stop {
     /// The same step may succeed later.
     Retry(String),
+    /// The step can succeed once the operator has followed the advice, so the mirror waits for that.
+    Blocked(Failure),
     Fail(Failure),
 }
 
 pub(super) type Step<T = ()> = Result<T, Stop>;
 
-/// Returns the error for a `cause` that the operator must remove.
+/// Returns the error for a `cause` that ends the mirror.
 pub(super) fn fail(cause: impl Into<String>, remedy: &str) -> Stop {
     Stop::Fail(Failure::error(cause).with_details(format!("{remedy}\n")))
+}
+
+/// Returns the error for a `cause` that the operator can remove while the mirror runs.
+pub(super) fn blocked(cause: impl Into<String>, remedy: &str) -> Stop {
+    Stop::Blocked(fail(cause, remedy).into())
+}
+
+/// Describes an error that the mirror outlasts.
+pub(super) fn warning(failure: &Failure) -> String {
+    format!("WARNING: {}. {}", failure.message, failure.details.trim_end())
 }
 
 impl From<Stop> for Failure {
@@ -36,7 +54,7 @@ impl From<Stop> for Failure {
             Stop::Retry(reason) => {
                 Failure::error(reason).with_details("Check both clusters, and try again.\n")
             }
-            Stop::Fail(failure) => failure,
+            Stop::Blocked(failure) | Stop::Fail(failure) => failure,
         }
     }
 }
@@ -48,7 +66,13 @@ pub(super) trait At<T> {
 
 impl<T> At<T> for kvd_client::Result<T> {
     fn at(self, side: &Side) -> Step<T> {
-        self.map_err(|error| side.classify(&error))
+        self.map_err(|error| {
+            // A restored etcd does not refuse an earlier token, but waits for the log index in it.
+            if matches!(error, Error::DeadlineExceeded) {
+                side.members.iter().chain([&side.client]).for_each(Client::forget_token);
+            }
+            side.classify(&error)
+        })
     }
 }
 
@@ -67,6 +91,8 @@ pub(super) struct Side {
     /// The cluster ID of each endpoint that has identified itself.
     cluster_ids: RefCell<BTreeMap<String, u64>>,
     requires_tls: bool,
+    /// True once the credentials have proved right. Until then, a refusal ends the command.
+    pub(super) has_accepted_user: Rc<Cell<bool>>,
     /// Leases that were granted since the last round of renewals. One may replace a longer lease with its ID.
     pub(super) new_leases: RefCell<BTreeSet<i64>>,
 }
@@ -96,6 +122,7 @@ impl Side {
             members: members.collect::<Result<_, _>>()?,
             cluster_ids: RefCell::default(),
             requires_tls: has_tls_files || has_https,
+            has_accepted_user: Rc::default(),
             client: client.clone(),
             new_leases: RefCell::default(),
         })
@@ -104,22 +131,30 @@ impl Side {
     fn classify(&self, error: &Error) -> Stop {
         let cause = format!("{self}: {}", failure::reason(error));
         match (self.role, error.wire()) {
-            (Role::Etcd, Some(WireError::NoSpace)) => fail(
+            (Role::Etcd, Some(WireError::NoSpace)) => blocked(
                 cause,
-                "Raise etcd's --quota-backend-bytes or defragment it, run `etcdctl alarm disarm`, and \
-                 restart the mirror.",
+                "Raise etcd's --quota-backend-bytes or defragment it, and run `etcdctl alarm disarm`. To \
+                 defragment a single member, stop it and use `etcdutl defrag`.",
             ),
-            (Role::Etcd, Some(WireError::CorruptCluster)) => fail(
-                cause,
-                "etcd has a CORRUPT alarm. Restore it again from a snapshot of kvd that has no alarm.",
-            ),
-            (_, Some(WireError::Compacted | WireError::TooManyRequests)) => Stop::Retry(cause),
+            (Role::Etcd, Some(WireError::CorruptCluster)) => blocked(cause, ETCD_IS_FENCED),
+            (
+                _,
+                Some(
+                    WireError::Compacted
+                    | WireError::TooManyRequests
+                    | WireError::NotSupportedForLearner,
+                ),
+            ) => Stop::Retry(cause),
             _ if error.is_temporary() || error.is_fate_unknown() => Stop::Retry(cause),
-            _ if error.is_permission_denied() || failure::is_refused_login(error) => fail(
-                cause,
-                "The mirror requires a user with the root role on both clusters: see --user and \
-                 --dest-user.",
-            ),
+            _ if error.is_permission_denied() || failure::is_refused_login(error) => {
+                let remedy = "The mirror requires a user with the root role on both clusters: see --user \
+                              and --dest-user. If a password has changed, restart the mirror with it.";
+                if self.has_accepted_user.get() {
+                    blocked(cause, remedy)
+                } else {
+                    fail(cause, remedy)
+                }
+            }
             _ => Stop::Fail(Failure::error(cause).with_details(failure::advice(error))),
         }
     }
@@ -136,6 +171,19 @@ impl Side {
             .iter()
             .map(|member| async move { revision_of(member).await.map(|_| member) }.boxed());
         Ok(select_ok(reads).await.at(self)?.0)
+    }
+
+    /// Returns the leader, or `None` if no endpoint says in time that it leads.
+    pub(super) async fn leader(&self) -> Option<&Client> {
+        let probes = self.members.iter().map(|member| {
+            async move {
+                let status = member.with_timeout(IDENTIFY_WAIT).any_status().await.map_err(drop)?;
+                let is_leader = status.leader == status.header.unwrap_or_default().member_id;
+                if is_leader { Ok(member) } else { Err(()) }
+            }
+            .boxed()
+        });
+        Some(select_ok(probes).await.ok()?.0)
     }
 
     pub(super) async fn roster(&self) -> Step<Roster> {
@@ -185,7 +233,8 @@ impl Side {
         }
         let client = self.client.only(urls[0]).ok()?;
         client.set_endpoints(urls).ok()?;
-        Side::new(self.role, client, self.requires_tls).ok()
+        let direct = Side::new(self.role, client, self.requires_tls).ok()?;
+        Some(Side { has_accepted_user: Rc::clone(&self.has_accepted_user), ..direct })
     }
 }
 
