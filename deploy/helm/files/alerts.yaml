@@ -1,16 +1,25 @@
-# The alerts of deploy/k8s/components/monitoring/rules.yaml. Change both files together.
+# A rule file for Prometheus, which the chart installs too. It covers scrape jobs with "kvd" or "etcd" in their name.
+# deploy/k8s/components/monitoring/rules.yaml contains the same alerts, so change both files together.
 groups:
   - name: etcd
     rules:
       - alert: etcdMembersDown
+        # A pending pod is no scrape target, so only its peers report it. Without any target, nothing does.
         expr: |
           max without (endpoint) (
-            sum without (instance, pod) (up{job=~".*etcd.*"} == bool 0)
+            sum without (instance, pod) (up{job=~".*(etcd|kvd).*"} == bool 0) > 0
+            or
+            count without (Remote) (
+              max without (instance, pod, Local) (
+                etcd_network_active_peers{job=~".*(etcd|kvd).*"} == 0 and etcd_network_known_peers{job=~".*(etcd|kvd).*"} == 1
+              )
+            )
             or
             count without (To) (
-              sum without (instance, pod) (rate(etcd_network_peer_sent_failures_total{job=~".*etcd.*"}[2m])) > 0.01
+              sum without (instance, pod) (rate(etcd_network_peer_sent_failures_total{job=~".*(etcd|kvd).*"}[2m])) > 0.01
             )
-          ) > 0
+          )
+          or absent(up{job=~".*(etcd|kvd).*"})
         for: 20m
         labels:
           severity: warning
@@ -18,11 +27,11 @@ groups:
           summary: Members are down.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdmembersdown
           description: >-
-            Members of {{ $labels.job }} are down, or cannot be reached by the others: {{ $value }}.
+            {{ if $labels.job }}Members of {{ $labels.job }} are down, or cannot be reached by the others: {{ $value }}.{{ else }}Prometheus has no member to scrape.{{ end }}
       - alert: etcdInsufficientMembers
         expr: |
-          sum without (instance, pod) (up{job=~".*etcd.*"} == bool 1)
-            < (count without (instance, pod) (up{job=~".*etcd.*"}) + 1) / 2
+          sum without (instance, pod) (up{job=~".*(etcd|kvd).*"} == bool 1)
+            < (count without (instance, pod) (up{job=~".*(etcd|kvd).*"}) + 1) / 2
         for: 3m
         labels:
           severity: critical
@@ -33,7 +42,7 @@ groups:
             Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, the cluster cannot accept writes.
       - alert: etcdNoLeader
         expr: |
-          etcd_server_has_leader{job=~".*etcd.*"} == 0
+          etcd_server_has_leader{job=~".*(etcd|kvd).*"} == 0
         for: 1m
         labels:
           severity: critical
@@ -43,12 +52,15 @@ groups:
           description: >-
             Member {{ $labels.instance }} of {{ $labels.job }} has no leader.
       - alert: etcdHighNumberOfLeaderChanges
+        # A rolling restart can change the leader once per member. increase() would also count each restart.
         expr: |
-          increase(
-            max without (instance, pod) (
-              etcd_server_leader_changes_seen_total{job=~".*etcd.*"}
-              or 0 * absent(etcd_server_leader_changes_seen_total{job=~".*etcd.*"})
-            )[15m:1m]
+          max without (instance, pod) (
+            etcd_server_leader_changes_seen_total{job=~".*(etcd|kvd).*"}
+              - min_over_time(etcd_server_leader_changes_seen_total{job=~".*(etcd|kvd).*"}[15m])
+            > (
+              count without (Local, Remote) (etcd_network_known_peers{job=~".*(etcd|kvd).*"} == 1)
+              or 0 * etcd_server_leader_changes_seen_total{job=~".*(etcd|kvd).*"}
+            )
           ) >= 4
         for: 5m
         labels:
@@ -61,10 +73,10 @@ groups:
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: |
           100 * sum without (grpc_type, grpc_code) (
-            rate(grpc_server_handled_total{job=~".*etcd.*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+            rate(grpc_server_handled_total{job=~".*(etcd|kvd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
           )
           / sum without (grpc_type, grpc_code) (
-            rate(grpc_server_handled_total{job=~".*etcd.*"}[5m])
+            rate(grpc_server_handled_total{job=~".*(etcd|kvd).*"}[5m])
           )
           > 1
         for: 10m
@@ -78,10 +90,10 @@ groups:
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: |
           100 * sum without (grpc_type, grpc_code) (
-            rate(grpc_server_handled_total{job=~".*etcd.*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+            rate(grpc_server_handled_total{job=~".*(etcd|kvd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
           )
           / sum without (grpc_type, grpc_code) (
-            rate(grpc_server_handled_total{job=~".*etcd.*"}[5m])
+            rate(grpc_server_handled_total{job=~".*(etcd|kvd).*"}[5m])
           )
           > 5
         for: 5m
@@ -97,7 +109,7 @@ groups:
           histogram_quantile(
             0.99,
             sum without (grpc_type) (
-              rate(grpc_server_handling_seconds_bucket{job=~".*etcd.*", grpc_method!="Defragment", grpc_type="unary"}[5m])
+              rate(grpc_server_handling_seconds_bucket{job=~".*(etcd|kvd).*", grpc_method!="Defragment", grpc_type="unary"}[5m])
             )
           ) > 0.15
         for: 10m
@@ -110,7 +122,7 @@ groups:
             The 99th percentile latency of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value }} s. This metric requires --metrics=extensive.
       - alert: etcdMemberCommunicationSlow
         expr: |
-          histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.15
+          histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 0.15
         for: 10m
         labels:
           severity: warning
@@ -121,7 +133,7 @@ groups:
             The round trip from {{ $labels.instance }} to {{ $labels.To }} takes {{ $value }} s (99th percentile).
       - alert: etcdHighNumberOfFailedProposals
         expr: |
-          rate(etcd_server_proposals_failed_total{job=~".*etcd.*"}[15m]) > 5
+          rate(etcd_server_proposals_failed_total{job=~".*(etcd|kvd).*"}[15m]) > 5
         for: 15m
         labels:
           severity: warning
@@ -132,7 +144,7 @@ groups:
             {{ $value }} proposals per second failed on {{ $labels.instance }} over 15 minutes.
       - alert: etcdHighFsyncDurations
         expr: |
-          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.5
+          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 0.5
         for: 10m
         labels:
           severity: warning
@@ -143,7 +155,7 @@ groups:
             A WAL fsync takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
       - alert: etcdHighFsyncDurations
         expr: |
-          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 1
+          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 1
         for: 10m
         labels:
           severity: critical
@@ -154,7 +166,7 @@ groups:
             A WAL fsync takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
       - alert: etcdHighCommitDurations
         expr: |
-          histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.25
+          histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 0.25
         for: 10m
         labels:
           severity: warning
@@ -165,8 +177,8 @@ groups:
             A store commit takes {{ $value }} s on {{ $labels.instance }} (99th percentile). In kvd, writes wait for a commit only when the cache is full.
       - alert: etcdDatabaseQuotaLowSpace
         expr: |
-          100 * last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[5m])
-            / last_over_time(etcd_server_quota_backend_bytes{job=~".*etcd.*"}[5m]) > 95
+          100 * last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*(etcd|kvd).*"}[5m])
+            / last_over_time(etcd_server_quota_backend_bytes{job=~".*(etcd|kvd).*"}[5m]) > 95
         for: 10m
         labels:
           severity: critical
@@ -177,8 +189,8 @@ groups:
             The store on {{ $labels.instance }} uses more than 95% of its quota: delete keys and compact, or raise the quota, before writes stop.
       - alert: etcdExcessiveDatabaseGrowth
         expr: |
-          predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[4h], 4 * 60 * 60)
-            > etcd_server_quota_backend_bytes{job=~".*etcd.*"}
+          predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(etcd|kvd).*"}[4h], 4 * 60 * 60)
+            > etcd_server_quota_backend_bytes{job=~".*(etcd|kvd).*"}
         for: 10m
         labels:
           severity: warning
@@ -189,9 +201,9 @@ groups:
             At the growth rate of the last four hours, the store on {{ $labels.instance }} will reach its quota within four hours.
       - alert: etcdDatabaseHighFragmentationRatio
         expr: |
-          last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*etcd.*"}[5m])
-            / last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[5m]) < 0.5
-            and etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*etcd.*"} > 104857600
+          last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|kvd).*"}[5m])
+            / last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*(etcd|kvd).*"}[5m]) < 0.5
+            and etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|kvd).*"} > 104857600
         for: 10m
         labels:
           severity: warning
@@ -201,7 +213,7 @@ groups:
           description: >-
             Less than half of the store's disk space on {{ $labels.instance }} is in use, and the rest has not been reclaimed automatically: run kvctl defrag.
       - alert: kvdBackupOld
-        expr: kvd_backup_age_seconds{job=~".*etcd.*"} > 300 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+        expr: kvd_backup_age_seconds{job=~".*(etcd|kvd).*"} > 300 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
         for: 5m
         labels:
           severity: critical
@@ -211,7 +223,7 @@ groups:
           description: >-
             {{ $labels.instance }} has changes from the last {{ $value }} s that are not in the backup: kvctl backup status shows why.
       - alert: kvdBackupNotRestorable
-        expr: kvd_backup_restorable{job=~".*etcd.*"} == 0 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+        expr: kvd_backup_restorable{job=~".*(etcd|kvd).*"} == 0 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
         for: 5m
         labels:
           severity: critical
@@ -221,7 +233,7 @@ groups:
           description: >-
             {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status shows which.
       - alert: kvdBackupFullOld
-        expr: time() - kvd_backup_last_full_timestamp_seconds{job=~".*etcd.*"} > 2 * 86400 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+        expr: time() - kvd_backup_last_full_timestamp_seconds{job=~".*(etcd|kvd).*"} > 2 * 86400 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
         for: 1h
         labels:
           severity: warning
@@ -231,7 +243,7 @@ groups:
           description: >-
             Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} shows why.
       - alert: kvdBackupNotVerified
-        expr: time() - kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 2 * (kvd_backup_verify_interval_seconds{job=~".*etcd.*"} > 0)
+        expr: time() - kvd_backup_last_proof_timestamp_seconds{job=~".*(etcd|kvd).*"} > 2 * (kvd_backup_verify_interval_seconds{job=~".*(etcd|kvd).*"} > 0)
         for: 1h
         labels:
           severity: warning
@@ -241,7 +253,7 @@ groups:
           description: >-
             {{ $labels.instance }} has no record of a verification within twice the configured interval: kvctl backup verify shows why.
       - alert: kvdBackupProofFailed
-        expr: kvd_backup_last_proof_ok{job=~".*etcd.*"} == 0 and kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 0
+        expr: kvd_backup_last_proof_ok{job=~".*(etcd|kvd).*"} == 0 and kvd_backup_last_proof_timestamp_seconds{job=~".*(etcd|kvd).*"} > 0
         for: 5m
         labels:
           severity: critical
@@ -251,7 +263,7 @@ groups:
           description: >-
             What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status has the details.
       - alert: kvdFollowTrouble
-        expr: kvd_follow_trouble{job=~".*etcd.*"} == 1
+        expr: kvd_follow_trouble{job=~".*(etcd|kvd).*"} == 1
         for: 1m
         labels:
           severity: critical
@@ -261,7 +273,7 @@ groups:
           description: >-
             {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status shows why.
       - alert: kvdDiskHung
-        expr: kvd_disk_pending_sync_seconds{job=~".*etcd.*"} >= 20
+        expr: kvd_disk_pending_sync_seconds{job=~".*(etcd|kvd).*"} >= 20
         labels:
           severity: critical
         annotations:
@@ -270,7 +282,7 @@ groups:
           description: >-
             A write or sync on {{ $labels.instance }} has not returned for {{ $value }} s. The member is not ready, and the cluster tolerates one fewer failure.
       - alert: kvdDamageFound
-        expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*etcd.*"} < 86400
+        expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*(etcd|kvd).*"} < 86400
         labels:
           severity: warning
         annotations:
@@ -279,7 +291,7 @@ groups:
           description: >-
             {{ $labels.instance }} repairs itself, but its disk or memory may be failing: see "found damage" in its log.
       - alert: kvdDataUnchecked
-        expr: kvd_health_condition{job=~".*etcd.*", condition=~"scrub|same_data", state="bad"} == 1
+        expr: kvd_health_condition{job=~".*(etcd|kvd).*", condition=~"scrub|same_data", state="bad"} == 1
         for: 5m
         labels:
           severity: warning
@@ -289,7 +301,7 @@ groups:
           description: >-
             The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor has the details.
       - alert: kvdTaskFailing
-        expr: kvd_health_condition{job=~".*etcd.*", condition=~".*_task", state="bad"} == 1
+        expr: kvd_health_condition{job=~".*(etcd|kvd).*", condition=~".*_task", state="bad"} == 1
         for: 1m
         labels:
           severity: warning
@@ -298,3 +310,19 @@ groups:
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdtaskfailing
           description: >-
             The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: see the panic in the member's log.
+      - alert: kvdConditionBad
+        # Covers every condition that has no alert above, including those of later releases.
+        expr: |
+          kvd_health_condition{
+            job=~".*(etcd|kvd).*", state="bad",
+            condition!~"leader|quota|fragmentation|disk_latency|network_latency|disk_hang|damage|scrub|same_data",
+            condition!~"backup_(age|restorable|full|verification)|migration|.*_task"
+          } == 1
+        for: 5m
+        labels:
+          severity: '{{ if eq $labels.condition "alarms" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: A health condition is bad.
+          runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section={{ $labels.condition }}
+          description: >-
+            The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor has the details.

@@ -1,6 +1,7 @@
 //! Members and clusters: starting, joining, leaving, catching up, and the data of other versions.
 #![allow(missing_docs)]
 
+mod alerts;
 mod autopilot;
 mod cluster;
 mod conditions;
@@ -23,9 +24,11 @@ mod ipv6;
 mod maintenance;
 mod members;
 mod mirror;
+mod mirror_faults;
 mod misspelled;
 mod mistakes;
 mod no_space;
+mod promtool;
 mod quotas;
 mod rate_limits;
 mod real_etcd;

@@ -10,14 +10,22 @@ spec:
     - name: etcd
       rules:
         - alert: etcdMembersDown
+          # A pending pod is no scrape target, so only its peers report it. Without any target, nothing does.
           expr: |
             max without (endpoint) (
-              sum without (instance, pod) (up{job=~".*etcd.*"} == bool 0)
+              sum without (instance, pod) (up{job=~".*(etcd|kvd).*"} == bool 0) > 0
+              or
+              count without (Remote) (
+                max without (instance, pod, Local) (
+                  etcd_network_active_peers{job=~".*(etcd|kvd).*"} == 0 and etcd_network_known_peers{job=~".*(etcd|kvd).*"} == 1
+                )
+              )
               or
               count without (To) (
-                sum without (instance, pod) (rate(etcd_network_peer_sent_failures_total{job=~".*etcd.*"}[2m])) > 0.01
+                sum without (instance, pod) (rate(etcd_network_peer_sent_failures_total{job=~".*(etcd|kvd).*"}[2m])) > 0.01
               )
-            ) > 0
+            )
+            or absent(up{job=~".*(etcd|kvd).*"})
           for: 20m
           labels:
             severity: warning
@@ -25,11 +33,11 @@ spec:
             summary: Members are down.
             runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdmembersdown
             description: >-
-              Members of {{ $labels.job }} are down, or cannot be reached by the others: {{ $value }}.
+              {{ if $labels.job }}Members of {{ $labels.job }} are down, or cannot be reached by the others: {{ $value }}.{{ else }}Prometheus has no member to scrape.{{ end }}
         - alert: etcdInsufficientMembers
           expr: |
-            sum without (instance, pod) (up{job=~".*etcd.*"} == bool 1)
-              < (count without (instance, pod) (up{job=~".*etcd.*"}) + 1) / 2
+            sum without (instance, pod) (up{job=~".*(etcd|kvd).*"} == bool 1)
+              < (count without (instance, pod) (up{job=~".*(etcd|kvd).*"}) + 1) / 2
           for: 3m
           labels:
             severity: critical
@@ -40,7 +48,7 @@ spec:
               Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, the cluster cannot accept writes.
         - alert: etcdNoLeader
           expr: |
-            etcd_server_has_leader{job=~".*etcd.*"} == 0
+            etcd_server_has_leader{job=~".*(etcd|kvd).*"} == 0
           for: 1m
           labels:
             severity: critical
@@ -50,12 +58,15 @@ spec:
             description: >-
               Member {{ $labels.instance }} of {{ $labels.job }} has no leader.
         - alert: etcdHighNumberOfLeaderChanges
+          # A rolling restart can change the leader once per member. increase() would also count each restart.
           expr: |
-            increase(
-              max without (instance, pod) (
-                etcd_server_leader_changes_seen_total{job=~".*etcd.*"}
-                or 0 * absent(etcd_server_leader_changes_seen_total{job=~".*etcd.*"})
-              )[15m:1m]
+            max without (instance, pod) (
+              etcd_server_leader_changes_seen_total{job=~".*(etcd|kvd).*"}
+                - min_over_time(etcd_server_leader_changes_seen_total{job=~".*(etcd|kvd).*"}[15m])
+              > (
+                count without (Local, Remote) (etcd_network_known_peers{job=~".*(etcd|kvd).*"} == 1)
+                or 0 * etcd_server_leader_changes_seen_total{job=~".*(etcd|kvd).*"}
+              )
             ) >= 4
           for: 5m
           labels:
@@ -68,10 +79,10 @@ spec:
         - alert: etcdHighNumberOfFailedGRPCRequests
           expr: |
             100 * sum without (grpc_type, grpc_code) (
-              rate(grpc_server_handled_total{job=~".*etcd.*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+              rate(grpc_server_handled_total{job=~".*(etcd|kvd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
             )
             / sum without (grpc_type, grpc_code) (
-              rate(grpc_server_handled_total{job=~".*etcd.*"}[5m])
+              rate(grpc_server_handled_total{job=~".*(etcd|kvd).*"}[5m])
             )
             > 1
           for: 10m
@@ -85,10 +96,10 @@ spec:
         - alert: etcdHighNumberOfFailedGRPCRequests
           expr: |
             100 * sum without (grpc_type, grpc_code) (
-              rate(grpc_server_handled_total{job=~".*etcd.*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+              rate(grpc_server_handled_total{job=~".*(etcd|kvd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
             )
             / sum without (grpc_type, grpc_code) (
-              rate(grpc_server_handled_total{job=~".*etcd.*"}[5m])
+              rate(grpc_server_handled_total{job=~".*(etcd|kvd).*"}[5m])
             )
             > 5
           for: 5m
@@ -104,7 +115,7 @@ spec:
             histogram_quantile(
               0.99,
               sum without (grpc_type) (
-                rate(grpc_server_handling_seconds_bucket{job=~".*etcd.*", grpc_method!="Defragment", grpc_type="unary"}[5m])
+                rate(grpc_server_handling_seconds_bucket{job=~".*(etcd|kvd).*", grpc_method!="Defragment", grpc_type="unary"}[5m])
               )
             ) > 0.15
           for: 10m
@@ -117,7 +128,7 @@ spec:
               The 99th percentile latency of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value }} s. This metric requires --metrics=extensive.
         - alert: etcdMemberCommunicationSlow
           expr: |
-            histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.15
+            histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 0.15
           for: 10m
           labels:
             severity: warning
@@ -128,7 +139,7 @@ spec:
               The round trip from {{ $labels.instance }} to {{ $labels.To }} takes {{ $value }} s (99th percentile).
         - alert: etcdHighNumberOfFailedProposals
           expr: |
-            rate(etcd_server_proposals_failed_total{job=~".*etcd.*"}[15m]) > 5
+            rate(etcd_server_proposals_failed_total{job=~".*(etcd|kvd).*"}[15m]) > 5
           for: 15m
           labels:
             severity: warning
@@ -139,7 +150,7 @@ spec:
               {{ $value }} proposals per second failed on {{ $labels.instance }} over 15 minutes.
         - alert: etcdHighFsyncDurations
           expr: |
-            histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.5
+            histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 0.5
           for: 10m
           labels:
             severity: warning
@@ -150,7 +161,7 @@ spec:
               A WAL fsync takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
         - alert: etcdHighFsyncDurations
           expr: |
-            histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 1
+            histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 1
           for: 10m
           labels:
             severity: critical
@@ -161,7 +172,7 @@ spec:
               A WAL fsync takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
         - alert: etcdHighCommitDurations
           expr: |
-            histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.25
+            histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*(etcd|kvd).*"}[5m])) > 0.25
           for: 10m
           labels:
             severity: warning
@@ -172,8 +183,8 @@ spec:
               A store commit takes {{ $value }} s on {{ $labels.instance }} (99th percentile). In kvd, writes wait for a commit only when the cache is full.
         - alert: etcdDatabaseQuotaLowSpace
           expr: |
-            100 * last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[5m])
-              / last_over_time(etcd_server_quota_backend_bytes{job=~".*etcd.*"}[5m]) > 95
+            100 * last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*(etcd|kvd).*"}[5m])
+              / last_over_time(etcd_server_quota_backend_bytes{job=~".*(etcd|kvd).*"}[5m]) > 95
           for: 10m
           labels:
             severity: critical
@@ -184,8 +195,8 @@ spec:
               The store on {{ $labels.instance }} uses more than 95% of its quota: delete keys and compact, or raise the quota, before writes stop.
         - alert: etcdExcessiveDatabaseGrowth
           expr: |
-            predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[4h], 4 * 60 * 60)
-              > etcd_server_quota_backend_bytes{job=~".*etcd.*"}
+            predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(etcd|kvd).*"}[4h], 4 * 60 * 60)
+              > etcd_server_quota_backend_bytes{job=~".*(etcd|kvd).*"}
           for: 10m
           labels:
             severity: warning
@@ -196,9 +207,9 @@ spec:
               At the growth rate of the last four hours, the store on {{ $labels.instance }} will reach its quota within four hours.
         - alert: etcdDatabaseHighFragmentationRatio
           expr: |
-            last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*etcd.*"}[5m])
-              / last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[5m]) < 0.5
-              and etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*etcd.*"} > 104857600
+            last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|kvd).*"}[5m])
+              / last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*(etcd|kvd).*"}[5m]) < 0.5
+              and etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|kvd).*"} > 104857600
           for: 10m
           labels:
             severity: warning
@@ -208,7 +219,7 @@ spec:
             description: >-
               Less than half of the store's disk space on {{ $labels.instance }} is in use, and the rest has not been reclaimed automatically: run kvctl defrag.
         - alert: kvdBackupOld
-          expr: kvd_backup_age_seconds{job=~".*etcd.*"} > 300 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+          expr: kvd_backup_age_seconds{job=~".*(etcd|kvd).*"} > 300 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
           for: 5m
           labels:
             severity: critical
@@ -218,7 +229,7 @@ spec:
             description: >-
               {{ $labels.instance }} has changes from the last {{ $value }} s that are not in the backup: kvctl backup status shows why.
         - alert: kvdBackupNotRestorable
-          expr: kvd_backup_restorable{job=~".*etcd.*"} == 0 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+          expr: kvd_backup_restorable{job=~".*(etcd|kvd).*"} == 0 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
           for: 5m
           labels:
             severity: critical
@@ -228,7 +239,7 @@ spec:
             description: >-
               {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status shows which.
         - alert: kvdBackupFullOld
-          expr: time() - kvd_backup_last_full_timestamp_seconds{job=~".*etcd.*"} > 2 * 86400 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+          expr: time() - kvd_backup_last_full_timestamp_seconds{job=~".*(etcd|kvd).*"} > 2 * 86400 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
           for: 1h
           labels:
             severity: warning
@@ -238,7 +249,7 @@ spec:
             description: >-
               Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} shows why.
         - alert: kvdBackupNotVerified
-          expr: time() - kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 2 * (kvd_backup_verify_interval_seconds{job=~".*etcd.*"} > 0)
+          expr: time() - kvd_backup_last_proof_timestamp_seconds{job=~".*(etcd|kvd).*"} > 2 * (kvd_backup_verify_interval_seconds{job=~".*(etcd|kvd).*"} > 0)
           for: 1h
           labels:
             severity: warning
@@ -248,7 +259,7 @@ spec:
             description: >-
               {{ $labels.instance }} has no record of a verification within twice the configured interval: kvctl backup verify shows why.
         - alert: kvdBackupProofFailed
-          expr: kvd_backup_last_proof_ok{job=~".*etcd.*"} == 0 and kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 0
+          expr: kvd_backup_last_proof_ok{job=~".*(etcd|kvd).*"} == 0 and kvd_backup_last_proof_timestamp_seconds{job=~".*(etcd|kvd).*"} > 0
           for: 5m
           labels:
             severity: critical
@@ -258,7 +269,7 @@ spec:
             description: >-
               What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status has the details.
         - alert: kvdFollowTrouble
-          expr: kvd_follow_trouble{job=~".*etcd.*"} == 1
+          expr: kvd_follow_trouble{job=~".*(etcd|kvd).*"} == 1
           for: 1m
           labels:
             severity: critical
@@ -268,7 +279,7 @@ spec:
             description: >-
               {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status shows why.
         - alert: kvdDiskHung
-          expr: kvd_disk_pending_sync_seconds{job=~".*etcd.*"} >= 20
+          expr: kvd_disk_pending_sync_seconds{job=~".*(etcd|kvd).*"} >= 20
           labels:
             severity: critical
           annotations:
@@ -277,7 +288,7 @@ spec:
             description: >-
               A write or sync on {{ $labels.instance }} has not returned for {{ $value }} s. The member is not ready, and the cluster tolerates one fewer failure.
         - alert: kvdDamageFound
-          expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*etcd.*"} < 86400
+          expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*(etcd|kvd).*"} < 86400
           labels:
             severity: warning
           annotations:
@@ -286,7 +297,7 @@ spec:
             description: >-
               {{ $labels.instance }} repairs itself, but its disk or memory may be failing: see "found damage" in its log.
         - alert: kvdDataUnchecked
-          expr: kvd_health_condition{job=~".*etcd.*", condition=~"scrub|same_data", state="bad"} == 1
+          expr: kvd_health_condition{job=~".*(etcd|kvd).*", condition=~"scrub|same_data", state="bad"} == 1
           for: 5m
           labels:
             severity: warning
@@ -296,7 +307,7 @@ spec:
             description: >-
               The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor has the details.
         - alert: kvdTaskFailing
-          expr: kvd_health_condition{job=~".*etcd.*", condition=~".*_task", state="bad"} == 1
+          expr: kvd_health_condition{job=~".*(etcd|kvd).*", condition=~".*_task", state="bad"} == 1
           for: 1m
           labels:
             severity: warning
@@ -305,3 +316,19 @@ spec:
             runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdtaskfailing
             description: >-
               The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: see the panic in the member's log.
+        - alert: kvdConditionBad
+          # Covers every condition that has no alert above, including those of later releases.
+          expr: |
+            kvd_health_condition{
+              job=~".*(etcd|kvd).*", state="bad",
+              condition!~"leader|quota|fragmentation|disk_latency|network_latency|disk_hang|damage|scrub|same_data",
+              condition!~"backup_(age|restorable|full|verification)|migration|.*_task"
+            } == 1
+          for: 5m
+          labels:
+            severity: '{{ if eq $labels.condition "alarms" }}critical{{ else }}warning{{ end }}'
+          annotations:
+            summary: A health condition is bad.
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section={{ $labels.condition }}
+            description: >-
+              The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor has the details.
