@@ -110,6 +110,7 @@ async fn assemble(
 ) -> Result<Arc<Migration>> {
     let store = writer.store();
     let (identity, bootstrap) = identify(&config, &store)?;
+    metrics.identify(identity.member_id);
     let stop_repairing = repair_records_at_start(&config, &identity, &store);
     defragment_at_start(&config, &store).await?;
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;

@@ -233,13 +233,18 @@ impl Metrics {
         self.table.proposals_failed.inc();
     }
 
-    /// Sets the metrics that show Raft's status of this member, `member_id`.
-    pub fn raft_status(&self, status: &kvd_raft::Status, member_id: MemberId) {
-        let local = self.local_id.get_or_init(|| {
+    /// Records this member's ID, and returns it as a label. Connections to peers are counted only afterwards.
+    pub fn identify(&self, member_id: MemberId) -> &String {
+        self.local_id.get_or_init(|| {
             let id = format!("{member_id:x}");
             self.table.server_id.with_label_values(&[&id]).set(1);
             id
-        });
+        })
+    }
+
+    /// Sets the metrics that show Raft's status of this member, `member_id`.
+    pub fn raft_status(&self, status: &kvd_raft::Status, member_id: MemberId) {
+        let local = self.identify(member_id);
         self.table.has_leader.set(i64::from(status.leader.is_some()));
         self.table.is_leader.set(i64::from(status.leader == Some(member_id)));
         self.table.is_learner.set(i64::from(status.learners.contains(&member_id)));
