@@ -5,6 +5,5 @@
 
 mod curl;
 mod etcdctl;
-mod go_back;
 mod libraries;
 mod mirrors;

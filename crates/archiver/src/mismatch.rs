@@ -52,9 +52,7 @@ impl Uploader {
     /// Fails if the members differ, so that a verification does not report that as damage.
     pub(crate) async fn refuse_mismatch(&self) -> Result<()> {
         match self.find_mismatch().await {
-            Some(Mismatch { cause, remedy }) => Err(Error::Unknown(format!(
-                "the backup was not verified, because {cause}. {remedy}"
-            ))),
+            Some(Mismatch { cause, remedy }) => Err(Error::Unknown(format!("{cause}. {remedy}"))),
             None => Ok(()),
         }
     }

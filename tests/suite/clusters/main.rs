@@ -25,6 +25,7 @@ mod maintenance;
 mod members;
 mod mirror;
 mod mirror_faults;
+mod mirror_tokens;
 mod misspelled;
 mod mistakes;
 mod no_space;

@@ -1,9 +1,9 @@
-//! etcd's Go client, with a password and behind a TCP proxy, keeps writing after `kvctl mirror go-back`.
+//! A client with a password keeps writing when a TCP proxy moves it to etcd after `kvctl mirror go-back`.
 
 use std::process::Command;
 
-use anyhow::{Context, Result};
-use kvd_client::Client;
+use anyhow::{Context, Result, ensure};
+use kvd_client::{Client, PutOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::process::Process;
 use kvd_tests::wait::LONG_DEADLINE;
@@ -34,14 +34,52 @@ async fn proxy(
     }
 }
 
+/// etcd 3.4.23 refuses a login that carries any invalid token, and the Go client sends its old one along.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs programs beside Rust: make foreign"]
+#[ignore = "needs KVD_ETCD_BIN, go"]
 async fn clientv3_logs_in_again_after_going_back() -> Result<()> {
-    let kvd = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
-    let program = kvd.folder().join("writer");
+    let folder = tempfile::tempdir()?;
+    let program = folder.path().join("writer");
     let mut build = Command::new("go");
     build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/foreign/go/writer"));
     printed::succeed(build.args(["build", "-buildvcs=false", "-o"]).arg(&program))?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let mut writer = None;
+    go_back_behind(&listener, async |cluster_id| {
+        let mut command = Command::new(&program);
+        command.arg(listener.local_addr()?.to_string());
+        let writer = match &mut writer {
+            Some(writer) => writer,
+            None => writer.insert(Process::start(command, folder.path(), "writer.log")?),
+        };
+        writer.wait_log(&format!("wrote to cluster {cluster_id:x}"), LONG_DEADLINE).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn the_rust_client_logs_in_again_after_going_back() -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let builder = Client::builder([listener.local_addr()?.to_string()]).user("root", "secret");
+    let client = builder.request_timeout(2 * LONG_DEADLINE).build()?;
+    go_back_behind(&listener, async |cluster_id| {
+        // Unlike a write, a read is repeated if it meets the closed connection.
+        tokio::time::timeout(LONG_DEADLINE, client.value("key")).await??;
+        let put = client.put("key", "value", PutOptions::new()).await?;
+        ensure!(put.header.context("a header")?.cluster_id == cluster_id);
+        Ok(())
+    })
+    .await
+}
+
+/// Calls `write` with the ID of the cluster behind the proxy, before and after a handover.
+async fn go_back_behind(
+    listener: &TcpListener,
+    mut write: impl AsyncFnMut(u64) -> Result<()>,
+) -> Result<()> {
+    let kvd = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
+    let kvd_id = kvd.members[0].status().await?.header.context("a header")?.cluster_id;
     // A restored etcd starts a new log, which must stay shorter than the index in the token.
     let source = Client::builder(kvd.client_urls()).build()?;
     for _ in 0..1000 {
@@ -53,25 +91,11 @@ async fn clientv3_logs_in_again_after_going_back() -> Result<()> {
     printed::at(&kvd.members[0], USERS)?;
     printed::at(&etcd.members[0], USERS)?;
     let _mirror = mirror::start(&kvd, &etcd, &["run", LOGIN])?;
-
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let mut command = Command::new(program);
-    command.arg(listener.local_addr()?.to_string());
-    let mut writer = Process::start(command, kvd.folder(), "writer.log")?;
-    proxy(&listener, &kvd, async {
-        writer.wait_log("wrote to", LONG_DEADLINE).await?;
-        printed::succeed(&mut mirror::command(
-            &kvd,
-            &etcd,
-            &["go-back", LOGIN, "--ignore-passwords"],
-        )?)?;
-        Ok(())
-    })
-    .await?;
-    proxy(
-        &listener,
+    proxy(listener, &kvd, write(kvd_id)).await?;
+    printed::succeed(&mut mirror::command(
+        &kvd,
         &etcd,
-        writer.wait_log(&format!("wrote to cluster {etcd_id:x}"), LONG_DEADLINE),
-    )
-    .await
+        &["go-back", LOGIN, "--ignore-passwords"],
+    )?)?;
+    proxy(listener, &etcd, write(etcd_id)).await
 }

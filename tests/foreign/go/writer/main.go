@@ -1,4 +1,4 @@
-// Logs in once at the endpoint in the first argument, and keeps writing. ../../go_back.rs reads its output.
+// Logs in once at the endpoint in the first argument, and keeps writing. The clusters suite reads its output.
 package main
 
 import (

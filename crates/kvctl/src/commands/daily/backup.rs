@@ -42,6 +42,9 @@ pub(crate) async fn backup(
         Error::Etcd { code: Code::Internal, message } => {
             Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n"))
         }
+        Error::Etcd { code: Code::Unknown, message } if error.wire().is_none() => {
+            Failure::error(message)
+        }
         _ => error.into(),
     })?;
     if json {

@@ -59,14 +59,14 @@ pub(super) async fn go_back(
             Err(stop) => return Err(Failure::from(stop).with_more("kvd was not fenced.\n")),
         }
     };
+    notify(
+        "Restart any client that hangs after it has moved: etcd may not answer its old login token.",
+    );
     writeln!(
         to.out,
         "etcd has taken over at revision {revision}. Move the clients to etcd now.\n\
          Then stop kvd, and stop the mirror last."
     )?;
-    notify(
-        "If a client with a password hangs after it has moved, restart it: etcd may not answer its old token.",
-    );
     Ok(())
 }
 
