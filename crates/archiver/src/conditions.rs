@@ -21,6 +21,9 @@ const OVERDUE: u64 = 3600;
 impl Backup {
     fn restorable(&self, state: &BackupState) -> Condition {
         const NAME: &str = "backup_restorable";
+        if let Some(mismatch) = self.mismatch() {
+            return Condition::bad(NAME, mismatch.cause, mismatch.remedy);
+        }
         // A failure ends the doubt of the first seconds.
         let failure = self.status.failure().map(|it| it.to_string());
         let cause = match (self.status.verdict(state), failure) {
@@ -40,9 +43,6 @@ impl Backup {
             }
             (Restorability::Broken { cause, .. }, _) => cause,
         };
-        if let Some(mismatch) = self.status.mismatch.lock().clone() {
-            return Condition::bad(NAME, mismatch.cause, mismatch.remedy);
-        }
         Condition::bad(
             NAME,
             format!("the newest state cannot be restored from the backup: {cause}"),

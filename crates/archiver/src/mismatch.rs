@@ -1,8 +1,8 @@
 //! Explains a backup that this member cannot restore because the members' settings differ.
 //!
-//! To a member with another key or directory, an intact backup looks damaged. Different settings alone are no
-//! fault: keys differ during a rotation, and machines may mount one directory at different paths. So they are
-//! compared only when objects seem to be missing.
+//! To a member with another key or directory, an intact backup looks damaged. Different keys alone are no
+//! fault, because they differ during a rotation. So the settings are compared only when this member cannot
+//! find the cluster's backup.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use kvd_base::escape;
 use kvd_member::cluster::members;
 use kvd_state::error::{Error, Result};
 
-use crate::feature::Settings;
+use crate::feature::{Backup, Settings};
 use crate::uploader::Uploader;
 
-/// Time between two comparisons while objects seem to be missing.
+/// Time between two comparisons while this member cannot find the backup.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A difference between the members.
@@ -32,9 +32,25 @@ impl From<&Settings> for BackupSettings {
     fn from(settings: &Settings) -> BackupSettings {
         let key = settings.repository.keys().current();
         BackupSettings {
-            destination: settings.to.to_string().trim_end_matches('/').to_owned(),
+            destination: settings.to.to_string(),
             key_id: if key == KeyId::NONE { String::new() } else { key.to_string() },
         }
+    }
+}
+
+impl Backup {
+    /// Returns true if the cluster's current history is not in this member's `--backup-to`. The member then
+    /// audits nothing.
+    pub(crate) fn is_elsewhere(&self) -> bool {
+        let state = self.state();
+        state.number > 0
+            && self.settings.as_ref().is_some_and(|it| it.to.to_string() != state.place)
+    }
+
+    /// Returns the difference between the members, while it keeps this one from finding the backup.
+    pub(crate) fn mismatch(&self) -> Option<Mismatch> {
+        let mismatch = self.status.mismatch.lock().clone()?;
+        (self.status.lacks_objects() || self.is_elsewhere()).then_some(mismatch)
     }
 }
 
@@ -44,7 +60,11 @@ impl Uploader {
         let status = &self.backup.status;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let mismatch = if status.lacks_objects() { self.find_mismatch().await } else { None };
+            let mismatch = if status.lacks_objects() || self.backup.is_elsewhere() {
+                self.find_mismatch().await
+            } else {
+                None
+            };
             *status.mismatch.lock() = mismatch;
         }
     }
@@ -80,7 +100,12 @@ impl Uploader {
     /// are lost, a shared directory looks the same, because the members do not audit it simultaneously.
     fn find_unshared_directory(&self, members: &[PolledMember]) -> Option<Mismatch> {
         let destination = self.settings.to.to_string();
-        if !destination.starts_with("file:") || !self.backup.status.lacks_objects() {
+        let status = &self.backup.status;
+        // A first full backup that is under way is missing as well.
+        let state = self.backup.state();
+        let is_missing = state.full_uploaded > 0
+            && status.current_audit(&state).is_some_and(|audit| audit.problem.is_some());
+        if !destination.starts_with("file:") || !is_missing {
             return None;
         }
         let mut others = members.iter().filter(|it| it.member.id != self.member.member_id.0);

@@ -116,10 +116,9 @@ impl Backup {
         let audit = self.status.current_audit(&state);
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
         let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
-        let problem = match self.status.verdict(&state) {
-            Restorability::Broken { cause, .. } => {
-                Some(self.status.mismatch.lock().clone().map_or(cause, |mismatch| mismatch.cause))
-            }
+        let problem = match (self.mismatch(), self.status.verdict(&state)) {
+            (Some(mismatch), _) => Some(mismatch.cause),
+            (None, Restorability::Broken { cause, .. }) => Some(cause),
             _ => None,
         };
         let ranges = self.status.ranges(&state);

@@ -41,6 +41,10 @@ impl Backup {
     pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.on_threads(|uploader| async move {
+                // Catching up would move the cluster's backup to this member's destination.
+                if uploader.backup.is_elsewhere() {
+                    uploader.refuse_mismatch().await?;
+                }
                 uploader.catch_up().await?;
                 // The first full backup may be on its way.
                 drop(uploader.full_upload.lock().await);
