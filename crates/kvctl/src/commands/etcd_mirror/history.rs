@@ -272,7 +272,7 @@ pub(super) fn lost_writes(last: i64, evidence: &str) -> Stop {
              was lifted for a while, or etcd was restored"
         ),
         "If clients use etcd, keep kvd's data, and repeat the lost writes in etcd. To list them, run `kvctl \
-         watch --prefix '' --rev=N` on kvd, where N follows the revision that the handover printed. If no \
+         watch --prefix '' --rev=N` on kvd, where N follows the last revision that was mirrored. If no \
          client uses etcd, stop the mirror, run `kvctl alarm disarm` on kvd, restart the mirror, and try \
          again.",
     )

@@ -175,8 +175,8 @@ impl Mirror<'_> {
                     self.overtaken = 0;
                     self.is_blocked = true;
                     self.log.print(format!(
-                        "{} Until then the mirror copies nothing, but keeps retrying, and renewing the \
-                         leases if etcd lets it.",
+                        "{} Until then the mirror copies nothing, but keeps retrying, and renews the \
+                         leases if etcd allows it.",
                         warning(&failure)
                     ));
                     let pause = self.verify_time.unwrap_or_default() * BLOCKED_SPACING;

@@ -244,8 +244,8 @@ fn check_spelling(member: &MemberSettings) -> impl Iterator<Item = Finding> {
         Finding::new(
             format!("{} ignores the setting {}", member.name, escape::line(&name)),
             format!(
-                "Remove the misspelled setting, or correct it to {} after checking what that would change. \
-                 Then restart the member.",
+                "Correct it to {} after checking what that would change, or remove it if you want the \
+                 default. Then restart the member.",
                 escape::line(&correct)
             ),
         )
