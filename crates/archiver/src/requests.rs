@@ -41,10 +41,6 @@ impl Backup {
     pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.on_threads(|uploader| async move {
-                // Catching up would move the cluster's backup to this member's destination.
-                if uploader.backup.is_elsewhere() {
-                    uploader.refuse_mismatch().await?;
-                }
                 uploader.catch_up().await?;
                 // The first full backup may be on its way.
                 drop(uploader.full_upload.lock().await);
@@ -105,6 +101,10 @@ impl Uploader {
     /// Waits until this member has all acknowledged writes, and begins the history if there is none.
     async fn catch_up(&self) -> Result<()> {
         self.member.read_barrier().await?;
+        // A new history would move the whole cluster's backup to this member's destination.
+        if self.backup.is_elsewhere() {
+            self.refuse_mismatch().await?;
+        }
         let state = self.state()?;
         if self.has_begun(&state) { Ok(()) } else { self.begin(&state).await }
     }

@@ -448,7 +448,7 @@ impl Client {
     }
 
     /// Returns true if a learner has refused a stream, and there is another endpoint to try.
-    pub(crate) fn can_avoid_learner(&self, error: &Error) -> bool {
+    fn can_avoid_learner(&self, error: &Error) -> bool {
         error.wire() == Some(crate::WireError::NotSupportedForLearner)
             && self.endpoints().count() > 1
     }
@@ -524,6 +524,9 @@ impl Client {
             }
             Ok(Err(status)) => {
                 let error = retry::from_status(&status);
+                if self.can_avoid_learner(&error) {
+                    return Err(connection.explain_loss(error.to_string()));
+                }
                 if self.is_outdated(&error, token.as_ref()) {
                     return Err(connection
                         .explain_loss("the authentication token is out of date".to_owned()));

@@ -60,7 +60,7 @@ impl Client {
             let mut pause = REOPEN_PAUSE.0;
             loop {
                 match WatchFragments::open(self, create.clone()).await {
-                    Err(error) if !ends_watches(self, &error) && Instant::now() < deadline => {}
+                    Err(error) if !ends_watches(&error) && Instant::now() < deadline => {}
                     result => return result,
                 }
                 sleep(jittered(pause)).await;

@@ -185,7 +185,7 @@ impl Task {
                 Ended::Unused => return,
                 Ended::Broken(error) => error,
             };
-            if ends_watches(&self.client, &error) {
+            if ends_watches(&error) {
                 self.fail_all(&error);
                 continue;
             }
@@ -440,10 +440,7 @@ impl Task {
 
 /// Returns true for a permanent error, and for a missing leader: a member reports it only to
 /// clients that asked for this report.
-pub(super) fn ends_watches(client: &Client, error: &Error) -> bool {
-    if client.can_avoid_learner(error) {
-        return false;
-    }
+pub(super) fn ends_watches(error: &Error) -> bool {
     !error.is_temporary() || error.wire() == Some(WireError::NoLeader)
 }
 

@@ -148,7 +148,9 @@ impl Side {
             _ if error.is_temporary() || error.is_fate_unknown() => Stop::Retry(cause),
             _ if error.is_permission_denied() || failure::is_refused_login(error) => {
                 let remedy = "The mirror requires a user with the root role on both clusters: see --user \
-                              and --dest-user. If a password has changed, restart the mirror with it.";
+                              and --dest-user. If its password has changed in kvd, etcd still has the old \
+                              one: restart the mirror with the new password, and with etcd's in \
+                              KVCTL_DEST_PASSWORD.";
                 if self.has_accepted_user.get() {
                     blocked(cause, remedy)
                 } else {
