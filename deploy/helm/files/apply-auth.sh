@@ -7,13 +7,23 @@ exec 2>&1
 # A Job that an upgrade has replaced must not go on to apply its outdated file.
 trap 'exit 1' TERM
 
-until status=$(kvctl auth status); do sleep 3; done
+until status=$(kvctl auth status 2>&1); do
+  echo "$status"
+  case $status in
+  *"authentication failed"*)
+    echo "Error: the password in auth.rbac is not root's. Correct it, delete this Job, and repeat helm upgrade."
+    exit 1
+    ;;
+  esac
+  sleep 3
+done
 kvctl auth apply --command-timeout=60s "$@"
 case $status in
 *"Status: true"*) ;;
 *)
   echo "Error: the users exist, but every client has full access, because auth.rbac turns authentication on only" \
-    "in a new cluster. Run kvctl user add root and kvctl auth enable in a member's pod."
+    "in a new cluster. In a member's pod, run kvctl user add root with the password in auth.rbac, and then" \
+    "kvctl auth enable. Then delete this Job, and repeat helm upgrade."
   exit 1
   ;;
 esac

@@ -9,9 +9,11 @@ cat /etc/kvd/*.yaml | sed \
   >/run/kvd/kvd.yaml
 
 # The peer-name component's default yields to the user's own allowed name or peer files, which it could cut off.
+# The pattern matches a key of the peer settings whose value is on the same line or the next.
 others=$(grep -v '^peer-cert-allowed-cn: .* # default$' /run/kvd/kvd.yaml)
 if printf '%s\n' "$others" | sed -E 's,(^| )#.*,,; s,-file: "?/etc/kvd-tls/peer/,,g' |
-  awk '/^[^ ]/ { is_peer = tolower($0) ~ /^"?peer-/ } is_peer' | grep -qiE 'allowed-|(cert|key|ca)-file'; then
+  awk '/^[^ ]/ { is_peer = tolower($0) ~ /^"?peer-/ } is_peer' | tr -d "][\"'\r" | tr '\n' ';' |
+  grep -qiE 'peer-cert-allowed-cn|(allowed-[a-z]+|(cert|key|ca)-file):( *[^ ;]|[ ;]*(- |[^ ;:]+ *;))'; then
   printf '%s\n' "$others" >/run/kvd/kvd.yaml
 fi
 

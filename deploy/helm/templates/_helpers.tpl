@@ -12,9 +12,9 @@ annotations:
 {{- end }}
 {{- end }}
 
-{{/* As kvd.metadata, for a ConfigMap whose variables Flux must not substitute. */}}
+{{/* As kvd.metadata, for an object with files whose variables Flux must not substitute. */}}
 {{- define "kvd.filesMetadata" }}
-  {{- include "kvd.metadata" (set . "annotations" (dict "kustomize.toolkit.fluxcd.io/substitute" "disabled")) }}
+  {{- include "kvd.metadata" (merge (dict "annotations" (dict "kustomize.toolkit.fluxcd.io/substitute" "disabled")) .) }}
 {{- end }}
 
 {{/* Prints a pod's labels and annotations. Takes (dict "values" VALUES "app" LABEL), with optional annotations. */}}

@@ -89,14 +89,17 @@ The defaults are here and not in values.yaml, where they would hide the older na
   {{- end }}
 
   {{- /* peerName is the name to which the chart restricts the peer port. It knows only those that it issues. */}}
-  {{- $peerKeys := keys $values.config }}
-  {{- range $key, $_ := get $values.config "peer-transport-security" | default dict }}
-    {{- $peerKeys = append $peerKeys (print "peer-" (lower $key)) }}
-  {{- end }}
   {{- $hasOwnFiles := contains "/etc/kvd-tls/peer/" (toJson $values.extraVolumeMounts) }}
-  {{- range $peerKeys }}
-    {{- if regexMatch "^peer-(cert-)?allowed-" . }}{{ $_ := set $values "hasOwnPeerName" true }}{{ end }}
-    {{- if regexMatch "^peer-.*(cert|key|ca)-file$" . }}{{ $hasOwnFiles = true }}{{ end }}
+  {{- range $prefix, $settings := dict "" $values.config "peer-" (get $values.config "peer-transport-security" | default dict) }}
+    {{- range $key, $value := $settings }}
+      {{- $flag := print $prefix (lower $key) }}
+      {{- if regexMatch "^peer-(cert-)?allowed-" $flag }}
+        {{- /* An empty name allows every certificate, so it must not override the chart's. */}}
+        {{- if join "" $value }}{{ $_ := set $values "hasOwnPeerName" true }}{{ else }}{{ $_ := unset $settings $key }}{{ end }}
+      {{- else if and $value (regexMatch "^peer-.*(cert|key|ca)-file$" $flag) }}
+        {{- $hasOwnFiles = true }}
+      {{- end }}
+    {{- end }}
   {{- end }}
   {{- if and (eq $values.peerTls "cert-manager") (not $values.hasOwnPeerName) (not $hasOwnFiles) }}
     {{- $_ := set $values "peerName" (print $name "-peer") }}

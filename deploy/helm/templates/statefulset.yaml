@@ -11,7 +11,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ quote $name }}
-  {{- include "kvd.metadata" (dict "values" $values "labels" (dict "app" $name) "annotations" $annotations) | nindent 2 }}
+  {{- include "kvd.filesMetadata" (dict "values" $values "labels" (dict "app" $name) "annotations" $annotations) | nindent 2 }}
 spec:
   serviceName: {{ quote $name }}
   replicas: {{ $values.replicaCount }}

@@ -81,7 +81,12 @@
     {{- end }}
     {{- $roles = append $roles .name }}
   {{- end }}
+  {{- $users := list }}
   {{- range $user := .users }}
+    {{- if has .name $users }}
+      {{- $errors = append $errors (printf "auth.users: %q is listed twice: combine the entries" .name) }}
+    {{- end }}
+    {{- $users = append $users .name }}
     {{- if eq .name "root" }}
       {{- $errors = append $errors "auth.users cannot change root: auth.rbac sets its password" }}
     {{- else if eq (empty .existingSecret) (empty .noPassword) }}
@@ -97,7 +102,7 @@
   {{- end }}
   {{- range .limits }}
     {{- if eq (toString .user) "root" }}
-      {{- $errors = append $errors "auth.limits cannot limit root, as whom the chart's hooks and jobs log in" }}
+      {{- $errors = append $errors "auth.limits cannot limit root, because the chart's hooks and jobs log in as root" }}
     {{- end }}
   {{- end }}
 {{- end }}

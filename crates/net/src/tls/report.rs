@@ -1,5 +1,6 @@
 //! Reports certificates that peers cannot use, and a peer port that trusts the clients' CA.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvd_api::health::{Condition, PEER_TLS_REMEDY};
@@ -85,9 +86,17 @@ impl TlsReporter {
     }
 
     fn peer_port_trusts_clients(&self) -> bool {
-        match (&self.peer.material().client_verifier, &self.client.material().client_verifier) {
-            (Some(peers), Some(clients)) => peers.admits_callers_of(clients),
-            _ => false,
+        let Some(peers) =
+            self.peer.material().client_verifier.clone().filter(|it| it.admits_any_name())
+        else {
+            return false;
+        };
+        let client_port = self.client.material();
+        match (&client_port.client_verifier, &client_port.server_chain) {
+            (Some(clients), _) => peers.trusts_a_ca_of(clients),
+            // Clients that have moved to passwords may still hold certificates from the port's CA.
+            (None, Some(chain)) => peers.trusts_issuer_of(chain, unix_seconds()),
+            (None, None) => false,
         }
     }
 }
@@ -95,8 +104,15 @@ impl TlsReporter {
 impl Reporter for TlsReporter {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member_name;
-        (self.failures().iter())
-            .map(|[url, reason]| format!("new TLS connections from {name} to {url} fail: {reason}"))
+        let mut urls_by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for [url, reason] in self.failures() {
+            urls_by_reason.entry(reason).or_default().push(url);
+        }
+        urls_by_reason
+            .iter()
+            .map(|(reason, urls)| {
+                format!("new TLS connections from {name} to {} fail: {reason}", urls.join(" and "))
+            })
             .map(|cause| Condition::bad("peer_certificates", cause, PEER_TLS_REMEDY))
             .collect()
     }

@@ -131,11 +131,21 @@ impl ClientVerifier {
         ClientVerifier { roots, rules, algorithms: provider.signature_verification_algorithms }
     }
 
-    /// Returns true if this verifier admits any name from a CA that `other` trusts.
-    pub(super) fn admits_callers_of(&self, other: &ClientVerifier) -> bool {
-        self.rules.allowed_cns.is_empty()
-            && self.rules.allowed_hostnames.is_empty()
-            && self.roots.vouch_for_any_of(&other.roots)
+    pub(super) fn admits_any_name(&self) -> bool {
+        self.rules.allowed_cns.is_empty() && self.rules.allowed_hostnames.is_empty()
+    }
+
+    pub(super) fn trusts_a_ca_of(&self, other: &ClientVerifier) -> bool {
+        self.roots.vouch_for_any_of(&other.roots)
+    }
+
+    /// Returns true if a trusted CA has issued this server certificate, as of `time` in seconds since 1970.
+    pub(super) fn trusts_issuer_of(&self, chain: &[CertificateDer<'_>], time: i64) -> bool {
+        chain.split_first().is_some_and(|(leaf, others)| {
+            self.roots
+                .verify(leaf, others, Purpose::Server, to_unix_time(time), &self.algorithms)
+                .is_ok()
+        })
     }
 
     /// Checks the certificates of an open connection again, as of `time` in seconds since 1970.

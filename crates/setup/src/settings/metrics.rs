@@ -17,6 +17,10 @@ impl Settings {
         for (setting, on) in [
             ("auto_compaction", !matches!(self.member.auto_compaction, AutoCompaction::Off)),
             ("client_tls", requires_tls(&client_urls, &self.client_tls)),
+            (
+                "certificate_login",
+                self.client_tls.client_cert_auth && requires_tls(&client_urls, &self.client_tls),
+            ),
             ("client_mtls", requires_mtls(&client_urls, &self.client_tls)),
             ("peer_mtls", requires_mtls(&self.listen_peer_urls, &self.peer_tls)),
         ] {

@@ -51,6 +51,7 @@ async fn the_manuals_file_is_applied_once_and_keeps_tokens_valid() -> Result<()>
     ensure!(plan.ends_with("turn authentication on\n") && !plan.contains("first"), "{plan}");
     assert_eq!(shell.run("kvctl user list")?, "");
     assert_eq!(shell.apply(file, "2>/dev/null")?, plan);
+    shell.run("kvctl user get root --detail")?;
     shell.run("kvctl --user=shop:first put shop/a 1; ! kvctl --user=shop:first put other 1")?;
 
     let client = kvd_client::Client::builder(shell.0.client_urls()).build()?;
@@ -140,6 +141,8 @@ async fn a_bad_file_names_the_place_and_changes_nothing() -> Result<()> {
         ("user: []", "unknown field `user`"),
         ("users: [{name: a, password: hunter2}]", "users[0]: unknown field `password`"),
         ("users: ['a:hunter2']", "users[0]: expected a map with a name at line 2"),
+        ("users: [{name: a, password:hunter2}]", "unknown field `password…`"),
+        ("users: [{name: a, passwordEnv: hunter2}]", "is not set"),
         ("users: [{name: a}]", "exactly one of passwordFile"),
         ("users: [{name: a, passwordEnv: EMPTY}]", "EMPTY is missing or empty"),
         ("users: [{name: a, passwordFile: /dev/null}]", "/dev/null is missing or empty"),
@@ -196,5 +199,21 @@ async fn pruning_spares_root_the_callers_certificate_and_unlisted_kinds() -> Res
         output,
         "quotas\ndelete the quota of \"old/\"\nusers\ndelete user \"old\"\nroles\ndelete role \"old\"\n"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_certificate_turns_authentication_on_only_where_it_logs_in() -> Result<()> {
+    let mut production = Production::prepare(&[])?;
+    let flags = ["--client-cert-auth=false", "--trusted-ca-file=", "--peer-cert-allowed-cn="];
+    production.cluster.members[0].add_arguments(&flags);
+    production.cluster.start_all().await?;
+    let members = &production.cluster.members;
+    let apply = "echo '{enabled: true, users: [{name: root, noPassword: true, roles: [root]}]}' |
+                 kvctl auth apply - 2>&1";
+    ensure!(printed::at(&members[0], &format!("! {apply}"))?.contains("could lock you out"));
+    ensure!(printed::at(&members[1], apply)?.contains("turn authentication on"));
+    let findings = printed::at(&members[1], "! kvctl doctor --production --command-timeout=30s")?;
+    ensure!(findings.contains("m0: the peer port admits client certificates"), "{findings}");
     Ok(())
 }

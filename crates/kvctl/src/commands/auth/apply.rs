@@ -54,7 +54,7 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
             execute(globals, client, change, to).await.map_err(|mut failure| {
                 failure.message = format!("cannot {change}: {}", failure.message);
                 failure.with_more(
-                    "The earlier changes remain. To make the rest, run the command again.\n",
+                    "After fixing this, run the command again to apply the remaining changes.\n",
                 )
             })?;
         }
@@ -73,7 +73,7 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
     }
     let count = counted(changes.len() as u64, "change");
     if args.dry_run {
-        return notify(to, &format!("dry run: {count} planned, and none made"));
+        return notify(to, &format!("dry run: {count} planned"));
     }
     notify(to, &format!("{count} made"))?;
     if current.is_enabled || desired.enabled == Some(true) {

@@ -11,6 +11,7 @@ use prost::Message as _;
 
 use super::file::Desired;
 use super::model::{KeyRange, Permissions, limit_key};
+use crate::commands::daily::Metrics;
 use crate::failure::Failure;
 
 /// The state of the cluster.
@@ -95,6 +96,18 @@ pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> R
         }
         Err(error) => Err(error),
     }
+}
+
+/// Returns true if an endpoint confirms that a certificate's common name logs in. etcd does not tell.
+pub(super) async fn has_certificate_login(client: &Client) -> bool {
+    for endpoint in client.endpoints() {
+        if let Ok(metrics) = client.metrics(endpoint).await.map(Metrics)
+            && metrics.by("kvd_setting_enabled", "setting").get("certificate_login") == Some(&1.0)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the failure for a user who cannot log in with a password that was just set.

@@ -132,6 +132,13 @@ fn read_text(source: impl io::Read) -> io::Result<String> {
 /// Returns the text of an error without the misplaced value that it quotes, which may be a password.
 fn without_value(error: &serde_yaml_ng::Error) -> String {
     let text = error.to_string();
+    // Without a space after the colon, YAML reads `password:secret` as one key.
+    if let Some((place, rest)) = text.split_once("unknown field `")
+        && let Some((field, expected)) = rest.rsplit_once("`, expected ")
+        && let Some((name, _)) = field.split_once([':', '=', ' '])
+    {
+        return format!("{place}unknown field `{name}…`, expected {expected}");
+    }
     match (text.split_once("invalid type: "), text.rsplit_once(", expected ")) {
         (Some((place, _)), Some((_, expected))) => format!("{place}expected {expected}"),
         _ => text,
@@ -193,9 +200,10 @@ impl UserEntry {
                 (source, text.trim_end_matches(['\r', '\n']).to_owned())
             }
             (None, Some(variable), false) => {
-                // The error of `var` would quote a password that is not UTF-8.
-                let text = std::env::var(variable)
-                    .map_err(|_| format!("the variable {variable} is not set, or is not UTF-8"))?;
+                // The name is left out, because a shell may have replaced `$NAME` with the password.
+                let text = std::env::var(variable).map_err(
+                    |_| "the variable that passwordEnv names is not set, or is not UTF-8",
+                )?;
                 (format!("the variable {variable}"), text)
             }
             _ => {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use kvd_client::{Client, PermissionType};
 
-use super::current::{Current, can_log_in, is_passwordless};
+use super::current::{Current, can_log_in, has_certificate_login, is_passwordless};
 use super::file::Desired;
 use super::model::{Change, ROOT};
 use crate::commands::daily::is_shut_out;
@@ -39,7 +39,7 @@ impl Planner<'_> {
         let mut plan = Plan::default();
         self.grant(&mut plan.changes);
         self.revoke(&mut plan);
-        self.set_limits(&mut plan.changes);
+        self.set_limits(&mut plan);
         self.set_passwords(client, &mut plan).await?;
         match (self.desired.enabled, self.current.is_enabled) {
             (Some(true), false) => {
@@ -116,7 +116,8 @@ impl Planner<'_> {
         if self.will_be_administrator(ROOT) {
             if self.common_name.is_some_and(|name| {
                 (name == ROOT || self.is_caller(name)) && self.will_be_administrator(name)
-            }) {
+            }) && has_certificate_login(client).await
+            {
                 return Ok(());
             }
             for (name, user) in self.desired.users.iter().flatten() {
@@ -130,13 +131,19 @@ impl Planner<'_> {
             }
         }
         Err(Failure::invalid_input("`enabled: true` could lock you out").with_details(
-            "List the user root with the role root, and either give it a password or connect with its \
-             certificate. If root was created with --no-password, it cannot get a password: run \
-             `kvctl user delete root` first.\n",
+            "List the user root with the role root, and give it a password. If root was created with \
+             --no-password, run `kvctl user delete root` first. An administrator's --cert replaces the \
+             password only with kvd 0.6.0 or later, and --client-cert-auth on every client URL.\n",
         ))
     }
 
     fn grant(&self, changes: &mut Vec<Change>) {
+        // The role works without a record, but `user get --detail` requires one.
+        let uses_root =
+            self.desired.users.iter().flatten().any(|(_, user)| user.roles.contains(ROOT));
+        if uses_root && !self.current.roles.contains_key(ROOT) {
+            changes.push(Change::AddRole(ROOT.to_owned()));
+        }
         for (role, permissions) in self.desired.roles.iter().flatten() {
             let existing = self.current.roles.get(role);
             if existing.is_none() {
@@ -195,7 +202,7 @@ impl Planner<'_> {
         }
     }
 
-    fn set_limits(&self, changes: &mut Vec<Change>) {
+    fn set_limits(&self, Plan { changes, notes }: &mut Plan) {
         let Planner { desired, current, .. } = self;
         for (prefix, quota) in desired.quotas.iter().flatten() {
             if current.quotas.get(prefix) != Some(quota) {
@@ -206,6 +213,13 @@ impl Planner<'_> {
             current.quotas.keys().filter(|prefix| self.is_pruned(&desired.quotas, prefix));
         changes.extend(prefixes.cloned().map(Change::DeleteQuota));
         for (key, limit) in desired.limits.iter().flatten() {
+            let user = &limit.user;
+            let is_listed = desired.users.iter().any(|users| users.contains_key(user));
+            if !user.is_empty() && !is_listed && !current.users.contains_key(user) {
+                notes.push(format!(
+                    "warning: a rate limit names {user:?}, but there is no such user"
+                ));
+            }
             let previous = current.limits.get(key);
             if previous != Some(limit) {
                 changes
@@ -229,7 +243,12 @@ impl Planner<'_> {
         users.retain(|(name, _)| self.current.users.contains_key(*name));
         users.sort_by_key(|(name, _)| self.is_caller(name));
         for (name, user) in users {
-            let Some(password) = &user.password else { continue };
+            let Some(password) = &user.password else {
+                notes.push(format!(
+                    "user {name:?} already exists, and keeps any password that it has"
+                ));
+                continue;
+            };
             let is_blocked =
                 self.current.limits.get(&(name.clone(), String::new())).is_some_and(is_shut_out);
             let subject = format!("the password of user {name:?}");
