@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{programs, test_on_kvd_and_etcd};
 use tokio::sync::Mutex;
@@ -207,4 +208,30 @@ async fn a_member_of_the_last_release_can_apply_a_large_deletion() -> Result<()>
     source.delete("things/", DeleteOptions::new().prefix()).await?;
     write_later(&source).await?;
     catch_up(&source, &standby).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
+async fn a_standby_without_room_for_a_snapshot_asks_again_only_when_it_has_room() -> Result<()> {
+    let (source, client) = start_source(None, 0).await?;
+    for _ in 0..100 {
+        client.set("large", vec![1; 1 << 20]).await?;
+    }
+    let mut standby = prepare_standby(&source, 1)?;
+    let disk = Tmpfs::mount(&standby.members[0].data_dir(), 128)?;
+    standby.spawn(0)?;
+    wait::until("the reason", DEADLINE, || async {
+        let log = standby.members[0].log();
+        ensure!(log.contains("in reserve), but"), "{log}");
+        Ok(())
+    })
+    .await?;
+    // Several retries pass.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let metrics = kvd_tests::http::get(&source.members[0].client_address(), "/metrics")?.body;
+    let requests =
+        metrics.lines().find(|it| it.contains("started_total") && it.contains("\"Snapshot\""));
+    ensure!(requests.is_some_and(|line| line.ends_with(" 1")), "{requests:?}");
+    disk.resize(2048)?;
+    catch_up(&client, &standby).await
 }

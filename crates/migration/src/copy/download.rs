@@ -1,18 +1,24 @@
 //! Downloads a snapshot of the source cluster into the data directory, for as long as it is read.
 
+use std::time::Duration;
 use std::{fs, io};
 
+use kvd_base::amounts::size;
 use kvd_base::tasks;
 use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_client::Client;
 use kvd_state::error::{Error, Result};
 use tokio::io::AsyncWriteExt;
+use tokio::time::Instant;
 
 use crate::Migration;
 use crate::steps::{failed, source_error};
 
 /// The beginning of the files' names. A cutover may download one while the leader does.
 const PREFIX: &str = "followed.";
+/// A snapshot is expensive for the source cluster. If one did not fit, the next is requested once there is
+/// room for it, or after this time in case the source has shrunk.
+const OVERSIZED_PAUSE: Duration = Duration::from_secs(60);
 
 /// Removes the files of a process that was killed.
 pub(crate) fn clean(migration: &Migration) -> io::Result<()> {
@@ -25,21 +31,37 @@ pub(crate) fn clean(migration: &Migration) -> io::Result<()> {
     Ok(())
 }
 
+fn check_room(migration: &Migration, bytes: u64) -> Result<()> {
+    let Some(room) = migration.member.space.lacks_for_copy(bytes) else {
+        return Ok(());
+    };
+    let needed = room.needed_for_copy(bytes);
+    Err(failed(format!(
+        "the snapshot of the source cluster needs {} of disk space ({} for itself and {} in reserve), but \
+         {} has only {} free: free some space or enlarge the disk",
+        size(needed),
+        size(bytes),
+        size(needed - bytes),
+        room.path.display(),
+        size(room.free)
+    )))
+}
+
 /// Downloads the snapshot of a member, checks it, and passes it to `reader` on a thread that may block.
 pub(crate) async fn read<T: Send + 'static>(
     migration: &Migration,
     client: &Client,
     reader: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    let oversized = &migration.notes.oversized_snapshot;
+    let recent = oversized.lock().filter(|(_, at)| at.elapsed() < OVERSIZED_PAUSE);
+    if let Some((bytes, _)) = recent {
+        check_room(migration, bytes)?;
+    }
     let mut snapshot = client.snapshot().await.map_err(source_error)?;
     let bytes = snapshot.size();
-    if let Some(room) = migration.member.space.lacks_for_copy(bytes) {
-        let disk = room.path.display();
-        let free = room.free;
-        return Err(failed(format!(
-            "the snapshot of the source cluster needs {bytes} bytes, but {disk} has only {free} free"
-        )));
-    }
+    check_room(migration, bytes)
+        .inspect_err(|_| *oversized.lock() = Some((bytes, Instant::now())))?;
     let _copying = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the source cluster");
     let folder = migration.member.config.member_dir();

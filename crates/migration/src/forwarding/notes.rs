@@ -46,6 +46,8 @@ pub(crate) struct Notes {
     pub(crate) last_answer: tokio::sync::Mutex<(u64, ResponseHeader)>,
     /// The reason why this member, as the leader, cannot copy or guard. Empty while it can.
     pub(crate) obstacle: Mutex<String>,
+    /// The size of the last snapshot of the source cluster that did not fit on the disk, and when that was.
+    pub(crate) oversized_snapshot: Mutex<Option<(u64, Instant)>>,
     /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
     pub(crate) divergence: Mutex<String>,
     /// The source cluster's revision if it has grown since the cutover, or 0. It counts before the log has

@@ -118,6 +118,13 @@ pub struct Room {
     pub reserve: u64,
 }
 
+impl Room {
+    /// Returns the free space that a temporary copy of `bytes` requires, reserves included.
+    pub fn needed_for_copy(&self, bytes: u64) -> u64 {
+        self.reserve.saturating_mul(2).saturating_add(bytes)
+    }
+}
+
 impl Disk {
     /// Returns how many bytes to keep free for deletions and compactions on a disk of `total` bytes.
     fn reserve(&self, total: u64) -> u64 {
@@ -192,8 +199,7 @@ impl Space {
     /// there is room, or else the measured free space.
     pub fn lacks_for_copy(&self, bytes: u64) -> Option<Room> {
         let room = self.disks.first()?.room().ok()?;
-        let needed = room.reserve.saturating_mul(2).saturating_add(bytes);
-        (room.free < needed).then_some(room)
+        (room.free < room.needed_for_copy(bytes)).then_some(room)
     }
 
     /// Returns true if writing `bytes` more would leave the store's disk nearly full: below 1.25 times the
