@@ -3,6 +3,10 @@
 //! Every member audits with its own credentials and keys. The member whose turn it is also removes expired
 //! objects, whether uploads succeed or not, and repairs a broken backup with a new full one. If the cluster
 //! is quiet, it uploads an empty delta when a clone or a restored copy could take the history for abandoned.
+//!
+//! Clouds bill every page of a listing. So the audit of a long history lists only the deltas of the newest
+//! chain, and takes the older ones from the previous audit. All are listed every [`WHOLE_LISTING_AUDITS`]
+//! audits, and before a problem is reported or an object is removed.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +26,10 @@ const PERIOD_MIN: Duration = Duration::from_secs(2);
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 /// The period is at least this much for each segment, because a listing costs a request for 1,000 objects.
 const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
+/// Number of audits after which the older deltas are listed again.
+const WHOLE_LISTING_AUDITS: u32 = 120;
+/// With fewer old segments than this, one listing of everything takes the fewest requests.
+const OLD_SEGMENTS_MIN: usize = 3000;
 /// Time for which a destination may list an object late. It doubles with each repair that does not help.
 const LISTING_DELAY: Duration = Duration::from_secs(10);
 const DOUBLINGS_MAX: u32 = 8;
@@ -44,6 +52,12 @@ struct Monitor<'a> {
     /// The epoch of the last audit, and the time of the next one.
     epoch: Option<Epoch>,
     next: Instant,
+    /// The catalog of the last audit and the log index from which the next one lists the deltas, unless it
+    /// must list them all.
+    reusable: Option<(Catalog, u64)>,
+    /// Number of audits since the last one that listed everything.
+    partial_listings: u32,
+    has_cleanup_failed: bool,
     suspicion: Option<Suspicion>,
     /// The number of full backups in a row that have not repaired the backup.
     failed_repairs: u32,
@@ -87,6 +101,9 @@ impl<'a> Monitor<'a> {
             auditor: Auditor::new(&uploader.repository, history),
             epoch: None,
             next: Instant::now(),
+            reusable: None,
+            partial_listings: 0,
+            has_cleanup_failed: false,
             suspicion: None,
             failed_repairs: 0,
             newest: None,
@@ -112,11 +129,7 @@ impl<'a> Monitor<'a> {
         }
         // A newer head could be listed late each time.
         let head = self.suspicion.map_or(head(state), |suspicion| suspicion.head);
-        let catalog = Catalog::read(&self.uploader.repository, &state.history).await;
-        let mut audit = match &catalog {
-            Ok(catalog) => self.auditor.audit(catalog, head).await,
-            Err(error) => Err(error.clone()),
-        };
+        let (catalog, mut audit) = self.audit(head).await;
         // A full backup that is ahead of the deltas follows no gap, because the next delta passes it.
         if let Ok(Audit { ranges, .. }) = &mut audit
             && let Some(current) = ranges.iter().position(|it| it.last >= state.revision)
@@ -157,6 +170,54 @@ impl<'a> Monitor<'a> {
             tracing::warn!(%error, "expired backup objects cannot be removed; trying again");
             self.warned = Some(Instant::now());
         }
+    }
+
+    /// Lists the history, or only its newest chain, and audits it.
+    async fn audit(
+        &mut self,
+        head: Head,
+    ) -> (kvd_backup::Result<Catalog>, kvd_backup::Result<Audit>) {
+        let (catalog, audit) = if let Some((catalog, audit)) = self.audit_newest_chain(head).await {
+            self.partial_listings += 1;
+            (catalog, Ok(audit))
+        } else {
+            self.partial_listings = 0;
+            let catalog =
+                match Catalog::read(&self.uploader.repository, self.auditor.history()).await {
+                    Ok(catalog) => catalog,
+                    Err(error) => return (Err(error.clone()), Err(error)),
+                };
+            let audit = self.auditor.audit(&catalog, head).await;
+            (catalog, audit)
+        };
+        if let Ok(Audit { chain_start: Some(start), .. }) = audit {
+            // A delta that precedes the full backup may still be on its way.
+            let first = start.min(head.index);
+            let old_segments = catalog.segments().partition_point(|it| it.segment.index < first);
+            self.reusable = (old_segments >= OLD_SEGMENTS_MIN).then(|| (catalog.clone(), first));
+        }
+        (Ok(catalog), audit)
+    }
+
+    /// Returns `None` if everything must be listed. That is so after any error or problem, which the audit of
+    /// the whole listing then reports.
+    async fn audit_newest_chain(&mut self, head: Head) -> Option<(Catalog, Audit)> {
+        let (previous, first) = self.reusable.take()?;
+        if self.partial_listings + 1 >= WHOLE_LISTING_AUDITS
+            || self.uploader.backup.status.is_audit_due()
+        {
+            return None;
+        }
+        let history = self.auditor.history();
+        let catalog =
+            previous.read_from(&self.uploader.repository, history, first).await.ok()??;
+        let audit = self.auditor.audit(&catalog, head).await.ok()?;
+        (audit.chain_start >= Some(first)).then_some((catalog, audit))
+    }
+
+    fn list_everything_now(&mut self) {
+        self.reusable = None;
+        self.next = Instant::now();
     }
 
     /// Lists the parents of a forced cluster if that is due. In between, it only notices their deletion.
@@ -250,10 +311,17 @@ impl<'a> Monitor<'a> {
         retention: Retention,
         is_sound: bool,
     ) -> Result<()> {
-        let objects = self.auditor.clean_up(catalog, head, retention).await?;
-        if objects > 0 {
-            tracing::info!(objects, "removed expired objects from the backup");
-            self.next = Instant::now();
+        if self.partial_listings == 0 {
+            let result = self.auditor.clean_up(catalog, head, retention).await;
+            self.has_cleanup_failed = result.is_err();
+            if let objects @ 1.. = result? {
+                tracing::info!(objects, "removed expired objects from the backup");
+                self.list_everything_now();
+            }
+        } else if !self.has_cleanup_failed
+            && self.auditor.has_expired(catalog, head, retention).await?
+        {
+            self.list_everything_now();
         }
         if is_sound { self.expire_ancestors(catalog, retention).await } else { Ok(()) }
     }

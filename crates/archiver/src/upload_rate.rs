@@ -86,6 +86,14 @@ impl Objects for ThrottledStore {
         self.until_stopped(self.objects.list(folder))
     }
 
+    fn list_after<'a>(
+        &'a self,
+        folder: &'a str,
+        start: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        self.until_stopped(self.objects.list_after(folder, start))
+    }
+
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
         self.until_stopped(self.objects.folders())
     }

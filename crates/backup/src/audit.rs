@@ -46,6 +46,8 @@ pub struct Audit {
     /// True if a restore could take another cluster's segments for the continuation of the head. A delta
     /// repairs that, even an empty one.
     pub needs_delta: bool,
+    /// The log index of the full backup from which the head is restored, or `None` if there is a problem.
+    pub chain_start: Option<u64>,
 }
 
 /// A member's view of its history.
@@ -125,6 +127,7 @@ impl Auditor {
             }
             match self.probe(&plan.segments).await {
                 Ok(is_current) => {
+                    audit.chain_start = plan.segments.first().map(|full| full.segment.index);
                     let current = planner.with_keys(&self.repository.keys().first_only());
                     audit.needs_old_key = !is_current || current.plan_through(head.index).is_none();
                     return Ok(audit);
@@ -261,6 +264,19 @@ impl Auditor {
             segments.drain(..=at);
         }
         Ok(damaged)
+    }
+
+    /// Returns true if a cleanup has objects to remove.
+    ///
+    /// Fails with [`Error::Store`].
+    pub async fn has_expired(
+        &mut self,
+        catalog: &Catalog,
+        head: Head,
+        retention: Retention,
+    ) -> Result<bool> {
+        let locked = self.legacy_keys.locked(catalog).await?;
+        Ok(!retention.expired(catalog, head.id, self.repository.keys(), &locked).names.is_empty())
     }
 
     /// Removes the expired objects. Returns their number. A full backup is read before it replaces an older

@@ -11,6 +11,8 @@ use crate::stored::StoredSegment;
 
 /// The folder of a history with its notices of expiry. See `ancestors`.
 pub(crate) const NOTICES: &str = "expires";
+/// The folder of a history with its [marks](DamageMark).
+const MARKS: &str = "damaged";
 
 /// A note in the destination that a segment is lost or damaged: an empty object `damaged/INDEX-ID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,11 +31,11 @@ impl DamageMark {
 
     /// The name of its object.
     pub fn name(&self) -> String {
-        format!("damaged/{:016}-{:016x}", self.index, self.id)
+        format!("{MARKS}/{:016}-{:016x}", self.index, self.id)
     }
 
     fn parse(name: &str) -> Option<DamageMark> {
-        let (index, id) = name.strip_prefix("damaged/")?.split_once('-')?;
+        let (index, id) = name.strip_prefix(MARKS)?.strip_prefix('/')?.split_once('-')?;
         Some(DamageMark { index: index.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? })
     }
 }
@@ -56,6 +58,46 @@ impl Catalog {
     /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn read(repository: &Repository, history: &str) -> Result<Catalog> {
         Ok(Catalog::of(history, repository.objects.list(history).await?))
+    }
+
+    /// Lists the history again, except for the deltas before the log index `first`, which are taken from this
+    /// catalog. Returns `None` if those have probably changed: a full backup is gone or a mark is new.
+    ///
+    /// Fails with [`Error::Store`](crate::Error::Store).
+    pub async fn read_from(
+        &self,
+        repository: &Repository,
+        history: &str,
+        first: u64,
+    ) -> Result<Option<Catalog>> {
+        let mut listing = Vec::new();
+        for folder in [MARKS, NOTICES, Kind::Full.folder()] {
+            listing.extend(repository.objects.list(&format!("{history}/{folder}")).await?);
+        }
+        let deltas = format!("{history}/{}", Kind::Delta.folder());
+        listing.extend(
+            repository.objects.list_after(&deltas, &format!("{deltas}/{first:016}")).await?,
+        );
+        let mut catalog = Catalog::of(history, listing);
+        let has_lost_full = (self.segments.iter())
+            .filter(|stored| stored.segment.kind == Kind::Full)
+            .any(|full| !catalog.segments.iter().any(|it| it.segment == full.segment));
+        if has_lost_full || catalog.marks != self.marks {
+            return Ok(None);
+        }
+        let is_old =
+            |it: &StoredSegment| it.segment.kind == Kind::Delta && it.segment.index < first;
+        // A destination that cannot skip objects has listed the old deltas too.
+        if !catalog.segments.iter().any(|it| is_old(it)) {
+            catalog.segments.extend(self.segments.iter().filter(|it| is_old(it)).cloned());
+            catalog.sort();
+        }
+        Ok(Some(catalog))
+    }
+
+    fn sort(&mut self) {
+        self.segments
+            .sort_by_key(|stored| (stored.segment.index, stored.written, stored.segment.id));
     }
 
     /// Sorts the objects of a listing. Ignores those that kvd has not written.
@@ -97,9 +139,7 @@ impl Catalog {
             stored.chunks.sort_unstable();
             catalog.segments.push(Arc::new(stored));
         }
-        catalog
-            .segments
-            .sort_by_key(|stored| (stored.segment.index, stored.written, stored.segment.id));
+        catalog.sort();
         catalog
     }
 

@@ -122,6 +122,25 @@ impl Cloud {
             .to_owned()
     }
 
+    async fn list_from(&self, folder: &str, start: Option<&str>) -> Result<Vec<ListedObject>> {
+        let client = self.client()?;
+        let prefix = self.path(folder);
+        let listing = match start {
+            Some(start) => client.list_with_offset(Some(&prefix), &self.path(start)),
+            None => client.list(Some(&prefix)),
+        };
+        let request = Request::list(folder);
+        let listing =
+            listing.inspect_ok(|_| request.progress.advance()).map_ok(|object| ListedObject {
+                name: self.name(&object.location),
+                size: object.size,
+                written: object.last_modified.timestamp(),
+            });
+        let mut objects: Vec<_> = self.send(&request, listing.try_collect()).await?;
+        objects.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(objects)
+    }
+
     /// Waits for the answer to a request. A failure drops the client, because stores refuse old credentials
     /// with many different codes.
     async fn send<T>(
@@ -167,21 +186,15 @@ impl Objects for Cloud {
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        async move {
-            let client = self.client()?;
-            let prefix = self.path(folder);
-            let listing = client.list(Some(&prefix)).map_ok(|object| ListedObject {
-                name: self.name(&object.location),
-                size: object.size,
-                written: object.last_modified.timestamp(),
-            });
-            let request = Request::list(folder);
-            let listing = listing.inspect_ok(|_| request.progress.advance());
-            let mut objects: Vec<_> = self.send(&request, listing.try_collect()).await?;
-            objects.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(objects)
-        }
-        .boxed()
+        self.list_from(folder, None).boxed()
+    }
+
+    fn list_after<'a>(
+        &'a self,
+        folder: &'a str,
+        start: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        self.list_from(folder, Some(start)).boxed()
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {

@@ -37,6 +37,15 @@ pub trait Objects: Send + Sync + Debug {
     /// Lists the objects below a folder, at any depth. A missing folder has none.
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>>;
 
+    /// Like [`Self::list`], but may omit the objects whose names do not sort after `_start`.
+    fn list_after<'a>(
+        &'a self,
+        folder: &'a str,
+        _start: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        self.list(folder)
+    }
+
     /// Lists the names of the folders at the top.
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>>;
 

@@ -223,3 +223,39 @@ async fn a_bucket_with_object_lock_gets_checksums() -> Result<()> {
     ensure!(newest_value(&cluster, &bucket)? == "1");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_deltas_are_listed_rarely_but_a_lost_new_one_is_found() -> Result<()> {
+    const OLD: usize = 3000;
+    let bucket = Bucket::start().await?;
+    let cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
+    let member = &cluster.members[0];
+    put_random(member, 100_000).await?;
+    wait_fresh(member).await?;
+    let names = bucket.names();
+    let (history, _) = names.iter().find_map(|it| it.split_once("/full/")).context("a backup")?;
+    for id in 1..=OLD {
+        bucket.add(format!("{history}/part/{:016}-1-1-1-{:x}-{id:x}.000000.last", 1, id - 1));
+    }
+    // Each new full backup is audited at once.
+    let mut long_listings = Vec::new();
+    for _ in 0..3 {
+        member.put("a", "1").await?;
+        wait_fresh(member).await?;
+        kvctl(member, &["backup", "now"])?;
+        long_listings.push(bucket.listings().iter().filter(|objects| **objects >= OLD).count());
+    }
+    ensure!(long_listings[0] > 0 && long_listings[0] == long_listings[2], "{long_listings:?}");
+    bucket.set(Behavior::RefusesAbove(50_000));
+    let lost = member.put("a", "2").await?;
+    wait_fresh(member).await?;
+    member.put("a", "3").await?;
+    wait_fresh(member).await?;
+    let lost = format!("-{lost:016}-{:016}-", lost - 1);
+    bucket.change(|objects| objects.retain(|name, _| !name.contains(&lost)));
+    wait::until("the finding", DEADLINE, || async {
+        ensure!(member.metric("kvd_backup_restorable")? == 0.0);
+        Ok(())
+    })
+    .await
+}

@@ -58,6 +58,8 @@ struct Content {
     objects: BTreeMap<String, Bytes>,
     written: BTreeMap<String, SystemTime>,
     behavior: Behavior,
+    /// The number of objects in each listing so far.
+    listings: Vec<usize>,
     /// The time by which the clock of the bucket is ahead.
     ahead: Duration,
     /// Requests wait while this is locked for writing.
@@ -75,6 +77,7 @@ impl Bucket {
         let mut bucket = Bucket {
             port: Port::reserve()?,
             content: Arc::new(Mutex::new(Content {
+                listings: Vec::new(),
                 objects: BTreeMap::new(),
                 written: BTreeMap::new(),
                 behavior: Behavior::Works,
@@ -134,6 +137,18 @@ impl Bucket {
         for (name, value) in self.variables() {
             member.set_variable(name, value);
         }
+    }
+
+    /// Adds an object without a request.
+    pub fn add(&self, name: String) {
+        let mut content = self.content.lock();
+        content.written.insert(name.clone(), SystemTime::now());
+        content.objects.insert(name, "x".into());
+    }
+
+    /// Returns the number of objects in each listing so far.
+    pub fn listings(&self) -> Vec<usize> {
+        self.content.lock().listings.clone()
     }
 
     pub fn set(&self, behavior: Behavior) {
@@ -215,7 +230,11 @@ async fn answer(
             content.objects.insert(key, body);
             reply(200, String::new())
         }
-        Method::GET if key.is_empty() => reply(200, list(content, query)),
+        Method::GET if key.is_empty() => {
+            let xml = list(content, query);
+            content.listings.push(xml.matches("<Key>").count());
+            reply(200, xml)
+        }
         Method::GET => match content.objects.get(&key) {
             Some(object) => with_dates(Response::new(Full::new(object.clone()))),
             None => reply(404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
@@ -270,6 +289,7 @@ fn list(content: &Content, query: &str) -> String {
         value.unwrap_or_default().replace("%2F", "/")
     };
     let prefix = field("prefix");
+    let start = field("start-after");
     let delimiter = field("delimiter");
     let mut xml = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
     let mut folder = String::new();
@@ -279,7 +299,7 @@ fn list(content: &Content, query: &str) -> String {
     };
     let listed = content.objects.iter().filter(|(key, _)| {
         let age = content.now().duration_since(content.written[*key]);
-        key.starts_with(&prefix) && !age.is_ok_and(|age| age < late)
+        key.starts_with(&prefix) && **key > start && !age.is_ok_and(|age| age < late)
     });
     for (key, object) in listed {
         let rest = &key[prefix.len()..];
