@@ -19,6 +19,8 @@ use crate::{commands, print};
 pub fn run() -> ExitCode {
     // Every file that a command writes, temporary ones too, has keys, values or hashes of passwords.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    // A store keeps all its segments open.
+    let open_files_limit = kvd_os::raise_open_files_limit();
     if let Some(code) = kvd_completion::answer_if_asked("kvutl", |_| Cli::command()) {
         return code;
     }
@@ -54,6 +56,13 @@ pub fn run() -> ExitCode {
         Err(failure) if failure.is_broken_pipe() => ExitCode::from(failure::SUCCESS),
         Err(failure) => {
             let _ = writeln!(io::stderr(), "Error: {failure}");
+            // Some errors keep only the text of the system's error.
+            if failure.to_string().contains(&rustix::io::Errno::MFILE.to_string()) {
+                let _ = writeln!(
+                    io::stderr(),
+                    "The file descriptor limit of {open_files_limit} is too low: raise it with `ulimit -n`."
+                );
+            }
             ExitCode::from(failure.code)
         }
     }

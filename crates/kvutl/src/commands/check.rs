@@ -3,13 +3,15 @@
 //!
 //! It checks in this order: the identity; the vote files; each frame and record of the log; the checksums
 //! and the digests of the store; whether log and store belong together; the hash of the history.
-//! It changes nothing.
+//! It changes nothing. An error of the machine, such as a lack of permissions or file descriptors, says
+//! nothing about the data, and ends the check without a verdict.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use kvd_mvcc::backend::is_damage;
 use kvd_raft::wal::{self, Inspection};
 use kvd_state::datadir::identity::{self, Identity};
 use kvd_state::datadir::{damage, log_location, spare};
@@ -27,6 +29,7 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let own_wal = data_dir.join("member").join("wal");
     let wal_dir = wal_dir.unwrap_or(&own_wal);
     let member_dir = data_dir.join("member");
+    ensure_accessible(&member_dir)?;
     for (path, _) in spare::damaged_files(&member_dir) {
         let problem = format!(
             "{} differs from its spare copy, a duplicate kept for repairs; the member restores the file \
@@ -87,6 +90,37 @@ fn in_use(dir: &Path) -> Failure {
     ))
 }
 
+fn inconclusive(error: &dyn std::fmt::Display) -> Failure {
+    Failure::new(format!(
+        "the check could not be completed, which does not mean that the data is bad: {error}"
+    ))
+}
+
+/// Fails if the machine denies access to a small file whose reader would take that for damage.
+fn ensure_accessible(member_dir: &Path) -> Outcome {
+    for name in ["identity", "origin", "spare", "damaged"] {
+        let path = member_dir.join(name);
+        if let Err(error) = File::open(&path)
+            && is_of_machine(&error)
+        {
+            return Err(inconclusive(&format!("{}: {error}", path.display())));
+        }
+    }
+    Ok(())
+}
+
+/// Returns false if a file is missing, malformed or unreadable on its disk.
+fn is_of_machine(error: &io::Error) -> bool {
+    use io::ErrorKind::{IsADirectory, NotADirectory};
+    !is_damage(error, true) && !matches!(error.kind(), IsADirectory | NotADirectory)
+}
+
+/// Returns true if an error of the store says nothing about its data.
+fn is_inconclusive(error: &kvd_mvcc::Error) -> bool {
+    use kvd_mvcc::Error::{Engine, Io, NoRoom, ReadOnly};
+    matches!(error, Engine { .. } | Io { .. } | NoRoom { .. } | ReadOnly { .. })
+}
+
 /// Prints one line for each check, and counts the problems.
 struct Report<'a> {
     out: &'a mut dyn Write,
@@ -128,6 +162,9 @@ fn check_log(
     let log = match read {
         Ok(log) => log,
         Err(wal::Error::Locked { .. }) => return Err(in_use(dir)),
+        Err(ref error @ wal::Error::Io { ref source, .. }) if is_of_machine(source) => {
+            return Err(inconclusive(error));
+        }
         Err(error) => return report.wrong("log", &error).map(|()| None),
     };
     for finding in &log.damaged_votes {
@@ -197,6 +234,9 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
     let inspection = match quietly(|| kvd_mvcc::inspect(dir))? {
         Err(kvd_mvcc::Error::Locked { .. }) => return Err(in_use(data_dir)),
         Ok(inspection) => inspection,
+        Err(error) if is_inconclusive(&error) => {
+            return Err(inconclusive(&located(&error.to_string())));
+        }
         Err(error) => return report.wrong("store", &located(&error.to_string())),
     };
     for problem in &inspection.problems {
@@ -234,6 +274,7 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
             ),
         ),
         Err(kvd_mvcc::Error::Locked { .. }) => Err(in_use(data_dir)),
+        Err(error) if is_inconclusive(&error) => Err(inconclusive(&error)),
         Err(error) => report.wrong("hash", &error),
     }
 }

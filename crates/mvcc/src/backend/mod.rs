@@ -199,7 +199,7 @@ pub(crate) fn key_after(key: &[u8]) -> Vec<u8> {
 
 /// Returns true if an engine's error means that its files are damaged. `EIO` counts only for a read, because
 /// a failed write says nothing about the stored data.
-pub(crate) fn is_damage(error: &io::Error, is_read: bool) -> bool {
+pub fn is_damage(error: &io::Error, is_read: bool) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
     // sled keeps only the text of the OS error. 5 is `EIO`.
     let is_unreadable = is_read && error.to_string().contains("(os error 5)");

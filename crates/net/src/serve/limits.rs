@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 
@@ -41,10 +40,7 @@ pub type Connections = Arc<Semaphore>;
 ///
 /// Fails if the limit leaves nothing for connections.
 pub fn connections() -> Result<Connections, TooLow> {
-    let limit = getrlimit(Resource::Nofile);
-    let highest = Rlimit { current: kvd_os::open_files_max(), ..limit };
-    let raised = setrlimit(Resource::Nofile, highest).is_ok();
-    let limit = if raised { highest.current } else { limit.current }.unwrap_or(u64::MAX);
+    let limit = kvd_os::raise_open_files_limit();
     let left = limit.checked_sub(RESERVED).filter(|left| *left > 0).ok_or(TooLow { limit })?;
     let permits = usize::try_from(left - (left / 8).min(SEGMENTS))
         .unwrap_or(usize::MAX)

@@ -205,3 +205,21 @@ async fn check_says_that_a_running_member_uses_its_directory() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_raises_its_descriptor_limit_and_never_takes_a_low_one_for_damage() -> Result<()> {
+    let mut cluster = Cluster::start(1, &[]).await?;
+    let member = &mut cluster.members[0];
+    member.put("a", "1").await?;
+    member.terminate(DEADLINE).await?;
+    let check = format!("kvutl check {}", member.data_dir().display());
+    let mut failures = 0;
+    for limit in 5..16 {
+        run(&format!("ulimit -Sn {limit} && {check}"))?;
+        let output = run(&format!("(ulimit -n {limit} && {check}) 2>&1 || true"))?;
+        ensure!(!output.contains("DAMAGED"), "{output}");
+        failures += usize::from(output.contains("raise it with `ulimit -n`"));
+    }
+    ensure!(failures > 0, "no limit was too low");
+    Ok(())
+}
