@@ -19,8 +19,11 @@ const FEW_EVENTS: usize = 8;
 /// The events collected for several watchers, before they are queued for the clients.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
-    /// The watchers with their events, by serial number.
-    parts: HashMap<u64, (Arc<Watcher>, Part)>,
+    /// The watchers with their events.
+    parts: Vec<(Arc<Watcher>, Part)>,
+    /// The position in `parts` by the watcher's serial number.
+    positions: HashMap<u64, usize>,
+    last_position: usize,
     /// The memory that further events may take, or `None` if there is no limit.
     bytes_left: Option<usize>,
     /// The budget that counts the events' memory, if they are past events.
@@ -34,7 +37,7 @@ enum Part {
 }
 
 impl Batch {
-    /// Creates a batch for a single large revision, with a memory limit of `bytes`. A watcher whose events do
+    /// Creates a batch for a single revision, with a memory limit of `bytes`. A watcher whose events do
     /// not fit reads them from the store instead.
     pub(crate) fn within(bytes: usize) -> Batch {
         Batch { bytes_left: Some(bytes), ..Batch::default() }
@@ -57,6 +60,19 @@ impl Batch {
         }
     }
 
+    /// Returns the position of `watcher` in `parts`, and adds it if it is new.
+    fn position_of(&mut self, watcher: &Arc<Watcher>) -> usize {
+        // Neighbouring records mostly have the same watchers in the same order, which saves the lookup.
+        let next = self.last_position + 1;
+        if self.parts.get(next).is_some_and(|(other, _)| Arc::ptr_eq(other, watcher)) {
+            return next;
+        }
+        *self.positions.entry(watcher.serial).or_insert_with(|| {
+            self.parts.push((Arc::clone(watcher), Part::InMemory(Vec::new())));
+            self.parts.len() - 1
+        })
+    }
+
     /// Adds one record for one watcher. `shared` caches the record's event, so that all watchers share it.
     fn add_for(
         &mut self,
@@ -65,10 +81,8 @@ impl Batch {
         kv: &Bytes,
         shared: &mut Option<Arc<Event>>,
     ) {
-        let (_, part) = self
-            .parts
-            .entry(watcher.serial)
-            .or_insert_with(|| (Arc::clone(watcher), Part::InMemory(Vec::new())));
+        self.last_position = self.position_of(watcher);
+        let (_, part) = &mut self.parts[self.last_position];
         if let Part::InMemory(events) = part
             && self.bytes_left == Some(0)
             && events.len() >= FEW_EVENTS
@@ -100,7 +114,7 @@ impl Batch {
         self,
         revision: i64,
     ) -> impl Iterator<Item = (Arc<Watcher>, Delivery, usize)> {
-        self.parts.into_values().map(move |(watcher, part)| {
+        self.parts.into_iter().map(move |(watcher, part)| {
             let id = watcher.id;
             match part {
                 Part::Stored(events) => (watcher, Delivery::Stored { id, events }, 0),

@@ -214,7 +214,7 @@ impl Hub {
         records: &[(RevKey, Bytes)],
         wakes: &mut ParcelBatch<Waker>,
     ) {
-        let mut batch = Batch::default();
+        let mut batch = Batch::within(self.budget.for_revision());
         if let Some(staged) = staged {
             batch = staged.batch;
             for watcher in staged.latecomers {
