@@ -110,3 +110,22 @@ fn records_before_a_copied_gap_are_removed_even_after_a_restart() {
         assert_eq!(records(&store), newest, "restarts: {restarts}");
     }
 }
+
+#[test]
+fn a_copied_deletion_of_a_deleted_key_stays_until_the_next_compaction() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (store, mut writer) = open(&dir);
+    writer.txn().put("k".into(), "v".into(), 0).expect("puts");
+    writer.txn().delete_keys(["k"]);
+    let deletion = [(Revision::new(9, 0).tombstone_key(), crate::read::encode_tombstone(b"k"))];
+    writer
+        .copy_gap(&deletion.clone().map(|(key, pair)| copied_record(key, pair)), 9)
+        .expect("copies");
+    writer.commit(Position::default());
+    store.wait_compacted(9);
+    assert_eq!(records(&store), deletion);
+    writer.copy_compaction(10).expect("compacts");
+    writer.commit(Position::default());
+    store.wait_compacted(10);
+    assert_eq!(records(&store), []);
+}

@@ -65,10 +65,16 @@ impl IndexContent {
         self.current = revision.main;
     }
 
-    /// Removes and returns the obsolete records up to revision `at` that belong to no key's history.
+    /// Removes and returns the obsolete records up to revision `at` that belong to no key's history. A
+    /// tombstone at `at` stays like any other, because a watch from that revision must show it.
     pub(super) fn take_orphans(&mut self, at: i64) -> Vec<RecordId> {
         let mut due = std::mem::take(&mut self.orphans);
-        self.orphans = due.extract_if(.., |it| it.revision().main > at).collect();
+        self.orphans = due
+            .extract_if(.., |it| {
+                let main = it.revision().main;
+                main > at || main == at && it.key().is_tombstone()
+            })
+            .collect();
         due
     }
 
