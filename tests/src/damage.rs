@@ -152,5 +152,5 @@ pub fn forge(store: &Path, change: impl FnOnce(&mut [u8]) -> Result<()>) -> Resu
     for (key, pair) in records {
         builder.record(key, &pair)?;
     }
-    Ok(builder.finish(content.tables(), content.position().clone())?)
+    Ok(builder.finish(&Vec::from_iter(content.tables().entries()), content.position().clone())?)
 }

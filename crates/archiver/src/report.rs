@@ -68,8 +68,8 @@ impl Backup {
         }
         // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
         let lacking = self.status.lacking_since().map_or(0, seconds_since);
-        let times = store.times_after(state.revision);
-        lacking.max(times.first().map_or(0, |(_, written)| unix_seconds().saturating_sub(*written)))
+        let first = store.times_after(state.revision).next();
+        lacking.max(first.map_or(0, |(_, written)| unix_seconds().saturating_sub(written)))
     }
 
     /// Returns the age in seconds of the oldest change that may be missing in a restore.

@@ -93,7 +93,7 @@ impl Sink {
 pub(crate) struct FullBackup {
     content: Content,
     hash: HashKv,
-    times: Vec<(i64, i64)>,
+    times: Box<dyn Iterator<Item = (i64, i64)> + Send + Sync>,
     pub(crate) segment: Segment,
 }
 
@@ -128,16 +128,18 @@ impl FullBackup {
         key: KeyId,
     ) -> Result<FullBackup> {
         // The store forgets exact times as soon as a delta has them, and hashing takes long.
-        let mut times = store.times_after(0);
+        let earlier = store.times_after(0);
         let (content, hash) = hashed_content(store)?;
-        times.extend(store.times_after(times.last().map_or(0, |(revision, _)| *revision)));
-        times.retain(|(revision, _)| *revision <= content.revision());
+        let later = store.times_after(earlier.clone().last().map_or(0, |(revision, _)| revision));
+        let last = content.revision();
+        let times =
+            Box::new(earlier.chain(later).take_while(move |(revision, _)| *revision <= last));
         let segment = Segment {
             kind: Kind::Full,
             index: content.position().index,
             revision: content.revision(),
             since: hash.compact_revision.max(0),
-            seconds: last_time(&times, before),
+            seconds: last_time(times.clone().last(), before),
             parent,
             id: 0,
         };
@@ -151,7 +153,7 @@ impl FullBackup {
         let mut writer = sink.writer(self.segment, file);
         records(&mut self.content, &mut writer, sink)?;
         all_tables(&self.content, &mut writer, sink)?;
-        times(&self.times, &mut writer, sink)?;
+        times(&mut self.times, &mut writer, sink)?;
         let hash = Hash {
             revision: self.hash.revision,
             compacted: self.hash.compact_revision,
@@ -176,7 +178,7 @@ pub(crate) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
         index: changes.content.position().index,
         revision: changes.content.revision(),
         since: before.revision,
-        seconds: last_time(&changes.times, before),
+        seconds: last_time(changes.times.last().copied(), before),
         parent: before.link,
         id: 0,
     };
@@ -198,16 +200,16 @@ pub(crate) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
             }
         }
     }
-    times(&changes.times, &mut writer, sink)?;
+    times(changes.times.iter().copied(), &mut writer, sink)?;
     drop(changes.content);
     Ok((segment, sink.runtime.block_on(writer.finish())?))
 }
 
 /// Returns the time of the newest revision, as its member's clock had it. The latest of all times would let
 /// one clock that was ahead spoil the later ones.
-fn last_time(times: &[(i64, i64)], before: &BackupState) -> i64 {
-    match times.last() {
-        Some((revision, seconds)) if *revision > before.revision => *seconds,
+fn last_time(newest: Option<(i64, i64)>, before: &BackupState) -> i64 {
+    match newest {
+        Some((revision, seconds)) if revision > before.revision => seconds,
         _ if before.seconds > 0 => before.seconds,
         _ => unix_seconds(),
     }
@@ -234,21 +236,19 @@ fn all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) -> Res
     let index = content.position().index;
     let revision = content.revision();
     sink.add(writer, &Entry::AllTables { index, revision })?;
-    for (table, key, value) in content.tables() {
-        let entry = Entry::Edit {
-            index,
-            revision,
-            table: *table as u8,
-            key: key.clone(),
-            value: Some(value.clone()),
-        };
+    for (table, key, value) in content.tables().entries() {
+        let entry = Entry::Edit { index, revision, table: table as u8, key, value: Some(value) };
         sink.add(writer, &entry)?;
     }
     Ok(())
 }
 
-fn times(times: &[(i64, i64)], writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
-    for &(revision, seconds) in times {
+fn times(
+    times: impl Iterator<Item = (i64, i64)>,
+    writer: &mut SegmentWriter,
+    sink: &Sink,
+) -> Result<()> {
+    for (revision, seconds) in times {
         sink.add(writer, &Entry::Time { revision, seconds })?;
     }
     Ok(())

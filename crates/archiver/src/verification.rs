@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use kvd_api::health::VERIFICATION_EXCEEDS_MEMORY;
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
+use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment};
 use kvd_base::clock::unix_seconds;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::blocking;
-use kvd_mvcc::{HashKv, Store, Table};
+use kvd_mvcc::{HashKv, Store, Table, Tables};
 use kvd_state::backup::point::Point;
 use kvd_state::datadir::directories::remove;
 use kvd_state::error::{Error, Result};
@@ -67,12 +67,11 @@ struct Checkpoint {
 impl Checkpoint {
     fn take(store: &Store) -> Result<Checkpoint> {
         let (content, hash) = upload::hashed_content(store)?;
-        let entries = content.tables().iter().cloned();
         Ok(Checkpoint {
             index: content.position().index,
             revision: content.revision(),
             hash,
-            tables: entries.map(|(table, key, value)| ((table as u8, key), value)).collect(),
+            tables: content.tables().clone(),
         })
     }
 }
@@ -295,9 +294,10 @@ fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
         )));
     }
     for table in TABLES {
-        let [restored, own] = [&point.replay.tables, &checkpoint.tables]
-            .map(|tables| tables.iter().filter(move |((number, _), _)| *number == table as u8));
-        if !restored.eq(own) {
+        let restored = (point.replay.tables.iter())
+            .filter(|((number, _), _)| *number == table as u8)
+            .map(|((_, key), value)| (key.clone(), value.clone()));
+        if !restored.eq(checkpoint.tables.rows(table)) {
             return Err(differs(format!("the table {table:?} has different entries")));
         }
     }

@@ -221,8 +221,8 @@ fn checksum(
     Ok(Some(checksum))
 }
 
-/// Marks the obsolete records in `garbage` as deleted, and the compaction at `revision` as finished. Returns
-/// the number of records, or `None` if the compaction was interrupted.
+/// Marks the obsolete records in `garbage` as deleted, removes their times, and marks the compaction at
+/// `revision` as finished. Returns the number of records, or `None` if the compaction was interrupted.
 fn remove(
     parts: &StoreParts,
     mut garbage: Garbage,
@@ -236,11 +236,17 @@ fn remove(
         let started = Instant::now();
         let deletes: Vec<RevKey> = garbage.by_ref().take(limit).collect();
         removed += deletes.len();
-        let tables = Vec::from_iter(garbage.is_empty().then(|| finish(parts, revision)));
+        let mut tables = Vec::new();
+        for key in parts.obsolete_times(revision).take(limit) {
+            parts.ledger.remove(Table::Meta, &key);
+            tables.push(TableChange { table: Table::Meta, key, value: None });
+        }
+        let is_last = garbage.is_empty() && tables.len() < limit;
+        tables.extend(is_last.then(|| finish(parts, revision)));
         parts.records.append(CompactionChanges { deletes, tables });
         drop(in_batch);
         report(parts, CompactionStep::Batch(started.elapsed()));
-        if garbage.is_empty() {
+        if is_last {
             return Some(removed);
         }
         if pacer.pause(parts.options.compaction_sleep) {
@@ -307,7 +313,7 @@ fn set_meta_revision(parts: &StoreParts, name: &'static [u8], revision: Option<i
         return;
     }
     match &value {
-        Some(value) => parts.ledger.set(Table::Meta, key.clone(), value.clone()),
+        Some(value) => parts.ledger.set(Table::Meta, &key, value),
         None => parts.ledger.remove(Table::Meta, &key),
     }
     let table = Table::Meta;
@@ -322,7 +328,7 @@ fn set_meta_revision(parts: &StoreParts, name: &'static [u8], revision: Option<i
 fn finish(parts: &StoreParts, revision: i64) -> TableChange {
     let key = Bytes::from_static(FINISHED);
     let value = encode_revision(revision);
-    parts.ledger.set(Table::Meta, key.clone(), value.clone());
+    parts.ledger.set(Table::Meta, &key, &value);
     TableChange { table: Table::Meta, key, value: Some(value) }
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod key_tree;
 mod loader;
 mod meters;
 pub(crate) mod restore;
+mod run;
 pub(crate) mod usage;
 mod walk;
 

@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::backend::schema::Table;
 use crate::error::Result;
 use crate::revision::{RevKey, Revision};
-use crate::storage::ledger::Entries;
+use crate::storage::tables::Tables;
 
 /// Key in [`Table::Meta`] whose value is the revision of the last requested compaction.
 pub(crate) const SCHEDULED: &[u8] = b"scheduledCompactRev";
@@ -46,9 +46,8 @@ pub(crate) fn decode_revision(value: Option<Bytes>) -> Result<Option<i64>> {
 
 /// Looks up the `Meta` table entry `name` ([`SCHEDULED`] or [`FINISHED`]), and decodes it as a compaction's
 /// revision. Returns `None` if there is no such entry.
-pub(crate) fn stored_revision(tables: &Entries, name: &[u8]) -> Result<Option<i64>> {
-    let entry = tables.iter().find(|(table, key, _)| *table == Table::Meta && key == name);
-    decode_revision(entry.map(|(_, _, value)| value.clone()))
+pub(crate) fn stored_revision(tables: &Tables, name: &[u8]) -> Result<Option<i64>> {
+    decode_revision(tables.get(Table::Meta, name))
 }
 
 /// The compactions that are waiting for the compaction thread. Callers can block until one has finished.

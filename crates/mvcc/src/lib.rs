@@ -81,7 +81,7 @@ pub use integrity::hash_kv::HashKv;
 pub use integrity::inspect::{Inspection, Recheck, inspect};
 pub use integrity::local_digest::Summary;
 pub use integrity::logical_digest::LogicalDigest;
-pub use lease::{Expiry, Lease, LeaseChange, Lessor};
+pub use lease::{DenseMap, Expiry, Lease, LeaseChange, Lessor};
 pub use listing::{ListOptions, Listing, LongRange, RangeSize, Weight};
 pub use open::open;
 pub use options::{
@@ -98,7 +98,8 @@ pub use storage::page_cache::Pause;
 pub use storage::records::Prepared;
 pub use storage::rewrite::Defragmented;
 pub use storage::segments::{SEGMENT_BYTES_MAX, rebuild, search_records};
-pub use store::Store;
+pub use storage::tables::{Rows, Tables};
+pub use store::{MemoryUse, Store};
 pub use transfer::build::Builder;
 pub use transfer::content::Content;
 pub use transfer::copied::copied_record;

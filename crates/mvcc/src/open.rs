@@ -39,7 +39,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         records,
         ledger: Ledger::default(),
         queue,
-        edits: Edits::new(options.is_backed_up),
+        edits: Edits::new(&options),
         hashes: CompactionHashes::default(),
         recent_digests: RecentDigests::default(),
         keep_gate: Mutex::new(()),

@@ -18,10 +18,22 @@ use crate::read::{self, RangeOptions, RangeResult, View};
 use crate::revision::{Revision, RevisionCursor};
 use crate::storage::records::Prepared;
 use crate::storage::rewrite::Defragmented;
+use crate::storage::tables::Rows;
 use crate::transfer::content::Content;
 use crate::transfer::edits::Changes;
 use crate::transfer::snapshot::SnapshotReader;
 use crate::watch::{self, Event, WatchLag, WatchStats, WatchStream};
+
+/// Estimates of the memory that grows with a store's content, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemoryUse {
+    /// The index entries of existing keys, and the slots of all records.
+    pub keys: u64,
+    pub deleted_keys: u64,
+    /// The times of revisions, and their sizes under each prefix that has a quota.
+    pub revision_details: u64,
+    pub lease_records: u64,
+}
 
 /// A read handle to the store. Clones refer to the same store.
 #[derive(Clone)]
@@ -32,11 +44,6 @@ pub struct Store {
 impl Store {
     pub(crate) fn of(open: Arc<OpenStore>) -> Self {
         Store { open }
-    }
-
-    /// Returns the last entry of a small table whose key begins with `prefix`.
-    pub(crate) fn table_last(&self, table: Table, prefix: &[u8]) -> Option<(Bytes, Bytes)> {
-        self.parts().ledger.last(table, prefix)
     }
 
     pub(crate) fn parts(&self) -> &StoreParts {
@@ -148,7 +155,16 @@ impl Store {
 
     /// Returns all entries of a metadata table in key order, including uncommitted changes.
     pub fn table_scan(&self, table: Table) -> Vec<(Bytes, Bytes)> {
-        self.parts().ledger.scan(table)
+        self.table_rows(table).collect()
+    }
+
+    /// Like [`Self::table_scan`], for a table that may be too large to copy.
+    pub fn table_rows(&self, table: Table) -> Rows {
+        self.parts().ledger.read(|tables| tables.rows(table))
+    }
+
+    pub fn table_len(&self, table: Table) -> usize {
+        self.parts().ledger.read(|tables| tables.count(table))
     }
 
     pub fn keys_count(&self) -> u64 {
@@ -274,7 +290,7 @@ impl Store {
         let last = Revision::new(revision, i64::MAX);
         parts.records.each_summary(last, |record| checksum = checksum.and_record(record));
         let mut hash = checksum.crc;
-        for (table, key, value) in tables {
+        for (table, key, value) in tables.entries() {
             hash = crc32c::crc32c_append(hash, format!("{table:?}").as_bytes());
             hash = crc32c::crc32c_append(hash, &key);
             hash = crc32c::crc32c_append(hash, &value);
@@ -380,8 +396,7 @@ impl Store {
         let records = parts.records.clone();
         let content =
             Content::new(records, hold, installs, tables, current, position)?.after(revision);
-        let mut times = self.times_after(revision);
-        times.retain(|(noted, _)| *noted <= current);
+        let times = self.times_after(revision).take_while(|(noted, _)| *noted <= current).collect();
         Ok(Changes { content, edits, times })
     }
 
@@ -389,18 +404,6 @@ impl Store {
     pub fn has_changed(&self, revision: i64, index: u64) -> bool {
         let parts = self.parts();
         parts.index.current() > revision || parts.edits.has_after(index)
-    }
-
-    /// Returns when the revisions after `revision` were written, as ascending `(revision, Unix seconds)`
-    /// pairs.
-    pub fn times_after(&self, revision: i64) -> Vec<(i64, i64)> {
-        // The backup's in-memory timestamps are lost at a restart, so start with those stored in the tables.
-        let mut times = self.revision_times();
-        times.retain(|(noted, _)| *noted > revision);
-        times.extend(self.parts().edits.times_after(revision));
-        times.sort_unstable();
-        times.dedup();
-        times
     }
 
     /// Records that the backup has uploaded everything up to log `index` and `revision`.
@@ -472,12 +475,18 @@ impl Store {
         Ok(stored.saturating_sub(kept))
     }
 
-    /// Estimates the bytes of memory that the index uses for existing keys and for deleted keys, in that
-    /// order. Visits every key, so call it from a thread that may block.
-    pub fn index_bytes(&self) -> (u64, u64) {
-        let slots = self.parts().records.write_back.segments().memory_bytes();
-        let (existing, deleted) = self.parts().index.memory_bytes();
-        (existing + slots, deleted)
+    /// Visits every key, so call it from a thread that may block.
+    pub fn memory_use(&self) -> MemoryUse {
+        let parts = self.parts();
+        let (existing, deleted_keys) = parts.index.memory_bytes();
+        let [times, lease_records] =
+            [Table::Meta, Table::Lease].map(|table| parts.ledger.read(|it| it.memory_bytes(table)));
+        MemoryUse {
+            keys: existing + parts.records.write_back.segments().memory_bytes(),
+            deleted_keys,
+            revision_details: times + parts.index.meter_memory_bytes(),
+            lease_records,
+        }
     }
 
     /// Returns true while a compaction has records left to remove.

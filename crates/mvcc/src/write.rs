@@ -45,11 +45,13 @@ pub struct Writer {
     open: bool,
     /// Compactions to start at the next commit.
     jobs: Vec<Job>,
+    /// The [revision times](crate::times) before this revision need no more thinning.
+    pub(crate) thinned_until: i64,
 }
 
 impl Writer {
     pub(crate) fn new(store: Arc<OpenStore>) -> Self {
-        Writer { store, open: false, jobs: Vec::new() }
+        Writer { store, open: false, jobs: Vec::new(), thinned_until: 0 }
     }
 
     pub fn store(&self) -> Store {
@@ -74,7 +76,7 @@ impl Writer {
     pub fn table_put(&mut self, table: Table, key: Bytes, value: Bytes) {
         self.open_unit();
         let parts = &self.store.parts;
-        parts.ledger.set(table, key.clone(), value.clone());
+        parts.ledger.set(table, &key, &value);
         parts.edits.add(table, &key, Some(&value));
         parts.records.stage(Vec::new(), vec![TableChange { table, key, value: Some(value) }]);
     }
@@ -156,6 +158,7 @@ impl Writer {
     pub fn switch_to(&mut self, prepared: Prepared) -> Result<()> {
         let parts = &self.store.parts;
         self.jobs.clear();
+        self.thinned_until = 0;
         parts.queue.interrupt();
         // Block readers from here on, until all of the new data is visible.
         let _gate = parts.keep_gate.lock();

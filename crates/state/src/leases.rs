@@ -9,6 +9,7 @@
 
 mod clock;
 mod owners;
+mod promotion;
 pub mod renewal_times;
 
 use std::collections::{BTreeSet, HashMap};
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::{LeaseRecord, Renewals};
 use kvd_api::pb::kvdpeerpb::LeaseRecallReply;
 use kvd_base::ids::Term;
-use kvd_mvcc::{Expiry, LeaseChange, Lessor, Store, Table};
+use kvd_mvcc::{DenseMap, Expiry, LeaseChange, Lessor, Store, Table};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -30,7 +31,7 @@ use crate::auth::{LeaseKeys, Verdict};
 use crate::error::{Error, Result};
 use crate::limits;
 use clock::LeaseClock;
-use renewal_times::{LeaderTerms, Recalled, RenewalTimes};
+use renewal_times::{LeaderTerms, RenewalTimes};
 
 /// All leases of the cluster and, while this member is the leader, their deadlines.
 #[derive(Default)]
@@ -54,11 +55,13 @@ struct LeaseState {
     leader_terms: LeaderTerms,
     /// The lease deadlines. Set only while this member is the leader and manages the leases.
     primary: Option<Primary>,
+    /// While the deadlines are [being set](promotion), the leases that were granted or revoked meanwhile.
+    changed_in_promotion: Option<Vec<i64>>,
     /// One semaphore per user, which enforces `--max-leases-per-user`.
     free_permits: HashMap<Arc<str>, Arc<Semaphore>>,
     /// Maps a lease ID to the semaphore permit that counts the lease against its user's
     /// `--max-leases-per-user`.
-    permits: HashMap<i64, OwnedSemaphorePermit>,
+    permits: DenseMap<i64, OwnedSemaphorePermit>,
 }
 
 impl Default for LeaseState {
@@ -69,9 +72,23 @@ impl Default for LeaseState {
             asked_by: Term(0),
             leader_terms: LeaderTerms::default(),
             primary: None,
+            changed_in_promotion: None,
             free_permits: HashMap::new(),
-            permits: HashMap::new(),
+            permits: DenseMap::default(),
         }
+    }
+}
+
+impl LeaseState {
+    fn note_change(&mut self, id: i64) {
+        if let Some(changed) = &mut self.changed_in_promotion {
+            changed.push(id);
+        }
+    }
+
+    fn begin_recall(&mut self, term: Term) -> Option<LeaderTerms> {
+        self.asked_by = self.asked_by.max(term);
+        (self.asked_by == term).then_some(self.leader_terms)
     }
 }
 
@@ -151,6 +168,10 @@ impl LeaseKeys for Leases {
 }
 
 impl Leases {
+    /// The approximate memory per lease on the leader, without its keys.
+    pub const LEASE_BYTES: u64 =
+        Lessor::LEASE_BYTES + RenewalTimes::LEASE_BYTES + Expiry::LEASE_BYTES;
+
     /// Reads the leases from `store`. Fails if a stored lease cannot be decoded.
     pub fn restore(store: &Store) -> Result<Leases> {
         let leases = Leases::default();
@@ -161,9 +182,17 @@ impl Leases {
     /// Replaces the leases with those in `store`, and forgets all renewal times and deadlines. Fails if a
     /// stored lease cannot be decoded.
     pub(crate) fn reload(&self, store: &Store) -> Result<()> {
-        let mut lessor = Lessor::default();
+        // Free the old leases first, because both sets may not fit into memory. The lock keeps readers from
+        // seeing a partial set.
+        let state = &mut *self.state.lock();
+        state.lessor = Lessor::default();
+        state.renewal_times = RenewalTimes::new(Instant::now());
+        // Only a leader needs deadlines, and only followers install snapshots.
+        state.primary = None;
+        state.changed_in_promotion = None;
+        let lessor = &mut state.lessor;
         let is_managed_here = !is_copy(store)?;
-        for (_, record) in store.table_scan(Table::Lease) {
+        for (_, record) in store.table_rows(Table::Lease) {
             let record = LeaseRecord::decode(record)
                 .map_err(|error| Error::Internal(format!("a stored lease is damaged: {error}")))?;
             if is_managed_here {
@@ -180,14 +209,12 @@ impl Leases {
             // simply gives every lease its full TTL.
             Some(Err(_)) | None => Term(0),
         };
-        let mut state = self.state.lock();
-        state.permits.retain(|id, _| lessor.get(*id).is_some());
-        state.lessor = lessor;
-        state.renewal_times = RenewalTimes::new(Instant::now());
+        let owned = state.permits.iter().map(|(id, _)| id);
+        for id in Vec::from_iter(owned.filter(|id| lessor.get(*id).is_none())) {
+            state.permits.remove(&id);
+        }
         state.leader_terms.enter(term);
         self.term.store(term.0, Ordering::Relaxed);
-        // Drop the lease deadlines. Only a leader needs them, and only followers install snapshots.
-        state.primary = None;
         Ok(())
     }
 
@@ -203,6 +230,7 @@ impl Leases {
             if let Some(primary) = primary {
                 primary.set(id, seconds(ttl), now);
             }
+            state.note_change(id);
         }
         granted
     }
@@ -259,16 +287,18 @@ impl Leases {
     /// terms from then on. Returns `None` if a later leader has already asked.
     pub fn recall(&self, term: Term, now: Instant) -> Option<(LeaseRecallReply, LeaderTerms)> {
         let mut state = self.state.lock();
-        if term < state.asked_by {
-            return None;
-        }
-        state.asked_by = term;
+        state.begin_recall(term)?;
         let reply = LeaseRecallReply {
             known: true,
             noted: state.leader_terms.noted.0,
             ..state.renewal_times.encode(now)
         };
         Some((reply, state.leader_terms))
+    }
+
+    /// Like [`Self::recall`] on the new leader itself, which reads its renewal times in place.
+    pub fn begin_recall(&self, term: Term) -> Option<LeaderTerms> {
+        self.state.lock().begin_recall(term)
     }
 
     /// Returns the current term if this member is the leader and replicates each lease renewal to a quorum
@@ -303,12 +333,17 @@ impl Leases {
     /// Returns the number of keys of a lease, or 0 for an unknown lease.
     pub fn keys_count(&self, id: i64) -> usize {
         let state = self.state.lock();
-        state.lessor.get(id).map_or(0, |lease| lease.keys().len())
+        state.lessor.get(id).map_or(0, |lease| lease.keys_count())
     }
 
     /// Estimates the bytes of memory that the keys of all leases use in addition to the key index.
     pub fn key_bytes(&self) -> u64 {
         self.state.lock().lessor.key_bytes()
+    }
+
+    /// Estimates the bytes of memory that the leases with several keys need for their sets.
+    pub fn set_bytes(&self) -> u64 {
+        self.state.lock().lessor.set_bytes()
     }
 
     /// Returns true if the lease implements the TTL of a v2 API node.
@@ -321,6 +356,7 @@ impl Leases {
     pub fn revoke(&self, id: i64) {
         let mut state = self.state.lock();
         state.lessor.revoke(id);
+        state.note_change(id);
         state.permits.remove(&id);
         state.renewal_times.forget(id);
         if let Some(primary) = &mut state.primary {
@@ -364,63 +400,15 @@ impl Leases {
     /// the leader, else in order of ID.
     pub fn ids(&self) -> Vec<i64> {
         let state = self.state.lock();
-        let mut ids: Vec<_> = state
-            .lessor
-            .iter()
-            .filter(|(_, lease)| !lease.keys().next().is_some_and(v2::is_reserved))
-            .map(|(id, _)| {
-                let primary = state.primary.as_ref();
-                (primary.and_then(|primary| primary.expiry.deadline(id)), id)
-            })
-            .collect();
+        let mut ids = Vec::with_capacity(state.lessor.len());
+        for (id, lease) in state.lessor.iter() {
+            if !lease.keys().next().is_some_and(v2::is_reserved) {
+                ids.push((state.primary.as_ref().and_then(|it| it.expiry.deadline(id)), id));
+            }
+        }
         drop(state);
         ids.sort_unstable();
         ids.into_iter().map(|(_, id)| id).collect()
-    }
-
-    /// Starts managing the lease deadlines as the leader of `term`.
-    ///
-    /// If `recalled` has complete renewal times, each lease keeps the time that remains since its last
-    /// renewal, but at least a third of its TTL. That is how often clients renew, and they could not do so
-    /// while there was no leader. Otherwise, a lease gets its full TTL, or the remaining time from its last
-    /// checkpoint. `extend` is added in every case.
-    ///
-    /// Deadlines are then postponed so that at most [`limits::LEASE_EXPIRIES_AFTER_ELECTION`] leases expire
-    /// per second.
-    pub fn promote(&self, term: Term, now: Instant, extend: Duration, recalled: Option<&Recalled>) {
-        let mut state = self.state.lock();
-        let lessor = &state.lessor;
-        let mut deadlines: Vec<(Instant, i64)> = lessor
-            .iter()
-            .map(|(id, lease)| {
-                let ttl = seconds(lease.granted_ttl());
-                let whole = now + seconds(lease.ttl_to_grant());
-                // `recalled` holds the renewal times collected from a quorum. Use this member's own time if
-                // it is later, because the lease may have been granted since the collection began.
-                let renewed = recalled
-                    .and_then(|recalled| recalled.renewed(id))
-                    .map(|renewed| renewed.max(state.renewal_times.renewed(id)));
-                let left = renewed.map_or(whole, |renewed| (renewed + ttl).max(now + ttl / 3));
-                (whole.min(left) + extend, id)
-            })
-            .collect();
-        deadlines.sort_unstable();
-        let per_second = limits::LEASE_EXPIRIES_AFTER_ELECTION;
-        for at in per_second..deadlines.len() {
-            let earliest = deadlines[at - per_second].0 + Duration::from_secs(1);
-            deadlines[at].0 = deadlines[at].0.max(earliest);
-        }
-        let mut expiry = Expiry::new(limits::LEASE_CHECKPOINT_INTERVAL);
-        for (deadline, id) in deadlines {
-            expiry.set(id, deadline, now);
-        }
-        state.primary = Some(Primary {
-            term,
-            has_notes: recalled.is_some(),
-            expiry,
-            clock: LeaseClock::default(),
-            waiting: HashMap::new(),
-        });
     }
 
     /// Advances the [`clock`] that measures lease deadlines. That clock pauses unless this is called

@@ -1,6 +1,7 @@
 //! Members raise and disarm the alarm NOSPACE.
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
@@ -9,11 +10,12 @@ use kvd_api::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
     LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
+use kvd_api::pb::kvdpb::Quota;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, programs, requests};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
@@ -140,6 +142,56 @@ async fn the_keys_of_a_lease_count_towards_the_memory_until_it_is_revoked() -> R
     .await?;
     leases.lease_revoke(LeaseRevokeRequest { id: 7 }).await?;
     until_writable(member).await
+}
+
+/// Waits until a health condition contains `text`.
+async fn expect_memory_warning(member: &Member, text: &str) -> Result<()> {
+    wait::until("the warning", DEADLINE, || async {
+        let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
+        ensure!(conditions.contains(text), "{conditions}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_process_is_a_warning_but_neither_raises_nor_explains_the_alarm() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=2000000", QUOTA]).await?;
+    let member = &cluster.members[0];
+    expect_memory_warning(member, "is for caches and clients").await?;
+    put(member, "a", 1).await?;
+    fill(member, 1, 50_000).await?;
+    let text = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
+    let alarm = text.lines().find(|line| line.contains("out of space"));
+    ensure!(alarm.is_some_and(|line| !line.contains("memory")), "{text}");
+    Ok(())
+}
+
+/// The index may take 1,000,000 bytes, and 0.5.0 counts 136 for each of these keys, which makes 99.3%. It
+/// counts nothing for the leases, the times and the quota.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_store_just_below_the_memory_limit_upgrades_without_the_alarm() -> Result<()> {
+    let released = programs::released()?.join("kvd");
+    let flags = ["--memory-limit=2000000", "--unsafe-no-fsync"];
+    let mut cluster = Cluster::start_program(Some(&released), 1, &flags).await?;
+    let member = &mut cluster.members[0];
+    let client = kvd_client::Client::builder([member.client_url()]).build()?;
+    let quota = Quota { prefix: "0".into(), keys: Some(10_000), ..Quota::default() };
+    client.quota_set(quota).await?;
+    try_join_all((0..500).map(|_| client.lease_grant(3600, 0))).await?;
+    for first in (0..7300).step_by(100) {
+        try_join_all((first..first + 100).map(|it| client.set(format!("{it:040}"), "v"))).await?;
+    }
+    member.terminate(DEADLINE).await?;
+    member.set_program(None);
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    expect_memory_warning(member, "is for the key index").await?;
+    put(member, "a", 1).await?;
+    // One more percent is too much.
+    put(member, "k".repeat(8000), 1).await?;
+    expect_advice(member, "the memory of m0 is nearly full", "Give the member more memory").await
 }
 
 /// Waits until `doctor` explains the alarm with `limit`, and begins its advice with `remedy`.

@@ -53,7 +53,7 @@ pub(crate) fn run(args: &Migrate, timeout: Duration, out: &mut dyn Write) -> Out
 }
 
 fn content_of(store: &Store) -> String {
-    let count = |table, what: &str| counted(store.table_scan(table).len() as u64, what);
+    let count = |table, what: &str| counted(store.table_len(table) as u64, what);
     format!(
         "revision {}, {}, {}, {}, {}, {}",
         store.current_revision(),

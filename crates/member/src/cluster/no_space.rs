@@ -21,6 +21,7 @@ use kvd_telemetry::metrics::recent_private_bytes;
 
 use crate::limits::{DISARM_RESERVE_PERCENT, WAL_SEGMENT_BYTES};
 use crate::replica::context::MemberContext;
+use crate::replica::footprint::{Footprint, Pressure, lease_bytes};
 use crate::replica::full::Full;
 use crate::replica::off_thread::off_thread;
 
@@ -42,6 +43,9 @@ const EXCUSED_PERCENT: u64 = 80;
 /// After measuring the key index's memory use, which visits every key, the next measurement waits this many
 /// times as long as that took.
 const INDEX_PAUSE: u32 = 20;
+/// How long the process must stay near `--memory-limit` before a health condition says so. A large
+/// response may use all of it for a moment.
+const PRESSURE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Checks free disk space and the key index's memory use every `INTERVAL`, and raises or disarms NOSPACE.
 /// Never returns.
@@ -68,9 +72,11 @@ struct Monitor {
     disk_full_since: Option<Instant>,
     last_logged: Option<Instant>,
     /// The key index's size in memory. While the whole process is well below the index's limit, this holds
-    /// the process's size instead, which is cheaper to measure.
+    /// an upper bound from the process's size instead, which is cheaper to measure.
     index_bytes: u64,
     index_due: Option<Instant>,
+    footprint: Footprint,
+    process_tight_since: Option<Instant>,
     /// `(revision, bytes)`: while the store is compacted at `revision`, up to `bytes` of deleted keys do not
     /// count against the key index's memory limit.
     excused: (i64, u64),
@@ -122,8 +128,10 @@ impl Monitor {
     async fn check_index(&mut self, member: &MemberContext) -> Result<()> {
         let bytes_max = member.config.index_bytes_max();
         let process_bytes = recent_private_bytes();
-        if has_margin(process_bytes, bytes_max) {
-            self.index_bytes = process_bytes;
+        // A follower counts memory for its leases that it has not allocated.
+        let upper_bound = process_bytes + lease_bytes(&member.store);
+        if has_margin(upper_bound, bytes_max) {
+            self.index_bytes = upper_bound;
         } else if self.index_due.is_none_or(|due| Instant::now() >= due) {
             let is_behind = member.can_be_spared() && member.store.is_compacting();
             let bytes = self.measure_index(member, bytes_max).await?;
@@ -138,15 +146,24 @@ impl Monitor {
             }
             self.index_bytes = bytes;
         }
-        let is_tight = !has_margin(self.index_bytes, bytes_max);
-        member.requests.index_is_tight.store(is_tight, Ordering::Relaxed);
+        *member.requests.memory.lock() = (self.footprint, self.pressure(member, process_bytes));
         let is_full = self.index_bytes > bytes_max;
         member.requests.index_is_full.store(is_full, Ordering::Relaxed);
         if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
-    /// Returns the size of the in-memory key index in bytes, as counted against its limit. That includes the
-    /// leases' copies of their keys.
+    fn pressure(&mut self, member: &MemberContext, process_bytes: u64) -> Option<Pressure> {
+        let is_tight = !has_margin(process_bytes, member.config.memory_limit);
+        self.process_tight_since =
+            is_tight.then(|| self.process_tight_since.unwrap_or_else(Instant::now));
+        if !has_margin(self.index_bytes, member.config.index_bytes_max()) {
+            return Some(Pressure::StoredData);
+        }
+        let is_lasting = self.process_tight_since?.elapsed() >= PRESSURE_PATIENCE;
+        is_lasting.then_some(Pressure::Process { bytes: process_bytes })
+    }
+
+    /// Returns the memory of the stored data in bytes, as counted against the index's limit.
     ///
     /// Keys that were deleted at exactly the compacted revision stay until the next compaction. That needs a
     /// new write, which NOSPACE would refuse. So enough of those keys are ignored to let the alarm be
@@ -156,15 +173,19 @@ impl Monitor {
         let started = Instant::now();
         let compacted = store.compacted_revision();
         let is_compacted = !store.is_compacting();
-        let (existing, deleted) = off_thread(store, |store| Ok(store.index_bytes())).await?;
+        let leases = Arc::clone(&member.leases);
+        self.footprint =
+            off_thread(store, move |store| Ok(Footprint::measure(store, &leases))).await?;
         self.index_due = Some(Instant::now() + started.elapsed() * INDEX_PAUSE);
-        let bytes = existing + deleted + member.leases.key_bytes();
+        let bytes = self.footprint.counted_bytes(member.config.memory_limit);
         if is_compacted && store.current_revision() == compacted {
             let excess = bytes.saturating_sub(bytes_max / 100 * EXCUSED_PERCENT);
             self.excused = (compacted, excess);
         }
         Ok(match self.excused {
-            (revision, excess) if revision == compacted => bytes - excess.min(deleted),
+            (revision, excess) if revision == compacted => {
+                bytes - excess.min(self.footprint.deleted_keys)
+            }
             _ => bytes,
         })
     }

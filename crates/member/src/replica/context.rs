@@ -39,6 +39,7 @@ use crate::admission::window::WriteWindow;
 use crate::admission::{FairSemaphore, Permit};
 use crate::limits;
 use crate::replica::clock::Clock;
+use crate::replica::footprint::{Footprint, Pressure};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
@@ -112,8 +113,8 @@ pub struct MemberParts {
 pub struct Requests {
     /// True while writes are refused because the in-memory key index exceeds its memory limit.
     pub(crate) index_is_full: AtomicBool,
-    /// True while the in-memory key index uses at least 90% of its memory limit.
-    pub(crate) index_is_tight: AtomicBool,
+    /// The last measurement of stored data, and why the member is close to its memory limit, if it is.
+    pub(crate) memory: parking_lot::Mutex<(Footprint, Option<Pressure>)>,
     /// True while the store may exceed its quota because a compaction is expected to shrink it.
     pub(super) is_overdrawn: AtomicBool,
     waiters: Arc<Waiters>,
@@ -135,7 +136,7 @@ impl Requests {
     fn new(waiters: Arc<Waiters>, metrics: &Metrics, bcrypt_cost: u32) -> Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
-            index_is_tight: AtomicBool::new(false),
+            memory: parking_lot::Mutex::default(),
             is_overdrawn: AtomicBool::new(true),
             waiters,
             window: WriteWindow::new(),

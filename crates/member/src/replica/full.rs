@@ -11,7 +11,8 @@
 //! quota meanwhile. At 1.7 times the quota, or under the alarm, slow clients and transfers to peers are
 //! cancelled.
 //!
-//! The index may use `max(--memory-limit - 128 MiB, --memory-limit / 2)`.
+//! The index, with [all that counts](super::footprint) like it, may use
+//! `max(--memory-limit - 128 MiB, --memory-limit / 2)`.
 //!
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
@@ -174,13 +175,19 @@ impl MemberContext {
                 remedy,
                 "the disk is nearly full: raising NOSPACE. Free some space, or make the store smaller"
             ),
-            Full::Index => tracing::warn!(
-                index_bytes_max = self.config.index_bytes_max(),
-                memory_limit = self.config.memory_limit,
-                remedy,
-                "the index has reached its memory limit: raising NOSPACE. Add memory, or make the store \
-                 smaller"
-            ),
+            Full::Index => {
+                let (footprint, _) = *self.requests.memory.lock();
+                tracing::warn!(
+                    key_bytes = footprint.keys,
+                    lease_bytes = footprint.leases,
+                    revision_detail_bytes = footprint.revision_details,
+                    index_bytes_max = self.config.index_bytes_max(),
+                    memory_limit = self.config.memory_limit,
+                    remedy,
+                    "the index has reached its memory limit: raising NOSPACE. Add memory, or make the store \
+                     smaller. Leases count as part of the index"
+                );
+            }
         }
         let alarm = Alarm {
             action: AlarmAction::Activate as i32,

@@ -76,7 +76,6 @@ impl MemberContext {
         let name = &self.config.name;
         conditions.extend([
             disk_space(name, &self.node, &self.space, self.has_raised_no_space()),
-            self.memory(),
             Condition::checked(
                 "disk_hang",
                 self.describe_hung_disk(),
@@ -87,6 +86,7 @@ impl MemberContext {
             log(name, &self.node),
             panics(name),
         ]);
+        conditions.extend(self.memory_conditions());
         conditions.extend(self.store.abandoned_work().map(|error| {
             Condition::bad(
                 "store",
@@ -132,23 +132,6 @@ impl MemberContext {
 
     fn has_raised_no_space(&self) -> bool {
         self.alarms.list(AlarmType::Nospace).iter().any(|it| it.member_id == self.member_id.0)
-    }
-
-    fn memory(&self) -> Condition {
-        let cause = self.requests.index_is_tight.load(Ordering::Relaxed).then(|| {
-            format!(
-                "the memory of {} is nearly full: its key index is near or above its limit of {}, which \
-                 is its share of the {} in --memory-limit",
-                self.config.name,
-                size(self.config.index_bytes_max()),
-                size(self.config.memory_limit)
-            )
-        });
-        Condition::checked(
-            "memory",
-            cause,
-            "Give the member more memory, raise --memory-limit if you have set it, and restart the member.",
-        )
     }
 
     /// Returns why this member is not ready even if it can serve reads: its Raft log may have lost

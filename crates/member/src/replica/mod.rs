@@ -11,6 +11,7 @@
 mod admit;
 mod clock;
 pub mod context;
+pub(crate) mod footprint;
 pub(crate) mod full;
 mod gauges;
 pub mod health;

@@ -3,19 +3,23 @@
 //! The [tree](super::key_tree) knows which nodes contain garbage, so the cost is proportional to the garbage
 //! rather than to the number of keys. The records are found in key order, but must be removed in revision
 //! order so that segments empty one after another. They are therefore sorted in runs, which are then merged.
+//! A record takes about 3 bytes in a [`Run`], and has freed at least 16 in the index by then.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 use std::ops::Bound;
 
-use super::key_index::{KeyIndex, RecordId};
+use super::key_index::{KeyIndex, RecordId, Removed};
 use super::key_tree::{CountLimits, Key};
+use super::run::Run;
 use super::{Index, SLICE};
 use crate::revision::RevKey;
 
 /// A compaction sorts the records that it will remove in batches of this size, and merges the batches.
 const RUN_RECORDS: usize = 8 * SLICE;
+/// Listing this many records holds the index lock for about as long as compacting one more key.
+const RECORDS_PER_KEY: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct Compacted {
@@ -31,17 +35,16 @@ pub(crate) struct Compacted {
 /// The records that a compaction removes. Iterates over them in revision order.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
-    /// Sorted batches of records, which the iterator merges. Each tuple holds a batch's oldest record, which
-    /// orders the heap, and then the rest of the batch from newest to oldest.
-    runs: BinaryHeap<Reverse<(RecordId, Vec<RecordId>)>>,
+    /// Sorted batches of records, which the iterator merges. None is empty.
+    runs: BinaryHeap<Reverse<Run>>,
 }
 
 impl Garbage {
-    fn add_run(&mut self, mut records: Vec<RecordId>) {
-        records.sort_unstable_by_key(|record| Reverse(*record));
-        if let Some(oldest) = records.pop() {
-            // Copy to shed the spare capacity, because allocators rarely free part of an allocation.
-            self.runs.push(Reverse((oldest, records.to_vec())));
+    /// Moves all `records` into a new run.
+    fn add_run(&mut self, records: &mut Vec<RecordId>) {
+        if !records.is_empty() {
+            records.sort_unstable();
+            self.runs.push(Reverse(Run::new(records.drain(..).map(RecordId::to_pair))));
         }
     }
 
@@ -55,28 +58,26 @@ impl Iterator for Garbage {
 
     fn next(&mut self) -> Option<RevKey> {
         let mut run = self.runs.peek_mut()?;
-        let Reverse((oldest, rest)) = &mut *run;
-        let key = oldest.key();
-        match rest.pop() {
-            Some(next) => *oldest = next,
-            None => drop(PeekMut::pop(run)),
+        let oldest = run.0.pop()?;
+        if run.0.peek().is_none() {
+            PeekMut::pop(run);
         }
-        Some(key)
+        Some(RecordId::from_pair(oldest).key())
     }
 }
 
 impl Compacted {
     /// Compacts one key at revision `at`, and sets `lacks_value` if that would lose the value visible at
     /// `at`. Returns false if the key has no revisions left.
-    fn compact_key(&mut self, entry: &mut KeyIndex, at: i64, removed: &mut Vec<RecordId>) -> bool {
+    fn compact_key(&mut self, entry: &mut KeyIndex, at: i64, removed: &mut Removed) -> bool {
         let visible = entry.get(at);
         self.replaced_keys += i64::from(visible.is_some() && entry.keep(at).is_none());
-        let first = removed.len();
-        let rest = entry.compact(at, removed);
+        let first = removed.records.len();
+        let remains = entry.compact(at, removed);
         let value = visible.map(|it| it.modified);
-        self.lacks_value |= rest.as_ref().and_then(|it| it.get(at)) != visible
-            || (removed[first..].iter()).any(|record| Some(record.revision()) == value);
-        rest.map(|rest| *entry = rest).is_some()
+        self.lacks_value |= entry.get(at).filter(|_| remains) != visible
+            || (removed.records[first..].iter()).any(|record| Some(record.revision()) == value);
+        remains
     }
 }
 
@@ -85,24 +86,35 @@ impl Index {
     /// revision. Periodically releases the lock and calls `stop`; if that returns true, returns `None`.
     pub(crate) fn compact(&self, at: i64, mut stop: impl FnMut() -> bool) -> Option<Compacted> {
         let mut compacted = Compacted::default();
-        let mut removed = self.state.write().take_orphans(at);
+        let mut removed = Removed::default();
+        removed.records = self.state.write().take_orphans(at);
         let mut resume: Option<Key> = None;
         loop {
             if stop() {
                 return None;
             }
             let mut state = self.state.write();
-            resume = state.keys.compact(at, resume.as_deref(), SLICE / 4, |entry| {
-                compacted.compact_key(entry, at, &mut removed)
+            resume = state.keys.compact(at, resume.as_deref(), SLICE / 4, |entry, keys_left| {
+                let listed = removed.records.len();
+                let remains = compacted.compact_key(entry, at, &mut removed);
+                let work = (removed.records.len() - listed) / RECORDS_PER_KEY;
+                *keys_left = keys_left.saturating_sub(work);
+                remains
             });
             drop(state);
-            if removed.len() >= RUN_RECORDS || resume.is_none() {
-                compacted.garbage.add_run(std::mem::take(&mut removed));
+            while removed.records.len() >= RUN_RECORDS || removed.list_part() {
+                if removed.records.len() >= RUN_RECORDS {
+                    compacted.garbage.add_run(&mut removed.records);
+                    if stop() {
+                        return None;
+                    }
+                }
             }
             if resume.is_none() {
                 break;
             }
         }
+        compacted.garbage.add_run(&mut removed.records);
         compacted.has_keys = self.has_more_keys(compacted.replaced_keys, at);
         Some(compacted)
     }

@@ -20,13 +20,16 @@
 //! keeps the put as well as the tombstone.
 //!
 //! Most keys have one or two puts, which are [packed]. A deleted key has no lease, so its tombstone takes
-//! the lease's place, and deleting such a key allocates nothing. All other keys have a [`History`].
+//! the lease's place, and deleting such a key allocates nothing. All other keys have a [`History`], or a
+//! [`Chain`] of them.
 
+mod chain;
 mod history;
 mod packed;
 
 use prost::encoding::encoded_len_varint;
 
+use self::chain::Chain;
 pub(crate) use self::history::{Change, RecordId};
 use self::history::{Changes, History};
 use self::packed::{Liveness, Put, TwoPuts};
@@ -81,6 +84,26 @@ enum Form {
     Tombstone(Change),
     /// The general form, for any other history, and for numbers that are too large for the compact forms.
     Many(Box<History>),
+    Long(Box<Chain>),
+}
+
+/// The changes that a compaction has taken out of the index.
+#[derive(Default)]
+pub(crate) struct Removed {
+    pub(crate) records: Vec<RecordId>,
+    /// Whole parts of long histories. Their records are listed later, without the index lock.
+    parts: Vec<History>,
+}
+
+impl Removed {
+    /// Moves the changes of one more part to `records`. Returns false if no part is left.
+    pub(crate) fn list_part(&mut self) -> bool {
+        let Some(part) = self.parts.pop() else {
+            return false;
+        };
+        part.changes().list_below(Revision::LAST, &mut self.records);
+        true
+    }
 }
 
 impl KeyIndex {
@@ -121,6 +144,7 @@ impl KeyIndex {
     }
 
     /// Calls `read` with the key's puts and tombstones, unpacked from whichever compact form stores them.
+    /// Of a long history, it passes only the newest part.
     #[inline]
     fn read<T>(&self, read: impl FnOnce(Changes<'_>) -> T) -> T {
         let (oldest, newest, count, liveness) = match &self.0 {
@@ -130,6 +154,7 @@ impl KeyIndex {
                 return read(Changes { tombstones: &[*tombstone], ..Changes::default() });
             }
             Form::Many(history) => return read(history.changes()),
+            Form::Long(chain) => return read(chain.newest.changes()),
         };
         let puts = [oldest, newest].map(|put| Change::new(put.modified, put.length));
         read(Changes {
@@ -141,13 +166,31 @@ impl KeyIndex {
         })
     }
 
+    /// Like [`Self::read`], but passes the part of a long history that has the last change before `bound`.
+    #[inline]
+    fn read_before<T>(&self, bound: Revision, read: impl FnOnce(Changes<'_>) -> T) -> T {
+        match &self.0 {
+            Form::Long(chain) => read(chain.part_before(bound)),
+            _ => self.read(read),
+        }
+    }
+
+    /// Like [`Self::read`], but passes every part of a long history, newest first.
+    fn read_all(&self, mut read: impl FnMut(Changes<'_>)) {
+        match &self.0 {
+            Form::Long(chain) => chain.parts().rev().for_each(|part| read(part.changes())),
+            _ => self.read(read),
+        }
+    }
+
     /// Converts the key to the general [`History`] form, which can hold any change.
     fn unpack(&mut self) -> &mut History {
-        if !matches!(self.0, Form::Many(_)) {
+        if !matches!(self.0, Form::Many(_) | Form::Long(_)) {
             self.0 = Form::Many(Box::new(self.read(History::new)));
         }
         match &mut self.0 {
             Form::Many(history) => history,
+            Form::Long(chain) => &mut chain.newest,
             _ => unreachable!("replaced above"),
         }
     }
@@ -163,7 +206,14 @@ impl KeyIndex {
                 return;
             }
         }
-        self.unpack().put(Change::new(revision, length), lease);
+        let put = Change::new(revision, length);
+        if matches!(&self.0, Form::Many(history) if history.is_full_before(put)) {
+            self.0 = Form::Long(Box::new(Chain::new(self.read(History::new))));
+        }
+        match &mut self.0 {
+            Form::Long(chain) => chain.put(put, lease),
+            _ => self.unpack().put(put, lease),
+        }
     }
 
     /// Adds a put while the store is being loaded. The put must be the key's newest. A gap in the versions
@@ -177,7 +227,7 @@ impl KeyIndex {
         if (key_state.created, key_state.version) == (created, version) {
             self.put(key_state.modified, lease, key_state.length);
         } else {
-            self.read(|changes| changes.list_below(Revision::LAST, orphans));
+            self.read_all(|changes| changes.list_below(Revision::LAST, orphans));
             *self = KeyIndex::new(key_state, lease);
         }
     }
@@ -224,7 +274,7 @@ impl KeyIndex {
             Form::One(put, Liveness::Live { .. }) => {
                 Some(put.key_state()).filter(|it| it.modified < bound)
             }
-            _ => self.read(|changes| changes.before(bound)),
+            _ => self.read_before(bound, |changes| changes.before(bound)),
         }
     }
 
@@ -236,6 +286,7 @@ impl KeyIndex {
             Form::Two(puts, liveness) => Some((puts.newer.key_state(), liveness.lease()?)),
             Form::Tombstone(_) => None,
             Form::Many(history) => history.changes().latest(),
+            Form::Long(chain) => chain.newest.changes().latest(),
         }
     }
 
@@ -253,13 +304,17 @@ impl KeyIndex {
             Form::One(_, liveness) | Form::Two(_, liveness) => liveness.lease().is_some(),
             Form::Tombstone(_) => false,
             Form::Many(history) => history.changes().exists(),
+            Form::Long(chain) => chain.newest.changes().exists(),
         }
     }
 
     /// Returns the revision at which the key was last created or deleted, as far as its remaining history
     /// shows.
     pub(crate) fn stable_since(&self) -> i64 {
-        self.read(|changes| changes.stable_since())
+        match &self.0 {
+            Form::Long(chain) => chain.stable_since(),
+            _ => self.read(|changes| changes.stable_since()),
+        }
     }
 
     /// Returns the lowest revision at which a compaction may remove part of this key's history, or `i64::MAX`
@@ -268,6 +323,7 @@ impl KeyIndex {
     pub(crate) fn compaction_due(&self) -> i64 {
         match &self.0 {
             Form::One(_, Liveness::Live { .. }) => i64::MAX,
+            Form::Long(chain) => chain.compaction_due(),
             _ => self.read(|changes| changes.compaction_due()),
         }
     }
@@ -280,31 +336,36 @@ impl KeyIndex {
             Form::One(..) | Form::Tombstone(_) => in_tree,
             Form::Two(..) => in_tree + allocated_bytes(size_of::<TwoPuts>()),
             Form::Many(history) => in_tree + history.memory_bytes(),
+            Form::Long(chain) => in_tree + chain.parts().map(History::memory_bytes).sum::<usize>(),
         }
     }
 
     /// Returns the total encoded size, in bytes, of the key's uncompacted puts.
     pub(crate) fn history_bytes(&self) -> u64 {
-        self.read(|changes| changes.puts.iter().map(|put| u64::from(put.length)).sum())
+        let mut bytes = 0;
+        self.puts_after(i64::MIN, |_, length| bytes += u64::from(length));
+        bytes
     }
 
     /// Calls `each` with the main revision and the length of each put after `revision`, newest first.
     pub(crate) fn puts_after(&self, revision: i64, mut each: impl FnMut(i64, u32)) {
-        self.read(|changes| {
+        self.read_all(|changes| {
             for put in changes.puts.iter().rev().take_while(|put| put.main > revision) {
                 each(put.main, put.length);
             }
         });
     }
 
-    /// Returns the key without the revisions that are not visible at `at` or above, or `None` if none
-    /// remains. Adds the records of those revisions to `removed`.
-    pub(crate) fn compact(&self, at: i64, removed: &mut Vec<RecordId>) -> Option<KeyIndex> {
-        self.read(|changes| {
-            let first_kept = changes.first_kept(at);
-            changes.list_below(first_kept, removed);
-            changes.since(first_kept).map(KeyIndex::pack)
-        })
+    /// Moves the revisions that are not visible at `at` or above to `removed`. Returns false if none remains,
+    /// in which case the caller must drop the key.
+    pub(crate) fn compact(&mut self, at: i64, removed: &mut Removed) -> bool {
+        if let Form::Long(chain) = &mut self.0
+            && chain.compact_older(at, removed)
+        {
+            return true;
+        }
+        let rest = self.read(|it| it.compact(at, &mut removed.records).map(KeyIndex::pack));
+        rest.map(|rest| *self = rest).is_some()
     }
 
     /// Returns the key's revision that a `HashKV` at `at` includes. Unlike [`Self::compact`], it omits a
@@ -312,7 +373,8 @@ impl KeyIndex {
     /// put that follows such a tombstone in the same revision.
     pub(crate) fn keep(&self, at: i64) -> Option<Revision> {
         let visible = self.get(at)?.modified;
-        let is_replaced = visible.main == at && self.read(|it| it.tombstone_in(at).is_some());
+        let is_replaced = visible.main == at
+            && self.read_before(Revision::new(at, i64::MAX), |it| it.tombstone_in(at).is_some());
         (!is_replaced).then_some(visible)
     }
 }

@@ -189,12 +189,13 @@ impl KeyTree {
 
     /// Calls `compact` for each key after `after` that has obsolete revisions at `at`, and removes the key if
     /// the call returns false. Stops after about `max` keys, and then returns the key to resume after.
+    /// `compact` also receives the number of keys left, which it lowers for a key that is much work.
     pub(crate) fn compact(
         &mut self,
         at: i64,
         after: Option<&[u8]>,
         max: usize,
-        mut compact: impl FnMut(&mut KeyIndex) -> bool,
+        mut compact: impl FnMut(&mut KeyIndex, &mut usize) -> bool,
     ) -> Option<Key> {
         let mut left = max;
         let last = self.root.compact(at, after, &mut left, &mut compact);
@@ -368,7 +369,7 @@ impl Node {
         at: i64,
         mut after: Option<&[u8]>,
         left: &mut usize,
-        compact: &mut impl FnMut(&mut KeyIndex) -> bool,
+        compact: &mut impl FnMut(&mut KeyIndex, &mut usize) -> bool,
     ) -> Option<Key> {
         let mut last = None;
         match self {
@@ -376,14 +377,13 @@ impl Node {
                 let from =
                     after.map_or(0, |after| entries.partition_point(|(key, _)| **key <= *after));
                 *left = left.saturating_sub(entries.len() - from);
-                if *left == 0 {
-                    last = entries.last().map(|(key, _)| key.clone());
-                }
+                let last_key = entries.last().map(|(key, _)| key.clone());
                 let mut seen = 0;
                 entries.retain_mut(|(_, entry)| {
                     seen += 1;
-                    seen <= from || entry.compaction_due() > at || compact(entry)
+                    seen <= from || entry.compaction_due() > at || compact(entry, left)
                 });
+                last = last_key.filter(|_| *left == 0);
                 trim(entries);
             }
             Node::Inner(children) => {

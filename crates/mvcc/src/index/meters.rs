@@ -9,9 +9,13 @@ use std::ops::Bound;
 use bytes::Bytes;
 use kvd_api::folders::prefix_end;
 
+use super::run::Run;
 use super::{Index, IndexContent, KeyRange, Previous, SLICE};
 use crate::index::key_tree::Key;
 use crate::index::usage::Usage;
+
+/// Number of revisions whose sizes are packed together.
+const RUN_REVISIONS: usize = SLICE / 8;
 
 /// The counters of keys and bytes under each key prefix that has a quota.
 #[derive(Debug, Default)]
@@ -21,8 +25,62 @@ pub(super) struct Meters(BTreeMap<Bytes, Meter>);
 struct Meter {
     usage: Usage,
     /// `usage.history_bytes` broken down by revision, so that a compaction can subtract what it discards.
-    history: BTreeMap<i64, u64>,
+    history: PutSizes,
     counted: Counted,
+}
+
+/// The bytes that each revision has put. Revisions may be added in any order, and more than once.
+#[derive(Debug, Default)]
+struct PutSizes {
+    packed: Vec<PackedSizes>,
+    recent: Vec<(i64, u64)>,
+}
+
+/// A run of sizes, with totals that let a compaction drop it unread.
+#[derive(Debug)]
+struct PackedSizes {
+    run: Run,
+    last_revision: i64,
+    total: u64,
+}
+
+impl PutSizes {
+    fn add(&mut self, revision: i64, bytes: u64) {
+        match self.recent.last_mut() {
+            Some((last, total)) if *last == revision => *total += bytes,
+            _ => self.recent.push((revision, bytes)),
+        }
+        if self.recent.len() == RUN_REVISIONS {
+            self.recent.sort_unstable();
+            self.packed.push(PackedSizes {
+                last_revision: self.recent[RUN_REVISIONS - 1].0,
+                total: self.recent.iter().map(|(_, bytes)| bytes).sum(),
+                run: Run::new(self.recent.drain(..)),
+            });
+        }
+    }
+
+    /// Removes the revisions up to `last`, and returns their bytes.
+    fn remove_through(&mut self, last: i64) -> u64 {
+        let recent = self.recent.extract_if(.., |(revision, _)| *revision <= last);
+        let whole_runs = self.packed.extract_if(.., |it| it.last_revision <= last);
+        let mut removed = recent.map(|(_, bytes)| bytes).chain(whole_runs.map(|it| it.total)).sum();
+        for packed in &mut self.packed {
+            while let Some((revision, bytes)) = packed.run.peek()
+                && revision <= last
+            {
+                packed.run.pop();
+                packed.total -= bytes;
+                removed += bytes;
+            }
+        }
+        removed
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let runs: usize = self.packed.iter().map(|it| it.run.encoded_bytes()).sum();
+        runs + size_of_val(&self.packed[..]) + size_of_val(&self.recent[..])
+    }
 }
 
 /// Progress of the initial scan that counts the existing keys under a quota's prefix.
@@ -57,7 +115,7 @@ impl Meter {
     fn add_history(&mut self, revision: i64, length: u32) {
         if length > 0 {
             self.usage.history_bytes += u64::from(length);
-            *self.history.entry(revision).or_default() += u64::from(length);
+            self.history.add(revision, length.into());
         }
     }
 }
@@ -92,9 +150,7 @@ impl Meters {
     /// `history_bytes`.
     pub(super) fn compact(&mut self, revision: i64) {
         for meter in self.0.values_mut() {
-            let kept = meter.history.split_off(&revision.saturating_add(1));
-            let removed = std::mem::replace(&mut meter.history, kept);
-            meter.usage.history_bytes -= removed.into_values().sum::<u64>();
+            meter.usage.history_bytes -= meter.history.remove_through(revision);
         }
     }
 
@@ -153,6 +209,10 @@ impl Index {
         self.state.write().meters.0.retain(|prefix, _| keep(prefix));
     }
 
+    pub(crate) fn meter_memory_bytes(&self) -> u64 {
+        self.state.read().meters.0.values().map(|it| it.history.memory_bytes() as u64).sum()
+    }
+
     pub(crate) fn has_meters(&self) -> bool {
         !self.state.read().meters.is_empty()
     }
@@ -182,5 +242,27 @@ impl Index {
             .get(key)
             .and_then(|entry| entry.get(revision))
             .map_or(0, |key_state| key_state.version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn each_compaction_subtracts_exactly_its_own_revisions(
+            puts in prop::collection::vec((0..300_i64, 1..100_000_u64), 0..100)
+        ) {
+            let mut sizes = PutSizes::default();
+            puts.iter().for_each(|(revision, bytes)| sizes.add(*revision, *bytes));
+            for step in 0..10 {
+                let expected: u64 = puts.iter().filter(|it| it.0 / 30 == step).map(|it| it.1).sum();
+                prop_assert_eq!(sizes.remove_through(step * 30 + 29), expected);
+            }
+            prop_assert_eq!(sizes.memory_bytes(), 0);
+        }
     }
 }

@@ -8,8 +8,8 @@ use crate::index::key_index::KeyState;
 use crate::index::{IndexContent, IndexLoader};
 use crate::jobs::{self, FINISHED, Job, SCHEDULED};
 use crate::revision::RevKey;
-use crate::storage::ledger::Entries;
 use crate::storage::segments::Segments;
+use crate::storage::tables::Tables;
 
 /// Builds the key index from the segment files. Call [`resume`] next to restore the compaction state.
 pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
@@ -32,7 +32,7 @@ pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
 
 /// Completes a newly built index: restores the compacted revision, and counts the keys and bytes under each
 /// prefix that has a quota. Returns the unfinished compaction that must run again, if any.
-pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Option<Job>> {
+pub(crate) fn resume(state: &mut IndexContent, tables: &Tables) -> Result<Option<Job>> {
     let finished = jobs::stored_revision(tables, FINISHED)?;
     let scheduled = jobs::stored_revision(tables, SCHEDULED)?;
     // Compaction may have removed even the store's newest record, so the records alone may give too low a
@@ -41,8 +41,8 @@ pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Optio
     if let Some(finished) = finished {
         state.set_compacted(finished);
     }
-    for (_, prefix, _) in tables.iter().filter(|(table, ..)| *table == Table::Quotas) {
-        while !state.count_prefix(prefix) {}
+    for (prefix, _) in tables.rows(Table::Quotas) {
+        while !state.count_prefix(&prefix) {}
     }
     let unfinished = scheduled.filter(|scheduled| *scheduled > state.compacted());
     let previous = state.compacted();

@@ -52,7 +52,7 @@ impl Writer {
     pub fn drop_unused_meters(&mut self) {
         let parts = self.parts();
         let prefixes: BTreeSet<Bytes> =
-            parts.ledger.scan(Table::Quotas).into_iter().map(|(prefix, _)| prefix).collect();
+            parts.ledger.read(|it| it.rows(Table::Quotas)).map(|(prefix, _)| prefix).collect();
         parts.index.retain_meters(|it| prefixes.contains(it));
     }
 

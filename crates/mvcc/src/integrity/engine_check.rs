@@ -11,7 +11,7 @@ use crate::backend::{self, Backend};
 use crate::error::{Error, Result};
 use crate::integrity::local_digest::Digest;
 use crate::revision::RevKey;
-use crate::storage::ledger::Entries;
+use crate::storage::tables::Tables;
 
 /// A callback that receives the records of an old-format database in revision order, a batch at a time.
 pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(Vec<(RevKey, Bytes)>) -> Result<()>;
@@ -20,7 +20,7 @@ pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(Vec<(RevKey, Bytes)>) -> Resu
 pub(crate) struct Stored {
     /// The last durable Raft log position with its content checksums, or `None` for a new store.
     pub(crate) durable: Option<DurablePosition>,
-    pub(crate) tables: Entries,
+    pub(crate) tables: Tables,
     /// The encoded metadata (length and compacted records) of each segment file, by segment ID.
     pub(crate) manifest: Vec<(u64, Bytes)>,
 }
@@ -168,7 +168,7 @@ impl Verifier {
             return Ok(());
         }
         let (table, name) = schema::decode_table_key(key)?;
-        self.stored.tables.push((table, name, value));
+        self.stored.tables.change(table, &name, Some(&value));
         Ok(())
     }
 

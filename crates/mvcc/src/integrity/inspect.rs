@@ -12,7 +12,7 @@ use crate::revision::Revision;
 use crate::storage::convert::open_current;
 use crate::storage::directory::{self, Condition, Directory};
 use crate::storage::generation::{Generation, open_engine, reload_engine};
-use crate::storage::ledger::Entries;
+use crate::storage::tables::Tables;
 
 const PROBLEMS_MAX: usize = 100;
 
@@ -80,11 +80,11 @@ fn open_files(
     directory: &mut Directory,
     condition: Condition,
     options: &Options,
-) -> Result<(Generation, Entries)> {
+) -> Result<(Generation, Tables)> {
     let dir = directory.generation_dir();
     let engine = open_engine(&dir, options)?;
     match condition {
-        Condition::Fresh => Ok((Generation::create(&dir, engine, options)?, Entries::new())),
+        Condition::Fresh => Ok((Generation::create(&dir, engine, options)?, Tables::default())),
         _ => open_current(directory, condition, engine, options),
     }
 }

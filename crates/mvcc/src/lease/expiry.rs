@@ -4,49 +4,77 @@
 //! revoke it. A second set holds the times of checkpoints, for leases that outlast the checkpoint interval.
 //! Changing a lease costs one lookup in each set, and leases that are not due cost nothing.
 
-use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-#[derive(Debug, Default)]
+use super::DenseMap;
+
+/// Nanoseconds since [`Expiry::origin`], which take half the memory of an `Instant`.
+type Time = u64;
+/// Lease IDs in order of time.
+type Schedule = DenseMap<(Time, i64), ()>;
+
+#[derive(Debug)]
 pub struct Expiry {
-    entries: HashMap<i64, Entry>,
-    wakes: BTreeSet<(Instant, i64)>,
-    checkpoints: BTreeSet<(Instant, i64)>,
+    origin: Instant,
+    entries: DenseMap<i64, Entry>,
+    wakes: Schedule,
+    checkpoints: Schedule,
     /// How often the remaining TTL of a long lease is written to the log.
     interval: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
-    deadline: Instant,
-    /// When the lease next needs attention: its deadline, or after that the next attempt to revoke it.
-    wake: Instant,
-    checkpoint: Option<Instant>,
+    deadline: Time,
+    /// When the lease next needs attention: a checkpoint if that is before the deadline, and otherwise an
+    /// attempt to revoke it.
+    next: Time,
     /// True if the log may contain a checkpoint of the remaining TTL, which the next renewal must clear.
     checkpointed: bool,
 }
 
+impl Entry {
+    fn wake(&self) -> Time {
+        self.next.max(self.deadline)
+    }
+
+    fn checkpoint(&self) -> Option<Time> {
+        (self.next < self.deadline).then_some(self.next)
+    }
+}
+
+/// Returns up to `limit` leases that are due at `now`, oldest first.
+fn due(schedule: &Schedule, now: Time, limit: usize) -> Vec<i64> {
+    let entries = schedule.iter().map(|(entry, ())| entry);
+    entries.take_while(|(time, _)| *time <= now).take(limit).map(|(_, id)| id).collect()
+}
+
 impl Expiry {
-    /// Creates an empty set of deadlines. `interval` is the time between two checkpoints of a
-    /// lease.
-    pub fn new(interval: Duration) -> Expiry {
-        Expiry { interval, ..Expiry::default() }
+    /// The approximate memory per lease.
+    pub const LEASE_BYTES: u64 = DenseMap::<i64, Entry>::ENTRY_BYTES + 2 * Schedule::ENTRY_BYTES;
+
+    /// Creates an empty set of deadlines. `interval` is the time between two checkpoints of a lease. Times
+    /// before `origin` count as `origin`.
+    pub fn new(interval: Duration, origin: Instant) -> Expiry {
+        Expiry {
+            origin,
+            entries: DenseMap::default(),
+            wakes: Schedule::default(),
+            checkpoints: Schedule::default(),
+            interval,
+        }
+    }
+
+    fn time(&self, instant: Instant) -> Time {
+        instant.saturating_duration_since(self.origin).as_nanos().try_into().unwrap_or(Time::MAX)
     }
 
     /// Sets the deadline of a lease that was granted or renewed at `now`.
     pub fn set(&mut self, id: i64, deadline: Instant, now: Instant) {
-        let mut checkpointed = false;
-        if let Some(entry) = self.remove_entry(id) {
-            checkpointed = entry.checkpointed;
-        }
-        let is_long = deadline.saturating_duration_since(now) > self.interval;
-        let entry = Entry {
-            deadline,
-            wake: deadline,
-            checkpoint: is_long.then(|| now + self.interval),
-            checkpointed,
-        };
-        self.insert(id, entry);
+        let checkpointed = self.remove_entry(id).is_some_and(|entry| entry.checkpointed);
+        let deadline = self.time(deadline);
+        let next = deadline.min(self.time(now + self.interval));
+        self.insert(id, Entry { deadline, next, checkpointed });
     }
 
     pub fn remove(&mut self, id: i64) {
@@ -54,17 +82,16 @@ impl Expiry {
     }
 
     pub fn deadline(&self, id: i64) -> Option<Instant> {
-        self.entries.get(&id).map(|entry| entry.deadline)
+        self.entries.get(&id).map(|entry| self.origin + Duration::from_nanos(entry.deadline))
     }
 
     /// Returns up to `limit` expired leases, oldest first. Each is returned again after `retry`,
     /// unless it is removed or renewed before.
     pub fn take_expired(&mut self, now: Instant, limit: usize, retry: Duration) -> Vec<i64> {
-        let due = self.wakes.range(..=(now, i64::MAX));
-        let expired: Vec<i64> = due.take(limit).map(|(_, id)| *id).collect();
+        let expired = due(&self.wakes, self.time(now), limit);
         for id in &expired {
             if let Some(mut entry) = self.remove_entry(*id) {
-                entry.wake = now + retry;
+                entry.next = self.time(now + retry);
                 self.insert(*id, entry);
             }
         }
@@ -74,19 +101,18 @@ impl Expiry {
     /// Returns up to `limit` leases whose remaining TTL is due to be written to the Raft log, each with that
     /// TTL. Schedules their next checkpoint one interval later, unless they expire first.
     pub fn take_checkpoints(&mut self, now: Instant, limit: usize) -> Vec<(i64, Duration)> {
-        let due = self.checkpoints.range(..=(now, i64::MAX));
-        let ids: Vec<i64> = due.take(limit).map(|(_, id)| *id).collect();
+        let ids = due(&self.checkpoints, self.time(now), limit);
         let mut taken = Vec::with_capacity(ids.len());
         for id in ids {
             let Some(mut entry) = self.remove_entry(id) else {
                 continue;
             };
-            let left = entry.deadline.saturating_duration_since(now);
+            let left = Duration::from_nanos(entry.deadline.saturating_sub(self.time(now)));
             if !left.is_zero() {
                 taken.push((id, left));
                 entry.checkpointed = true;
             }
-            entry.checkpoint = (left > self.interval).then(|| now + self.interval);
+            entry.next = entry.deadline.min(self.time(now + self.interval));
             self.insert(id, entry);
         }
         taken
@@ -105,11 +131,9 @@ impl Expiry {
     }
 
     fn insert(&mut self, id: i64, entry: Entry) {
-        debug_assert!(entry.wake >= entry.deadline, "no lease expires early");
-        debug_assert!(entry.checkpoint.is_none_or(|at| at < entry.deadline));
-        self.wakes.insert((entry.wake, id));
-        if let Some(checkpoint) = entry.checkpoint {
-            self.checkpoints.insert((checkpoint, id));
+        self.wakes.insert((entry.wake(), id), ());
+        if let Some(checkpoint) = entry.checkpoint() {
+            self.checkpoints.insert((checkpoint, id), ());
         }
         self.entries.insert(id, entry);
         debug_assert_eq!(self.wakes.len(), self.entries.len(), "one wake a lease");
@@ -117,8 +141,8 @@ impl Expiry {
 
     fn remove_entry(&mut self, id: i64) -> Option<Entry> {
         let entry = self.entries.remove(&id)?;
-        self.wakes.remove(&(entry.wake, id));
-        if let Some(checkpoint) = entry.checkpoint {
+        self.wakes.remove(&(entry.wake(), id));
+        if let Some(checkpoint) = entry.checkpoint() {
             self.checkpoints.remove(&(checkpoint, id));
         }
         debug_assert_eq!(self.wakes.len(), self.entries.len(), "one wake a lease");
@@ -140,7 +164,7 @@ mod tests {
     #[test]
     fn a_lease_expires_at_its_deadline_and_not_before() {
         let start = Instant::now();
-        let mut expiry = Expiry::new(300 * SECOND);
+        let mut expiry = Expiry::new(300 * SECOND, start);
         expiry.set(1, start + 5 * SECOND, start);
         let almost = start + 5 * SECOND - Duration::from_nanos(1);
         assert!(expiry.take_expired(almost, 10, SECOND).is_empty());
@@ -150,7 +174,7 @@ mod tests {
     #[test]
     fn an_expired_lease_is_given_out_again_until_it_is_removed() {
         let start = Instant::now();
-        let mut expiry = Expiry::new(300 * SECOND);
+        let mut expiry = Expiry::new(300 * SECOND, start);
         expiry.set(1, start, start);
         assert_eq!(expiry.take_expired(start, 10, 3 * SECOND), [1]);
         assert!(expiry.take_expired(start + SECOND, 10, SECOND).is_empty());
@@ -162,7 +186,7 @@ mod tests {
     #[test]
     fn the_limit_takes_the_oldest_first() {
         let start = Instant::now();
-        let mut expiry = Expiry::new(300 * SECOND);
+        let mut expiry = Expiry::new(300 * SECOND, start);
         for id in 0..10_i64 {
             let age = u32::try_from(10 - id).expect("small");
             expiry.set(id, start + age * SECOND, start);
@@ -175,7 +199,7 @@ mod tests {
     #[test]
     fn only_long_leases_are_checkpointed_once_an_interval() {
         let start = Instant::now();
-        let mut expiry = Expiry::new(300 * SECOND);
+        let mut expiry = Expiry::new(300 * SECOND, start);
         expiry.set(1, start + 300 * SECOND, start);
         expiry.set(2, start + 1000 * SECOND, start);
         assert!(expiry.take_checkpoints(start + 299 * SECOND, 10).is_empty());
@@ -222,7 +246,7 @@ mod tests {
             let start = Instant::now();
             let at = |second: u64| start + Duration::from_secs(second);
             let (mut now, retry) = (0_u64, 3_u64);
-            let mut expiry = Expiry::new(300 * SECOND);
+            let mut expiry = Expiry::new(300 * SECOND, start);
             let mut model: BTreeMap<i64, u64> = BTreeMap::new();
             for step in steps {
                 match step {

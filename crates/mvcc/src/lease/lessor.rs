@@ -1,17 +1,101 @@
 //! The replicated state of all leases.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-/// A key's share of the nodes of a `BTreeSet`, in bytes. Its slot takes 16, and nodes are 55 to 70% full.
-const SLOT_BYTES: usize = 32;
+use super::DenseMap;
 
-/// Estimates the memory that `key` takes in a lease's set. The allocator rounds sizes up to a multiple of 16,
-/// and has four size classes for each power of two.
-fn attached_bytes(key: &[u8]) -> u64 {
+/// A key's share of the nodes of a `BTreeSet`, in bytes. Its slot takes 16, and nodes are 55 to 70% full.
+const SLOT_BYTES: u64 = 32;
+/// The memory of a [`KeySet`] and its first node.
+const SET_BYTES: u64 = 224;
+
+/// Estimates the memory of a copy of `key`. The allocator rounds sizes up to a multiple of 16, and has four
+/// size classes for each power of two.
+fn copy_bytes(key: &[u8]) -> u64 {
     let step = (key.len().next_power_of_two() / 8).max(16);
-    (SLOT_BYTES + key.len().next_multiple_of(step)) as u64
+    key.len().next_multiple_of(step) as u64
+}
+
+/// The keys of a lease. Most leases have a single key, which needs no set.
+#[derive(Clone, Debug)]
+enum Keys {
+    /// Empty if the lease has no key. A third variant would make every lease larger.
+    AtMostOne(Box<[u8]>),
+    Many(Box<KeySet>),
+}
+
+#[derive(Clone, Debug)]
+struct KeySet {
+    keys: BTreeSet<Box<[u8]>>,
+    bytes: u64,
+}
+
+impl Default for Keys {
+    fn default() -> Keys {
+        Keys::AtMostOne(Box::default())
+    }
+}
+
+impl Keys {
+    /// Copies the key, because it may be a slice that would keep a whole log entry in memory.
+    fn insert(&mut self, key: &[u8]) {
+        match self {
+            Keys::AtMostOne(only) if only.is_empty() || **only == *key => *only = key.into(),
+            Keys::AtMostOne(only) => {
+                let bytes = 2 * SLOT_BYTES + copy_bytes(only) + copy_bytes(key);
+                let keys = BTreeSet::from([std::mem::take(only), key.into()]);
+                *self = Keys::Many(Box::new(KeySet { keys, bytes }));
+            }
+            Keys::Many(set) => {
+                if set.keys.insert(key.into()) {
+                    set.bytes += SLOT_BYTES + copy_bytes(key);
+                }
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        match self {
+            Keys::AtMostOne(only) if **only == *key => *self = Keys::default(),
+            Keys::AtMostOne(_) => {}
+            Keys::Many(set) => {
+                if set.keys.remove(key) {
+                    set.bytes -= SLOT_BYTES + copy_bytes(key);
+                }
+                if set.keys.len() == 1 {
+                    *self = Keys::AtMostOne(set.keys.pop_first().unwrap_or_default());
+                }
+            }
+        }
+    }
+}
+
+/// The memory that the keys of all leases take.
+#[derive(Clone, Debug, Default)]
+struct KeyMemory {
+    bytes: u64,
+    sets: u64,
+}
+
+impl KeyMemory {
+    fn of(keys: &Keys) -> KeyMemory {
+        match keys {
+            Keys::AtMostOne(only) => KeyMemory { bytes: copy_bytes(only), sets: 0 },
+            Keys::Many(set) => KeyMemory { bytes: set.bytes, sets: 1 },
+        }
+    }
+
+    /// Calls `change` on `keys`, and accounts for the difference.
+    fn track<T>(&mut self, keys: &mut Keys, change: impl FnOnce(&mut Keys) -> T) -> T {
+        let before = KeyMemory::of(keys);
+        let result = change(keys);
+        let after = KeyMemory::of(keys);
+        self.bytes = self.bytes + after.bytes - before.bytes;
+        self.sets = self.sets + after.sets - before.sets;
+        result
+    }
 }
 
 /// A key that moves from one lease to another. ID 0 means no lease.
@@ -22,13 +106,11 @@ pub struct LeaseChange {
     pub to: i64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Lease {
     granted_ttl: i64,
     remaining_ttl: i64,
-    keys: BTreeSet<Box<[u8]>>,
-    /// The memory that `keys` takes.
-    key_bytes: u64,
+    keys: Keys,
 }
 
 impl Lease {
@@ -50,24 +132,37 @@ impl Lease {
     }
 
     /// The attached keys, in byte order.
-    pub fn keys(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        self.keys.iter().map(AsRef::as_ref)
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let (only, set) = match &self.keys {
+            Keys::AtMostOne(only) => (Some(only).filter(|key| !key.is_empty()), None),
+            Keys::Many(set) => (None, Some(&set.keys)),
+        };
+        only.into_iter().chain(set.into_iter().flatten()).map(AsRef::as_ref)
+    }
+
+    pub fn keys_count(&self) -> usize {
+        match &self.keys {
+            Keys::AtMostOne(only) => usize::from(!only.is_empty()),
+            Keys::Many(set) => set.keys.len(),
+        }
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Lessor {
-    leases: HashMap<i64, Lease>,
-    /// The sum of the leases' `key_bytes`.
-    key_bytes: u64,
+    leases: DenseMap<i64, Lease>,
+    key_memory: KeyMemory,
 }
 
 impl Lessor {
+    /// The approximate memory per lease, without its keys.
+    pub const LEASE_BYTES: u64 = DenseMap::<i64, Lease>::ENTRY_BYTES;
+
     /// Adds a lease. Returns false and changes nothing if the ID is in use.
     ///
     /// `remaining_ttl` is 0, except for a lease that is read from the store.
     pub fn grant(&mut self, id: i64, granted_ttl: i64, remaining_ttl: i64) -> bool {
-        if self.leases.contains_key(&id) {
+        if self.leases.get(&id).is_some() {
             return false;
         }
         self.leases.insert(id, Lease { granted_ttl, remaining_ttl, ..Lease::default() });
@@ -78,14 +173,17 @@ impl Lessor {
     /// Returns `None` if the lease is unknown.
     pub fn take_keys(&mut self, id: i64) -> Option<BTreeSet<Box<[u8]>>> {
         let lease = self.leases.get_mut(&id)?;
-        self.key_bytes -= std::mem::take(&mut lease.key_bytes);
-        Some(std::mem::take(&mut lease.keys))
+        Some(match self.key_memory.track(&mut lease.keys, std::mem::take) {
+            Keys::AtMostOne(only) if only.is_empty() => BTreeSet::new(),
+            Keys::AtMostOne(only) => BTreeSet::from([only]),
+            Keys::Many(set) => set.keys,
+        })
     }
 
     /// Removes a lease. The caller must delete its keys.
     pub fn revoke(&mut self, id: i64) -> Option<Lease> {
-        let lease = self.leases.remove(&id)?;
-        self.key_bytes -= lease.key_bytes;
+        let mut lease = self.leases.remove(&id)?;
+        lease.keys = self.key_memory.track(&mut lease.keys, std::mem::take);
         Some(lease)
     }
 
@@ -102,34 +200,35 @@ impl Lessor {
         if change.from == change.to {
             return;
         }
-        let bytes = attached_bytes(&change.key);
-        if let Some(lease) = self.leases.get_mut(&change.from)
-            && lease.keys.remove(&change.key[..])
-        {
-            lease.key_bytes -= bytes;
-            self.key_bytes -= bytes;
+        if let Some(lease) = self.leases.get_mut(&change.from) {
+            self.key_memory.track(&mut lease.keys, |keys| keys.remove(&change.key));
         }
-        // Copy the key, because it may be a slice that would keep a whole log entry in memory.
-        if let Some(lease) = self.leases.get_mut(&change.to)
-            && lease.keys.insert(Box::from(&change.key[..]))
-        {
-            lease.key_bytes += bytes;
-            self.key_bytes += bytes;
+        if let Some(lease) = self.leases.get_mut(&change.to) {
+            self.key_memory.track(&mut lease.keys, |keys| keys.insert(&change.key));
         }
     }
 
     /// Estimates the bytes of memory used by the attached keys, which are copies of those in the key index.
     pub fn key_bytes(&self) -> u64 {
-        self.key_bytes
+        self.key_memory.bytes
+    }
+
+    /// Estimates the bytes of memory that the leases with several keys use in addition.
+    pub fn set_bytes(&self) -> u64 {
+        self.key_memory.sets * SET_BYTES
     }
 
     pub fn get(&self, id: i64) -> Option<&Lease> {
         self.leases.get(&id)
     }
 
-    /// Iterates over all leases, in no particular order.
+    /// Iterates over all leases, in order of ID.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
-        self.leases.iter().map(|(id, lease)| (*id, lease))
+        self.leases.iter()
+    }
+
+    pub fn iter_from(&self, first_id: i64) -> impl Iterator<Item = (i64, &Lease)> {
+        self.leases.iter_from(first_id)
     }
 
     pub fn len(&self) -> usize {
@@ -183,27 +282,27 @@ mod tests {
     fn a_key_takes_memory_for_as_long_as_it_is_attached() {
         let mut lessor = Lessor::default();
         assert!(lessor.grant(1, 10, 0) && lessor.grant(2, 10, 0));
-        for (key, from, to, attached) in [
-            ("a", 0, 1, 1),
-            ("a", 0, 1, 1),
-            ("b", 0, 9, 1),
-            ("b", 1, 0, 1),
-            ("b", 0, 1, 2),
-            ("c", 0, 1, 3),
-            ("c", 1, 2, 3),
-            ("d", 0, 2, 4),
-            ("d", 2, 0, 3),
+        for (key, from, to, bytes) in [
+            ("a", 0, 1, 16),
+            ("a", 0, 1, 16),
+            ("b", 0, 9, 16),
+            ("b", 1, 0, 16),
+            ("b", 0, 1, 2 * 48),
+            ("c", 0, 1, 3 * 48),
+            ("c", 1, 2, 2 * 48 + 16),
+            ("d", 0, 2, 4 * 48),
+            ("d", 2, 0, 2 * 48 + 16),
         ] {
             lessor.change(&change(key, from, to));
-            assert_eq!(lessor.key_bytes(), attached * 48, "{key} from {from} to {to}");
+            assert_eq!(lessor.key_bytes(), bytes, "{key} from {from} to {to}");
         }
         assert!(lessor.take_keys(1).is_some());
-        assert_eq!(lessor.key_bytes(), 48);
+        assert_eq!(lessor.key_bytes(), 16);
         assert!(lessor.revoke(1).is_some());
-        assert_eq!(lessor.key_bytes(), 48);
+        assert_eq!(lessor.key_bytes(), 16);
         assert!(lessor.revoke(2).is_some());
-        assert_eq!(lessor.key_bytes(), 0);
-        assert_eq!([44, 244, 1044].map(|length| attached_bytes(&vec![0; length])), [80, 288, 1312]);
+        assert_eq!(lessor.key_bytes() + lessor.set_bytes(), 0);
+        assert_eq!([44, 244, 1044].map(|length| copy_bytes(&vec![0; length])), [48, 256, 1280]);
     }
 
     #[test]

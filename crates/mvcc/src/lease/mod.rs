@@ -10,9 +10,11 @@
 //!
 //! Source: etcd `server/lease/lessor.go`.
 
+mod dense_map;
 mod expiry;
 mod lessor;
 
+pub use dense_map::DenseMap;
 pub use expiry::Expiry;
 pub use lessor::{Lease, LeaseChange, Lessor};
 

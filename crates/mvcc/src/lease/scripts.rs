@@ -109,10 +109,11 @@ impl goldenscript::Runner for Runner {
 fn scripts() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/testscripts/lease");
     for entry in std::fs::read_dir(dir).expect("the scripts are there") {
+        let start = Instant::now();
         let mut runner = Runner {
-            start: Instant::now(),
+            start,
             lessor: Lessor::default(),
-            expiry: Expiry::new(Duration::from_secs(300)),
+            expiry: Expiry::new(Duration::from_secs(300), start),
         };
         let path = entry.expect("readable").path();
         goldenscript::run(&mut runner, path).expect("the script runs");

@@ -24,7 +24,7 @@ use crate::integrity::local_digest::Digest;
 use crate::options::{Access, Options};
 use crate::storage::directory::{Condition, Directory, free_bytes};
 use crate::storage::generation::{Generation, open_engine};
-use crate::storage::ledger::Entries;
+use crate::storage::tables::Tables;
 
 /// How often a conversion logs its progress.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ pub(crate) fn open_current(
     condition: Condition,
     mut engine: Arc<dyn Backend>,
     options: &Options,
-) -> Result<(Generation, Entries)> {
+) -> Result<(Generation, Tables)> {
     if engine.get(schema::LAYOUT)?.is_none() {
         if options.access != Access::Write {
             return Err(engine_check::wrong_position());
@@ -127,7 +127,7 @@ fn copy(
         new.segments.append(&records)
     })?;
     if let Some(durable) = stored.durable {
-        new.finish(&stored.tables, durable.position, durable.revision)?;
+        new.finish(stored.tables.entries(), durable.position, durable.revision)?;
     }
     Ok(new.engine)
 }

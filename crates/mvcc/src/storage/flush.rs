@@ -213,7 +213,9 @@ impl WriteBack {
         }
 
         self.tail.write().written(&chunk);
-        let is_due = chunk.ends_unit() && generation.uncommitted_bytes >= self.options.flush_bytes;
+        let is_due = chunk.ends_unit()
+            && (generation.uncommitted_bytes >= self.options.flush_bytes
+                || generation.has_many_pending());
         drop(generation);
         drop(self.control.lock());
         self.progress.notify_all();

@@ -27,13 +27,16 @@ use crate::integrity::local_digest::Digest;
 use crate::options::{Access, EngineKind, Options, Position};
 use crate::revision::Revision;
 use crate::storage::directory::engine_files;
-use crate::storage::ledger::Entries;
 use crate::storage::page_cache::{Pause, reload};
 use crate::storage::segments::Segments;
+use crate::storage::tables::Tables;
 use crate::storage::tail::Chunk;
 
 /// Bytes that an engine needs for an entry besides its key and value.
 const ENTRY_OVERHEAD: u64 = 16;
+/// Number of table changes after which they are passed to the engine. Each takes a few hundred bytes of
+/// memory on its way there.
+const PENDING_MAX: usize = if cfg!(test) { 64 } else { 8192 };
 
 /// One complete set of the store's files (a metadata database and segment files), with the writes to them
 /// that are not yet durable.
@@ -47,6 +50,8 @@ pub(crate) struct Generation {
     written: Option<(Position, Revision)>,
     /// The engine keys that the next commit sets, or removes if the value is `None`.
     pending: BTreeMap<Bytes, Option<Bytes>>,
+    /// The count, size and CRC sum of the entries that were passed to the engine, for detecting lost entries.
+    entries: Digest,
     /// Number of bytes written since the last commit.
     pub(crate) uncommitted_bytes: usize,
     /// True if there are writes to make durable, and they end with a complete atomic group of changes.
@@ -90,7 +95,7 @@ impl Generation {
         dir: &Path,
         engine: Arc<dyn Backend>,
         options: &Options,
-    ) -> Result<(Generation, Entries)> {
+    ) -> Result<(Generation, Tables)> {
         let stored = engine_check::read_engine(&*engine)?;
         let segments = Segments::open(dir, &stored.manifest, options)?;
         let written = stored.durable.as_ref().map(|durable| durable.records);
@@ -118,6 +123,7 @@ impl Generation {
             engine,
             segments: Arc::new(segments),
             written: at.clone().map(|at| (at.position, at.revision)),
+            entries: at.as_ref().map(|at| at.entries).unwrap_or_default(),
             committed: at,
             pending: BTreeMap::new(),
             uncommitted_bytes: 0,
@@ -160,17 +166,26 @@ impl Generation {
         Ok(())
     }
 
+    /// Returns true if so many table changes wait in memory that they should be committed.
+    pub(crate) fn has_many_pending(&self) -> bool {
+        self.pending.len() >= PENDING_MAX
+    }
+
     /// Commits the appended records and `tables` as the state at `position`. If a key occurs twice in
-    /// `tables`, the later entry wins.
+    /// `tables`, the later entry wins. This is not atomic, so the generation must not be in use yet.
     pub(crate) fn finish(
         &mut self,
-        tables: &[(Table, Bytes, Bytes)],
+        tables: impl Iterator<Item = (Table, Bytes, Bytes)>,
         position: Position,
         revision: Revision,
     ) -> Result<()> {
         for (table, key, value) in tables {
-            let key = schema::table_key(*table, key);
-            self.pending.insert(key, Some(value.clone()));
+            self.pending.insert(schema::table_key(table, &key), Some(value));
+            if self.has_many_pending() {
+                let batch = self.take_pending()?;
+                self.engine.write(&batch)?;
+                self.engine.flush()?;
+            }
         }
         (self.written, self.can_commit) = (Some((position, revision)), true);
         self.commit().map(drop)
@@ -188,9 +203,13 @@ impl Generation {
         for (id, entry) in entries.chain(changes.replaced.iter().map(|id| (*id, None))) {
             self.pending.insert(schema::segment_key(id), entry);
         }
-        let (mut batch, entries) = self.take_pending()?;
-        let durable =
-            DurablePosition { position, revision, records: self.segments.digest(), entries };
+        let mut batch = self.take_pending()?;
+        let durable = DurablePosition {
+            position,
+            revision,
+            records: self.segments.digest(),
+            entries: self.entries,
+        };
         schema::put_position(&mut batch, &durable);
         self.engine.write(&batch)?;
         self.engine.flush()?;
@@ -200,27 +219,25 @@ impl Generation {
         Ok(true)
     }
 
-    /// Drains the pending metadata writes into a batch. Also returns the count, size and CRC sum that the
-    /// database's entries will have after the batch, for detecting lost entries.
-    fn take_pending(&mut self) -> Result<(Batch, Digest)> {
-        let mut digest = self.committed.as_ref().map(|it| it.entries).unwrap_or_default();
+    /// Drains the pending metadata writes into a batch. The caller must write it to the engine.
+    fn take_pending(&mut self) -> Result<Batch> {
         let keys: Vec<Bytes> = self.pending.keys().cloned().collect();
         let mut batch = Batch::default();
         // The old values are not verified here. A damaged one makes the checksum totals wrong, which the next
         // integrity check detects.
         self.engine.get_each(&keys, &mut |index, sealed| {
-            digest -= schema::digest(&keys[index], sealed);
+            self.entries -= schema::digest(&keys[index], sealed);
         })?;
         for (key, value) in std::mem::take(&mut self.pending) {
             match value.map(|value| schema::seal(&key, &value)) {
                 Some(sealed) => {
-                    digest += schema::digest(&key, &sealed);
+                    self.entries += schema::digest(&key, &sealed);
                     batch.put(key, sealed);
                 }
                 None => batch.delete(key),
             }
         }
-        Ok((batch, digest))
+        Ok(batch)
     }
 
     /// Deletes the given segment files, which the last commit has removed from the list of segments.

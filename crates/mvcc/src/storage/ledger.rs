@@ -3,18 +3,13 @@
 //! A snapshot needs both as of the same commit. So the ledger tracks whether a flush unit is open, which is
 //! from the writer's first change after a commit until the next commit.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
-
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::backend::schema::Table;
 use crate::integrity::logical_digest::entry_hash;
 use crate::options::Position;
-
-/// Entries of the metadata tables (leases, users and so on), as `(table, key, value)`.
-pub(crate) type Entries = Vec<(Table, Bytes, Bytes)>;
+use crate::storage::tables::Tables;
 
 /// The metadata tables (leases, users and so on) in memory, with the Raft log position of the last commit.
 #[derive(Debug, Default)]
@@ -26,7 +21,7 @@ pub(crate) struct Ledger {
 
 #[derive(Debug, Default)]
 struct LedgerContent {
-    tables: BTreeMap<Table, BTreeMap<Bytes, Bytes>>,
+    tables: Tables,
     applied: Option<Position>,
     open: bool,
     /// The sum of the hashes of all table entries. Members compare it to detect inconsistent data.
@@ -35,57 +30,39 @@ struct LedgerContent {
 
 impl LedgerContent {
     /// Sets a value, or removes it if `value` is `None`, and updates the sum of the entries' hashes.
-    fn change(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        let hash = |value: &Bytes| entry_hash(table, &key, value);
-        self.digest = self.digest.wrapping_add(value.as_ref().map_or(0, hash));
-        let entries = self.tables.entry(table).or_default();
-        let replaced = match value {
-            Some(value) => entries.insert(key.clone(), value),
-            None => entries.remove(&key),
-        };
-        self.digest = self.digest.wrapping_sub(replaced.as_ref().map_or(0, hash));
+    fn change(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        let replaced = self.tables.change(table, key, value);
+        let [added, removed] =
+            [value, replaced.as_deref()].map(|it| it.map_or(0, |it| entry_hash(table, key, it)));
+        self.digest = self.digest.wrapping_add(added).wrapping_sub(removed);
     }
 }
 
 impl Ledger {
     /// Replaces all metadata tables and the applied Raft log position. Wakes the threads that are waiting for
     /// a commit.
-    pub(crate) fn replace(&self, entries: Entries, applied: Option<Position>) {
-        let mut state = LedgerContent { applied, ..LedgerContent::default() };
-        for (table, key, value) in entries {
-            state.change(table, key, Some(value));
-        }
-        *self.state.lock() = state;
+    pub(crate) fn replace(&self, tables: Tables, applied: Option<Position>) {
+        let hashes = tables.entries().map(|(table, key, value)| entry_hash(table, &key, &value));
+        let digest = hashes.fold(0, u64::wrapping_add);
+        *self.state.lock() = LedgerContent { tables, applied, open: false, digest };
         self.closed.notify_all();
     }
 
     pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.state.lock().tables.get(&table)?.get(key).cloned()
+        self.state.lock().tables.get(table, key)
     }
 
-    /// Returns all entries of `table`, in order.
-    pub(crate) fn scan(&self, table: Table) -> Vec<(Bytes, Bytes)> {
-        let state = self.state.lock();
-        let entries = state.tables.get(&table).into_iter().flatten();
-        entries.map(|(key, value)| (key.clone(), value.clone())).collect()
+    /// Calls `read` with the tables, which blocks the writer.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Tables) -> T) -> T {
+        read(&self.state.lock().tables)
     }
 
-    /// Returns the last entry of `table` whose key begins with `prefix`.
-    pub(crate) fn last(&self, table: Table, prefix: &[u8]) -> Option<(Bytes, Bytes)> {
-        let state = self.state.lock();
-        let entries = state.tables.get(&table)?;
-        let end = [prefix, &[0xff; 16]].concat();
-        let (key, value) =
-            entries.range::<[u8], _>((Bound::Unbounded, Bound::Included(&end[..]))).next_back()?;
-        key.starts_with(prefix).then(|| (key.clone(), value.clone()))
-    }
-
-    pub(crate) fn set(&self, table: Table, key: Bytes, value: Bytes) {
+    pub(crate) fn set(&self, table: Table, key: &[u8], value: &[u8]) {
         self.state.lock().change(table, key, Some(value));
     }
 
     pub(crate) fn remove(&self, table: Table, key: &[u8]) {
-        self.state.lock().change(table, Bytes::copy_from_slice(key), None);
+        self.state.lock().change(table, key, None);
     }
 
     pub(crate) fn digest(&self) -> u64 {
@@ -116,7 +93,7 @@ impl Ledger {
     /// Takes a consistent copy of all metadata tables and the applied Raft log position, first waiting until
     /// the writer has committed. The callback `and` runs before the writer can continue, so its result, which
     /// is also returned, reflects the same state.
-    pub(crate) fn committed<T>(&self, and: impl FnOnce() -> T) -> (Entries, Option<Position>, T) {
+    pub(crate) fn committed<T>(&self, and: impl FnOnce() -> T) -> (Tables, Option<Position>, T) {
         self.committed_unless(and, |_| false)
     }
 
@@ -126,19 +103,16 @@ impl Ledger {
         &self,
         and: impl FnOnce() -> T,
         skip: impl FnOnce(&T) -> bool,
-    ) -> (Entries, Option<Position>, T) {
+    ) -> (Tables, Option<Position>, T) {
         let mut state = self.state.lock();
         while state.open {
             self.closed.wait(&mut state);
         }
         let result = and();
         if skip(&result) {
-            return (Entries::new(), state.applied.clone(), result);
+            return (Tables::default(), state.applied.clone(), result);
         }
-        let tables = state.tables.iter().flat_map(|(table, entries)| {
-            entries.iter().map(|(key, value)| (*table, key.clone(), value.clone()))
-        });
-        (tables.collect(), state.applied.clone(), result)
+        (state.tables.clone(), state.applied.clone(), result)
     }
 }
 
@@ -154,9 +128,9 @@ mod tests {
     fn a_snapshot_waits_for_the_end_of_an_open_unit() {
         let ledger = Ledger::default();
         let position = |index| Position { index, ..Position::default() };
-        let set = |name, value| ledger.set(Table::Meta, Bytes::from_static(name), value);
+        let set = |name, value| ledger.set(Table::Meta, name, value);
         ledger.open_unit();
-        set(b"a", Bytes::from_static(b"1"));
+        set(b"a", b"1");
         thread::scope(|scope| {
             let (sender, taken) = mpsc::channel();
             scope.spawn(|| {
@@ -168,10 +142,10 @@ mod tests {
             // It must not arrive before the end of the flush unit. A slow machine cannot make this fail.
             let early = taken.recv_timeout(Duration::from_millis(100));
             assert_eq!(early.err(), Some(RecvTimeoutError::Timeout));
-            set(b"b", Bytes::from_static(b"1"));
+            set(b"b", b"1");
             ledger.close_unit(position(7));
             let (entries, applied, locked) = taken.recv().expect("a snapshot");
-            assert_eq!((entries.len(), applied), (2, Some(position(7))));
+            assert_eq!((entries.count(Table::Meta), applied), (2, Some(position(7))));
             assert!(locked);
         });
     }

@@ -12,4 +12,5 @@ pub(crate) mod pipeline;
 pub(crate) mod records;
 pub(crate) mod rewrite;
 pub(crate) mod segments;
+pub(crate) mod tables;
 pub(crate) mod tail;

@@ -29,9 +29,9 @@ use crate::revision::{RevKey, Revision};
 use crate::storage::convert::open_current;
 use crate::storage::directory::{Condition, Directory, remove_dir};
 use crate::storage::generation::{Generation, open_engine};
-use crate::storage::ledger::Entries;
 use crate::storage::pipeline::{RebuildGuard, WriteBack};
 use crate::storage::segments::Segments;
+use crate::storage::tables::Tables;
 pub(crate) use crate::storage::tail::{CompactionChanges, TableChange};
 use crate::transfer::snapshot_file;
 
@@ -53,14 +53,14 @@ pub(crate) struct Records {
 pub(crate) struct Recovered {
     /// The log position of the content, or `None` for a new store.
     pub(crate) position: Option<Position>,
-    pub(crate) tables: Entries,
+    pub(crate) tables: Tables,
 }
 
 /// A received snapshot, written next to the current data and ready to install. Dropping this removes its
 /// files.
 pub struct Prepared {
     generation: Generation,
-    tables: Entries,
+    tables: Tables,
     files: NextFiles,
 }
 
@@ -169,7 +169,7 @@ impl Records {
             Condition::Fresh => {
                 let generation = Generation::create(&directory.generation_dir(), engine, options)?;
                 directory.finish_creation()?;
-                (generation, Entries::new())
+                (generation, Tables::default())
             }
             _ => open_current(&mut directory, condition, engine, options)?,
         };

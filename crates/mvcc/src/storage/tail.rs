@@ -338,7 +338,10 @@ impl Tail {
 const SPARE_RECORDS: usize = 16_384;
 
 fn table_bytes(tables: &[TableChange]) -> usize {
-    tables.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, cost)).sum()
+    tables
+        .iter()
+        .map(|change| change.key.len() + cost(change.value.as_ref().unwrap_or(&Bytes::new())))
+        .sum()
 }
 
 fn cost(value: &Bytes) -> usize {

@@ -500,7 +500,7 @@ fn no_revision_is_given_twice_when_the_newest_records_are_gone() {
     put(&mut writer, "a", "v");
     for name in [FINISHED, SCHEDULED] {
         let compacted = encode_revision(9);
-        let tables = vec![(Table::Meta, Bytes::from_static(name), compacted)];
+        let tables = crate::Tables::from_iter([(Table::Meta, Bytes::from_static(name), compacted)]);
         let mut state = build_index(&store.parts().records.write_back.segments()).expect("reads");
         resume(&mut state, &tables).expect("valid");
         assert_eq!(state.current(), 9);

@@ -70,7 +70,7 @@ impl Builder {
     pub fn finish(mut self, tables: &[(Table, Bytes, Bytes)], position: Position) -> Result<()> {
         self.generation.segments.append(&self.records)?;
         let newest = self.newest.unwrap_or_default();
-        self.generation.finish(tables, position, newest)?;
+        self.generation.finish(tables.iter().cloned(), position, newest)?;
         self.generation.engine.close()?;
         self.directory.finish_creation()?;
         self.directory.mark_clean()

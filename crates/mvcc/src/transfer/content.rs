@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::backend::Page;
-use crate::backend::schema::Table;
 use crate::error::{Error, Result};
 use crate::integrity::local_digest::Summary;
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
-use crate::storage::ledger::Entries;
 use crate::storage::records::{HoldGuard, Records};
+use crate::storage::tables::Tables;
 
 /// Number of records read from the store at once.
 const RECORDS_AT_ONCE: usize = 500;
@@ -28,7 +27,7 @@ pub struct Content {
     position: Position,
     /// The newest revision that belongs to the content.
     revision: Revision,
-    tables: Entries,
+    tables: Tables,
     /// The revision of the next record, or `None` after the last.
     next: Option<Revision>,
     size_hint: u64,
@@ -52,7 +51,7 @@ impl Content {
         records: Records,
         hold: HoldGuard,
         installs: u64,
-        tables: Entries,
+        tables: Tables,
         revision: i64,
         position: Position,
     ) -> Result<Self> {
@@ -93,14 +92,8 @@ impl Content {
         self.revision
     }
 
-    /// All entries of the metadata tables (leases, users and so on), ordered by table and key.
-    pub fn tables(&self) -> &[(Table, Bytes, Bytes)] {
+    pub fn tables(&self) -> &Tables {
         &self.tables
-    }
-
-    /// Moves the [`tables`](Content::tables) out, leaving them empty.
-    pub(crate) fn take_tables(&mut self) -> Entries {
-        std::mem::take(&mut self.tables)
     }
 
     /// Approximate size of the content in bytes.

@@ -22,9 +22,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::backend::schema::Table;
+use crate::options::Options;
 use crate::transfer::content::Content;
 
-/// Maximum bytes of table changes kept for the backup. Above it, the oldest are dropped.
+/// Maximum bytes of table changes kept for the backup. Above it, the oldest are dropped. A member with little
+/// memory keeps less.
 const BYTES_MAX: usize = 64 << 20;
 /// Maximum number of revision timestamps kept in memory for the continuous backup: one per second for a day.
 const TIMES_MAX: usize = 86_400;
@@ -67,6 +69,7 @@ pub struct Changes {
 #[derive(Debug)]
 pub(crate) struct Edits {
     is_on: bool,
+    bytes_max: usize,
     /// True while no member is uploading the backup, so that a compaction would wait for it in vain.
     is_paused: AtomicBool,
     state: Mutex<Kept>,
@@ -113,9 +116,14 @@ impl Kept {
 }
 
 impl Edits {
-    /// `is_on` is false if no continuous backup is configured, in which case nothing is kept.
-    pub(crate) fn new(is_on: bool) -> Edits {
-        Edits { is_on, is_paused: AtomicBool::new(false), state: Mutex::default() }
+    /// Nothing is kept unless `options` say that a continuous backup is configured.
+    pub(crate) fn new(options: &Options) -> Edits {
+        Edits {
+            is_on: options.is_backed_up,
+            bytes_max: BYTES_MAX.min(options.unflushed_bytes_max.saturating_mul(2)),
+            is_paused: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
     }
 
     /// Discards the kept changes after the store is opened or replaced by a snapshot, but remembers how far
@@ -174,7 +182,7 @@ impl Edits {
             *bytes += edit.size();
             closed.push_back(TableEdit { index, revision, ..edit });
         }
-        while *bytes > BYTES_MAX
+        while *bytes > self.bytes_max
             && let Some(edit) = closed.pop_front()
         {
             *bytes -= edit.size();
@@ -295,7 +303,7 @@ mod tests {
 
     #[test]
     fn compactions_do_not_wait_between_a_gap_and_the_next_full_backup() {
-        let edits = super::Edits::new(true);
+        let edits = super::Edits::new(&Options { is_backed_up: true, ..Options::default() });
         edits.note_backup(2, 3);
         edits.begin_removal(3);
         assert!(edits.needs(5));

@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::backend::schema::Table;
 use crate::error::Result;
 use crate::options::Position;
 use crate::transfer::content::Content;
@@ -20,6 +21,8 @@ const PAGE_BYTES: usize = 128 << 10;
 /// must not call them.
 pub struct SnapshotReader {
     content: Content,
+    /// The table entries that are not yet in a frame.
+    entries: Box<dyn Iterator<Item = (Table, Bytes, Bytes)> + Send + Sync>,
     stage: Stage,
     frames: Frames,
     ready: Bytes,
@@ -39,6 +42,7 @@ enum Stage {
 impl SnapshotReader {
     pub(crate) fn new(content: Content) -> Self {
         SnapshotReader {
+            entries: Box::new(content.tables().entries()),
             content,
             stage: Stage::Head,
             frames: Frames::default(),
@@ -84,10 +88,7 @@ impl SnapshotReader {
                 self.stage = Stage::Tables;
                 Ok(self.head())
             }
-            Stage::Tables => {
-                self.stage = Stage::Records;
-                Ok(self.table_frames())
-            }
+            Stage::Tables => Ok(self.table_frame()),
             Stage::Records => self.record_frame(),
             Stage::End => {
                 self.stage = Stage::Done;
@@ -114,23 +115,19 @@ impl SnapshotReader {
         start.freeze()
     }
 
-    fn table_frames(&mut self) -> Bytes {
-        let mut out = BytesMut::new();
+    fn table_frame(&mut self) -> Bytes {
         let mut body = BytesMut::new();
-        for (table, key, value) in self.content.take_tables() {
+        for (table, key, value) in &mut self.entries {
             body.put_u8(table as u8);
             put_bytes(&mut body, &key);
             put_bytes(&mut body, &value);
             self.tables_count += 1;
             if body.len() >= FRAME_BYTES {
-                out.put(self.frames.seal(TABLES, &body));
-                body.clear();
+                return self.frames.seal(TABLES, &body);
             }
         }
-        if !body.is_empty() {
-            out.put(self.frames.seal(TABLES, &body));
-        }
-        out.freeze()
+        self.stage = Stage::Records;
+        if body.is_empty() { Bytes::new() } else { self.frames.seal(TABLES, &body) }
     }
 
     fn record_frame(&mut self) -> Result<Bytes> {

@@ -30,7 +30,7 @@ use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 use crate::storage::generation::Generation;
-use crate::storage::ledger::Entries;
+use crate::storage::tables::Tables;
 
 /// How often the receiver logs its progress while it reads a snapshot.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -145,10 +145,10 @@ pub(crate) fn load(
     stream: &mut dyn Read,
     generation: &mut Generation,
     position: Option<Position>,
-) -> Result<Entries> {
+) -> Result<Tables> {
     let mut source = Source::open(stream)?;
     let (own_position, revision) = source.head()?;
-    let mut tables = Entries::new();
+    let mut tables = Tables::default();
     let mut last_logged = Instant::now();
     loop {
         let ReadFrame { kind, body, records } = source.frame()?;
@@ -171,7 +171,7 @@ pub(crate) fn load(
             _ => return Err(source.corrupt(format!("unknown frame kind {kind}"))),
         }
     }
-    generation.finish(&tables, position.unwrap_or(own_position), revision)?;
+    generation.finish(tables.entries(), position.unwrap_or(own_position), revision)?;
     Ok(tables)
 }
 
@@ -252,13 +252,13 @@ impl<'a> Source<'a> {
         Ok(ReadFrame { kind, body, records })
     }
 
-    fn tables(&self, mut body: Bytes, tables: &mut Entries) -> Result<()> {
+    fn tables(&self, mut body: Bytes, tables: &mut Tables) -> Result<()> {
         while body.has_remaining() {
             let number = body.get_u8();
             let table = Table::from_number(number)
                 .ok_or_else(|| self.corrupt(format!("unknown table {number}")))?;
             let key = self.bytes(&mut body)?;
-            tables.push((table, key, self.bytes(&mut body)?));
+            tables.change(table, &key, Some(&self.bytes(&mut body)?));
         }
         Ok(())
     }
@@ -276,9 +276,9 @@ impl<'a> Source<'a> {
         Ok((summary, pair))
     }
 
-    fn check_end(&mut self, mut body: Bytes, records: u64, tables: &Entries) -> Result<()> {
+    fn check_end(&mut self, mut body: Bytes, records: u64, tables: &Tables) -> Result<()> {
         let expected = (self.number(&mut body)?, self.number(&mut body)?, self.number(&mut body)?);
-        let counted = (records, tables.len() as u64, self.frames - 1);
+        let counted = (records, tables.entries().count() as u64, self.frames - 1);
         if expected != counted {
             let problem =
                 format!("read {counted:?} (records, table entries, frames), expected {expected:?}");

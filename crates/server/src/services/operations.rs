@@ -10,9 +10,11 @@ use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
     TakeOverResponse, UpgradeStatus, ViewRequest,
 };
+use kvd_base::clock::unix_seconds;
 use kvd_member::admission::budget::Purpose;
 use kvd_member::cluster::protocol;
 use kvd_member::replica::off_thread::transcode;
+use kvd_mvcc::Table;
 use kvd_telemetry::busiest::Busiest;
 use kvd_telemetry::busiest::Load;
 use kvd_viewer::Viewer;
@@ -26,10 +28,23 @@ use crate::error::Result;
 const VIEW_MEMORY_FACTOR: u64 = 128;
 
 /// Lists each revision whose time is known, as a line with the revision and its Unix time in seconds.
-pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
-    let times = call.member.store.revision_times().into_iter();
-    let lines = times.map(|(revision, seconds)| format!("{revision} {seconds}\n"));
-    Ok(Report { text: lines.collect() })
+pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Payload<Report>> {
+    let store = &call.member.store;
+    let line = |(revision, seconds)| format!("{revision} {seconds}\n");
+    let capacity =
+        store.table_len(Table::Meta) * line((store.current_revision(), unix_seconds())).len();
+    // The text is copied once more when the response is encoded.
+    let bytes = 2 * capacity as u64;
+    let client = call.client();
+    let reservation =
+        call.member.budget.reserve(client, Purpose::of_response(bytes), bytes).await?;
+    let times = store.revision_times();
+    transcode(client, bytes, move || {
+        let mut text = String::with_capacity(capacity);
+        text.extend(times.map(line));
+        Ok(Payload::Whole(Report { text }, Some(reservation)))
+    })
+    .await
 }
 
 pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {

@@ -24,8 +24,9 @@ pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
 /// `--force-new-cluster`, and `None` if the store was restored from it.
 pub fn ancestors(store: &Store) -> Vec<(String, Option<Fork>)> {
     store
-        .table_scan(Table::Meta)
-        .into_iter()
+        .table_rows(Table::Meta)
+        // The many revision times come later.
+        .take_while(|(key, _)| &key[..] < RESTORED_FROM || key.starts_with(RESTORED_FROM))
         .filter_map(|(key, value)| {
             let name = str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok()?;
             kvd_backup::is_history(name).then(|| (name.to_owned(), Fork::parse(&value)))

@@ -109,8 +109,7 @@ pub(crate) fn is_partial_copy(tables: &[(Table, Bytes, Bytes)]) -> bool {
 /// stopped the member from starting.
 pub fn stored_leases(store: &Store) -> Vec<LeaseRecord> {
     store
-        .table_scan(Table::Lease)
-        .into_iter()
+        .table_rows(Table::Lease)
         .filter_map(|(_, record)| LeaseRecord::decode(record).ok())
         .collect()
 }
@@ -518,7 +517,7 @@ fn release_leases(writer: &mut Writer, store: &Store, leases: &Leases) {
 
 /// Removes all leases, but not their keys.
 fn drop_leases(writer: &mut Writer, store: &Store, leases: &Leases) {
-    for (key, _) in store.table_scan(Table::Lease) {
+    for (key, _) in store.table_rows(Table::Lease) {
         if let Ok(id) = key[..].try_into() {
             lease::forget(writer, leases, i64::from_be_bytes(id));
         }

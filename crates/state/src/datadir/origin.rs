@@ -41,7 +41,7 @@ pub async fn resolve(
         return Ok(Some(origin));
     }
     let is_restored = identity.peers.is_empty()
-        && store.table_scan(Table::Members).len() > 1
+        && store.table_len(Table::Members) > 1
         && store.applied().is_some_and(|position| kvd_raft::is_seeded(position.bytes));
     let origin = if is_restored {
         let store = store.clone();
@@ -86,7 +86,7 @@ fn hash(store: &Store) -> Result<u64> {
         Table::Quotas,
         Table::RateLimits,
     ] {
-        for (key, value) in store.table_scan(table) {
+        for (key, value) in store.table_rows(table) {
             // For leases and users, hash only the keys. Snapshots from different members of one etcd cluster
             // can differ in remaining TTLs and password salts.
             let is_same_everywhere = !matches!(table, Table::Lease | Table::AuthUsers);

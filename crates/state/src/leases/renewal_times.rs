@@ -1,10 +1,10 @@
 //! The renewal times that members keep in memory, and the leader terms that show whether they are complete.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdpeerpb::LeaseRecallReply;
 use kvd_base::ids::Term;
+use kvd_mvcc::DenseMap;
 
 use crate::limits;
 
@@ -13,17 +13,21 @@ use crate::limits;
 pub struct RenewalTimes {
     /// When recording began. A lease without an entry was last renewed before this time.
     since: Instant,
-    renewed: HashMap<i64, Instant>,
+    /// Nanoseconds after `since`, which take half the memory of an `Instant`.
+    renewed: DenseMap<i64, u64>,
 }
 
 impl RenewalTimes {
+    pub(super) const LEASE_BYTES: u64 = DenseMap::<i64, u64>::ENTRY_BYTES;
+
     /// Starts recording at `now`, with no known renewals.
     pub fn new(now: Instant) -> RenewalTimes {
-        RenewalTimes { since: now, renewed: HashMap::new() }
+        RenewalTimes { since: now, renewed: DenseMap::default() }
     }
 
     pub fn renew(&mut self, id: i64, now: Instant) {
-        self.renewed.insert(id, now);
+        let nanos = now.saturating_duration_since(self.since).as_nanos();
+        self.renewed.insert(id, nanos.try_into().unwrap_or(u64::MAX));
     }
 
     /// Drops the renewal time of a lease that was revoked.
@@ -33,7 +37,7 @@ impl RenewalTimes {
 
     /// Returns the latest time at which the lease may have been renewed.
     pub fn renewed(&self, id: i64) -> Instant {
-        self.renewed.get(&id).copied().unwrap_or(self.since)
+        self.since + Duration::from_nanos(self.renewed.get(&id).copied().unwrap_or(0))
     }
 
     /// Encodes the renewal times for a new leader. Each is sent as milliseconds before `now`, because the
@@ -43,12 +47,13 @@ impl RenewalTimes {
             let age = now.saturating_duration_since(then);
             u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
         };
-        LeaseRecallReply {
-            age: age(self.since),
-            ids: self.renewed.keys().copied().collect(),
-            ages: self.renewed.values().copied().map(age).collect(),
-            ..LeaseRecallReply::default()
+        let mut ids = Vec::with_capacity(self.renewed.len());
+        let mut ages = Vec::with_capacity(self.renewed.len());
+        for (id, nanos) in self.renewed.iter() {
+            ids.push(id);
+            ages.push(age(self.since + Duration::from_nanos(*nanos)));
         }
+        LeaseRecallReply { age: age(self.since), ids, ages, ..LeaseRecallReply::default() }
     }
 
     /// Decodes the renewal times that a member sent before `now`. A time from before this machine booted may
@@ -60,11 +65,11 @@ impl RenewalTimes {
             now.checked_sub(age)
         };
         let since = then(reply.age).unwrap_or(now);
-        let ages = reply.ids.iter().zip(&reply.ages);
-        RenewalTimes {
-            since,
-            renewed: ages.map(|(id, age)| (*id, then(*age).unwrap_or(since))).collect(),
+        let mut times = RenewalTimes::new(since);
+        for (id, age) in reply.ids.iter().zip(&reply.ages) {
+            times.renew(*id, then(*age).unwrap_or(since));
         }
+        times
     }
 }
 
@@ -98,7 +103,7 @@ impl LeaderTerms {
 
 /// The lease renewal times that a new leader has collected from a quorum.
 pub struct Recalled {
-    /// The renewal times from each member that responded.
+    /// The renewal times from each other member that responded.
     pub by_member: Vec<RenewalTimes>,
     /// True if no renewal is missing, because the previous leader replicated each one to a quorum.
     pub is_whole: bool,
@@ -106,11 +111,11 @@ pub struct Recalled {
 
 impl Recalled {
     /// Returns the latest time at which the lease may have been renewed, or `None` if renewals may be
-    /// missing.
-    pub fn renewed(&self, id: i64) -> Option<Instant> {
+    /// missing. `own` has the leader's own times, which include the leases granted since the collection.
+    pub fn renewed(&self, id: i64, own: &RenewalTimes) -> Option<Instant> {
         if !self.is_whole {
             return None;
         }
-        self.by_member.iter().map(|renewal_times| renewal_times.renewed(id)).max()
+        self.by_member.iter().chain([own]).map(|renewal_times| renewal_times.renewed(id)).max()
     }
 }

@@ -1,5 +1,6 @@
 //! Deadlines on the leader. The tests supply the current time.
 
+use super::renewal_times::Recalled;
 use super::*;
 
 fn leases(granted: &[(i64, i64)]) -> Leases {
@@ -136,7 +137,7 @@ fn a_new_leader_grants_what_is_left_since_the_last_renewal_that_any_member_noted
     let now = after(start, 6);
     let recalled = recalled(&[&new, &other], now, true);
     assert!(!other.note(Term(3), &[2], now), "a later leader has asked");
-    new.promote(Term(4), now, ELECTION, Some(&recalled));
+    new.promote(Term(4), now, ELECTION, Some(recalled));
     assert!(new.take_expired(after(start, 11), 10).is_empty());
     assert_eq!(new.take_expired(after(start, 12), 10), [2]);
     new.revoke(2);
@@ -155,7 +156,7 @@ fn a_lease_that_is_granted_while_the_notes_are_collected_keeps_its_ttl() {
         is_whole: true,
     };
     assert!(leases.grant(1, 10));
-    leases.promote(Term(4), start, Duration::ZERO, Some(&recalled));
+    leases.promote(Term(4), start, Duration::ZERO, Some(recalled));
     assert!(leases.take_expired(after(start, 9), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 10), 10), [1]);
 }
@@ -166,7 +167,7 @@ fn leases_get_their_whole_ttl_after_a_leader_without_notes() {
     let leases = leases(&[(1, 10)]);
     let now = after(start, 6);
     let recalled = recalled(&[&leases], now, false);
-    leases.promote(Term(4), now, ELECTION, Some(&recalled));
+    leases.promote(Term(4), now, ELECTION, Some(recalled));
     assert!(leases.take_expired(after(start, 16), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 17), 10), [1]);
 }
@@ -179,7 +180,7 @@ fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
     let start = Instant::now();
     let now = after(start, 8);
     // Clients could not renew for a while, so a third of the TTL is left.
-    new.promote(Term(4), now, Duration::ZERO, Some(&recalled(&[&new, &other], now, true)));
+    new.promote(Term(4), now, Duration::ZERO, Some(recalled(&[&new, &other], now, true)));
     assert!(new.take_expired(after(start, 11), 10).is_empty());
     assert_eq!(new.take_expired(after(start, 12), 10), [1]);
 }

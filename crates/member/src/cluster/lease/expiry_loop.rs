@@ -57,11 +57,12 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
     }
     let extend = member.config.election_timeout;
     let recalled = renewals::recall(member, term).await;
-    member.leases.promote(term, Instant::now(), extend, recalled.as_ref());
-    // Tick the clock that lease TTLs run on now, so that a stall before its first regular tick is detected
-    // too.
-    member.leases.tick_clock(Instant::now());
     let mut recording = RenewalRecording::of(recalled.as_ref());
+    let started = Instant::now();
+    renewals::visit_all(member, || member.leases.promote(term, started, extend, recalled));
+    // Start the clock that lease TTLs run on at the time from which the deadlines count. A long promotion, or
+    // a stall before the first regular tick, then does not count against leases.
+    member.leases.tick_clock(started);
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
     loop {
         ticks.tick().await;

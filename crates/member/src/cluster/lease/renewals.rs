@@ -98,7 +98,7 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> 
 ///
 /// This member must be the leader in `term`, and must have applied an entry from that term.
 pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Recalled> {
-    let (memory_here, leader_terms) = member.leases.recall(term, Instant::now())?;
+    let leader_terms = member.leases.begin_recall(term)?;
     let index = member.raft.applied_index();
     let request = ask_others(member, |mut client, to| {
         let request =
@@ -114,12 +114,19 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
     Some(Recalled {
         is_whole: leader_terms.follows(leader_terms.noted)
             || last_noted.any(|term| leader_terms.follows(term)),
-        by_member: replies
-            .iter()
-            .map(|reply| RenewalTimes::decode(reply, now))
-            .chain([RenewalTimes::decode(&memory_here, now)])
-            .collect(),
+        by_member: visit_all(member, || {
+            replies.iter().map(|reply| RenewalTimes::decode(reply, now)).collect()
+        }),
     })
+}
+
+/// Runs `work`, which visits every lease. If there are many, consensus moves to another thread meanwhile.
+pub fn visit_all<T>(member: &MemberContext, work: impl FnOnce() -> T) -> T {
+    if member.leases.len() > limits::INLINE_RANGE_KEYS {
+        kvd_raft::let_others_run(work)
+    } else {
+        work()
+    }
 }
 
 /// Proposes a Raft log entry that tells future leaders whether a quorum records the lease renewals of `term`.

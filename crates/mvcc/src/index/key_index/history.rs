@@ -6,6 +6,9 @@
 use super::{KeyState, allocated_bytes};
 use crate::revision::{RevKey, Revision};
 
+/// Number of puts after which a key's history continues in a new part of its [chain](super::chain).
+const PUTS_MAX: usize = if cfg!(test) { 4 } else { 1024 };
+
 /// A put or a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
@@ -48,6 +51,15 @@ pub(crate) struct RecordId {
 impl RecordId {
     pub(crate) fn revision(self) -> Revision {
         Revision::new(self.main, i64::from(self.sub))
+    }
+
+    /// Returns the record as a pair of numbers that sorts in the same order.
+    pub(crate) fn to_pair(self) -> (i64, u64) {
+        (self.main, u64::from(self.sub) << 1 | u64::from(self.is_tombstone))
+    }
+
+    pub(crate) fn from_pair((main, number): (i64, u64)) -> RecordId {
+        RecordId { main, sub: (number >> 1) as u32, is_tombstone: number & 1 == 1 }
     }
 
     pub(crate) fn key(self) -> RevKey {
@@ -150,8 +162,15 @@ impl<'a> Changes<'a> {
         }
     }
 
+    /// Returns the changes that a compaction at `at` keeps, if any. Adds the others to `removed`.
+    pub(super) fn compact(&self, at: i64, removed: &mut Vec<RecordId>) -> Option<Changes<'a>> {
+        let first_kept = self.first_kept(at);
+        self.list_below(first_kept, removed);
+        self.since(first_kept)
+    }
+
     /// Returns the oldest revision that a compaction at `at` keeps.
-    pub(super) fn first_kept(&self, at: i64) -> Revision {
+    fn first_kept(&self, at: i64) -> Revision {
         let end = Revision::new(at, i64::MAX);
         self.tombstone_in(at)
             .or_else(|| Some(self.puts[self.visible(end)?].revision()))
@@ -167,7 +186,7 @@ impl<'a> Changes<'a> {
     }
 
     /// Returns the changes from `first` on, or `None` if there are none.
-    pub(super) fn since(&self, first: Revision) -> Option<Changes<'a>> {
+    fn since(&self, first: Revision) -> Option<Changes<'a>> {
         let position = count_below(self.puts, first);
         let mut rest = Changes {
             puts: &self.puts[position..],
@@ -181,6 +200,16 @@ impl<'a> Changes<'a> {
         rest.created = oldest.created;
         rest.version = oldest.version;
         Some(rest)
+    }
+}
+
+/// Makes room for one more put. Keys that are written in turn all grow at the same moment, so doubling
+/// would double the whole index. The steps are the allocator's size classes, four for each power of two.
+fn make_room(changes: &mut Vec<Change>) {
+    if changes.len() == changes.capacity() {
+        let needed = changes.len() + 1;
+        let step = (needed.next_power_of_two() / 8).max(1);
+        changes.reserve_exact(needed.next_multiple_of(step) - changes.len());
     }
 }
 
@@ -216,12 +245,19 @@ impl History {
         }
     }
 
+    /// Returns true if `put` should begin a new part.
+    pub(super) fn is_full_before(&self, put: Change) -> bool {
+        let mut newest = self.puts.last().into_iter().chain(self.tombstones.last());
+        self.puts.len() >= PUTS_MAX && newest.all(|it| it.main < put.main)
+    }
+
     pub(super) fn put(&mut self, put: Change, lease: i64) {
         self.check_is_newest(put);
         if self.puts.is_empty() {
             self.created = put.main;
             self.version = 1;
         }
+        make_room(&mut self.puts);
         self.puts.push(put);
         self.lease = lease;
     }

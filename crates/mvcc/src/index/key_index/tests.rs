@@ -41,7 +41,7 @@ impl Runner {
 /// Returns the records of `key` below `bound`, in order.
 fn records(key: &KeyIndex, bound: Revision) -> Vec<RecordId> {
     let mut records = Vec::new();
-    key.read(|changes| changes.list_below(bound, &mut records));
+    key.read_all(|changes| changes.list_below(bound, &mut records));
     records.sort();
     records
 }
@@ -106,7 +106,7 @@ impl goldenscript::Runner for Runner {
             }
             "compact" => {
                 let key = self.key.take();
-                self.key = key.and_then(|key| key.compact(revision.main, &mut Vec::new()));
+                self.key = key.and_then(|key| compacted(key, revision.main).0);
                 let end = Revision::new(revision.main, i64::MAX);
                 let kept = (self.key.iter())
                     .flat_map(|key| records(key, end))
@@ -151,6 +151,11 @@ fn number(bits_max: u32) -> impl Strategy<Value = i64> {
     prop_oneof![12 => 0..3_i64, 1 => large]
 }
 
+/// Compactions are rare, so that histories grow into chains.
+fn action() -> impl Strategy<Value = usize> {
+    prop_oneof![2 => 0..5_usize, 1 => 0..8_usize]
+}
+
 /// Every change of a key that is not compacted, with the state after it.
 type Model = Vec<(Revision, Option<KeyState>)>;
 
@@ -172,7 +177,7 @@ proptest! {
     #[test]
     fn every_form_reads_and_compacts_as_a_plain_list_does(
         version in number(32),
-        steps in prop::collection::vec((0..8_usize, number(48), number(24), number(24)), 1..12),
+        steps in prop::collection::vec((action(), number(48), number(24), number(24)), 1..40),
     ) {
         let mut revision = Revision::new(2, 0);
         let first = KeyState { version: version + 1, ..first_put(revision, 1) };
@@ -198,9 +203,9 @@ proptest! {
                     model.extend(latest.map(|_| (revision, None)));
                 }
                 _ => {
-                    let at = model[subs as usize % model.len()].0.main + action as i64 - 6;
-                    let mut removed = Vec::new();
-                    let rest = key.compact(at, &mut removed);
+                    let position = (subs + 3 * length + 9 * mains) as usize % model.len();
+                    let at = model[position].0.main + action as i64 - 6;
+                    let (rest, mut removed) = compacted(key.clone(), at);
                     prop_assert!(removed.is_empty() || key.compaction_due() <= at);
                     removed.sort();
                     let count = garbage(&model, at);
@@ -222,4 +227,12 @@ proptest! {
             }
         }
     }
+}
+
+/// Returns what a compaction at `at` leaves of `key`, and the records that it removes.
+fn compacted(mut key: KeyIndex, at: i64) -> (Option<KeyIndex>, Vec<RecordId>) {
+    let mut removed = Removed::default();
+    let remains = key.compact(at, &mut removed);
+    while removed.list_part() {}
+    (remains.then_some(key), removed.records)
 }

@@ -110,7 +110,7 @@ fn a_tree_shrinks_when_its_keys_are_removed() {
     let mut last = None;
     // Only every hundredth key stays.
     loop {
-        last = tree.compact(3, last.as_deref(), 100, |_| {
+        last = tree.compact(3, last.as_deref(), 100, |_, _| {
             number += 1;
             number % 100 == 0
         });
@@ -122,7 +122,7 @@ fn a_tree_shrinks_when_its_keys_are_removed() {
     let shape = tree.shape();
     assert_eq!(shape.entries, 50);
     assert!(shape.leaves <= 50, "{shape:?}");
-    assert_eq!(tree.compact(3, None, usize::MAX, |_| false), None);
+    assert_eq!(tree.compact(3, None, usize::MAX, |_, _| false), None);
     assert!(matches!(&tree.root, Node::Leaf(entries) if entries.is_empty()));
 }
 
@@ -134,12 +134,9 @@ fn a_compaction_skips_the_leaves_without_garbage() {
         put(&mut tree, key, revision);
     }
     for (at, expected) in [(2, 0), (4, 2), (4, 0), (9, 1)] {
-        let mut removed = Vec::new();
-        let resume = tree.compact(at, None, 2 * WIDTH, |entry| {
-            *entry = entry.compact(at, &mut removed).expect("the key exists");
-            true
-        });
-        assert_eq!((resume, removed.len()), (None, expected), "at {at}");
+        let mut removed = crate::index::key_index::Removed::default();
+        let resume = tree.compact(at, None, 2 * WIDTH, |entry, _| entry.compact(at, &mut removed));
+        assert_eq!((resume, removed.records.len()), (None, expected), "at {at}");
         tree.check();
     }
 }

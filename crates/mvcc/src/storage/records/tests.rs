@@ -245,7 +245,7 @@ fn a_unit_that_was_not_finished_is_removed_at_open() {
     fixture.disk.writes_left.store(-1, Ordering::SeqCst);
     let (records, recovered) = fixture.open(&options());
     assert_eq!(recovered.position, Some(position(1)));
-    assert_eq!(recovered.tables[0].2, "old");
+    assert_eq!(recovered.tables.entries().next().expect("an entry").2, "old");
     assert_eq!(all(&records), ["2.0"]);
     assert!(fixture.segment_files().len() > 3, "a start removes nothing");
     records.write_back.commit_now().expect("a commit");
@@ -256,7 +256,7 @@ fn a_unit_that_was_not_finished_is_removed_at_open() {
     drop(records);
     let (records, recovered) = fixture.open(&options());
     assert_eq!(recovered.position, Some(position(2)));
-    assert_eq!(recovered.tables[0].2, "new");
+    assert_eq!(recovered.tables.entries().next().expect("an entry").2, "new");
     assert_eq!(all(&records).len(), 12_501);
 }
 
@@ -270,7 +270,7 @@ fn uncommitted_changes_are_not_written() {
     assert!(records.get(Revision::new(2, 0)).expect("get").is_some(), "readable at once");
     drop(records);
     let (records, recovered) = fixture.open(&options());
-    assert!(recovered.position.is_none() && recovered.tables.is_empty());
+    assert!(recovered.position.is_none() && recovered.tables.entries().count() == 0);
     assert!(all(&records).is_empty());
 }
 
@@ -286,7 +286,7 @@ fn deletions_without_an_open_unit_do_not_wait_for_one() {
     drop(records);
     std::fs::remove_file(fixture.root.path().join("db/1.clean")).expect("an orderly close");
     let (records, recovered) = fixture.open(&options());
-    assert_eq!(recovered.tables[0].2, "done");
+    assert_eq!(recovered.tables.entries().next().expect("an entry").2, "done");
     assert_eq!(all(&records), ["2.1"]);
 }
 

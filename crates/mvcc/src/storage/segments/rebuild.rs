@@ -68,10 +68,12 @@ pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
              incomplete".to_owned());
         let compacted = newest.main.max(jobs::stored_revision(&tables, SCHEDULED)?.unwrap_or(0));
         for name in [SCHEDULED, FINISHED] {
-            tables.push((Table::Meta, name.into(), jobs::encode_revision(compacted)));
+            tables.change(Table::Meta, name, Some(&jobs::encode_revision(compacted)));
         }
     }
-    copier.builder.finish(&tables, durable.unwrap_or_default().position)?;
+    copier
+        .builder
+        .finish(&Vec::from_iter(tables.entries()), durable.unwrap_or_default().position)?;
     Ok(copier.left_out)
 }
 

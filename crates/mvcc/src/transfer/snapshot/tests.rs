@@ -13,9 +13,9 @@ use crate::backend::schema::Table;
 use crate::error::Error;
 use crate::options::{EngineKind, Options};
 use crate::revision::{RevKey, Revision};
-use crate::storage::ledger::Entries;
 use crate::storage::records::tests::pair;
 use crate::storage::records::{CompactionChanges, Records, TableChange};
+use crate::storage::tables::Tables;
 
 fn open(dir: &Path, engine: EngineKind) -> Records {
     Records::open(dir, &Options { engine, ..Options::default() }, |_| Ok(())).expect("open").0
@@ -46,7 +46,7 @@ fn fill(records: &Records, revisions: i64) {
     records.commit(position(revisions as u64 + 2));
 }
 
-fn tables() -> Entries {
+fn tables() -> Tables {
     let entry = |name| (Table::Lease, Bytes::from(format!("lease {name:05}")), vec![1; 100].into());
     (0..10_000).map(entry).collect()
 }
@@ -133,7 +133,7 @@ fn a_snapshot_replaces_the_content_of_another_store() {
         to.flush().expect("flush");
         let recovered = install(&to, &file, position(78)).expect("install");
         assert_eq!(recovered.position, Some(position(78)));
-        assert_eq!(recovered.tables, tables());
+        assert!(recovered.tables.entries().eq(tables().entries()));
         let expected = content(&from, Revision::LAST);
         assert_eq!(content(&to, Revision::LAST), expected, "{engine}");
         assert_eq!(to.get(Revision::new(2, 0)).expect("get").as_ref(), Some(&expected[0].1));

@@ -1,13 +1,15 @@
 //! Exports the store as a snapshot file in etcd's database format.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_bbolt::{Planner, Writer};
-use kvd_mvcc::{Content, Table};
+use kvd_mvcc::{Content, Rows, Table, Tables};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{BUCKETS, Entries, member};
+use super::{BUCKETS, member};
 use crate::apply::{STORAGE_VERSION, is_partial_copy};
 use crate::auth::unlock_tables;
 use crate::error::{Error, Result};
@@ -17,17 +19,19 @@ const REMOVED: &[u8] = b"removed";
 
 type Pairs = Vec<(Bytes, Bytes)>;
 
+/// Number of table entries that are written for one chunk.
+const ROWS_AT_ONCE: usize = 4096;
+
 /// The bbolt bucket in which etcd stores all revisions of all keys.
 const RECORDS: &str = "key";
 
-/// Generates a snapshot file from the store, chunk by chunk. It needs no disk space, and holds only the small
-/// tables, such as leases and users, in memory.
+/// Generates a snapshot file from the store, chunk by chunk. It needs no disk space, and little memory.
 ///
 /// Compaction removes no records while this exists. The methods block on the disk.
 pub struct Export {
     content: Content,
-    /// The buckets that sort after the `key` bucket, and are therefore written after the records.
-    later_buckets: Vec<(&'static str, Pairs)>,
+    /// The entries that are not written yet, by bucket. The first bucket has been begun.
+    buckets: VecDeque<(&'static str, Rows)>,
     /// `None` once the last page has been written.
     writer: Option<Writer>,
     /// The running hash of the file. `None` once it has been emitted as the last chunk.
@@ -41,28 +45,34 @@ impl Export {
     /// Fails if `is_wanted` returns false along the way, if the initial copy from a source cluster is
     /// unfinished, or if the store cannot be read.
     pub fn plan(mut content: Content, is_wanted: impl Fn() -> bool) -> Result<Export> {
-        if is_partial_copy(content.tables()) {
+        let small_tables =
+            Table::ALL.into_iter().filter(|it| !matches!(it, Table::Meta | Table::Lease));
+        let mut entries = Vec::new();
+        for table in small_tables {
+            entries.extend(content.tables().rows(table).map(|(key, value)| (table, key, value)));
+        }
+        if is_partial_copy(&entries) {
             return Err(Error::Backup(
                 "cannot take a snapshot while this member is still copying the source cluster (--follow): \
                  let it finish, or use a backup"
                     .to_owned(),
             ));
         }
-        let mut tables = content.tables().to_vec();
         // A standby cluster that cannot fetch current users locks clients out by emptying its user table, so
         // put the saved users back. If none of them has the role `root`, export the tables anyway: the
         // restore then turns authentication off.
-        unlock_tables(&mut tables);
+        unlock_tables(&mut entries);
+        let tables = Tables::from_iter(entries);
         let mut planner = Planner::default();
-        let mut buckets = Vec::new();
+        let mut buckets = VecDeque::new();
         for bucket in BUCKETS {
             let pairs = pairs(bucket, &content, &tables)?;
-            if bucket.starts_with("kvd") && pairs.is_empty() {
+            if bucket.starts_with("kvd") && pairs.clone().next().is_none() {
                 continue;
             }
             planner.bucket(bucket.as_bytes())?;
-            for (key, value) in &pairs {
-                planner.put(key, value.len())?;
+            for (key, value) in pairs.clone() {
+                planner.put(&key, value.len())?;
             }
             if bucket == RECORDS {
                 let mut planned = Ok(());
@@ -76,15 +86,14 @@ impl Export {
                 })?;
                 planned?;
             }
-            buckets.push((bucket, pairs));
+            buckets.push_back((bucket, pairs));
         }
         let layout = planner.finish()?;
         let mut writer = Writer::new(layout);
-        let later_buckets = buckets.split_off(buckets.partition_point(|it| it.0 <= RECORDS));
-        write_buckets(&mut writer, &buckets)?;
+        writer.bucket(BUCKETS[0].as_bytes())?;
         Ok(Export {
             content,
-            later_buckets,
+            buckets,
             writer: Some(writer),
             hash: Some(Sha256::new()),
             database_bytes: layout.bytes(),
@@ -116,65 +125,60 @@ impl Export {
             if !pages.is_empty() {
                 return Ok(Some(pages));
             }
-            let records = self.content.next_records()?;
-            if records.is_empty() {
-                write_buckets(writer, &self.later_buckets)?;
+            let Some((bucket, rows)) = self.buckets.front_mut() else {
                 break;
+            };
+            let records =
+                if *bucket == RECORDS { self.content.next_records()? } else { Vec::new() };
+            let rows = Pairs::from_iter(rows.take(ROWS_AT_ONCE));
+            for (key, value) in &records {
+                writer.put(key.as_bytes(), value)?;
             }
-            for (key, value) in records {
-                writer.put(key.as_bytes(), &value)?;
+            for (key, value) in &rows {
+                writer.put(key, value)?;
+            }
+            if records.is_empty() && rows.is_empty() {
+                self.buckets.pop_front();
+                if let Some((next, _)) = self.buckets.front() {
+                    writer.bucket(next.as_bytes())?;
+                }
             }
         }
         Ok(self.writer.take().map(Writer::finish).transpose()?)
     }
 }
 
-fn write_buckets(writer: &mut Writer, buckets: &[(&str, Pairs)]) -> Result<()> {
-    for (bucket, pairs) in buckets {
-        writer.bucket(bucket.as_bytes())?;
-        for (key, value) in pairs {
-            writer.put(key, value)?;
-        }
-    }
-    Ok(())
-}
-
 /// Returns a bucket's entries in key order. The `key` bucket comes back empty, because it is streamed
 /// separately.
-fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
-    let table = |wanted: Table| -> Pairs {
-        tables
-            .iter()
-            .filter(|(table, ..)| *table == wanted)
-            .map(|(_, key, value)| (key.clone(), value.clone()))
-            .collect()
-    };
-    let mut pairs = match bucket {
-        "alarm" => table(Table::Alarm),
-        "auth" => table(Table::Auth),
-        "authRoles" => table(Table::AuthRoles),
-        "authUsers" => table(Table::AuthUsers),
-        "cluster" => table(Table::Cluster),
-        RECORDS => Vec::new(),
-        "kvdQuotas" => table(Table::Quotas),
-        "kvdRateLimits" => table(Table::RateLimits),
-        "lease" => table(Table::Lease),
-        "members" => members(&table(Table::Members))?,
-        "members_removed" => removed(&table(Table::MembersRemoved))?,
-        "meta" => meta(content, table(Table::Meta))?,
+fn pairs(bucket: &str, content: &Content, small_tables: &Tables) -> Result<Rows> {
+    Ok(match bucket {
+        "alarm" => small_tables.rows(Table::Alarm),
+        "auth" => small_tables.rows(Table::Auth),
+        "authRoles" => small_tables.rows(Table::AuthRoles),
+        "authUsers" => small_tables.rows(Table::AuthUsers),
+        "cluster" => small_tables.rows(Table::Cluster),
+        RECORDS => Rows::default(),
+        "kvdQuotas" => small_tables.rows(Table::Quotas),
+        "kvdRateLimits" => small_tables.rows(Table::RateLimits),
+        "lease" => content.tables().rows(Table::Lease),
+        "members" => sorted(members(small_tables.rows(Table::Members))?),
+        "members_removed" => sorted(removed(small_tables.rows(Table::MembersRemoved))?),
+        "meta" => meta(content)?,
         other => {
             return Err(Error::Internal(format!("an etcd snapshot has no bucket named {other}")));
         }
-    };
-    pairs.sort();
-    Ok(pairs)
+    })
 }
 
-fn members(entries: &Pairs) -> Result<Pairs> {
+fn sorted(pairs: Pairs) -> Rows {
+    let entries = pairs.into_iter().map(|(key, value)| (Table::Meta, key, value));
+    Tables::from_iter(entries).rows(Table::Meta)
+}
+
+fn members(entries: Rows) -> Result<Pairs> {
     entries
-        .iter()
         .map(|(_, record)| {
-            let stored = Member::decode(record.clone()).map_err(|error| {
+            let stored = Member::decode(record).map_err(|error| {
                 Error::Internal(format!("a stored member record is damaged: {error}"))
             })?;
             let value = member::value(&stored).map_err(unwritable)?;
@@ -183,9 +187,8 @@ fn members(entries: &Pairs) -> Result<Pairs> {
         .collect()
 }
 
-fn removed(entries: &Pairs) -> Result<Pairs> {
+fn removed(entries: Rows) -> Result<Pairs> {
     entries
-        .iter()
         .map(|(key, _)| {
             let id = key
                 .first_chunk()
@@ -196,7 +199,7 @@ fn removed(entries: &Pairs) -> Result<Pairs> {
         .collect()
 }
 
-fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
+fn meta(content: &Content) -> Result<Rows> {
     let position = kvd_raft::read_position(content.position().bytes.clone())?;
     let ids = |voter: bool| {
         position
@@ -207,13 +210,16 @@ fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
             .collect()
     };
     let conf_state = member::conf_state(ids(true), ids(false)).map_err(unwritable)?;
-    pairs.push(("confState".into(), conf_state.into()));
-    let index = Bytes::copy_from_slice(&position.index.0.to_be_bytes());
-    pairs.push(("consistent_index".into(), index));
-    pairs.push(("storageVersion".into(), storage_version(content)));
-    let term = Bytes::copy_from_slice(&position.term.0.to_be_bytes());
-    pairs.push(("term".into(), term));
-    Ok(pairs)
+    let mut tables = content.tables().clone();
+    for (key, value) in [
+        ("confState", &Bytes::from(conf_state)[..]),
+        ("consistent_index", &position.index.0.to_be_bytes()),
+        ("storageVersion", &storage_version(content)),
+        ("term", &position.term.0.to_be_bytes()),
+    ] {
+        tables.change(Table::Meta, key.as_bytes(), Some(value));
+    }
+    Ok(tables.rows(Table::Meta))
 }
 
 /// Returns the etcd storage version to write into the snapshot. It follows the same rule as
@@ -221,9 +227,8 @@ fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
 fn storage_version(content: &Content) -> Bytes {
     content
         .tables()
-        .iter()
-        .find(|(table, key, _)| *table == Table::Cluster && key == "clusterVersion")
-        .map_or_else(|| Bytes::from_static(STORAGE_VERSION.as_bytes()), |(.., value)| value.clone())
+        .get(Table::Cluster, b"clusterVersion")
+        .unwrap_or(Bytes::from_static(STORAGE_VERSION.as_bytes()))
 }
 
 fn unwritable(error: serde_json::Error) -> Error {
