@@ -10,7 +10,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz model planted machine aarch64 portable nightly soak cluster clean-cluster
+.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs growth parity fuzz model planted machine aarch64 portable nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -189,6 +189,13 @@ hogs:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
 
+# Grows each thing that a member keeps in memory, and fails if a member is killed for it. Requires root.
+# make growth ROWS="keys leases" MIB=512 runs only some rows, with more memory.
+growth:
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test faults
+	KVD_GROWTH_ROWS="$(ROWS)" $(if $(MIB),KVD_GROWTH_MIB=$(MIB)) \
+		$(CARGO) test --workspace --test faults -- --nocapture --ignored growth::nothing_that_grows
+
 # The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
 parity:
 	@test -x "$(filter %/etcd,$(abspath $(ETCD)))" || \
@@ -231,7 +238,7 @@ portable:
 
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
-NIGHTLY ?= test sim parity damage fuzz model planted aarch64 portable machine
+NIGHTLY ?= test sim parity damage fuzz model growth planted aarch64 portable machine
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
 		$(MAKE) --keep-going TWICE=1 $(NIGHTLY)

@@ -31,6 +31,17 @@ jobs:
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
       - run: make nightly NIGHTLY="test sim parity damage fuzz model" ETCD="$RUNNER_TEMP/etcd"
 
+  growth:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      # Creating cgroups requires root.
+      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" make growth
+
   virtual-machine:
     runs-on: ubuntu-24.04
     # The guest runs Debian 12, so the programs must be built with its glibc. Building the guest requires mounts.

@@ -26,6 +26,7 @@
 //! `KVD_BIN`, `KVCTL_BIN` and `KVUTL_BIN` select other binaries, which are not checked.
 
 pub mod browser;
+pub mod cgroup;
 pub mod cluster;
 pub mod damage;
 mod freshness;

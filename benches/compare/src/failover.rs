@@ -84,7 +84,7 @@ pub async fn measure(
 }
 
 /// Returns the leader's process, and a client of each follower.
-async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
+pub async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
     let mut leader = None;
     let mut followers = Vec::new();
     for (url, process) in cluster.urls().into_iter().zip(cluster.process_ids()) {
@@ -100,7 +100,7 @@ async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
 }
 
 /// Writes until a put after `end` is acknowledged. Returns the longest pause, and the number of errors.
-async fn write(client: &Client, end: &Cell<Option<Instant>>) -> (Duration, usize) {
+pub async fn write(client: &Client, end: &Cell<Option<Instant>>) -> (Duration, usize) {
     let mut last = Instant::now();
     let mut pause = Duration::ZERO;
     let mut failed = 0;

@@ -13,6 +13,7 @@ mod failover;
 mod follow;
 mod growth;
 mod kubernetes;
+mod leases;
 mod limits;
 mod load;
 mod neighbours;
@@ -44,7 +45,7 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 20] = [
+const WORKLOADS: [&str; 21] = [
     "put",
     "range",
     "range1000",
@@ -58,6 +59,7 @@ const WORKLOADS: [&str; 20] = [
     "keepalive",
     "idle",
     "growth",
+    "leases",
     "disk",
     "passed-on",
     "take-over",
@@ -207,12 +209,12 @@ fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
     let has_users = start.security.auth != Auth::None;
     match workload {
         "store" | "growth" | "disk" | "scale" if start.members != 1 => Some("with one member"),
-        "failover" | "nodes" if start.members < 3 => Some("with three members or more"),
+        "failover" | "leases" | "nodes" if start.members < 3 => Some("with three members or more"),
         // Only root may compact, and Kubernetes has no users.
         "nodes" if has_users => Some("without users; --tls is mTLS"),
         // The tables of these workloads have no column for security, and a restart logs users out.
         "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
-        | "scale"
+        | "scale" | "leases"
             if has_users || start.security.tls() =>
         {
             Some("without TLS and users")
@@ -259,6 +261,12 @@ async fn one_workload(
             let start = Start { limits, ..start };
             for kind in kinds(arguments, false) {
                 report.scale.extend(scale::measure(&kind, start, arguments.size).await?);
+            }
+        }
+        "leases" => {
+            let start = Start { limits: arguments.scenario.limits, ..start };
+            for kind in kinds(arguments, false) {
+                report.leases.push(leases::measure(&kind, start, arguments.size.keys).await?);
             }
         }
         "passed-on" => passed_on(arguments, start, report).await?,

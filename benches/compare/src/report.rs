@@ -13,6 +13,7 @@ use crate::disk_speed::DiskSpeed;
 use crate::failover::Failover;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
+use crate::leases::ManyLeases;
 use crate::neighbours::{self, Neighbour};
 use crate::nodes::{self, NodeLoad};
 use crate::scale::Step;
@@ -60,6 +61,8 @@ pub struct Report {
     pub take_overs: Vec<TakeOver>,
     /// The pauses after the end of a leader.
     pub failovers: Vec<Failover>,
+    /// The runs with a lease for each key.
+    pub leases: Vec<ManyLeases>,
     /// The effects of neighbours on a quiet client.
     pub neighbours: Vec<Neighbour>,
     /// The loads of large Kubernetes clusters.
@@ -106,6 +109,7 @@ impl Report {
             disks: Vec::new(),
             take_overs: Vec::new(),
             failovers: Vec::new(),
+            leases: Vec::new(),
             neighbours: Vec::new(),
             nodes: Vec::new(),
             scale: Vec::new(),
@@ -201,6 +205,7 @@ impl Report {
         text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
         text.extend(self.take_overs.iter().map(|take_over| format!("\n{take_over}\n")));
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
+        text.extend(self.leases.iter().map(|it| format!("\n{it}\n")));
         text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text
     }

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use kvd_api::pb::etcdserverpb::StatusRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use kvd_tests::cgroup::Cgroup;
 use kvd_tests::requests;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
@@ -21,7 +22,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::cloud;
-use crate::limits::{self, Cgroup, Limits};
+use crate::limits::{self, Limits};
 use crate::secure::{Auth, Connection, Security, Setup};
 
 /// Clock ticks in a second, as Linux reports CPU times to programs.
@@ -176,7 +177,8 @@ impl Cluster {
     fn prepare_limits(&mut self, limits: Limits) -> Result<()> {
         if let Some(memory_mib) = limits.memory_mib {
             for &(port, _) in &self.ports {
-                self.cgroups.insert(port, Cgroup::create(port, memory_mib)?);
+                self.cgroups
+                    .insert(port, Cgroup::create(memory_mib.get().into()).context("--memory-mib")?);
             }
         }
         if limits.cold_reads {
@@ -437,6 +439,15 @@ impl Cluster {
         self.processes[number] = self.spawn_member(number)?;
         self.wait_ready().await?;
         Ok(start.elapsed())
+    }
+
+    /// Starts a member that was killed, and waits until it serves.
+    ///
+    /// Errors: when it does not start.
+    pub async fn revive_member(&mut self, number: usize) -> Result<()> {
+        self.processes[number].wait()?;
+        self.processes[number] = self.spawn_member(number)?;
+        self.wait_ready().await
     }
 }
 

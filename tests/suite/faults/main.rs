@@ -9,6 +9,7 @@ mod disk_full;
 mod disks;
 mod failover;
 mod firewall;
+mod growth;
 mod large_deletes;
 mod logs;
 mod paused;

@@ -1,0 +1,188 @@
+//! Creates the things that take a member's memory, but do not count towards NOSPACE.
+
+use std::any::Any;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::{StreamExt, stream};
+use kvd_api::pb::authpb::permission::Type;
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest};
+use kvd_api::pb::kvdpb::RateLimit;
+use kvd_api::pb::v3lockpb::LockRequest;
+use kvd_api::pb::v3lockpb::lock_client::LockClient;
+use kvd_api::wire::WatchResponse;
+use kvd_client::{Client, WatchOptions};
+use kvd_tests::member::Member;
+use kvd_tests::{requests, wait};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::task::JoinSet;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::scenario::{DEADLINE, connect, kvctl};
+use super::stored::{PREFIX, TTL, call_each, delete_all, key, lease_id, put_all, set_quota};
+
+/// Number of connections over which streams are spread.
+const CHANNELS: u64 = 50;
+/// Slightly too few keys for their deletion to be written in parts.
+const DELETED_KEYS: u64 = 2100;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Held {
+    Users,
+    Roles,
+    Tokens,
+    Quotas,
+    RateLimits,
+    /// Each on a key of its own.
+    Watchers {
+        per_stream: u64,
+    },
+    /// The keys of the prefix are then deleted in one revision.
+    WatchersOfOnePrefix,
+    KeepAlives,
+    LockWaiters,
+    Connections,
+}
+
+impl Held {
+    /// Creates `count` items. Streams and connections stay open until the result is dropped.
+    pub async fn create(self, member: &Member, count: u64) -> Result<Box<dyn Any>> {
+        let limit = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
+        let client = connect(member)?;
+        let channels = call_each(0..CHANNELS, async |_| member.channel().await).await?;
+        let channel = |number: u64| channels[(number % CHANNELS) as usize].clone();
+        match self {
+            Held::Users => {
+                hold_each(count, async |it| Ok(client.user_add(&key(it), "secret").await?)).await
+            }
+            Held::Roles => hold_each(count, async |it| add_role(&client, key(it)).await).await,
+            Held::Tokens => log_in(&client, count).await,
+            Held::Quotas => hold_each(count, async |it| set_quota(&client, key(it)).await).await,
+            Held::RateLimits => {
+                hold_each(count, async |it| limit_rate(&client, key(it)).await).await
+            }
+            Held::Watchers { per_stream } => {
+                hold_each(count / per_stream, async |it| {
+                    let keys = (it * per_stream..(it + 1) * per_stream).map(key);
+                    watch(channel(it), keys.map(|key| WatchOptions::new().into_request(key))).await
+                })
+                .await
+            }
+            Held::WatchersOfOnePrefix => watch_deletion(member, &client, count).await,
+            Held::KeepAlives => {
+                hold_each(count, async |it| {
+                    let id = client.lease_grant(TTL, lease_id(it)).await?.id;
+                    let requests =
+                        stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
+                    let mut responses =
+                        LeaseClient::new(channel(it)).lease_keep_alive(requests).await?;
+                    responses.get_mut().message().await?.context("a renewal")?;
+                    Ok(responses)
+                })
+                .await
+            }
+            Held::LockWaiters => wait_for_lock(member, &client, (0..count).map(channel)).await,
+            Held::Connections => {
+                hold_each(count, async |it| {
+                    let mut kv = member.kv().await?;
+                    kv.range(requests::get(key(it))).await?;
+                    Ok(kv)
+                })
+                .await
+            }
+        }
+    }
+
+    /// Lets the rest of the scenario work without a login.
+    pub fn allow_everybody(self, member: &Member) -> Result<()> {
+        if self == Held::Tokens {
+            kvctl(member, &["--user=root:secret", "auth", "disable"])?;
+        }
+        Ok(())
+    }
+}
+
+async fn hold_each<T: 'static>(
+    count: u64,
+    create: impl AsyncFn(u64) -> Result<T>,
+) -> Result<Box<dyn Any>> {
+    Ok(Box::new(call_each(0..count, create).await?))
+}
+
+async fn add_role(client: &Client, name: String) -> Result<()> {
+    client.role_add(&name).await?;
+    client.role_grant_permission(&name, Type::Read, name.clone().into(), "".into()).await?;
+    Ok(())
+}
+
+async fn limit_rate(client: &Client, user: String) -> Result<()> {
+    client.rate_limit_set(RateLimit { user, requests: Some(100), ..RateLimit::default() }).await?;
+    Ok(())
+}
+
+async fn log_in(client: &Client, count: u64) -> Result<Box<dyn Any>> {
+    const USERS: u64 = 100;
+    call_each(0..USERS, async |it| client.user_add(&key(it), "secret").await).await?;
+    client.user_add("root", "secret").await?;
+    client.user_grant_role("root", "root").await?;
+    client.auth_enable().await?;
+    hold_each(count, async |it| Ok(client.authenticate(&key(it % USERS), "secret").await?)).await
+}
+
+/// Creates watchers on one stream.
+async fn watch(
+    channel: Channel,
+    watchers: impl Iterator<Item = WatchCreateRequest>,
+) -> Result<Streaming<WatchResponse>> {
+    let requests = Vec::from_iter(
+        watchers.map(|it| WatchRequest { request_union: Some(RequestUnion::CreateRequest(it)) }),
+    );
+    let count = requests.len();
+    let requests = stream::iter(requests).chain(stream::pending());
+    let mut responses = WatchClient::new(channel).watch(requests).await?.into_inner();
+    for _ in 0..count {
+        let response = responses.message().await?.context("a response")?;
+        ensure!(response.created && !response.canceled, "{response:?}");
+    }
+    Ok(responses)
+}
+
+async fn watch_deletion(member: &Member, client: &Client, count: u64) -> Result<Box<dyn Any>> {
+    const PER_STREAM: u64 = 500;
+    put_all(client, (0..DELETED_KEYS).map(|it| (it, 0))).await?;
+    let mut streams = call_each(0..count / PER_STREAM, async |_| {
+        let watchers = (0..PER_STREAM).map(|_| WatchOptions::new().prefix().into_request(PREFIX));
+        watch(member.channel().await?, watchers).await
+    })
+    .await?;
+    delete_all(client).await?;
+    for responses in &mut streams {
+        let events = responses.message().await?.context("a response")?.events.len();
+        ensure!(events as u64 == DELETED_KEYS, "{events} events");
+    }
+    Ok(Box::new(streams))
+}
+
+async fn wait_for_lock(
+    member: &Member,
+    client: &Client,
+    channels: impl Iterator<Item = Channel>,
+) -> Result<Box<dyn Any>> {
+    let mut calls = JoinSet::new();
+    for channel in channels {
+        let request =
+            LockRequest { name: "lock".into(), lease: client.lease_grant(TTL, 0).await?.id };
+        calls.spawn(async move { LockClient::new(channel).lock(request).await });
+    }
+    wait::until("a key for each waiter", DEADLINE, || async {
+        let keys = member.kv().await?.range(requests::all_keys()).await?.into_inner().count;
+        ensure!(keys as usize == calls.len(), "{keys} keys");
+        Ok(())
+    })
+    .await?;
+    Ok(Box::new(calls))
+}

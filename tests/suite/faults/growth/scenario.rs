@@ -1,0 +1,224 @@
+//! The steps that every row goes through.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use kvd_client::{Client, DeleteOptions};
+use kvd_tests::cgroup::Cgroup;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
+use kvd_tests::member::Member;
+use kvd_tests::{http, shim, wait};
+use serde_json::Value;
+
+use super::rows::{Growth, Row};
+use super::stored::Data;
+
+pub const DEADLINE: Duration = Duration::from_secs(300);
+pub const HEADINGS: &str =
+    "| Row | Items | Measured bytes each | Counted bytes each | Peak MiB | Limit MiB |";
+const FLAGS: [&str; 8] = [
+    LONG_ELECTION_TIMEOUT,
+    "--unsafe-no-fsync",
+    "--max-txn-ops=5000",
+    "--quota-backend-bytes=-1",
+    "--enable-v2",
+    "--bcrypt-cost=4",
+    // A member that was down soon needs a snapshot.
+    "--snapshot-count=10",
+    "--snapshot-catchup-entries=10",
+];
+
+pub fn connect(member: &Member) -> Result<Client> {
+    Ok(Client::builder([member.client_url()]).request_timeout(DEADLINE).build()?)
+}
+
+pub fn kvctl(member: &Member, arguments: &[&str]) -> Result<()> {
+    let output = member.kvctl(&[&["--command-timeout=300s"], arguments].concat())?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
+/// Runs a row with `base_mib` of memory besides what the row asks for. Returns its line for [`HEADINGS`].
+pub async fn run(row: &Row, base_mib: u64) -> Result<String> {
+    let mib = match row.growth {
+        Growth::Stored(_) => base_mib,
+        Growth::Unlimited { count, kib_each, .. } => base_mib + count * kib_each / 1024,
+    };
+    let cgroups = (0..4).map(|_| Cgroup::create(mib)).collect::<Result<Vec<_>>>()?;
+    let mut cluster = Cluster::prepare(3, &FLAGS)?;
+    let mut peak = 0;
+    let mut step = "starting";
+    let result = tokio::select! {
+        result = run_steps(row, &mut cluster, &cgroups, &mut step) => result,
+        result = watch_memory(&cgroups, &mut peak) => result,
+    };
+    let figures = ensure_no_kills(&cgroups).and(result).context(step)?;
+    Ok(format!("| {} | {figures} | {} | {mib} |", row.name, peak >> 20))
+}
+
+fn ensure_no_kills(cgroups: &[Cgroup]) -> Result<()> {
+    for (number, cgroup) in cgroups.iter().enumerate() {
+        ensure!(cgroup.kills()? == 0, "m{number} was killed for memory");
+    }
+    Ok(())
+}
+
+/// Samples the members' memory, and fails as soon as one is killed.
+async fn watch_memory<T>(cgroups: &[Cgroup], peak: &mut u64) -> Result<T> {
+    loop {
+        ensure_no_kills(cgroups)?;
+        for cgroup in cgroups {
+            *peak = cgroup.private_bytes()?.max(*peak);
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn run_steps(
+    row: &Row,
+    cluster: &mut Cluster,
+    cgroups: &[Cgroup],
+    step: &mut &'static str,
+) -> Result<String> {
+    start(row, cluster, cgroups).await?;
+    let leader = cluster.leader().await?;
+    let member = &cluster.members[leader];
+    let empty_bytes = cgroups[leader].private_bytes()?;
+
+    *step = "growing";
+    let (count, _held) = match row.growth {
+        Growth::Stored(data) => (data.fill(member).await?, None),
+        Growth::Unlimited { held, count, .. } => (count, Some(held.create(member, count).await?)),
+    };
+    let measured = cgroups[leader].private_bytes()?.saturating_sub(empty_bytes);
+    let counted = match row.growth {
+        Growth::Stored(data) => check_warnings(cluster, data)?,
+        Growth::Unlimited { held, .. } => held.allow_everybody(member).map(|()| 0)?,
+    };
+
+    *step = "killing the leader";
+    fail_over(cluster, matches!(row.growth, Growth::Stored(_))).await?;
+    *step = "adding a member";
+    add_member(cluster, &cgroups[3]).await?;
+    *step = "restarting all members";
+    cluster.members.iter_mut().try_for_each(Member::kill)?;
+    start_stopped(cluster).await?;
+
+    *step = "saving a snapshot";
+    let member = &cluster.members[cluster.leader().await?];
+    let mut snapshot = connect(member)?.snapshot().await?;
+    while snapshot.next().await?.is_some() {}
+    *step = "following the runbook";
+    if let Growth::Stored(data) = row.growth {
+        data.remove(member, count).await?;
+        for member in &cluster.members {
+            wait::until("the end of the compaction", DEADLINE, || async {
+                ensure!(member.log().contains("finished compaction"));
+                Ok(())
+            })
+            .await?;
+        }
+    }
+    for member in &cluster.members {
+        wait::until("a write", DEADLINE, || member.put("writable", "yes")).await?;
+    }
+    cluster.equal_hashes(DEADLINE).await?;
+    Ok(format!("{count} | {} | {}", measured / count, counted / count))
+}
+
+async fn start(row: &Row, cluster: &mut Cluster, cgroups: &[Cgroup]) -> Result<()> {
+    let has_fast_clock = matches!(row.growth, Growth::Stored(Data::DatedRevisions));
+    let clock = has_fast_clock
+        .then(|| shim::compile(cluster.folder(), "clock", include_str!("fast_clock.c")))
+        .transpose()?;
+    for (member, cgroup) in cluster.members.iter_mut().zip(cgroups) {
+        member.run_under(cgroup.launcher());
+        if let Some(clock) = &clock {
+            member.set_variable("LD_PRELOAD", clock.display());
+        }
+    }
+    start_stopped(cluster).await?;
+    for member in &mut cluster.members {
+        member.set_variable("LD_PRELOAD", "");
+    }
+    Ok(())
+}
+
+async fn start_stopped(cluster: &mut Cluster) -> Result<()> {
+    let peers =
+        Vec::from_iter(cluster.members.iter().map(|it| format!("{}={}", it.name(), it.peer_url())));
+    for member in cluster.members.iter_mut().filter(|it| it.pid().is_none()) {
+        member.start(&peers.join(","))?;
+    }
+    for member in &mut cluster.members {
+        member.wait_ready(DEADLINE).await?;
+    }
+    Ok(())
+}
+
+/// Checks that the member that has raised NOSPACE says what fills its memory. Returns the counted bytes.
+fn check_warnings(cluster: &Cluster, data: Data) -> Result<u64> {
+    for member in &cluster.members {
+        let log = member.log();
+        let Some(line) = log.lines().find(|line| line.contains("memory limit: raising NOSPACE"))
+        else {
+            continue;
+        };
+        let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
+        let (_, part) = conditions.split_once("The largest part").context("no warning")?;
+        ensure!(
+            part.split('"').next().is_some_and(|it| it.contains(data.largest_part())),
+            "{part}"
+        );
+        let fields: Value = serde_json::from_str(line)?;
+        let names = ["key-bytes", "lease-bytes", "revision-detail-bytes"];
+        return names.iter().map(|name| fields[name].as_u64().context(line.to_owned())).sum();
+    }
+    bail!("no member has raised NOSPACE for its memory")
+}
+
+/// Kills the leader and starts it again. With `needs_snapshot`, it then replaces its data with a snapshot.
+async fn fail_over(cluster: &mut Cluster, needs_snapshot: bool) -> Result<()> {
+    let former = cluster.leader().await?;
+    cluster.members[former].kill()?;
+    let leader = &cluster.members[cluster.leader().await?];
+    let client = connect(leader)?;
+    // The answer needs the deadlines of all leases.
+    client.lease_time_to_live(1, false).await?;
+    if needs_snapshot {
+        // Deletions are accepted under NOSPACE. The log is cut two flushes behind them.
+        let flushes = || leader.metric("etcd_disk_backend_commit_duration_seconds_count");
+        for _ in 0..4 {
+            let before = flushes()?;
+            for _ in 0..30 {
+                client.delete("nothing", DeleteOptions::new()).await?;
+            }
+            wait::until("a flush", DEADLINE, || async {
+                ensure!(flushes()? > before);
+                Ok(())
+            })
+            .await?;
+        }
+    }
+    start_stopped(cluster).await?;
+    let log = cluster.members[former].log();
+    ensure!(
+        !needs_snapshot || log.contains("installed a snapshot"),
+        "no snapshot was needed: {log}"
+    );
+    Ok(())
+}
+
+async fn add_member(cluster: &mut Cluster, cgroup: &Cgroup) -> Result<()> {
+    let mut member = Member::new("m3", &cluster.folder().join("m3"))?;
+    member.add_arguments(&FLAGS);
+    member.add_arguments(&["--initial-cluster-state=existing"]);
+    member.run_under(cgroup.launcher());
+    let client = connect(&cluster.members[cluster.leader().await?])?;
+    wait::until("the addition", DEADLINE, || async {
+        Ok(client.member_add(vec![member.peer_url()], false).await?)
+    })
+    .await?;
+    cluster.members.push(member);
+    start_stopped(cluster).await
+}
