@@ -6,8 +6,9 @@
 use super::{KeyState, allocated_bytes};
 use crate::revision::{RevKey, Revision};
 
-/// Number of puts after which a key's history continues in a new part of its [chain](super::chain).
-const PUTS_MAX: usize = if cfg!(test) { 4 } else { 1024 };
+/// Number of puts after which a key's history continues in a new part of its [chain](super::chain). They
+/// take just under 16 KiB, because the allocator pads a request before it rounds it up.
+const PUTS_MAX: usize = if cfg!(test) { 4 } else { 1023 };
 
 /// A put or a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,12 +205,14 @@ impl<'a> Changes<'a> {
 }
 
 /// Makes room for one more put. Keys that are written in turn all grow at the same moment, so doubling
-/// would double the whole index. The steps are the allocator's size classes, four for each power of two.
+/// would double the whole index. The steps end just below the allocator's size classes, of which each power
+/// of two has four.
 fn make_room(changes: &mut Vec<Change>) {
     if changes.len() == changes.capacity() {
         let needed = changes.len() + 1;
         let step = (needed.next_power_of_two() / 8).max(1);
-        changes.reserve_exact(needed.next_multiple_of(step) - changes.len());
+        let capacity = ((needed + 1).next_multiple_of(step) - 1).min(needed.next_power_of_two());
+        changes.reserve_exact(capacity - changes.len());
     }
 }
 

@@ -353,7 +353,8 @@ impl Segment {
     pub(super) fn set_sealed(&mut self, footer: Footer) {
         debug_assert!(self.is_open() && footer.bytes > 0, "it is sealed once");
         (self.footer, self.is_changed) = (footer, true);
-        self.slots.shrink_to_fit();
+        // Copy to shed the spare capacity, because allocators rarely free part of an allocation.
+        self.slots = self.slots.to_vec();
     }
 
     fn frame_name(&self, offset: u64) -> Vec<u8> {
