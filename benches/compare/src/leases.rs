@@ -1,6 +1,6 @@
 //! Every key has a lease of its own. The leader is killed, and then all leases run out at the same moment.
 //!
-//! Both servers revoke at most 1,000 leases per second, so a million keys take about half an hour.
+//! Both servers revoke at most 1,000 leases per second, so `--seconds` limits how long the expiry is watched.
 
 use std::cell::Cell;
 use std::fmt;
@@ -22,7 +22,7 @@ const PREFIX: &str = "/sessions/";
 const BATCH: usize = 100;
 const BATCHES: usize = 5;
 /// The leases last as long as granting them takes at this rate per second, plus the time for the failover.
-const GRANT_RATE_MIN: u64 = 5000;
+const GRANT_RATE_MIN: u64 = 2000;
 const FAILOVER_TIME: Duration = Duration::from_secs(60);
 /// Time for which a client writes after the leader is killed. The new leader sets all deadlines in it.
 const AFTERMATH: Duration = Duration::from_secs(10);
@@ -40,6 +40,7 @@ pub struct ManyLeases {
     write_pause: Duration,
     /// The time from the kill until a lease was renewed.
     renewal_pause: Duration,
+    expired: usize,
     expiry_time: Duration,
     /// The p99 of puts before the leases expire, and while they do.
     p99_ms: [f64; 2],
@@ -54,8 +55,9 @@ impl fmt::Display for ManyLeases {
             f,
             "{leases} leases, {server}: peak {empty} MiB empty, {filled} MiB filled, {last} MiB after the \
              failover and expiry; a failover pauses writes for {write_pause:.0?} and renewals for \
-             {renewal_pause:.1?}; they expire in {expiry_time:.0?}, with a put p99 of {during:.1} ms \
-             ({before:.1} ms before)"
+             {renewal_pause:.1?}; {} expire in {expiry_time:.0?}, with a put p99 of {during:.1} ms \
+             ({before:.1} ms before)",
+            self.expired
         )
     }
 }
@@ -63,7 +65,12 @@ impl fmt::Display for ManyLeases {
 /// Runs the workload on a new cluster.
 ///
 /// Errors: a request fails, or the leases expire before the failover is over.
-pub async fn measure(kind: &Kind, start: Start<'_>, leases: usize) -> Result<ManyLeases> {
+pub async fn measure(
+    kind: &Kind,
+    start: Start<'_>,
+    leases: usize,
+    length: Duration,
+) -> Result<ManyLeases> {
     let mut cluster = Cluster::start(kind, start).await?;
     let empty_bytes = cluster.peak_memory()?;
     let deadline =
@@ -86,15 +93,16 @@ pub async fn measure(kind: &Kind, start: Start<'_>, leases: usize) -> Result<Man
         cluster.process_ids().iter().position(|it| *it == process).context("the leader")?;
     cluster.revive_member(number).await?;
 
-    let before = put_p99_until(client, leases - 1).await?;
+    let before = put_p99_until(client, leases - 1, Duration::MAX).await?;
     let first_expiry = Instant::now();
-    let during = put_p99_until(client, 0).await?;
+    let during = put_p99_until(client, 0, length).await?;
     Ok(ManyLeases {
         server: kind.name(),
         leases,
         peak_mib: [empty_bytes, filled_bytes, cluster.peak_memory()?].map(|bytes| bytes >> 20),
         write_pause,
         renewal_pause,
+        expired: leases - count_keys(client).await?,
         expiry_time: first_expiry.elapsed(),
         p99_ms: [before, during],
     })
@@ -118,12 +126,15 @@ async fn fill(client: &Client, leases: usize, deadline: Instant) -> Result<()> {
         .await
 }
 
-/// Puts a key until at most `keys_left` leased keys exist. Returns the p99 in milliseconds.
-async fn put_p99_until(client: &Client, keys_left: usize) -> Result<f64> {
+async fn count_keys(client: &Client) -> Result<usize> {
+    Ok(client.get(PREFIX, GetOptions::new().prefix().count_only()).await?.count.try_into()?)
+}
+
+/// Puts a key until at most `keys_left` leased keys exist, or for `length`. Returns the p99 in milliseconds.
+async fn put_p99_until(client: &Client, keys_left: usize, length: Duration) -> Result<f64> {
     let mut latencies = Vec::new();
-    while client.get(PREFIX, GetOptions::new().prefix().count_only()).await?.count
-        > keys_left as i64
-    {
+    let begun = Instant::now();
+    while begun.elapsed() < length && count_keys(client).await? > keys_left {
         for _ in 0..100 {
             let started = Instant::now();
             client.set("other", "value").await?;

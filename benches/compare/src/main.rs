@@ -264,9 +264,12 @@ async fn one_workload(
             }
         }
         "leases" => {
+            let length = Duration::from_secs(arguments.seconds);
             let start = Start { limits: arguments.scenario.limits, ..start };
             for kind in kinds(arguments, false) {
-                report.leases.push(leases::measure(&kind, start, arguments.size.keys).await?);
+                report
+                    .leases
+                    .push(leases::measure(&kind, start, arguments.size.keys, length).await?);
             }
         }
         "passed-on" => passed_on(arguments, start, report).await?,

@@ -155,7 +155,10 @@ async fn watch_deletion(member: &Member, client: &Client, count: u64) -> Result<
     const PER_STREAM: u64 = 500;
     put_all(client, (0..DELETED_KEYS).map(|it| (it, 0))).await?;
     let mut streams = call_each(0..count / PER_STREAM, async |_| {
-        let watchers = (0..PER_STREAM).map(|_| WatchOptions::new().prefix().into_request(PREFIX));
+        let watchers = (0..PER_STREAM).map(|_| WatchCreateRequest {
+            fragment: false,
+            ..WatchOptions::new().prefix().into_request(PREFIX)
+        });
         watch(member.channel().await?, watchers).await
     })
     .await?;

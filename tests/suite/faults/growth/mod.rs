@@ -13,14 +13,9 @@ use anyhow::{Context, Result, ensure};
 
 use self::rows::ROWS;
 
-/// The memory that the manual recommends for a member without data or clients.
-const BASE_MIB: u64 = 160;
-/// The memory for the rows that CI runs. Less memory fills sooner, and leaves less room for a mistake.
-const SMALL_MIB: u64 = 128;
-
 async fn run_small(name: &str) -> Result<()> {
     let row = ROWS.iter().find(|row| row.name == name).context("no such row")?;
-    println!("{}", scenario::run(row, SMALL_MIB).await?);
+    println!("{}", scenario::run(row, None).await?);
     Ok(())
 }
 
@@ -39,7 +34,7 @@ async fn a_deletion_with_many_watchers_kills_no_member() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes long: make growth"]
 async fn nothing_that_grows_kills_a_member() -> Result<()> {
-    let mib = std::env::var("KVD_GROWTH_MIB").map_or(Ok(BASE_MIB), |mib| mib.parse())?;
+    let mib = std::env::var("KVD_GROWTH_MIB").ok().map(|mib| mib.parse()).transpose()?;
     let names = std::env::var("KVD_GROWTH_ROWS").unwrap_or_default();
     let names = Vec::from_iter(names.split_whitespace());
     let all = Vec::from_iter(ROWS.iter().map(|row| row.name));

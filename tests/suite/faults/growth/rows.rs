@@ -6,45 +6,51 @@
 use super::clients::Held;
 use super::stored::Data;
 
+/// The memory that the manual recommends for a member without data or clients.
+const BASE_MIB: u64 = 160;
+
 pub struct Row {
     pub name: &'static str,
     pub growth: Growth,
+    /// The memory of each member. Data that is slow to write gets less, so that it reaches NOSPACE sooner.
+    pub mib: u64,
 }
 
 #[derive(Clone, Copy)]
 pub enum Growth {
     /// Grows until NOSPACE.
     Stored(Data),
-    /// Grows to `count` on one member. `kib_each` is the memory that `docs/production.md` recommends.
-    Unlimited { held: Held, count: u64, kib_each: u64 },
+    /// Grows to `count` on one member.
+    Unlimited { held: Held, count: u64 },
 }
 
-const fn stored(name: &'static str, data: Data) -> Row {
-    Row { name, growth: Growth::Stored(data) }
+const fn stored(name: &'static str, data: Data, mib: u64) -> Row {
+    Row { name, growth: Growth::Stored(data), mib }
 }
 
+/// `kib_each` is the memory that `docs/production.md` recommends.
 const fn unlimited(name: &'static str, held: Held, count: u64, kib_each: u64) -> Row {
-    Row { name, growth: Growth::Unlimited { held, count, kib_each } }
+    Row { name, growth: Growth::Unlimited { held, count }, mib: BASE_MIB + count * kib_each / 1024 }
 }
 
 pub const ROWS: &[Row] = &[
     // IndexContent::keys, Segment::slots
-    stored("keys", Data::Keys),
-    stored("tombstones", Data::Tombstones),
-    stored("v2-keys", Data::V2Keys),
+    stored("keys", Data::Keys, 256),
+    stored("tombstones", Data::Tombstones, 256),
+    stored("v2-keys", Data::V2Keys, 256),
     // History::puts, Chain::older, Garbage::runs
-    stored("revisions-of-500-keys", Data::Revisions { keys: 500 }),
-    stored("revisions-of-20000-keys", Data::Revisions { keys: 20_000 }),
+    stored("revisions-of-500-keys", Data::Revisions { keys: 500 }, 256),
+    stored("revisions-of-20000-keys", Data::Revisions { keys: 20_000 }, 256),
     // Also Meter::history
-    stored("revisions-of-one-key-with-quotas", Data::MeteredRevisions),
+    stored("revisions-of-one-key-with-quotas", Data::MeteredRevisions, 160),
     // Also Table::Meta
-    stored("revisions-of-one-key-with-times", Data::DatedRevisions),
+    stored("revisions-of-one-key-with-times", Data::DatedRevisions, 160),
     // Lessor::leases, RenewalTimes::renewed, Expiry, Table::Lease
-    stored("leases", Data::Leases { keys_each: 0 }),
-    stored("leases-with-a-key", Data::Leases { keys_each: 1 }),
+    stored("leases", Data::Leases { keys_each: 0 }, 160),
+    stored("leases-with-a-key", Data::Leases { keys_each: 1 }, 192),
     // KeySet::keys
-    stored("leases-with-two-keys", Data::Leases { keys_each: 2 }),
-    stored("keys-of-one-lease", Data::KeysOfOneLease),
+    stored("leases-with-two-keys", Data::Leases { keys_each: 2 }, 192),
+    stored("keys-of-one-lease", Data::KeysOfOneLease, 256),
     // View::users, View::roles, the shards of the simple tokens
     unlimited("users", Held::Users, 5000, 4),
     unlimited("roles", Held::Roles, 5000, 4),

@@ -38,12 +38,9 @@ pub fn kvctl(member: &Member, arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Runs a row with `base_mib` of memory besides what the row asks for. Returns its line for [`HEADINGS`].
-pub async fn run(row: &Row, base_mib: u64) -> Result<String> {
-    let mib = match row.growth {
-        Growth::Stored(_) => base_mib,
-        Growth::Unlimited { count, kib_each, .. } => base_mib + count * kib_each / 1024,
-    };
+/// Runs a row, with another amount of memory if `mib` is set. Returns its line for [`HEADINGS`].
+pub async fn run(row: &Row, mib: Option<u64>) -> Result<String> {
+    let mib = mib.unwrap_or(row.mib);
     let cgroups = (0..4).map(|_| Cgroup::create(mib)).collect::<Result<Vec<_>>>()?;
     let mut cluster = Cluster::prepare(3, &FLAGS)?;
     let mut peak = 0;
@@ -88,7 +85,7 @@ async fn run_steps(
     *step = "growing";
     let (count, _held) = match row.growth {
         Growth::Stored(data) => (data.fill(member).await?, None),
-        Growth::Unlimited { held, count, .. } => (count, Some(held.create(member, count).await?)),
+        Growth::Unlimited { held, count } => (count, Some(held.create(member, count).await?)),
     };
     let measured = cgroups[leader].private_bytes()?.saturating_sub(empty_bytes);
     let counted = match row.growth {
@@ -171,7 +168,7 @@ fn check_warnings(cluster: &Cluster, data: Data) -> Result<u64> {
             "{part}"
         );
         let fields: Value = serde_json::from_str(line)?;
-        let names = ["key-bytes", "lease-bytes", "revision-detail-bytes"];
+        let names = ["key_bytes", "lease_bytes", "revision_detail_bytes"];
         return names.iter().map(|name| fields[name].as_u64().context(line.to_owned())).sum();
     }
     bail!("no member has raised NOSPACE for its memory")
