@@ -110,7 +110,13 @@ pub fn range_within(
     if let Ok(limit @ 1..) = usize::try_from(request.limit)
         && kvs.len() > limit
     {
+        let is_small_part = kvs.len() / 4 >= limit;
         kvs.truncate(limit);
+        if is_small_part {
+            // The whole range was read. Without a copy, the response would keep its list and its buffers
+            // alive, and a lock's waiters would each hold the whole queue.
+            kvs = kvs.iter().map(|kv| Bytes::copy_from_slice(kv)).collect();
+        }
         more = true;
     }
     if strips_values {

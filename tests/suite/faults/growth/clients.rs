@@ -13,7 +13,7 @@ use kvd_api::pb::kvdpb::RateLimit;
 use kvd_api::pb::v3lockpb::LockRequest;
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::wire::WatchResponse;
-use kvd_client::{Client, WatchOptions};
+use kvd_client::{Client, GetOptions, WatchOptions};
 use kvd_tests::member::Member;
 use kvd_tests::{requests, wait};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -85,7 +85,7 @@ impl Held {
                 })
                 .await
             }
-            Held::LockWaiters => wait_for_lock(member, &client, (0..count).map(channel)).await,
+            Held::LockWaiters => wait_for_lock(&client, (0..count).map(channel)).await,
             Held::Connections => {
                 hold_each(count, async |it| {
                     let mut kv = member.kv().await?;
@@ -171,7 +171,6 @@ async fn watch_deletion(member: &Member, client: &Client, count: u64) -> Result<
 }
 
 async fn wait_for_lock(
-    member: &Member,
     client: &Client,
     channels: impl Iterator<Item = Channel>,
 ) -> Result<Box<dyn Any>> {
@@ -182,7 +181,7 @@ async fn wait_for_lock(
         calls.spawn(async move { LockClient::new(channel).lock(request).await });
     }
     wait::until("a key for each waiter", DEADLINE, || async {
-        let keys = member.kv().await?.range(requests::all_keys()).await?.into_inner().count;
+        let keys = client.get("lock/", GetOptions::new().prefix().count_only()).await?.count;
         ensure!(keys as usize == calls.len(), "{keys} keys");
         Ok(())
     })
