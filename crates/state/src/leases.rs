@@ -14,7 +14,7 @@ pub mod renewal_times;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -43,6 +43,8 @@ pub struct Leases {
     pub checkpoints: tokio::sync::Mutex<()>,
     /// The term of the last applied entry, cached so that a term change can be detected without the lock.
     term: AtomicU64,
+    /// True while [`Self::reload`] holds the lock, for which the consensus thread must not wait.
+    is_reloading: AtomicBool,
 }
 
 struct LeaseState {
@@ -182,6 +184,13 @@ impl Leases {
     /// Replaces the leases with those in `store`, and forgets all renewal times and deadlines. Fails if a
     /// stored lease cannot be decoded.
     pub(crate) fn reload(&self, store: &Store) -> Result<()> {
+        self.is_reloading.store(true, Ordering::SeqCst);
+        let result = self.replace_all(store);
+        self.is_reloading.store(false, Ordering::SeqCst);
+        result
+    }
+
+    fn replace_all(&self, store: &Store) -> Result<()> {
         // Free the old leases first, because both sets may not fit into memory. The lock keeps readers from
         // seeing a partial set.
         let state = &mut *self.state.lock();
@@ -266,8 +275,11 @@ impl Leases {
     }
 
     /// Records that the leader of `term` renewed the leases `ids`. Returns false, and records nothing, if a
-    /// later leader has already collected this member's renewal times.
+    /// later leader has already collected this member's renewal times, or while a snapshot is installed.
     pub fn note(&self, term: Term, ids: &[i64], now: Instant) -> bool {
+        if self.is_reloading.load(Ordering::SeqCst) {
+            return false;
+        }
         let mut state = self.state.lock();
         if term < state.asked_by {
             return false;

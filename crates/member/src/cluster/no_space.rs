@@ -146,21 +146,24 @@ impl Monitor {
             }
             self.index_bytes = bytes;
         }
-        *member.requests.memory.lock() = (self.footprint, self.pressure(member, process_bytes));
+        *member.requests.memory.lock() = (self.footprint, self.pressures(member, process_bytes));
         let is_full = self.index_bytes > bytes_max;
         member.requests.index_is_full.store(is_full, Ordering::Relaxed);
         if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
-    fn pressure(&mut self, member: &MemberContext, process_bytes: u64) -> Option<Pressure> {
+    fn pressures(&mut self, member: &MemberContext, process_bytes: u64) -> Vec<Pressure> {
         let is_tight = !has_margin(process_bytes, member.config.memory_limit);
         self.process_tight_since =
             is_tight.then(|| self.process_tight_since.unwrap_or_else(Instant::now));
+        let mut pressures = Vec::new();
         if !has_margin(self.index_bytes, member.config.index_bytes_max()) {
-            return Some(Pressure::StoredData);
+            pressures.push(Pressure::StoredData);
         }
-        let is_lasting = self.process_tight_since?.elapsed() >= PRESSURE_PATIENCE;
-        is_lasting.then_some(Pressure::Process { bytes: process_bytes })
+        if self.process_tight_since.is_some_and(|since| since.elapsed() >= PRESSURE_PATIENCE) {
+            pressures.push(Pressure::Process { bytes: process_bytes });
+        }
+        pressures
     }
 
     /// Returns the memory of the stored data in bytes, as counted against the index's limit.

@@ -114,7 +114,7 @@ pub struct Requests {
     /// True while writes are refused because the in-memory key index exceeds its memory limit.
     pub(crate) index_is_full: AtomicBool,
     /// The last measurement of stored data, and why the member is close to its memory limit, if it is.
-    pub(crate) memory: parking_lot::Mutex<(Footprint, Option<Pressure>)>,
+    pub(crate) memory: parking_lot::Mutex<(Footprint, Vec<Pressure>)>,
     /// True while the store may exceed its quota because a compaction is expected to shrink it.
     pub(super) is_overdrawn: AtomicBool,
     waiters: Arc<Waiters>,

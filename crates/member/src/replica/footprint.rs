@@ -32,7 +32,7 @@ pub(crate) struct Footprint {
 }
 
 /// Why a member is close to its memory limit.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pressure {
     StoredData,
     Process { bytes: u64 },
@@ -69,13 +69,12 @@ impl Footprint {
 
 impl MemberContext {
     pub(super) fn memory_conditions(&self) -> [Condition; 2] {
-        let (footprint, pressure) = *self.requests.memory.lock();
-        let warning = pressure.map(|pressure| self.memory_warning(footprint, pressure));
+        let (footprint, pressures) = self.requests.memory.lock().clone();
+        let warnings =
+            Vec::from_iter(pressures.into_iter().map(|it| self.memory_warning(footprint, it)));
         [STORED_DATA, PROCESS].map(|name| {
-            warning
-                .clone()
-                .filter(|it| it.name == name)
-                .unwrap_or_else(|| Condition::checked(name, None, ""))
+            let warning = warnings.iter().find(|it| it.name == name).cloned();
+            warning.unwrap_or_else(|| Condition::checked(name, None, ""))
         })
     }
 

@@ -185,7 +185,7 @@ impl MemberContext {
                     memory_limit = self.config.memory_limit,
                     remedy,
                     "the index has reached its memory limit: raising NOSPACE. Add memory, or make the store \
-                     smaller. Leases count as part of the index"
+                     smaller. Leases count as part of the index until they expire or are revoked"
                 );
             }
         }

@@ -53,6 +53,6 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// Returns true if a compaction is under way, and the store, a disk or the key index is nearly full.
 fn lacks_space(member: &MemberContext) -> bool {
     let is_tight = member.space.is_tight().load(Ordering::Relaxed)
-        || matches!(*member.requests.memory.lock(), (_, Some(Pressure::StoredData)));
+        || member.requests.memory.lock().1.contains(&Pressure::StoredData);
     member.needs_compaction_now() || is_tight && member.store.is_compacting()
 }

@@ -78,7 +78,9 @@ impl Lessor for PeerPort {
         // Catch up with the Raft log first. The reply depends on log entries in which earlier leaders
         // announced whether they sent their lease renewal times to a quorum.
         self.member.raft.wait_applied(LogIndex(index)).await?;
-        Ok(Response::new(match self.member.leases.recall(term, Instant::now()) {
+        let recalled =
+            renewals::visit_all(&self.member, || self.member.leases.recall(term, Instant::now()));
+        Ok(Response::new(match recalled {
             Some((reply, _)) if self.is_current(term).await => reply,
             _ => LeaseRecallReply::default(),
         }))

@@ -14,6 +14,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::tasks;
 use kvd_member::cluster::lease;
+use kvd_member::cluster::lease::renewals::visit_all;
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::upstream::Routed;
@@ -121,7 +122,7 @@ pub(crate) async fn leases(
     };
     let (ids, has_keys) = match routed {
         Routed::Answered(ids) => (ids, false),
-        Routed::Here => (member.leases.ids(), true),
+        Routed::Here => (visit_all(member, || member.leases.ids()), true),
     };
     let reading = member.auth.reading(caller.clone(), |view, caller| {
         if view.admin(caller).is_ok() {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::AlarmMember;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Tables, Target};
+use kvd_backup::{Entry, History, Pages, Plan, Replay, Repository, Restored, Tables, Target};
 use kvd_mvcc::{Builder, HashKv, RevKey, Table};
 use prost::Message;
 use tokio::runtime::Handle;
@@ -73,9 +73,14 @@ pub fn rehearse(history: &History, target: Target, runtime: &Handle) -> Result<R
                 decode_pair(RevKey::decode(&key)?, &value)?;
             }
         }
-        point.add_tables(&mut Copied::default(), &mut Entries::new())?;
+        point.add_tables(&mut Copied::default(), |_, _, _| {})?;
         Ok(point.replay.tables)
     })
+}
+
+/// A verification does not compare the times of revisions, of which there may be millions.
+fn is_time_row(entry: &Entry) -> bool {
+    matches!(entry, Entry::Edit { table, key, .. } if *table == Table::Meta as u8 && key.starts_with(TIME))
 }
 
 fn cause(error: &Error) -> Option<&kvd_backup::Error> {
@@ -145,7 +150,10 @@ impl Point {
         let scheduled = (Table::Meta as u8, Bytes::from(SCHEDULED));
         while let Some(page) = self.runtime.block_on(self.preview.next())? {
             (self.check_memory)()?;
-            for (key, value) in page.into_iter().filter_map(|entry| replay.apply(entry)) {
+            let needed = page
+                .into_iter()
+                .filter(|it| !matches!(it, Entry::Edit { key, .. } if *key != scheduled.1));
+            for (key, value) in needed.filter_map(|entry| replay.apply(entry)) {
                 let key = RevKey::decode(&key)?;
                 records.add(key, &decode_pair(key, &value)?.key);
             }
@@ -182,7 +190,8 @@ impl Point {
         let mut hash = crc32c::crc32c(b"key");
         while let Some(page) = self.runtime.block_on(self.pages.next())? {
             (self.check_memory)()?;
-            for (key, value) in page.into_iter().filter_map(|it| self.replay.apply(it)) {
+            let needed = page.into_iter().filter(|it| !is_time_row(it));
+            for (key, value) in needed.filter_map(|it| self.replay.apply(it)) {
                 let key = RevKey::decode(&key)?;
                 let revision = key.revision().main;
                 let mut is_visible = removed.next() == Some(false) && !key.is_tombstone();
@@ -198,7 +207,7 @@ impl Point {
             }
         }
         let mut copied = Copied::default();
-        self.add_tables(&mut copied, &mut Entries::new())?;
+        self.add_tables(&mut copied, |_, _, _| {})?;
         Ok((copied.scheduled.max(copied.finished).unwrap_or(-1) == compacted).then_some(hash))
     }
 
@@ -229,9 +238,13 @@ impl Point {
         tables.into_iter().chain(leases).chain(alarms).collect()
     }
 
-    /// Appends to `entries` the table entries that carry over to a restored cluster, such as leases and
+    /// Passes to `add` the table entries that carry over to a restored cluster, such as leases and
     /// users. Members, alarms and cluster settings are left out.
-    fn add_tables(&self, copied: &mut Copied, entries: &mut Entries) -> Result<()> {
+    fn add_tables(
+        &self,
+        copied: &mut Copied,
+        mut add: impl FnMut(Table, &[u8], &[u8]),
+    ) -> Result<()> {
         for ((table, key), value) in &self.replay.tables {
             let table = Table::from_number(*table).ok_or_else(|| {
                 Error::Backup(format!(
@@ -250,11 +263,11 @@ impl Point {
                 }
             };
             if is_restored {
-                entries.push((table, key.clone(), value.clone()));
+                add(table, key, value);
             }
         }
         let origin = [RESTORED_FROM, self.history.as_bytes()].concat();
-        entries.push((Table::Meta, origin.into(), self.choice.clone().into()));
+        add(Table::Meta, &origin, self.choice.as_bytes());
         Ok(())
     }
 
@@ -303,8 +316,12 @@ impl Source for &mut Point {
                 copied.newest = key.revision().main;
             }
         }
-        self.add_tables(&mut copied, entries)?;
         self.add_leases(leases_by_key.into_values().collect(), entries);
+        // Leave room for the few entries that the restore adds, so that the list is never copied.
+        entries.reserve_exact(self.replay.tables.len() + 16);
+        self.add_tables(&mut copied, |table, key, value| {
+            entries.push((table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        })?;
         Ok(copied)
     }
 }

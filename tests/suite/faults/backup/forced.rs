@@ -45,7 +45,11 @@ async fn a_survivor_with_all_writes_replaces_its_parent_and_dates_its_bump() -> 
     restore(URL, &["--bump-revision=1000", "--mark-compacted"], &dir, &bucket.variables())?;
     ensure!(read(&dir, "a")? == (2003, Some("forced".to_owned())));
     let dated = Vec::from_iter(open(&dir)?.revision_times().map(|it| it.0));
-    ensure!(dated.contains(&1002) && dated.contains(&2003), "{dated:?}");
+    ensure!(dated.contains(&2003), "{dated:?}");
+    // That compaction removes the earlier times.
+    let dir = cluster.folder().join("uncompacted");
+    restore(URL, &[], &dir, &bucket.variables())?;
+    ensure!(open(&dir)?.revision_times().any(|(revision, _)| revision == 1002));
     Ok(())
 }
 

@@ -88,7 +88,7 @@ impl Held {
             Held::LockWaiters => wait_for_lock(&client, (0..count).map(channel)).await,
             Held::Connections => {
                 hold_each(count, async |it| {
-                    let mut kv = member.kv().await?;
+                    let mut kv = wait::until("a connection", DEADLINE, || member.kv()).await?;
                     kv.range(requests::get(key(it))).await?;
                     Ok(kv)
                 })

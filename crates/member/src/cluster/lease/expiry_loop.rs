@@ -58,11 +58,14 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
     let extend = member.config.election_timeout;
     let recalled = renewals::recall(member, term).await;
     let mut recording = RenewalRecording::of(recalled.as_ref());
-    let started = Instant::now();
-    renewals::visit_all(member, || member.leases.promote(term, started, extend, recalled));
-    // Start the clock that lease TTLs run on at the time from which the deadlines count. A long promotion, or
-    // a stall before the first regular tick, then does not count against leases.
-    member.leases.tick_clock(started);
+    renewals::visit_all(member, || {
+        let started = Instant::now();
+        member.leases.promote(term, started, extend, recalled);
+        // Start the clock that lease TTLs run on at the time from which the deadlines count. A long
+        // promotion then does not count against leases, and the second tick keeps it out of the log.
+        member.leases.tick_clock(started);
+        member.leases.tick_clock(Instant::now());
+    });
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
     loop {
         ticks.tick().await;
