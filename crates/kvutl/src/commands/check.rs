@@ -234,6 +234,9 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
     let inspection = match quietly(|| kvd_mvcc::inspect(dir))? {
         Err(kvd_mvcc::Error::Locked { .. }) => return Err(in_use(data_dir)),
         Ok(inspection) => inspection,
+        Err(kvd_mvcc::Error::ReadOnly { path, source }) => {
+            return Err(inconclusive(&located(&format!("{}: {source}", path.display()))));
+        }
         Err(error) if is_inconclusive(&error) => {
             return Err(inconclusive(&located(&error.to_string())));
         }
