@@ -5,5 +5,7 @@
 
 mod curl;
 mod etcdctl;
+mod fleet;
+mod go;
 mod libraries;
 mod mirrors;

@@ -4,7 +4,6 @@
 //! `go/mirror`), and Chromium's `EventSource`. The Go programs list again only after an error, and the page
 //! has no code for recovery. So a lost event or a silent end leaves a mirror different from the store.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,10 +16,9 @@ use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::go;
+
 const OUTAGE: Duration = Duration::from_secs(30);
-const USERS: &str = "kvctl user add root:root && kvctl user grant-role root root \
-    && kvctl user add app:secret && kvctl role add app && kvctl user grant-role app app \
-    && kvctl role grant-permission app --prefix read app/ && kvctl auth enable";
 const PAGE: &str = "
     window.mirror = {};
     window.resets = 0;
@@ -39,14 +37,10 @@ struct Mirrors {
 
 impl Mirrors {
     async fn start(cluster: &Cluster) -> Result<Mirrors> {
-        let program = cluster.folder().join("mirror");
-        let mut build = Command::new("go");
-        build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/foreign/go/mirror"));
-        printed::succeed(build.args(["build", "-buildvcs=false", "-o"]).arg(&program))?;
         let mut programs = Vec::new();
         for kind in ["clientv3", "header"] {
-            let mut command = Command::new(&program);
-            command.arg(kind).env("KVD_ENDPOINTS", cluster.client_urls().join(","));
+            let mut command = go::command("mirror", cluster)?;
+            command.arg(kind);
             programs.push(Process::start(command, cluster.folder(), kind)?);
         }
         let browser = Browser::start(None).await?;
@@ -106,7 +100,7 @@ impl Mirrors {
 #[ignore = "needs programs beside Rust: make foreign"]
 async fn every_mirror_equals_the_store_or_reports_an_error() -> Result<()> {
     let mut cluster = Cluster::start(3, &["--bcrypt-cost=4", "--max-txn-ops=600"]).await?;
-    printed::at(&cluster.members[0], USERS)?;
+    go::add_users(&cluster, "read")?;
     let mirrors = Mirrors::start(&cluster).await?;
     mirrors.check("start").await?;
 

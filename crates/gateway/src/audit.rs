@@ -38,11 +38,6 @@ pub(crate) fn note_call() {
     let _off = REPORT.try_with(|report| report.has_called.set(true));
 }
 
-/// Returns the client of the request, for the lines of the RPCs that it causes.
-pub(crate) fn peer() -> PeerInfo {
-    REPORT.try_with(|report| report.peer.clone()).unwrap_or_default()
-}
-
 /// Reports a request when it is dropped, so also if the client leaves.
 struct Report {
     member: Arc<dyn Member>,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, BoxStream, StreamExt};
+use http::HeaderMap;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue};
 use kvd_api::call::{PeerInfo, before};
 use kvd_api::error::{WireError, internal};
 use kvd_base::tasks;
@@ -125,20 +125,18 @@ pub(crate) async fn call(
     Ok(Replies { messages: before(deadline, call).await?, deadline })
 }
 
-/// Calls an RPC with one message each way as the user of a `token`.
+/// Calls an RPC with one message each way for the client at `peer`.
 ///
 /// Fails if the RPC fails.
 pub(crate) async fn ask<M: Message + Default>(
     rpcs: &Arc<dyn Rpcs>,
     path: &str,
-    token: Option<&str>,
+    peer: PeerInfo,
+    metadata: HeaderMap,
     request: &impl Message,
 ) -> Result<M, Status> {
-    let token = token.and_then(|token| HeaderValue::from_str(token).ok());
-    let metadata =
-        HeaderMap::from_iter(token.map(|token| (HeaderName::from_static("token"), token)));
     let messages = one(request.encode_to_vec().into());
-    let mut replies = rpcs.call(path, metadata, audit::peer(), messages).await?;
+    let mut replies = rpcs.call(path, metadata, peer, messages).await?;
     let reply = replies
         .next()
         .await

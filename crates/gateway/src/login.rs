@@ -4,6 +4,8 @@
 //! While auth is enabled, they are for users, like `MemberList`. Other callers learn only whether the cluster
 //! is healthy.
 
+pub(crate) mod token_cache;
+
 use std::sync::Arc;
 
 use base64::Engine as _;

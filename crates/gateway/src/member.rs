@@ -184,6 +184,14 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if the certificate of `peer` stands for a user.
     fn is_certified_user(&self, peer: &PeerInfo) -> bool;
 
+    /// Returns true if the password matches this member's copy of the user. It waits in the same queue as a
+    /// login, but asks no other member and issues no token.
+    fn accepts_password<'a>(
+        &'a self,
+        peer: &'a PeerInfo,
+        login: &'a etcdserverpb::AuthenticateRequest,
+    ) -> BoxFuture<'a, bool>;
+
     /// Returns false if an RPC would refuse the token in `metadata`, so that a new login is due.
     fn accepts_token(&self, metadata: &HeaderMap) -> BoxFuture<'_, bool>;
 

@@ -39,6 +39,7 @@ use tokio::time::timeout;
 
 use crate::audit;
 use crate::login::basic_credentials;
+use crate::login::token_cache::TokenCache;
 use crate::member::Member;
 use crate::paths::KV_PATH;
 use crate::v3::Gateway;
@@ -47,7 +48,7 @@ use crate::v3::transcoder::Transcoder;
 use problem::{Problem, Result};
 pub(crate) use query::waits;
 use query::{Operation, Query};
-use session::{Session, TokenCache};
+use session::Session;
 use wait::Outcome;
 
 struct Rest {
@@ -75,7 +76,7 @@ pub(crate) fn add_to(
     member: Arc<dyn Member>,
     origins: BTreeSet<String>,
 ) -> Router {
-    let rest = Arc::new(Rest { gateway, member, origins, tokens: Arc::new(TokenCache::new()) });
+    let rest = Arc::new(Rest { gateway, member, origins, tokens: Arc::default() });
     let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
     Router::new()
         .route("/v1/kv", any(serve))

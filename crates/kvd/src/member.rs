@@ -15,6 +15,7 @@ use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_member::admission::ClientId;
+use kvd_member::admission::passwords::PasswordCheck;
 use kvd_member::cluster::members;
 use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::RangeOptions;
@@ -210,6 +211,26 @@ impl Member for ServedMember {
         let auth = &self.member.auth;
         let name = Credentials::name(peer, auth.by_certificate());
         name.is_some_and(|name| auth.view().user(&name).is_some())
+    }
+
+    fn accepts_password<'a>(
+        &'a self,
+        peer: &'a PeerInfo,
+        login: &'a etcdserverpb::AuthenticateRequest,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let member = &self.member;
+            // A blocked address must not learn from the response time whether its password is correct.
+            let sender = Sender { user: None, address: peer.address.map(|address| address.ip()) };
+            if member.rate_limiter.shuts_out(&sender) {
+                return false;
+            }
+            let hash = member.auth.login_view().password_hash(&login.name);
+            let passwords = &member.requests.passwords;
+            let client = ClientId::new(None, peer);
+            let check = passwords.verify(client, &login.name, &login.password, hash.as_deref());
+            matches!(check.await, Ok(PasswordCheck::Accepted))
+        })
     }
 
     fn accepts_token(&self, metadata: &HeaderMap) -> BoxFuture<'_, bool> {

@@ -91,7 +91,8 @@ pub const CHANGE_PAUSE: Duration = Duration::from_millis(20);
 pub const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How often expired tokens are removed. etcd: 1 s.
 pub const TOKEN_SWEEP: Duration = Duration::from_secs(1);
-/// How long a request waits for this member to apply the log entry that issued its token.
+/// How long a request waits for this member to apply the log entry that issued its token, before it asks the
+/// leader whether that entry exists.
 pub const TOKEN_APPLIED_WAIT: Duration = Duration::from_secs(1);
 /// Time that requests get to finish when the member stops. After it, their connections are closed.
 pub const DRAIN_DEADLINE: Duration = Duration::from_millis(1_500);

@@ -1,10 +1,8 @@
 //! Calls the member's RPCs as the user of one request.
 //!
 //! A token is passed on, and a certificate counts only without an `Authorization` header. A password is
-//! exchanged for a token, which later requests with that password use again. The member checks the token in
-//! each call, and a change of the password ends it. So the cache needs no rules of its own.
+//! exchanged for a token, which later requests find in the [`TokenCache`].
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,52 +12,19 @@ use http::{HeaderValue, header};
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use parking_lot::Mutex;
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::problem::{Problem, Result};
 use crate::call::{self, Messages, Replies};
 use crate::error::Error;
+use crate::login::token_cache::TokenCache;
 use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::member::Member;
 use crate::metadata;
 use crate::v3::transcoder::Transcoder;
 
-/// Number of tokens at which the cache is emptied.
-const TOKENS_MAX: usize = 4096;
 /// Most logins for one call. Each change of users or roles outdates a JSON web token.
 const LOGINS_MAX: usize = 3;
-
-/// Tokens by the salted digest of a name and its correct password.
-pub(super) struct TokenCache {
-    salt: [u8; 32],
-    tokens: Mutex<HashMap<[u8; 32], HeaderValue>>,
-}
-
-impl TokenCache {
-    pub(super) fn new() -> TokenCache {
-        TokenCache { salt: rand::random(), tokens: Mutex::default() }
-    }
-
-    fn digest(&self, login: &AuthenticateRequest) -> [u8; 32] {
-        Sha256::new_with_prefix(self.salt).chain_update(login.encode_to_vec()).finalize().into()
-    }
-
-    fn get(&self, login: &AuthenticateRequest) -> Option<HeaderValue> {
-        let digest = self.digest(login);
-        self.tokens.lock().get(&digest).cloned()
-    }
-
-    fn insert(&self, login: &AuthenticateRequest, token: HeaderValue) {
-        let digest = self.digest(login);
-        let mut tokens = self.tokens.lock();
-        if tokens.len() >= TOKENS_MAX {
-            tokens.clear();
-        }
-        tokens.insert(digest, token);
-    }
-}
 
 /// The client of one request.
 pub(super) struct Session {
@@ -84,12 +49,16 @@ impl Session {
         }
         let login = basic_credentials(&head.headers)
             .map(|(name, password)| AuthenticateRequest { name, password });
-        let token = login.as_ref().and_then(|login| tokens.get(login));
         let mut session = Session { head, transcoder, member, login, tokens };
-        if let Some(token) = token {
-            session.head.headers.insert(header::AUTHORIZATION, token);
-        } else if session.member.auth_enabled() {
-            session.log_in().await?;
+        if let Some(login) = &session.login
+            && session.member.auth_enabled()
+        {
+            let peer = call::peer_of(&session.head);
+            if let Some(token) = session.tokens.get(&*session.member, &peer, login).await {
+                session.head.headers.insert(header::AUTHORIZATION, token);
+            } else {
+                session.log_in().await?;
+            }
         }
         Ok(session)
     }
@@ -114,7 +83,7 @@ impl Session {
         };
         let token = HeaderValue::try_from(AuthenticateResponse::decode(reply)?.token)
             .map_err(|error| Error::BadReply(error.to_string()))?;
-        self.tokens.insert(login, token.clone());
+        self.tokens.insert(&login.name, token.clone());
         self.head.headers.insert(header::AUTHORIZATION, token);
         Ok(())
     }

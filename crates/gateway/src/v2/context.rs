@@ -11,6 +11,7 @@ use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply, V2Request};
 use kvd_base::ids::{LogIndex, MemberId, Term};
 
 use crate::call::Rpcs;
+use crate::login::token_cache::TokenCache;
 use crate::member::Member;
 
 /// The v2 tree behind the endpoints. Errors are texts for the `cause` of the reply.
@@ -92,6 +93,7 @@ pub(super) struct Api {
     pub(super) tree: Arc<dyn V2>,
     pub(super) member: Arc<dyn Member>,
     pub(super) rpcs: Arc<dyn Rpcs>,
+    pub(super) tokens: TokenCache,
 }
 
 impl Api {

@@ -3,8 +3,12 @@
 //! kvd's v2 API has no users of its own. It would bypass the permissions of v3, so only root may
 //! use it, with its password as HTTP basic authentication.
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue, header};
+use kvd_api::call::PeerInfo;
+use kvd_api::error::{WireError, internal};
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use tokio::time::timeout;
+use tonic::Status;
 
 use super::context::Api;
 use crate::login::{AUTHENTICATE, basic_credentials};
@@ -14,13 +18,13 @@ use crate::{audit, call};
 pub(super) enum Caller {
     /// Authentication is off, so every caller is admitted.
     Anybody,
-    /// Root, with a token for the gRPC services.
-    Root(String),
+    /// Root, with the metadata that identifies it to the gRPC services.
+    Root(HeaderMap),
 }
 
 /// Decides about one request. Every v2 request that needs permission is checked here. Returns
 /// `None` if it is refused.
-pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Caller> {
+pub(super) async fn admit(api: &Api, peer: &PeerInfo, headers: &HeaderMap) -> Option<Caller> {
     api.member.opened().await;
     if !api.member.auth_enabled() {
         return Some(Caller::Anybody);
@@ -29,11 +33,10 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Caller> {
     if name != "root" {
         return None;
     }
-    let request = AuthenticateRequest { name, password };
-    match call::ask::<AuthenticateResponse>(&api.rpcs, AUTHENTICATE, None, &request).await {
-        Ok(reply) => {
+    match log_in(api, peer, &AuthenticateRequest { name, password }).await {
+        Ok(metadata) => {
             audit::note_root();
-            Some(Caller::Root(reply.token))
+            Some(Caller::Root(metadata))
         }
         Err(status) => {
             tracing::warn!(
@@ -43,4 +46,26 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Caller> {
             None
         }
     }
+}
+
+/// Returns metadata with a valid token, which is the previous request's token if possible.
+async fn log_in(
+    api: &Api,
+    peer: &PeerInfo,
+    login: &AuthenticateRequest,
+) -> Result<HeaderMap, Status> {
+    if let Some(token) = api.tokens.get(&*api.member, peer, login).await {
+        let metadata = HeaderMap::from_iter([(header::AUTHORIZATION, token)]);
+        // The read applies any change of the password that another member has acknowledged.
+        let read = timeout(api.member.request_timeout(), api.member.linearizable_read());
+        let is_current = read.await.map_err(|_| WireError::Timeout)?.is_ok();
+        if is_current && api.member.accepts_token(&metadata).await {
+            return Ok(metadata);
+        }
+    }
+    let reply: AuthenticateResponse =
+        call::ask(&api.rpcs, AUTHENTICATE, peer.clone(), HeaderMap::new(), login).await?;
+    let token = HeaderValue::try_from(reply.token).map_err(|error| internal(error.to_string()))?;
+    api.tokens.insert(&login.name, token.clone());
+    Ok(HeaderMap::from_iter([(header::AUTHORIZATION, token)]))
 }

@@ -50,7 +50,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     let keys_request = read(&api, &peer, request).await;
     // The permission is checked after the body has arrived. The client may take any time for the
     // body, and the permission must hold at the end.
-    let caller = guard::admit(&api, &headers).await;
+    let caller = guard::admit(&api, &peer, &headers).await;
     let mut response = match (keys_request, caller) {
         (Err(error), _) => error::of_keys(&error, 0),
         (Ok(_), None) => {

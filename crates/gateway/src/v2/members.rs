@@ -6,6 +6,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
+use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -60,12 +61,13 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     if ![Method::GET, Method::POST, Method::DELETE, Method::PUT].contains(&method) {
         return error::method_not_allowed("GET,POST,DELETE,PUT");
     }
-    let Some(caller) = guard::admit(&api, request.headers()).await else {
+    let peer: PeerInfo = request.extensions().get().cloned().unwrap_or_default();
+    let Some(caller) = guard::admit(&api, &peer, request.headers()).await else {
         return error::of_members(StatusCode::UNAUTHORIZED, "Insufficient credentials");
     };
     let below =
         request.uri().path().strip_prefix(PREFIX).unwrap_or_default().trim_matches('/').to_owned();
-    let call = Call { api: &api, caller };
+    let call = Call { api: &api, peer, caller };
     let outcome = match method {
         Method::GET => call.get(&below).await,
         Method::POST => call.add(request).await,
@@ -80,6 +82,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
 
 struct Call<'a> {
     api: &'a Api,
+    peer: PeerInfo,
     caller: Caller,
 }
 
@@ -90,12 +93,12 @@ impl Call<'_> {
         method: &str,
         request: impl Message,
     ) -> Result<M, Status> {
-        let token = match &self.caller {
-            Caller::Root(token) => Some(token.as_str()),
-            Caller::Anybody => None,
+        let metadata = match &self.caller {
+            Caller::Root(metadata) => metadata.clone(),
+            Caller::Anybody => http::HeaderMap::new(),
         };
         let path = format!("/etcdserverpb.Cluster/{method}");
-        call::ask(&self.api.rpcs, &path, token, &request).await
+        call::ask(&self.api.rpcs, &path, self.peer.clone(), metadata, &request).await
     }
 
     async fn list(&self) -> Result<Vec<Member>, Response> {

@@ -32,6 +32,7 @@ use axum::routing::any;
 use self::context::Api;
 pub use self::context::{V2, V2Watching};
 use crate::call::Rpcs;
+use crate::login::token_cache::TokenCache;
 use crate::member::Member;
 
 /// Creates the routes under `/v2`.
@@ -52,5 +53,5 @@ pub(crate) fn router(tree: Arc<dyn V2>, member: Arc<dyn Member>, rpcs: Arc<dyn R
         .route("/v2/auth/users/{*name}", any(pages::auth_unsupported))
         .route("/v2/auth/roles", any(pages::auth_unsupported))
         .route("/v2/auth/roles/{*name}", any(pages::auth_unsupported))
-        .with_state(Arc::new(Api { tree, member, rpcs }))
+        .with_state(Arc::new(Api { tree, member, rpcs, tokens: TokenCache::default() }))
 }

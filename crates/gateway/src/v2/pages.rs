@@ -10,6 +10,7 @@ use http::{HeaderName, Method, StatusCode};
 use super::context::Api;
 use super::error;
 use super::guard::{self, Caller};
+use crate::call::peer_of;
 use crate::error::{JSON, TEXT, ok};
 use crate::login::{Logins, Summary};
 
@@ -19,7 +20,7 @@ async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
     let logins = Logins { rpcs: api.rpcs.clone(), member: api.member.clone() };
     api.member.opened().await;
     let is_admitted = !api.member.requires_login()
-        || matches!(guard::admit(api, &head.headers).await, Some(Caller::Root(_)))
+        || matches!(guard::admit(api, &peer_of(head), &head.headers).await, Some(Caller::Root(_)))
         || logins.is_user(head).await;
     if is_admitted {
         None

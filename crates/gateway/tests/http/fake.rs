@@ -241,6 +241,14 @@ impl Member for FakeMember {
         false
     }
 
+    fn accepts_password<'a>(
+        &'a self,
+        _: &'a PeerInfo,
+        _: &'a kvd_api::pb::etcdserverpb::AuthenticateRequest,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async { false })
+    }
+
     fn accepts_token(&self, _: &HeaderMap) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
     }

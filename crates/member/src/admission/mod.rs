@@ -8,7 +8,7 @@
 //! | memory for a stream and its buffers | [`budget`] | `http2/session/shedding.rs` |
 //! | memory for a long request | [`budget`] | `server/serve/incoming.rs` |
 //! | the client's rate limit | [`rate_limiter`] | `server/serve/rate_limits.rs` |
-//! | a permit to check a password | [`FairSemaphore`] | `passwords` |
+//! | a CPU to check a password | [`passwords`] | `server/services/auth.rs` |
 //! | memory for a large response | [`budget`] | `server/services/responses/reads.rs` |
 //! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
 //! | a permit to write | [`FairSemaphore`], sized by `window` | `replica/admit.rs` |

@@ -1,90 +1,134 @@
-//! Hashes and compares passwords with bcrypt, on blocking threads.
+//! Hashes and verifies passwords with bcrypt, and caches the verdicts.
 //!
-//! By design, one hash takes tens of milliseconds of CPU time. At most one runs per CPU, so password guessing
-//! cannot starve other work. The rest wait in a fair queue, and a connection with too many waiting is
-//! refused.
+//! By design, one hash takes tens of milliseconds of CPU time, yet etcd's Go client logs in for every stream
+//! that it opens. The member therefore remembers a keyed digest of each password that bcrypt has judged. The
+//! digest covers the stored hash, so a changed password needs no invalidation.
+//!
+//! ```text
+//! password ─► fair queue ─► an idle CPU ─► cache ─┬─ hit:  answered, and the CPU stays idle
+//!                                                 └─ miss: bcrypt takes the CPU; the client's turn ends
+//! ```
+//!
+//! **The cache is consulted only at the head of the queue.** Otherwise a caller could take the lack of a
+//! quick answer for "wrong", cancel, and guess again. For the same reason, a miss occupies its CPU even if
+//! the caller has gone. Each new guess thus costs a whole bcrypt.
+//!
+//! Rejections are cached too, so that clients which retry an outdated password occupy no CPU.
 //!
 //! The response time must not reveal whether a user exists, so a password without a stored hash is compared
 //! with a dummy hash of the same cost.
 //!
-//! On a busy member, a client may time out before the comparison finishes, on every retry. A correct password
-//! is therefore remembered for the next attempt ([`AbandonedLogins`]).
-//!
 //! Source: etcd `server/auth/store.go`, `CheckPassword`; `server/etcdserver/v3_server.go`,
 //! `UserAdd`.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use aws_lc_rs::rand;
+use kvd_base::tasks;
 use kvd_state::auth::password::{BYTES_MAX, COST, hash};
 use kvd_state::error::{Error, Result};
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use quick_cache::unsync::Cache;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
 
-use crate::admission::refusal::Overload;
-use crate::admission::{ClientId, FairSemaphore};
+use super::ClientId;
+use super::queue::FairQueue;
+use super::refusal::Overload;
 
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// How many password checks of one connection may be queued before further ones are refused.
 const WAITING_MAX: usize = 1_024;
+/// Capacities of the two caches. They are separate, so that guesses cannot evict correct passwords.
+const ACCEPTED_MAX: usize = 65_536;
+const REJECTED_MAX: usize = 4_096;
 
-/// If a client times out while its correct password is being checked, the result is kept this long for its
-/// retry. At most `ABANDONED_MAX` results are kept.
-const ABANDONED_LIFETIME: Duration = Duration::from_secs(30);
-const ABANDONED_MAX: usize = 1_024;
+/// The keyed SHA-256 of a user's name, the stored hash and a password.
+type Digest = [u8; 32];
 
-/// Remembers hashes of correct passwords whose clients timed out during the slow bcrypt check, so that a
-/// retried login succeeds at once.
-struct AbandonedLogins {
-    /// A random salt, so that the remembered password hashes are useless outside of this process.
-    salt: [u8; 32],
-    /// The salted SHA-256 hash of each remembered password and when it was added, oldest first.
-    digests: Mutex<VecDeque<([u8; 32], Instant)>>,
+/// The result of a password check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PasswordCheck {
+    Accepted,
+    /// A login waits for `delay` before it fails. The delay replaces the time that the cache has saved, so
+    /// that a client without a backoff does not retry any faster.
+    Rejected {
+        delay: Duration,
+    },
 }
 
-impl AbandonedLogins {
-    fn new() -> AbandonedLogins {
-        let mut salt = [0; 32];
-        // The error can be ignored: without system randomness no token can be issued either, so every login
-        // fails and reports it.
-        let _failed = rand::fill(&mut salt);
-        AbandonedLogins { salt, digests: Mutex::default() }
+enum Job {
+    Hash {
+        password: String,
+        cost: u32,
+        reply: oneshot::Sender<Result<String>>,
+    },
+    Verify {
+        password: Vec<u8>,
+        hash: String,
+        digest: Digest,
+        reply: oneshot::Sender<PasswordCheck>,
+    },
+}
+
+/// The passwords that bcrypt has judged.
+struct VerdictCache {
+    accepted: Cache<Digest, ()>,
+    rejected: Cache<Digest, ()>,
+    /// The shortest time that bcrypt has taken to reject a password.
+    rejection_time: Duration,
+}
+
+impl VerdictCache {
+    fn get(&self, digest: &Digest) -> Option<PasswordCheck> {
+        if self.accepted.get(digest).is_some() {
+            return Some(PasswordCheck::Accepted);
+        }
+        self.rejected.get(digest).map(|()| PasswordCheck::Rejected { delay: self.rejection_time })
     }
 
-    fn digest(&self, password: &str, hash: &[u8]) -> [u8; 32] {
-        Sha256::new()
-            .chain_update(self.salt)
-            .chain_update(hash)
-            .chain_update([0])
-            .chain_update(password)
-            .finalize()
-            .into()
-    }
-
-    fn keep(&self, digest: [u8; 32]) {
-        let mut digests = self.digests.lock();
-        digests.push_back((digest, Instant::now()));
-        if digests.len() > ABANDONED_MAX {
-            digests.pop_front();
+    /// Returns `job` if it needs bcrypt. Otherwise answers it, or discards it if its caller has gone.
+    fn settle(&self, job: Job) -> Option<Job> {
+        match job {
+            Job::Hash { reply, .. } if reply.is_closed() => None,
+            Job::Verify { reply, .. } if reply.is_closed() => None,
+            Job::Hash { .. } => Some(job),
+            Job::Verify { password, hash, digest, reply } => {
+                let Some(check) = self.get(&digest) else {
+                    return Some(Job::Verify { password, hash, digest, reply });
+                };
+                let _gone = reply.send(check);
+                None
+            }
         }
     }
+}
 
-    fn take(&self, digest: &[u8; 32]) -> bool {
-        let mut digests = self.digests.lock();
-        digests.retain(|(_, since)| since.elapsed() < ABANDONED_LIFETIME);
-        let position = digests.iter().position(|(kept, _)| kept == digest);
-        position.and_then(|position| digests.remove(position)).is_some()
+/// Assigns jobs to CPUs. While a CPU is idle, the queue is empty.
+struct Scheduler {
+    idle_cpus: usize,
+    queue: FairQueue<Job>,
+    cache: VerdictCache,
+}
+
+impl Scheduler {
+    /// Returns the next job that needs bcrypt, and reserves a CPU for it. Answers the cache hits before it.
+    fn next_job(&mut self) -> Option<Job> {
+        if self.idle_cpus == 0 {
+            return None;
+        }
+        let job = self.queue.pop_unsettled(|job| self.cache.settle(job))?;
+        self.idle_cpus -= 1;
+        Some(job)
     }
 }
 
-/// Hashes and verifies passwords with bcrypt, running at most one bcrypt operation per CPU at a time.
+/// Hashes and verifies passwords, running at most one bcrypt operation per CPU at a time.
 pub struct Passwords {
     cost: u32,
-    semaphore: Arc<FairSemaphore>,
-    abandoned: Arc<AbandonedLogins>,
+    /// A random key, so that the digests are useless outside of this process.
+    key: [u8; 32],
+    scheduler: Arc<Mutex<Scheduler>>,
 }
 
 impl Passwords {
@@ -100,11 +144,16 @@ impl Passwords {
                 "use default bcrypt cost instead of the invalid given cost"
             );
         }
-        Passwords {
-            cost,
-            semaphore: FairSemaphore::for_each_cpu(),
-            abandoned: Arc::new(AbandonedLogins::new()),
-        }
+        let scheduler = Scheduler {
+            idle_cpus: std::thread::available_parallelism().map_or(1, usize::from),
+            queue: FairQueue::new(),
+            cache: VerdictCache {
+                accepted: Cache::new(ACCEPTED_MAX),
+                rejected: Cache::new(REJECTED_MAX),
+                rejection_time: Duration::MAX,
+            },
+        };
+        Passwords { cost, key: rand::random(), scheduler: Arc::new(Mutex::new(scheduler)) }
     }
 
     /// Returns the base64-encoded bcrypt hash that is written to the log. Fails if the password exceeds 72
@@ -114,61 +163,83 @@ impl Passwords {
             let text = "bcrypt: password length exceeds 72 bytes";
             return Err(Error::Unknown(text.into()));
         }
-        let cost = self.cost;
-        self.run(client, move || hash(&password, cost)).await?
+        self.submit(client, |reply| Job::Hash { password, cost: self.cost, reply }).await?
     }
 
-    /// Returns true if `password` matches `hash`. Takes just as long without a hash, to hide whether the user
-    /// exists. Fails if too many of the connection's passwords are queued.
+    /// Compares `password` with the stored `hash` of `user`. Takes just as long without a hash, to hide
+    /// whether the user exists. Fails if too many of the connection's passwords are queued.
     pub async fn verify(
         &self,
         client: ClientId,
-        password: String,
-        hash: Option<bytes::Bytes>,
-    ) -> Result<bool> {
-        let stored = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
-        // For a user without a password, the stored value is not a bcrypt hash.
-        let stored = stored.filter(|hash| hash.starts_with("$2"));
-        let Some(stored) = stored else {
-            let dummy_hash = dummy_hash(self.cost);
-            let _compared =
-                self.run(client, move || bcrypt::verify(&password, &dummy_hash)).await?;
-            return Ok(false);
-        };
-        let abandoned = Arc::clone(&self.abandoned);
-        let digest = abandoned.digest(&password, stored.as_bytes());
-        if abandoned.take(&digest) {
-            return Ok(true);
+        user: &str,
+        password: &str,
+        hash: Option<&[u8]>,
+    ) -> Result<PasswordCheck> {
+        let hash = hash
+            .and_then(|hash| str::from_utf8(hash).ok())
+            // For a user without a password, the stored value is not a bcrypt hash.
+            .filter(|hash| hash.starts_with("$2"))
+            .map_or_else(|| dummy_hash(self.cost), str::to_owned);
+        // bcrypt ignores the rest.
+        let password: Vec<u8> = password.bytes().take(BYTES_MAX).collect();
+        // Without the name, unknown users would share their cache entries, which would tell them apart.
+        let mut hasher = Sha256::new_with_prefix(self.key);
+        for part in [user.as_bytes(), hash.as_bytes(), &password] {
+            hasher.update(part.len().to_le_bytes());
+            hasher.update(part);
         }
-        let (sender, receiver) = oneshot::channel();
-        self.run(client, move || {
-            let matches = bcrypt::verify(&password, &stored).unwrap_or(false);
-            if sender.send(matches).is_err() && matches {
-                abandoned.keep(digest);
-            }
-        })
-        .await?;
-        receiver.await.map_err(|_| Error::Internal("the password check did not finish".into()))
+        let digest = hasher.finalize().into();
+        self.submit(client, |reply| Job::Verify { password, hash, digest, reply }).await
     }
 
-    async fn run<T: Send + 'static>(
+    async fn submit<T>(
         &self,
         client: ClientId,
-        work: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce(oneshot::Sender<T>) -> Job,
     ) -> Result<T> {
-        if self.semaphore.waiting(client) >= WAITING_MAX {
-            return Err(Overload::Passwords.into_error().into());
+        let (sender, receiver) = oneshot::channel();
+        let next_job = {
+            let mut scheduler = self.scheduler.lock();
+            if scheduler.queue.length(client) >= WAITING_MAX {
+                return Err(Overload::Passwords.into_error().into());
+            }
+            scheduler.queue.push(client, 1, job(sender));
+            scheduler.next_job()
+        };
+        if let Some(job) = next_job {
+            let scheduler = Arc::clone(&self.scheduler);
+            tasks::spawn_blocking(move || run_jobs(&scheduler, job));
         }
-        let permit = self.semaphore.acquire(client, 1, 1).await;
-        // Move the permit into the closure, because bcrypt keeps using a CPU even if the caller gives up.
-        let done = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            work()
-        })
-        .await;
-        done.map_err(|error| {
-            Error::Internal(format!("hashing the password did not finish: {error}"))
-        })
+        receiver.await.map_err(|_| Error::Internal("hashing the password did not finish".into()))
+    }
+}
+
+/// Runs `first` on the CPU that was reserved for it, and then further jobs until the queue is empty.
+fn run_jobs(scheduler: &Mutex<Scheduler>, first: Job) {
+    let mut next_job = Some(first);
+    while let Some(job) = next_job {
+        match job {
+            Job::Hash { password, cost, reply } => {
+                let _gone = reply.send(hash(&password, cost));
+            }
+            Job::Verify { password, hash, digest, reply } => {
+                let start = Instant::now();
+                let matches = bcrypt::verify(password, &hash).unwrap_or(false);
+                let cache = &mut scheduler.lock().cache;
+                let check = if matches {
+                    cache.accepted.insert(digest, ());
+                    PasswordCheck::Accepted
+                } else {
+                    cache.rejected.insert(digest, ());
+                    cache.rejection_time = cache.rejection_time.min(start.elapsed());
+                    PasswordCheck::Rejected { delay: Duration::ZERO }
+                };
+                let _gone = reply.send(check);
+            }
+        }
+        let mut scheduler = scheduler.lock();
+        scheduler.idle_cpus += 1;
+        next_job = scheduler.next_job();
     }
 }
 
@@ -179,30 +250,54 @@ fn dummy_hash(cost: u32) -> String {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::{FutureExt, poll};
     use kvd_state::auth::password::decode;
 
     use super::*;
 
     const CHEAP: u32 = 4;
+    const REJECTED_BY_BCRYPT: PasswordCheck = PasswordCheck::Rejected { delay: Duration::ZERO };
 
-    async fn stored(passwords: &Passwords, password: &str) -> Option<bytes::Bytes> {
-        let hashed = passwords.hash(ClientId::default(), password.into()).await.expect("hashed");
-        decode(&hashed).map(Into::into)
+    async fn stored(passwords: &Passwords, password: &str) -> Option<Vec<u8>> {
+        decode(&passwords.hash(ClientId::default(), password.into()).await.expect("hashed"))
+    }
+
+    async fn check(passwords: &Passwords, password: &str, hash: Option<&[u8]>) -> PasswordCheck {
+        passwords.verify(ClientId::default(), "alice", password, hash).await.expect("compared")
     }
 
     #[tokio::test]
     async fn the_right_password_alone_matches() {
         let passwords = Passwords::new(CHEAP);
-        let hash = stored(&passwords, "secret").await;
-        let verify =
-            |password: &str, hash| passwords.verify(ClientId::default(), password.into(), hash);
-        assert!(verify("secret", hash.clone()).await.expect("compared"));
-        assert!(!verify("Secret", hash).await.expect("compared"));
-        assert!(!verify("", None).await.expect("compared"));
+        let secret = stored(&passwords, "secret").await;
         // As in etcd, the empty string is a valid password.
         let empty = stored(&passwords, "").await;
-        assert!(verify("", empty).await.expect("compared"));
-        assert!(!verify("", Some(bytes::Bytes::new())).await.expect("compared"));
+        let cases = [
+            ("secret", secret.as_deref(), true),
+            ("Secret", secret.as_deref(), false),
+            ("secret", empty.as_deref(), false),
+            ("secret", None, false),
+            ("", empty.as_deref(), true),
+            ("", None, false),
+            ("", Some(b""), false),
+        ];
+        // The cache answers the second round.
+        for (password, hash, matches) in cases.repeat(2) {
+            let check = check(&passwords, password, hash).await;
+            assert_eq!(check == PasswordCheck::Accepted, matches, "{password:?} {hash:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_repeated_rejection_is_delayed_alike_for_known_and_unknown_users() {
+        let passwords = Passwords::new(CHEAP);
+        let hash = stored(&passwords, "secret").await;
+        for (user, hash) in [("alice", hash.as_deref()), ("nobody", None), ("no one", None)] {
+            let first = passwords.verify(ClientId::default(), user, "old", hash).await;
+            assert_eq!(first.expect("compared"), REJECTED_BY_BCRYPT, "{user}");
+            let second = passwords.verify(ClientId::default(), user, "old", hash).await;
+            assert!(matches!(second, Ok(PasswordCheck::Rejected { delay }) if !delay.is_zero()));
+        }
     }
 
     #[tokio::test]
@@ -212,28 +307,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_correct_password_is_remembered_after_its_client_gave_up() {
+    async fn the_cache_answers_only_while_a_cpu_is_idle() {
         let passwords = Passwords::new(CHEAP);
-        let hash = stored(&passwords, "secret").await;
-        passwords.semaphore.resize(1);
-        let is_missed = || !passwords.abandoned.digests.lock().is_empty();
-        for (password, abandoned) in [("wrong", false), ("secret", true)] {
-            // The first poll starts the work, then the client gives up. On a busy machine the work may
-            // be done before the poll ends.
-            loop {
-                let mut verify =
-                    Box::pin(passwords.verify(ClientId::default(), password.into(), hash.clone()));
-                if futures_util::poll!(&mut verify).is_pending() {
-                    break;
-                }
-            }
-            // The abandoned comparison holds its permit until it is done.
-            let done = passwords.semaphore.acquire(ClientId::default(), 1, 1).await;
-            assert_eq!(is_missed(), abandoned, "{password}");
-            drop(done);
+        let hash = decode(&hash("secret", CHEAP).expect("hashed"));
+        // The test takes the part of the only CPU.
+        passwords.scheduler.lock().idle_cpus = 0;
+        let mut logins = [(); 3].map(|()| check(&passwords, "secret", hash.as_deref()).boxed());
+        for login in &mut logins {
+            assert!(poll!(login).is_pending());
         }
-        let next = passwords.verify(ClientId::default(), "secret".into(), hash).await;
-        assert!(next.expect("compared") && !is_missed());
+        passwords.scheduler.lock().idle_cpus = 1;
+        let job = passwords.scheduler.lock().next_job().expect("a miss");
+        let [abandoned, others @ ..] = logins;
+        drop(abandoned);
+        run_jobs(&passwords.scheduler, job);
+        assert_eq!(others.map(FutureExt::now_or_never), [Some(PasswordCheck::Accepted); 2]);
+
+        for (idle_cpus, expected) in [(1, Some(PasswordCheck::Accepted)), (0, None)] {
+            passwords.scheduler.lock().idle_cpus = idle_cpus;
+            assert_eq!(check(&passwords, "secret", hash.as_deref()).now_or_never(), expected);
+        }
     }
 
     #[tokio::test]

@@ -66,18 +66,29 @@ impl<T> FairQueue<T> {
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
-        let (client, mut connections) = self.0.pop()?;
-        let (connection, mut queue) = connections.pop()?;
-        let (cost, item) = queue.pop_front()?;
-        if let Some(&(next_cost, _)) = queue.front() {
-            *connections.join(connection, next_cost) = queue;
+        self.pop_unsettled(Some)
+    }
+
+    /// Passes items to `settle` in order, until it hands one back. An item that `settle` keeps costs its
+    /// client nothing, so the client's turn continues.
+    pub(super) fn pop_unsettled(&mut self, mut settle: impl FnMut(T) -> Option<T>) -> Option<T> {
+        loop {
+            let (client, mut connections) = self.0.pop()?;
+            while let Some((connection, mut queue)) = connections.pop() {
+                let unsettled = std::iter::from_fn(|| queue.pop_front())
+                    .find_map(|(cost, item)| Some((cost, settle(item)?)));
+                let Some((cost, item)) = unsettled else { continue };
+                if let Some(&(next_cost, _)) = queue.front() {
+                    *connections.join(connection, next_cost) = queue;
+                }
+                // Reschedule the client by the cost of the item just served. The cost of its next item is not
+                // known yet, because a new item may arrive and go first.
+                if !connections.queues.is_empty() {
+                    *self.0.join(client, cost) = connections;
+                }
+                return Some(item);
+            }
         }
-        // Reschedule the client by the cost of the item just served. The cost of its next item is not known
-        // yet, because a new item may arrive and go first.
-        if !connections.queues.is_empty() {
-            *self.0.join(client, cost) = connections;
-        }
-        Some(item)
     }
 }
 
@@ -106,6 +117,23 @@ mod tests {
         let many = |name, connection| (name, 1, connection, 5, 1);
         let rows = [many('a', 1), many('b', 2), many('c', 3), ('z', 2, 1, 5, 3)];
         assert_eq!(order(&rows), "azbzcz");
+    }
+
+    #[test]
+    fn settled_items_do_not_end_a_turn() {
+        for other in [ClientId::of(1, 2), ClientId::of(2, 1)] {
+            let mut queue = FairQueue::new();
+            "AAA".chars().for_each(|item| queue.push(ClientId::of(1, 1), 1, item));
+            "bbbBbb".chars().for_each(|item| queue.push(other, 1, item));
+            let mut order = String::new();
+            while !queue.is_empty() {
+                queue.pop_unsettled(|item| {
+                    order.push(item);
+                    item.is_uppercase().then_some(item)
+                });
+            }
+            assert_eq!(order, "AbbbBAbbA");
+        }
     }
 
     #[test]

@@ -116,6 +116,11 @@ impl RateLimiter {
         self.limits.reserve(receiver, Cost::Response(bytes), now, Duration::MAX);
     }
 
+    /// Returns true if a rate limit blocks the sender entirely.
+    pub fn shuts_out(&self, sender: &Sender) -> bool {
+        self.limits.is_any() && self.limits.shuts_out(sender)
+    }
+
     /// Fails with `too many requests` if a rate limit blocks the sender entirely. Requests that are not
     /// charged against a rate use this check instead.
     pub fn check_not_shut_out(&self, sender: impl FnOnce() -> Sender) -> Result<()> {

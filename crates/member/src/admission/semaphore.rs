@@ -49,6 +49,7 @@ impl FairSemaphore {
     }
 
     /// Returns how many requests of this connection are waiting for a permit.
+    #[cfg(test)]
     pub(crate) fn waiting(&self, client: ClientId) -> usize {
         self.0.lock().queue.length(client)
     }

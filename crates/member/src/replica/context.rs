@@ -187,7 +187,7 @@ impl MemberContext {
     /// credentials.
     ///
     /// If another member has just issued the token, this waits until this member has applied it. Fails with
-    /// [`WireError::InvalidAuthToken`] if the token is invalid.
+    /// [`WireError::InvalidAuthToken`] if the token is invalid, or like [`MemberContext::read_barrier`].
     pub async fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>> {
         if !self.auth.is_enabled() {
             return Ok(None);
@@ -204,9 +204,12 @@ impl MemberContext {
         };
         let applied =
             tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.raft.wait_applied(index));
-        // Box this rare wait, so that it does not enlarge the future of every call. A timeout can be ignored,
-        // because `identify` below then rejects the token.
-        drop(Box::pin(applied).await);
+        // Box these rare waits, so that they do not enlarge the future of every call.
+        if !matches!(Box::pin(applied).await, Ok(Ok(()))) {
+            // Either this member lags, or the token comes from another cluster. Find out which, because
+            // clients give up a watch whose token is called invalid.
+            Box::pin(self.read_barrier()).await?;
+        }
         Ok(self.auth.identify(credentials, index)?)
     }
 

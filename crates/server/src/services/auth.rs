@@ -15,7 +15,7 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::*;
 use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 use kvd_member::admission::ClientId;
-use kvd_member::admission::passwords::Passwords;
+use kvd_member::admission::passwords::{PasswordCheck, Passwords};
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::upstream::{ChangedBy, Routed};
 use kvd_state::apply::{Applied, Reply};
@@ -171,7 +171,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
     }
     let auth = &member.auth;
     let give_up = Instant::now() + member.config.request_timeout();
-    // The hash that the password has already matched, so that a retry can skip bcrypt.
+    // The hash that the password has already matched, so that a retry need not queue again.
     let mut checked: Option<Bytes> = None;
     while Instant::now() < give_up {
         let view = auth.login_view();
@@ -179,14 +179,15 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             return Err(WireError::AuthenticationIsNotEnabled.into());
         }
         let replicated = adopted.is_some() || auth.tokens_are_replicated()?;
-        let user = view.user(&name).filter(|user| !user.has_no_password());
-        let hash = user.map(|user| user.record().password.clone());
+        let hash = view.password_hash(&name);
         let revision = view.revision();
         drop(view);
         if hash.is_none() || hash != checked {
             let passwords = &member.requests.passwords;
-            if !passwords.verify(client, password.clone(), hash.clone()).await? {
+            let check = passwords.verify(client, &name, &password, hash.as_deref()).await?;
+            if let PasswordCheck::Rejected { delay } = check {
                 tracing::warn!(user = name, "invalid authentication was requested");
+                tokio::time::sleep(delay).await;
                 return Err(WireError::AuthFailed.into());
             }
             checked = hash;

@@ -7,10 +7,15 @@
 //! A token expires when it has not been used for its lifetime, by the clock of each member. It also
 //! ends when the user's password changes, the user is deleted or auth is disabled.
 //!
-//! Differs from etcd: etcd replicates and stores the tokens themselves.
+//! The table is bounded, because a client may log in for every request. When it is full, the users with the
+//! most tokens lose their least recently used ones. Like expiry, that is each member's own decision, and
+//! never changes the result of a log entry.
+//!
+//! Differs from etcd: etcd replicates and stores the tokens themselves, and has no bound.
 //!
 //! Source: etcd `server/auth/simple_token.go`.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +31,11 @@ const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXY
 /// Number of random letters in a token.
 const SECRET_LETTERS: usize = 16;
 /// Number of separately locked parts of the token table, so that concurrent requests seldom contend.
-const SHARDS: usize = 16;
+const SHARDS: usize = 64;
+/// Most tokens in one shard, which makes about 200,000 in all. A Go client uses three at a time.
+const SHARD_TOKENS_MAX: usize = 3_200;
+/// Tokens that remain in a shard after an eviction. Evicting many at once pays for sorting the shard.
+const SHARD_TOKENS_KEPT: usize = 2_800;
 
 /// The SHA-256 of a login token's random part. Members keep this hash instead of the token.
 pub type Digest = [u8; SHA256_OUTPUT_LEN];
@@ -57,9 +66,12 @@ impl SimpleTokens {
     }
 
     /// Registers a new token for `user`, valid for one lifetime from `now`.
-    pub fn assign(&self, digest: Digest, user: &str, now: Instant) {
-        let token = Token { user: user.into(), expires_at: now + self.lifetime };
-        self.shard(&digest).lock().insert(digest, token);
+    pub fn assign(&self, digest: Digest, user: Arc<str>, now: Instant) {
+        let mut shard = self.shard(&digest).lock();
+        if shard.len() >= SHARD_TOKENS_MAX {
+            evict(&mut shard);
+        }
+        shard.insert(digest, Token { user, expires_at: now + self.lifetime });
     }
 
     /// Returns the user of a token and extends its life. Returns `None` if it is unknown or
@@ -90,7 +102,9 @@ impl SimpleTokens {
     /// Frees the tokens that have expired by `now`.
     pub fn sweep(&self, now: Instant) {
         for shard in &self.shards {
-            shard.lock().retain(|_, token| token.expires_at >= now);
+            let mut shard = shard.lock();
+            shard.retain(|_, token| token.expires_at >= now);
+            shard.shrink_to_fit();
         }
     }
 
@@ -105,6 +119,22 @@ impl SimpleTokens {
     fn shard(&self, digest: &Digest) -> &Mutex<HashMap<Digest, Token>> {
         &self.shards[usize::from(digest[0]) % SHARDS]
     }
+}
+
+/// Keeps each user's most recently used token, then each user's second one, and so on, until
+/// [`SHARD_TOKENS_KEPT`] are kept.
+fn evict(shard: &mut HashMap<Digest, Token>) {
+    let mut tokens: Vec<_> = shard.drain().collect();
+    tokens.sort_unstable_by_key(|(_, token)| Reverse(token.expires_at));
+    let mut counts: HashMap<Arc<str>, usize> = HashMap::new();
+    let mut ranking = Vec::with_capacity(tokens.len());
+    for (digest, token) in tokens {
+        let rank = counts.entry(Arc::clone(&token.user)).or_default();
+        *rank += 1;
+        ranking.push((*rank, (digest, token)));
+    }
+    ranking.sort_by_key(|(rank, _)| *rank);
+    shard.extend(ranking.into_iter().take(SHARD_TOKENS_KEPT).map(|(_, entry)| entry));
 }
 
 impl SentToken {
@@ -172,7 +202,7 @@ mod tests {
         let tokens = SimpleTokens::new(Duration::from_secs(10));
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        tokens.assign(digest_of("abc").expect("a digest"), "alice", start);
+        tokens.assign(digest_of("abc").expect("a digest"), "alice".into(), start);
         assert_eq!(tokens.user(&hashed("abc"), at(9)).as_deref(), Some("alice"));
         assert_eq!(tokens.user(&hashed("abc"), at(18)).as_deref(), Some("alice"));
         assert_eq!(tokens.user(&hashed("abc"), at(29)), None);
@@ -180,11 +210,31 @@ mod tests {
     }
 
     #[test]
+    fn a_flood_of_logins_evicts_only_its_own_users_unused_tokens() {
+        let tokens = SimpleTokens::new(Duration::from_secs(3_600));
+        let mut now = Instant::now();
+        let fleet: Vec<_> = (0..30_000).map(|number| hashed(&format!("fleet{number}"))).collect();
+        fleet.iter().for_each(|digest| tokens.assign(*digest, "app".into(), now));
+        tokens.assign(hashed("quiet"), "quiet".into(), now);
+        for number in 1..=300_000 {
+            now += Duration::from_millis(1);
+            tokens.assign(hashed(&number.to_string()), "app".into(), now);
+            if number % 100_000 == 0 {
+                assert!(fleet.iter().all(|digest| tokens.user(digest, now).is_some()));
+            }
+        }
+        assert!(tokens.len() <= SHARDS * SHARD_TOKENS_MAX);
+        assert_eq!(tokens.user(&hashed("1"), now), None);
+        assert_eq!(tokens.user(&hashed("300000"), now).as_deref(), Some("app"));
+        assert_eq!(tokens.user(&hashed("quiet"), now).as_deref(), Some("quiet"));
+    }
+
+    #[test]
     fn tokens_go_with_their_user() {
         let tokens = SimpleTokens::new(Duration::from_secs(10));
         let now = Instant::now();
         for (secret, user) in [("a", "alice"), ("b", "bob"), ("c", "alice")] {
-            tokens.assign(digest_of(secret).expect("a digest"), user, now);
+            tokens.assign(digest_of(secret).expect("a digest"), user.into(), now);
         }
         tokens.forget_user("alice");
         assert_eq!(tokens.len(), 1);

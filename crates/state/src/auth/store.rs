@@ -255,14 +255,14 @@ impl Auth {
     /// which is safe because no replicated state depends on it.
     pub(crate) fn assign_token(&self, digest: Digest, user: &str) {
         if let Tokens::Simple(tokens) = &self.tokens {
-            tokens.assign(digest, user, Instant::now());
+            tokens.assign(digest, self.view().shared_name(user), Instant::now());
         }
     }
 
     /// Accepts a token that was issued by the source cluster of a migration. It expires like a simple token.
     pub(crate) fn adopt_token(&self, digest: Digest, user: &str) {
         let tokens = self.adopted.get_or_init(|| SimpleTokens::new(self.token_lifetime));
-        tokens.assign(digest, user, Instant::now());
+        tokens.assign(digest, self.view().shared_name(user), Instant::now());
     }
 
     fn token_tables(&self) -> impl Iterator<Item = &SimpleTokens> {

@@ -103,6 +103,17 @@ impl View {
         self.users.get(name).map(|user| &**user)
     }
 
+    /// Returns `None` if the user does not exist or cannot log in with a password.
+    pub fn password_hash(&self, name: &str) -> Option<Bytes> {
+        let user = self.user(name).filter(|user| !user.has_no_password())?;
+        Some(user.record.password.clone())
+    }
+
+    /// Returns the view's own copy of a user's name, so that the user's tokens can share it.
+    pub(super) fn shared_name(&self, name: &str) -> Arc<str> {
+        self.users.get_key_value(name).map_or_else(|| name.into(), |(name, _)| Arc::clone(name))
+    }
+
     /// Like [`View::user`], but returns the `Arc`. Any change to the user or their roles allocates a new
     /// `Arc`, so callers can detect changes by comparing pointers.
     pub(super) fn shared_user(&self, name: &str) -> Option<&Arc<User>> {

@@ -202,7 +202,7 @@ async fn the_time_of_a_refusal_tells_no_user_either() -> Result<()> {
         }
         for (user, shortest) in users.iter().zip(&mut shortest) {
             let begun = Instant::now();
-            let refused = root.authenticate(user, "wrong").await;
+            let refused = root.authenticate(user, &format!("wrong {round}")).await;
             *shortest = begun.elapsed().min(*shortest);
             assert!(refused.is_err(), "{user}");
         }

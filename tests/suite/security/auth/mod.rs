@@ -11,6 +11,7 @@ mod keys;
 mod late;
 mod locks;
 mod pages;
+mod passwords;
 mod prompts;
 mod root_password;
 mod rpcs;
