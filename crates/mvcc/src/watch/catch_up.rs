@@ -1,9 +1,9 @@
 //! The catch-up thread reads old changes from the store for watchers that are behind.
 //!
-//! It serves the watchers round-robin. The next watcher whose client queue has space determines the start of
-//! a slice of records. All other watchers that need a part of the slice get it from the same read. A slice
-//! ends after 1,000 records or 4 MiB, at the end of a revision. When the slices come close to the hub's
-//! revision, the last few revisions are read under the hub's lock, and the watchers move to the hub.
+//! Each pass starts at one watcher whose client queue has space, and reads slices of records from there.
+//! Other watchers join the group as the slices reach them. A slice ends after 1,000 records or 4 MiB, at the
+//! end of a revision. When the slices come close to the hub's revision, the last few revisions are read under
+//! the hub's lock, and the watchers move to the hub.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -53,11 +53,22 @@ pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
         .map_err(|source| Error::io("the watch thread", source))
 }
 
+/// The watcher at which a pass starts. The two choices alternate.
+#[derive(Clone, Copy)]
+enum Start {
+    /// The next in round-robin order, so that no watcher starves.
+    NextInTurn,
+    /// The one that is furthest behind. Its pass collects the others, so that thousands of reconnecting
+    /// clients share one read of the history.
+    Oldest,
+}
+
 fn run(parts: &StoreParts) {
     let mut behind = Vec::new();
+    let mut start = Start::NextInTurn;
     let mut busy = false;
     while parts.hub.wait(&mut behind, busy) {
-        busy = match pass(parts, &mut behind) {
+        busy = match pass(parts, &mut behind, &mut start) {
             Ok(busy) => busy,
             Err(error) => {
                 tracing::warn!(%error, "cannot read past events for watchers; retrying");
@@ -85,33 +96,44 @@ impl Slice {
 }
 
 /// Sends past events to one group of watchers that are behind. Returns true if there may be more work.
-fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
+fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>, start: &mut Start) -> Result<bool> {
     behind.retain(|watcher| watcher.sync_state() == SyncState::Behind);
     let queue_max = parts.hub.budget.for_catch_up();
     let Some(first) = behind.iter().position(|watcher| watcher.outbox.has_room(queue_max)) else {
         return Ok(false);
     };
     behind.rotate_left(first);
-    let start = behind[0].next();
-    let end = start.saturating_add(SLICE_RECORDS as i64);
-    let mut group = Group::default();
-    behind.retain(|watcher| {
-        let joins = group.len() < GROUP_MAX
-            && (start..end).contains(&watcher.next())
-            && watcher.outbox.has_room(queue_max);
-        if joins {
-            group.insert(Arc::clone(watcher));
+    let mut from = behind[0].next();
+    if let Start::Oldest = start {
+        for watcher in behind.iter() {
+            if watcher.next() < from && watcher.outbox.has_room(queue_max) {
+                from = watcher.next();
+            }
         }
-        !joins
-    });
-    let result = serve(parts, &mut group, start, behind);
+    }
+    *start = match start {
+        Start::NextInTurn => Start::Oldest,
+        Start::Oldest => Start::NextInTurn,
+    };
+    let mut group = Group::default();
+    let result = serve(parts, &mut group, from, behind);
     // Watchers that still need events go to the end of the queue.
     behind.extend(group.take_all());
     result.map(|()| true)
 }
 
-/// Sends past events to the watchers in `group`. Those that catch up switch to live events, and those whose
-/// client queue is full return to `behind`.
+/// Moves the watchers that may need the slice at revision `from` into `group`.
+fn gather(parts: &StoreParts, group: &mut Group, from: i64, behind: &mut Vec<Arc<Watcher>>) {
+    let queue_max = parts.hub.budget.for_catch_up();
+    let revisions = from..from.saturating_add(SLICE_RECORDS as i64);
+    let joining = behind.extract_if(.., |watcher| {
+        revisions.contains(&watcher.next()) && watcher.outbox.has_room(queue_max)
+    });
+    joining.take(GROUP_MAX - group.len()).for_each(|watcher| group.insert(watcher));
+}
+
+/// Sends past events from revision `start` on, to the watchers that it gathers in `group`. Those that catch
+/// up switch to live events, and those whose client queue is full return to `behind`.
 fn serve(
     parts: &StoreParts,
     group: &mut Group,
@@ -120,6 +142,7 @@ fn serve(
 ) -> Result<()> {
     let mut from = start;
     for _ in 0..ROUNDS {
+        gather(parts, group, from, behind);
         if group.len() == 0 {
             return Ok(());
         }
@@ -307,4 +330,43 @@ fn cancel(
     parts.hub.remove(watcher);
     let item = QueuedDelivery { serial, delivery };
     watcher.outbox.push_and_wake(item, 0, WhenFull::Accept);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::watch::tests::{put, store};
+    use crate::watch::watcher::Keys;
+
+    #[test]
+    fn watchers_that_resume_at_different_revisions_share_a_pass() {
+        let (_dir, store, mut writer) = store();
+        for _ in 0..5 * SLICE_RECORDS {
+            put(&mut writer, "other", "");
+        }
+        let revision = put(&mut writer, "config", "");
+        // The test takes the place of the catch-up thread, which never learns of these watchers.
+        let parts = &store.parts;
+        let outbox = parts.hub.open_outbox();
+        let mut behind = Vec::new();
+        for next in (2..revision).rev().step_by(100) {
+            let keys = Keys::One("config".into());
+            let watcher = Watcher::new(next as u64, keys, next, Arc::clone(&outbox));
+            watcher.set_sync_state(SyncState::Behind);
+            behind.push(Arc::new(watcher));
+        }
+        let watchers = behind.len();
+        let mut start = Start::NextInTurn;
+        for _ in 0..2 {
+            assert!(pass(parts, &mut behind, &mut start).expect("the store is readable"));
+        }
+        assert!(behind.is_empty(), "{} of {watchers} are still behind", behind.len());
+        let mut deliveries = 0;
+        while outbox.poll_pop(&mut Context::from_waker(Waker::noop())).is_ready() {
+            deliveries += 1;
+        }
+        assert_eq!(deliveries, watchers);
+    }
 }

@@ -21,7 +21,7 @@ mod large;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-fn store() -> (tempfile::TempDir, Store, Writer) {
+pub(super) fn store() -> (tempfile::TempDir, Store, Writer) {
     let dir = tempfile::tempdir().expect("a directory");
     let (store, writer) = open(&dir, EngineKind::Memory);
     (dir, store, writer)
@@ -46,7 +46,7 @@ fn block<T>(future: impl Future<Output = T>) -> T {
     })
 }
 
-fn put(writer: &mut Writer, key: &str, value: &str) -> i64 {
+pub(super) fn put(writer: &mut Writer, key: &str, value: &str) -> i64 {
     let mut txn = writer.txn();
     txn.put(Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()), 0)
         .expect("a put");
