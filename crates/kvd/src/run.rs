@@ -309,6 +309,10 @@ impl Run<'_> {
         };
         let takes_grpc = protocols != Protocols::HttpOnly;
         let options = Options {
+            pending_max: limits::clients_pending(
+                &self.connections,
+                server.member().config.memory_limit,
+            ),
             opening: takes_grpc.then(|| Arc::clone(&self.opening)),
             ..self.options(server, protocols, self.security.of_clients())
         };

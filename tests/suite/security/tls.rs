@@ -15,6 +15,7 @@ use kvd_tests::requests;
 use kvd_tests::secure::Identity;
 use kvd_tests::wait;
 use rcgen::ExtendedKeyUsagePurpose;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
@@ -189,6 +190,23 @@ async fn a_members_certificate_must_fit_its_address_and_name() -> Result<()> {
         setup.identity(&wrong_address)?.get(&peer, "/version").await?.contains("etcdserver"),
         "skipped"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crowd_that_reconnects_at_once_evicts_no_handshake() -> Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    let setup = Setup::new()?;
+    let cluster = setup.start(&["--memory-limit=512MiB"]).await?;
+    let mut crowd = Vec::new();
+    for _ in 0..1_500 {
+        crowd.push(TcpStream::connect(cluster.members[0].client_address()).await?);
+    }
+    // Once the newest connection is served, the member has accepted them all.
+    let identity = Identity::new(&setup.authority.pem(), None)?;
+    identity.handshake(crowd.pop().context("the newest")?).await?;
+    identity.handshake(crowd.swap_remove(0)).await.context("the oldest")?;
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 /// Maximum number of connections of peers. Clients cannot take them.
 const PEERS: usize = 64;
 /// Maximum number of connections of one kind of port that have sent no data or are in a TLS handshake. A
-/// newer one evicts the oldest.
+/// newer one evicts the oldest. The client port may have [more](clients_pending).
 pub const PENDING: usize = 1024;
 /// The same for the peer port, where connections count until their first request. The rest is for members.
 pub const PEERS_PENDING: usize = PEERS / 2;
@@ -17,6 +17,8 @@ pub const PEERS_PENDING: usize = PEERS / 2;
 const METRICS: usize = 32;
 /// Maximum number of connections of the metrics port that have sent no request. The rest is for probes.
 pub const METRICS_PENDING: usize = 24;
+/// The part of the memory limit that justifies one pending connection on the client port.
+const BYTES_PER_PENDING: u64 = 128 << 10;
 /// Descriptors for logs, a small store and [`METRICS`] (etcd: `reservedInternalFDNum`, 150), and for peers.
 const RESERVED: u64 = 150 + PEERS as u64;
 /// The segments of the store get an eighth of the other descriptors, up to this number.
@@ -46,6 +48,13 @@ pub fn connections() -> Result<Connections, TooLow> {
         .unwrap_or(usize::MAX)
         .min(Semaphore::MAX_PERMITS);
     Ok(Arc::new(Semaphore::new(permits)))
+}
+
+/// Returns how many connections of the client port may be pending. After a restart all clients reconnect at
+/// once, and each handshake that is evicted must be computed again.
+pub fn clients_pending(connections: &Connections, memory_limit: u64) -> usize {
+    let by_memory = usize::try_from(memory_limit / BYTES_PER_PENDING).unwrap_or(usize::MAX);
+    by_memory.min(connections.available_permits() / 2).max(PENDING)
 }
 
 /// The permits of the peers' connections.
