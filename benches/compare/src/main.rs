@@ -10,6 +10,7 @@ mod control_plane;
 mod disk;
 mod disk_speed;
 mod failover;
+mod fleet;
 mod follow;
 mod growth;
 mod kubernetes;
@@ -45,7 +46,7 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 21] = [
+const WORKLOADS: [&str; 22] = [
     "put",
     "range",
     "range1000",
@@ -64,6 +65,7 @@ const WORKLOADS: [&str; 21] = [
     "passed-on",
     "take-over",
     "failover",
+    "fleet",
     "neighbours",
     "nodes",
     "scale",
@@ -110,7 +112,8 @@ struct Arguments {
     /// turns on TLS.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Auth::None])]
     auth: Vec<Auth>,
-    /// mTLS on all ports of both sides, with certificates on ECDSA P-256.
+    /// mTLS on all ports of both sides, with certificates on ECDSA P-256. A client with a password is not
+    /// asked for a certificate.
     #[arg(long)]
     tls: bool,
     /// Also measures kvd with its audit log (`--audit-log-level=metadata`).
@@ -133,6 +136,8 @@ struct Arguments {
     json: Option<PathBuf>,
     #[command(flatten, next_help_heading = "Options of the workload `nodes`")]
     scenario: nodes::Scenario,
+    #[command(flatten, next_help_heading = "Options of the workload `fleet`")]
+    fleet: fleet::Scenario,
 }
 
 #[derive(Debug, Subcommand)]
@@ -142,12 +147,17 @@ enum Command {
         /// Address to listen on.
         address: std::net::SocketAddr,
     },
+    /// Runs a part of the workload `fleet`.
+    #[command(hide = true)]
+    Fleet { plan: String },
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    if let Some(Command::Noop { address }) = arguments.command {
-        return noop::serve(address);
+    match &arguments.command {
+        Some(Command::Noop { address }) => return noop::serve(*address),
+        Some(Command::Fleet { plan }) => return fleet::generator::run(plan),
+        None => {}
     }
     ensure!(
         arguments.seconds > 0
@@ -209,7 +219,7 @@ fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
     let has_users = start.security.auth != Auth::None;
     match workload {
         "store" | "growth" | "disk" | "scale" if start.members != 1 => Some("with one member"),
-        "failover" | "leases" | "nodes" if start.members < 3 => Some("with three members or more"),
+        "failover" | "fleet" | "leases" | "nodes" if start.members < 3 => Some("with three members or more"),
         // Only root may compact, and Kubernetes has no users.
         "nodes" if has_users => Some("without users; --tls is mTLS"),
         // The tables of these workloads have no column for security, and a restart logs users out.
@@ -283,6 +293,7 @@ async fn one_workload(
         }
         "nodes" => node_loads(arguments, start, report).await?,
         "failover" => failovers(arguments, start, report).await?,
+        "fleet" => fleets(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
         "steady" => fan_outs(arguments, start, &[STEADY], report).await?,
         "keepalive" => keep_alives(arguments, start, report).await?,
@@ -298,6 +309,20 @@ async fn failovers(arguments: &Arguments, start: Start<'_>, report: &mut Report)
         for kind in kinds(arguments, false) {
             let failover = failover::measure(&kind, start, fault, arguments.rounds).await?;
             report.failovers.push(failover);
+        }
+    }
+    Ok(())
+}
+
+async fn fleets(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    let start = Start { limits: arguments.scenario.limits, ..start };
+    for &clients in &arguments.clients {
+        for _ in 0..arguments.rounds {
+            for kind in kinds(arguments, false) {
+                let outcome = fleet::measure(&kind, start, clients, arguments.fleet).await?;
+                eprintln!("{outcome}");
+                report.fleets.push(outcome);
+            }
         }
     }
     Ok(())

@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::disk::Disk;
 use crate::disk_speed::DiskSpeed;
 use crate::failover::Failover;
+use crate::fleet;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
 use crate::leases::ManyLeases;
@@ -63,6 +64,8 @@ pub struct Report {
     pub failovers: Vec<Failover>,
     /// The runs with a lease for each key.
     pub leases: Vec<ManyLeases>,
+    /// The losses of many applications while members restart.
+    pub fleets: Vec<fleet::Outcome>,
     /// The effects of neighbours on a quiet client.
     pub neighbours: Vec<Neighbour>,
     /// The loads of large Kubernetes clusters.
@@ -110,6 +113,7 @@ impl Report {
             take_overs: Vec::new(),
             failovers: Vec::new(),
             leases: Vec::new(),
+            fleets: Vec::new(),
             neighbours: Vec::new(),
             nodes: Vec::new(),
             scale: Vec::new(),
@@ -206,6 +210,7 @@ impl Report {
         text.extend(self.take_overs.iter().map(|take_over| format!("\n{take_over}\n")));
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
         text.extend(self.leases.iter().map(|it| format!("\n{it}\n")));
+        text.extend(self.fleets.iter().map(|it| format!("\n{it}\n")));
         text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text
     }

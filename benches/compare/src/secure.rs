@@ -12,7 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest,
 };
-use kvd_tests::pki::{Authority, Leaf};
+use kvd_tests::pki::{Authority, Issued, Leaf};
 use kvd_tests::secure::Identity;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -45,7 +45,7 @@ pub enum Auth {
 pub struct Security {
     /// Authentication of the clients.
     pub auth: Auth,
-    /// mTLS for clients and members. [`Auth::Cn`] turns it on, too.
+    /// mTLS for members, and for clients without a password. [`Auth::Cn`] turns it on, too.
     pub tls: bool,
 }
 
@@ -71,7 +71,8 @@ impl Security {
         suffix
     }
 
-    fn has_passwords(self) -> bool {
+    /// Reports whether clients log in with a password.
+    pub fn has_passwords(self) -> bool {
         matches!(self.auth, Auth::Simple | Auth::Jwt)
     }
 }
@@ -119,7 +120,7 @@ impl Setup {
             flags.push(format!("jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1h"));
         }
         let identities =
-            if security.tls() { Some(certificates(folder, &mut flags)?) } else { None };
+            if security.tls() { Some(certificates(security, folder, &mut flags)?) } else { None };
         Ok(Setup { security, flags, identities, token: Token::default() })
     }
 
@@ -185,25 +186,63 @@ impl Setup {
             .context("granting a permission")?;
         }
         auth.auth_enable(AuthEnableRequest {}).await?;
-        self.log_in(address).await
+        self.token = self.log_in(address, USER).await?;
+        Ok(())
+    }
+
+    /// Adds users with the load's role and password, until there are `count`.
+    pub async fn add_users(&self, address: &str, count: usize) -> Result<()> {
+        let identity = self.identities.as_ref().map(|(_, root)| root);
+        let token = self.log_in(address, "root").await?;
+        let mut auth = AuthClient::with_interceptor(channel(identity, address).await?, token);
+        for name in (1..count).map(user_name) {
+            let password = PASSWORD.to_owned();
+            auth.user_add(AuthUserAddRequest {
+                name: name.clone(),
+                password,
+                ..Default::default()
+            })
+            .await?;
+            auth.user_grant_role(AuthUserGrantRoleRequest { user: name, role: USER.to_owned() })
+                .await?;
+        }
+        Ok(())
     }
 
     /// Gets a token if users have passwords.
     ///
     /// Errors: when the server gives no token within a minute. Members that have just elected a
     /// leader may not know the user yet.
-    async fn log_in(&mut self, address: &str) -> Result<()> {
+    async fn log_in(&self, address: &str, user: &str) -> Result<Token> {
         if !self.security.has_passwords() {
-            return Ok(());
+            return Ok(Token::default());
         }
         let identity = self.identities.as_ref().map(|(load, _)| load);
         let mut auth = AuthClient::new(channel(identity, address).await?);
-        let request = AuthenticateRequest { name: USER.to_owned(), password: PASSWORD.to_owned() };
+        let request = AuthenticateRequest { name: user.to_owned(), password: PASSWORD.to_owned() };
         let answer = tokio::time::timeout(Duration::from_secs(60), auth.authenticate(request));
         let token = answer.await?.context("logging in")?.into_inner().token;
-        self.token = Token(Some(token.parse()?));
-        Ok(())
+        Ok(Token(Some(token.parse()?)))
     }
+}
+
+/// Returns the name of one of the load's users. Number 0 is [`USER`].
+pub fn user_name(number: usize) -> String {
+    if number == 0 { USER.to_owned() } else { format!("{USER}{number}") }
+}
+
+/// Reads the load's certificate from the folder of a [`Setup`].
+pub fn load_identity(folder: &Path) -> Result<Identity> {
+    let certificate = Issued {
+        cert: fs::read_to_string(folder.join("load.pem"))?,
+        key: fs::read_to_string(folder.join("load.key"))?,
+    };
+    // gRPC clients offer only HTTP/2.
+    Identity::with_protocols(
+        &fs::read_to_string(folder.join("ca.pem"))?,
+        Some(&certificate),
+        &[b"h2"],
+    )
 }
 
 async fn channel(identity: Option<&Identity>, address: &str) -> Result<Channel> {
@@ -216,22 +255,29 @@ async fn channel(identity: Option<&Identity>, address: &str) -> Result<Channel> 
     }
 }
 
-fn certificates(folder: &Path, flags: &mut Vec<String>) -> Result<(Identity, Identity)> {
+fn certificates(
+    security: Security,
+    folder: &Path,
+    flags: &mut Vec<String>,
+) -> Result<(Identity, Identity)> {
     let authority = Authority::new("kvd-compare")?;
     let path = |name: &str| folder.join(name).display().to_string();
     let server = authority.issue(&Leaf::new("server", 1))?;
     fs::write(path("ca.pem"), authority.pem())?;
     fs::write(path("server.pem"), &server.cert)?;
     fs::write(path("server.key"), &server.key)?;
-    let mut add = |flag: &str, value: String| flags.extend([flag.to_owned(), value]);
+    let mut add = |flag: &str, value: String| flags.push(format!("{flag}={value}"));
     for prefix in ["--", "--peer-"] {
         add(&format!("{prefix}cert-file"), path("server.pem"));
         add(&format!("{prefix}key-file"), path("server.key"));
-        add(&format!("{prefix}trusted-ca-file"), path("ca.pem"));
+        if prefix == "--peer-" || !security.has_passwords() {
+            add(&format!("{prefix}trusted-ca-file"), path("ca.pem"));
+            add(&format!("{prefix}client-cert-auth"), true.to_string());
+        }
     }
-    flags.extend(["--peer-client-cert-auth", "--client-cert-auth"].map(String::from));
-    let identity = |name: &str, serial: u64| -> Result<Identity> {
-        Identity::new(&authority.pem(), Some(&authority.issue(&Leaf::new(name, serial))?))
-    };
-    Ok((identity(USER, 2)?, identity("root", 3)?))
+    let load = authority.issue(&Leaf::new(USER, 2))?;
+    fs::write(path("load.pem"), &load.cert)?;
+    fs::write(path("load.key"), &load.key)?;
+    let root = authority.issue(&Leaf::new("root", 3))?;
+    Ok((load_identity(folder)?, Identity::new(&authority.pem(), Some(&root))?))
 }

@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
+use tonic::Code;
 
 use crate::cloud;
 use crate::limits::{self, Limits};
@@ -238,8 +239,11 @@ impl Cluster {
                 let ask = async {
                     let mut kv = KvClient::new(self.connect(number).await?);
                     let request = requests::get("key/");
-                    kv.range(request).await?;
-                    anyhow::Ok(())
+                    match kv.range(request).await {
+                        // A restarted member has forgotten the token, but says so only once it serves.
+                        Err(status) if status.code() != Code::Unauthenticated => Err(status.into()),
+                        _ => anyhow::Ok(()),
+                    }
                 };
                 match tokio::time::timeout(Duration::from_secs(5), ask).await {
                     Ok(Ok(())) => break,
@@ -287,7 +291,18 @@ impl Cluster {
         Ok(())
     }
 
-    fn address(&self, number: usize) -> String {
+    /// The folder with the members' data, logs and certificates.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// Adds users with passwords until the load has `count` of them.
+    pub async fn add_users(&self, count: usize) -> Result<()> {
+        self.setup.add_users(&self.address(0), count).await
+    }
+
+    /// Returns a member's `HOST:PORT` for clients.
+    pub fn address(&self, number: usize) -> String {
         let (client, _) = self.ports[number % self.ports.len()];
         format!("127.0.0.1:{client}")
     }
@@ -420,15 +435,15 @@ impl Cluster {
         Ok(start.elapsed())
     }
 
-    /// Stops one member with SIGTERM and starts it again. Returns the time from the signal until all members
+    /// Stops one member with `signal` and starts it again. Returns the time from the signal until all members
     /// answer linearizable reads.
     ///
     /// Errors: when the member does not come back.
-    pub async fn restart_member(&mut self, number: usize) -> Result<Duration> {
+    pub async fn restart_member(&mut self, number: usize, signal: Signal) -> Result<Duration> {
         self.check_running()?;
         let start = Instant::now();
         let process = &mut self.processes[number];
-        kill_process(Pid::from_child(process), Signal::TERM)?;
+        kill_process(Pid::from_child(process), signal)?;
         self.exited_cpu_seconds += loop {
             let seconds = process_cpu_seconds(process.id())?;
             if process.try_wait()?.is_some() {
