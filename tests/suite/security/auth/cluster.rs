@@ -8,7 +8,9 @@ use kvd_api::pb::etcdserverpb::{
     AuthDisableRequest, AuthStatusRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
 };
 use kvd_tests::cluster::Cluster;
+use kvd_tests::relay::Network;
 use kvd_tests::{http, wait};
+use tonic::Code;
 
 use super::session::{CHEAP, PASSWORD, Session, refusal};
 
@@ -145,5 +147,27 @@ async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
     assert_eq!(root.get("k").await?, 1);
     root.auth().auth_disable(root.with(AuthDisableRequest {})).await?;
     assert_eq!(nobody.get("k").await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_lags_does_not_call_a_new_token_invalid() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &CHEAP)?;
+    let network = Network::between(&mut cluster, Duration::ZERO).await?;
+    network.start_members(&mut cluster)?;
+    for member in &mut cluster.members {
+        member.wait_ready(wait::DEADLINE).await?;
+    }
+    Session::enable(&cluster.members[0]).await?;
+    network.cut([(0, 1), (0, 2)]);
+    let root = wait::until("a login", wait::DEADLINE, || Session::of(&cluster.members[1], "root"));
+    let mut root = root.await?.at(&cluster.members[0]).await?;
+    let status = root.get("k").await.expect_err("the member is cut off");
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+
+    network.cut([]);
+    wait::until("a read", wait::DEADLINE, || async { Ok(root.get("k").await?) }).await?;
+    root.token = Some("ofanothercluster.999999".into());
+    assert_eq!(refusal(root.get("k").await), INVALID);
     Ok(())
 }
