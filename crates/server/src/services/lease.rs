@@ -2,6 +2,8 @@
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/lease.go`.
 
+mod repeats;
+
 use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt};
@@ -24,6 +26,7 @@ use kvd_state::leases::TimeToLive;
 use kvd_telemetry::audit::Describe;
 use tonic::{Code, Status};
 
+use self::repeats::RenewalMerger;
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
 use super::responses::long::Payload;
@@ -150,16 +153,18 @@ pub(crate) async fn keep_alive(
 ) -> Result<Replies<LeaseKeepAliveResponse>> {
     let leader = LeaderCheck::wanted(&call);
     let stopping = Arc::clone(&call.member);
+    let merger = Arc::new(RenewalMerger::default());
     // Replies may be out of order, because the reply for an expired lease waits until the lease is revoked.
     // An error closes the stream, and the client opens another.
     let replies = requests.map(move |request| {
         let mut call = call.clone();
+        let merger = Arc::clone(&merger);
         async move {
             let request = request?;
             let identified = call.identify().await;
             let line = call.audit(|| request.about());
             let reply = match identified {
-                Ok(()) => call.retrying(|call| renew(call, request.id)).await,
+                Ok(()) => call.retrying(|call| renew(call, &merger, request.id)).await,
                 Err(refusal) => Err(refusal.into()),
             };
             if let Some(mut line) = line {
@@ -179,7 +184,7 @@ pub(crate) async fn keep_alive(
 
 /// Renews one lease. The header's revision is read first, so that a client never sees a keep-alive succeed at
 /// a revision at which the lease was already revoked.
-async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
+async fn renew(call: Call, merger: &RenewalMerger, id: i64) -> Result<LeaseKeepAliveResponse> {
     let Call { member, caller, .. } = &call;
     // Renewals are not charged against rate limits, because a delay could cost the client its lease.
     member.rate_limiter.check_not_shut_out(|| call.sender())?;
@@ -194,7 +199,7 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
         upstream.authorize_renewal(caller.as_ref(), id).await?;
     }
     member.check_reachable()?;
-    let ttl = lease::renew(member, id).await?;
+    let ttl = merger.renew(id, || lease::renew(member, id)).await?;
     Ok(LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) })
 }
 
