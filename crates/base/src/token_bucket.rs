@@ -38,6 +38,14 @@ impl TokenBucket {
             self.paid_until = Some(start + Duration::from_nanos(nanos));
         }
     }
+
+    /// Returns one token that [`TokenBucket::charge`] has taken.
+    pub fn refund_one(&mut self) {
+        if let Some(nanos) = 1_000_000_000_u64.checked_div(self.rate) {
+            self.paid_until =
+                self.paid_until.and_then(|it| it.checked_sub(Duration::from_nanos(nanos)));
+        }
+    }
 }
 
 #[cfg(test)]

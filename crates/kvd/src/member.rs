@@ -220,16 +220,16 @@ impl Member for ServedMember {
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             let member = &self.member;
-            // A blocked address must not learn from the response time whether its password is correct.
+            let is_correct = async {
+                let hash = member.auth.login_view().password_hash(&login.name);
+                let passwords = &member.requests.passwords;
+                let client = ClientId::new(None, peer);
+                let check = passwords.verify(client, &login.name, &login.password, hash.as_deref());
+                matches!(check.await, Ok(PasswordCheck::Accepted))
+            };
+            // An address's rate limit must cap its guesses, as it caps its logins.
             let sender = Sender { user: None, address: peer.address.map(|address| address.ip()) };
-            if member.rate_limiter.shuts_out(&sender) {
-                return false;
-            }
-            let hash = member.auth.login_view().password_hash(&login.name);
-            let passwords = &member.requests.passwords;
-            let client = ClientId::new(None, peer);
-            let check = passwords.verify(client, &login.name, &login.password, hash.as_deref());
-            matches!(check.await, Ok(PasswordCheck::Accepted))
+            member.rate_limiter.charge_if_false(&sender, is_correct).await
         })
     }
 

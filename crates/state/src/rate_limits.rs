@@ -172,6 +172,16 @@ impl RateLimits {
         }
         Some(delay)
     }
+
+    /// Undoes the charge for one request without bytes.
+    pub fn refund_request(&self, sender: &Sender) {
+        let mut buckets = self.buckets.lock();
+        for name in sender.names() {
+            if let Some(Buckets { requests: Some(bucket), .. }) = buckets.get_mut(&name) {
+                bucket.refund_one();
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -116,9 +116,22 @@ impl RateLimiter {
         self.limits.reserve(receiver, Cost::Response(bytes), now, Duration::MAX);
     }
 
-    /// Returns true if a rate limit blocks the sender entirely.
-    pub fn shuts_out(&self, sender: &Sender) -> bool {
-        self.limits.is_any() && self.limits.shuts_out(sender)
+    /// Runs `check`, which costs `sender` a request unless it returns true. Returns false without running it
+    /// if the sender would have to wait too long.
+    pub async fn charge_if_false(
+        &self,
+        sender: &Sender,
+        check: impl Future<Output = bool>,
+    ) -> bool {
+        if !self.is_on() {
+            return check.await;
+        }
+        // Charge in advance, so that simultaneous and cancelled checks count too.
+        let has_passed = self.pay(sender, Cost::Request(0), RATE_WAIT_MAX).await && check.await;
+        if has_passed {
+            self.limits.refund_request(sender);
+        }
+        has_passed
     }
 
     /// Fails with `too many requests` if a rate limit blocks the sender entirely. Requests that are not

@@ -67,7 +67,7 @@ impl Route {
 
 /// Starts a member that may use one CPU, and returns it with the CPU time of one bcrypt.
 async fn start_on_one_cpu() -> Result<(Cluster, Duration)> {
-    let mut cluster = Cluster::prepare(1, &["--enable-v2", "--bcrypt-cost=12"])?;
+    let mut cluster = Cluster::prepare(1, &["--enable-v2", "--bcrypt-cost=11"])?;
     let cpu = rustix::thread::sched_getcpu().to_string();
     cluster.members[0].run_under(vec!["taskset".into(), "-c".into(), cpu]);
     cluster.start_all().await?;
@@ -125,6 +125,22 @@ async fn simultaneous_logins_hash_each_password_once() -> Result<()> {
     }
     let bcrypts = (cpu_time(member)? - before).div_duration_f64(bcrypt);
     assert!(bcrypts < 8.0, "80 logins took as long as {bcrypts:.1} hashes");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs taskset"]
+async fn an_address_limit_caps_the_guesses_that_are_hashed() -> Result<()> {
+    let (cluster, bcrypt) = start_on_one_cpu().await?;
+    let member = &cluster.members[0];
+    let root = format!("--user=root:{PASSWORD}");
+    let output = member.kvctl(&[&root, "limit", "set", "--address=127.0.0.1", "--requests=1"])?;
+    ensure!(output.status.success(), "{output:?}");
+    let before = cpu_time(member)?;
+    let guesses: Vec<String> = (0..60).map(|number| format!("guess {number}")).collect();
+    join_all(guesses.iter().map(|guess| Route::V1.accepts(member, "alice", guess, DEADLINE))).await;
+    let bcrypts = (cpu_time(member)? - before).div_duration_f64(bcrypt);
+    assert!((0.3..25.0).contains(&bcrypts), "60 guesses took as long as {bcrypts:.1} hashes");
     Ok(())
 }
 
