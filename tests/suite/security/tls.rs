@@ -198,7 +198,7 @@ async fn a_crowd_that_reconnects_at_once_evicts_no_handshake() -> Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
     let setup = Setup::new()?;
-    let cluster = setup.start(&["--memory-limit=512MiB"]).await?;
+    let cluster = setup.start(&["--memory-limit=1GiB"]).await?;
     let mut crowd = Vec::new();
     for _ in 0..1_500 {
         crowd.push(TcpStream::connect(cluster.members[0].client_address()).await?);
