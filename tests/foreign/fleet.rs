@@ -6,12 +6,19 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_client::Client;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
 use kvd_tests::process::Process;
 use kvd_tests::wait::{self, DEADLINE};
 
 use crate::go;
 
 const READS: &str = r#"grpc_server_started_total{grpc_method="Range","#;
+
+async fn configure(member: &Member, value: &'static str) -> Result<()> {
+    let client = Client::builder([member.client_url()]).user("root", "root").build()?;
+    client.set("app/config", value).await?;
+    Ok(())
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs beside Rust: make foreign"]
@@ -22,6 +29,7 @@ async fn a_fleet_with_a_password_rides_out_a_rolling_restart() -> Result<()> {
     fleet.wait_log("registered", Duration::from_secs(180)).await?;
     for index in 0..3 {
         cluster.members[index].terminate(DEADLINE).await?;
+        configure(&cluster.members[(index + 1) % 3], "continue").await?;
         cluster.restart(index).await?;
         wait::until("the clients return to the member", DEADLINE, || async {
             ensure!(cluster.members[index].metric(READS)? >= 100.0, "{}", fleet.log());
@@ -29,11 +37,7 @@ async fn a_fleet_with_a_password_rides_out_a_rolling_restart() -> Result<()> {
         })
         .await?;
     }
-    Client::builder(cluster.client_urls())
-        .user("root", "root")
-        .build()?
-        .set("app/stop", "")
-        .await?;
+    configure(&cluster.members[0], "stop").await?;
     ensure!(fleet.wait_exit(DEADLINE).await?.success(), "{}", fleet.log());
     Ok(())
 }

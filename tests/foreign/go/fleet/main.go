@@ -1,7 +1,8 @@
 // Runs many applications, each with a clientv3 of its own and a password; ../../fleet.rs restarts the members.
 //
 // The program exits with an error as soon as an application loses its lease or its watch, or a read fails.
-// It succeeds once every application has seen app/stop and has then renewed its lease.
+// It succeeds once every application has seen each version of app/config up to "stop", and has then renewed
+// its lease.
 package main
 
 import (
@@ -60,16 +61,22 @@ func run(number int, registered chan<- struct{}) {
 	check("put", err)
 	renewals, err := client.KeepAlive(ctx, lease.ID)
 	check("keep-alive", err)
-	stop := client.Watch(ctx, "app/stop")
+	changes := client.Watch(ctx, "app/config")
 	registered <- struct{}{}
 
+	version := int64(0)
 	for stopping := false; ; {
 		select {
-		case response := <-stop:
+		case response := <-changes:
 			if len(response.Events) == 0 {
 				log.Fatalf("a watch was lost: %v", response.Err())
 			}
-			stopping = true
+			for _, event := range response.Events {
+				if version++; event.Kv.Version != version {
+					log.Fatalf("a watch got version %d instead of %d", event.Kv.Version, version)
+				}
+				stopping = string(event.Kv.Value) == "stop"
+			}
 		case renewal := <-renewals:
 			if renewal == nil {
 				log.Fatal("a lease was lost")
