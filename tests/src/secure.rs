@@ -64,6 +64,12 @@ impl Identity {
         Ok(Identity { config: Arc::new(config) })
     }
 
+    /// Makes every handshake a full one, as etcd's Go client does.
+    pub fn without_resumption(mut self) -> Identity {
+        Arc::make_mut(&mut self.config).resumption = rustls::client::Resumption::disabled();
+        self
+    }
+
     /// Connects to `address` (`HOST:PORT`) and does the TLS handshake. Expects a certificate for
     /// this host's loopback address.
     ///

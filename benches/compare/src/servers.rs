@@ -436,7 +436,7 @@ impl Cluster {
     }
 
     /// Stops one member with `signal` and starts it again. Returns the time from the signal until all members
-    /// answer linearizable reads.
+    /// answer linearizable reads, or refuse the token.
     ///
     /// Errors: when the member does not come back.
     pub async fn restart_member(&mut self, number: usize, signal: Signal) -> Result<Duration> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    PutRequest, PutResponse, WatchCreateRequest, WatchRequest,
+    PutRequest, PutResponse, RangeRequest, WatchCreateRequest, WatchRequest,
 };
 use kvd_api::wire::{RangeResponse, WatchResponse};
 use kvd_tests::requests;
@@ -40,6 +40,8 @@ pub struct Tally {
     pub failed_reads: usize,
     pub slowest_read: Duration,
     pub logins: usize,
+    /// The keys of the whole fleet that exist at the end.
+    pub registered_keys: usize,
 }
 
 impl Tally {
@@ -50,6 +52,7 @@ impl Tally {
         self.failed_reads += other.failed_reads;
         self.slowest_read = self.slowest_read.max(other.slowest_read);
         self.logins += other.logins;
+        self.registered_keys = self.registered_keys.max(other.registered_keys);
     }
 }
 
@@ -79,15 +82,19 @@ impl Application {
         spawn_local(Rc::clone(&application).read());
         tokio::select! {
             () = application.is_watching.wait() => {}
-            end = spawn_local(Rc::clone(&application).watch()) => {
-                return Err(Status::aborted(format!("the watch was refused: {end:?}")));
-            }
+            // A watch that is refused counts as lost.
+            end = spawn_local(Rc::clone(&application).watch()) => eprintln!("refused a watch: {end:?}"),
         }
         Ok(application)
     }
 
     pub async fn change_config(&self) -> Result<PutResponse, Status> {
         self.client.call("KV/Put", &requests::put(CONFIG, "new")).await
+    }
+
+    pub async fn count_registered_keys(&self) -> Result<usize, Status> {
+        let request = RangeRequest { count_only: true, ..requests::range("key/", "key0") };
+        Ok(self.client.call::<RangeResponse>("KV/Range", &request).await?.count as usize)
     }
 
     pub fn tally(&self) -> Tally {

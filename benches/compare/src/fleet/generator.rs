@@ -48,7 +48,10 @@ pub fn run(plan: &str) -> Result<()> {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
     let identity = plan.certificates.as_deref().map(secure::load_identity).transpose()?;
     let handshakes = Builder::new_multi_thread().worker_threads(1).build()?;
-    let tls = identity.map(|identity| Tls { identity, handshakes: handshakes.handle().clone() });
+    let tls = identity.map(|identity| Tls {
+        identity: identity.without_resumption(),
+        handshakes: handshakes.handle().clone(),
+    });
     let runtime = Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, generate(plan, tls))
 }
@@ -76,7 +79,8 @@ async fn generate(plan: Plan, tls: Option<Tls>) -> Result<()> {
     };
     // After a timeout, the tally shows which watches missed the change.
     timeout(DELIVERY_TIMEOUT, delivery).await.unwrap_or(Ok(()))?;
-    let mut tally = Tally::default();
+    let registered_keys = applications[0].count_registered_keys().await?;
+    let mut tally = Tally { registered_keys, ..Tally::default() };
     applications.iter().for_each(|application| tally.add(application.tally()));
     println!("{}", serde_json::to_string(&tally)?);
     Ok(())

@@ -58,14 +58,21 @@ pub struct Outcome {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Tally { lost_leases, lost_watches, reads, failed_reads, slowest_read, logins } =
-            self.tally;
+        let Tally {
+            lost_leases,
+            lost_watches,
+            reads,
+            failed_reads,
+            slowest_read,
+            logins,
+            registered_keys,
+        } = self.tally;
         write!(
             f,
             "fleet, {}, clients={} users={}: {:.1} CPU s to register, then {:.2} cores; {:?} in {:.0} s \
              with {:.1} CPU s (generator {:.1}); peak {} MiB per member; {logins} logins; lost \
              {lost_leases} leases and {lost_watches} watches; {failed_reads} of {reads} reads failed, \
-             slowest {} ms",
+             slowest {} ms; {registered_keys} keys remain",
             self.server,
             self.clients,
             self.scenario.users,
