@@ -30,7 +30,7 @@ const RENEWAL_RETRY: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// The experience of one application, or the sum for many.
+/// The results of one application, or the sum for many.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub struct Tally {
     pub lost_leases: usize,

@@ -25,7 +25,7 @@ const REGISTRATIONS_AT_ONCE: usize = 32;
 /// Time for the change of the configuration to reach every watch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The orders for one process.
+/// The configuration of one process.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Plan {
     pub addresses: Vec<String>,

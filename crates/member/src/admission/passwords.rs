@@ -310,7 +310,7 @@ mod tests {
     async fn the_cache_answers_only_while_a_cpu_is_idle() {
         let passwords = Passwords::new(CHEAP);
         let hash = decode(&hash("secret", CHEAP).expect("hashed"));
-        // The test takes the part of the only CPU.
+        // The test stands in for the only CPU.
         passwords.scheduler.lock().idle_cpus = 0;
         let mut logins = [(); 3].map(|()| check(&passwords, "secret", hash.as_deref()).boxed());
         for login in &mut logins {

@@ -25,7 +25,7 @@ const JOB_COST: u64 = 64 * 1024;
 /// Allows one long read per CPU. More would only take CPU time from short requests.
 static LONG_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
 
-/// Allows one job per CPU that decodes or compresses a large message.
+/// Allows one job per CPU that decodes or compresses a large message, or signs a token.
 static CODEC_JOBS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
 
 /// Limits concurrent short reads that miss the page cache, so that WAL syncs do not queue behind many of
@@ -64,7 +64,7 @@ pub async fn run_long_read<T: Send + 'static>(
     queue(&LONG_READS, THREADS.handle().clone(), client, bytes, read).await
 }
 
-/// Like [`run_long_read`], for decoding or compressing. It has its own queue, so it never waits for the disk.
+/// Like [`run_long_read`], for decoding, compressing or signing. Its own queue never waits for the disk.
 pub async fn transcode<T: Send + 'static>(
     client: ClientId,
     bytes: u64,

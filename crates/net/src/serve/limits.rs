@@ -17,7 +17,7 @@ pub const PEERS_PENDING: usize = PEERS / 2;
 const METRICS: usize = 32;
 /// Maximum number of connections of the metrics port that have sent no request. The rest is for probes.
 pub const METRICS_PENDING: usize = 24;
-/// The part of the memory limit that justifies one pending connection on the client port. An unfinished
+/// The part of the memory limit that is allowed per pending connection on the client port. An unfinished
 /// handshake can hold 80 KiB, and needs no login.
 const BYTES_PER_PENDING: u64 = 512 << 10;
 /// Descriptors for logs, a small store and [`METRICS`] (etcd: `reservedInternalFDNum`, 150), and for peers.

@@ -17,6 +17,7 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::passwords::{PasswordCheck, Passwords};
 use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread;
 use kvd_member::replica::upstream::{ChangedBy, Routed};
 use kvd_state::apply::{Applied, Reply};
 use kvd_state::auth::{Caller, ROOT_ROLE, View, simple};
@@ -193,7 +194,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             checked = hash;
         }
         if !replicated {
-            let token = auth.sign(&name, revision)?;
+            let token = sign(call, name.clone(), revision).await?;
             let at = member.store.current_revision();
             if auth.view().revision() == revision {
                 return Ok((token, at));
@@ -227,6 +228,12 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         }
     }
     Err(WireError::Timeout.into())
+}
+
+/// Issues a JWT on another thread, because an RSA signature takes milliseconds.
+async fn sign(call: &Call, user: String, revision: u64) -> Result<String> {
+    let auth = Arc::clone(&call.member.auth);
+    off_thread::transcode(call.client(), 0, move || auth.sign(&user, revision)).await
 }
 
 pub(crate) async fn status(call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {

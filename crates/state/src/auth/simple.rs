@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use kvd_base::ids::LogIndex;
+use kvd_base::log_limit::LogLimit;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
@@ -124,6 +125,7 @@ impl SimpleTokens {
 /// Keeps each user's most recently used token, then each user's second one, and so on, until
 /// [`SHARD_TOKENS_KEPT`] are kept.
 fn evict(shard: &mut HashMap<Digest, Token>) {
+    static LOG_LIMIT: LogLimit = LogLimit::one_a_minute();
     let mut tokens: Vec<_> = shard.drain().collect();
     tokens.sort_unstable_by_key(|(_, token)| Reverse(token.expires_at));
     let mut counts: HashMap<Arc<str>, usize> = HashMap::new();
@@ -134,6 +136,15 @@ fn evict(shard: &mut HashMap<Digest, Token>) {
         ranking.push((*rank, (digest, token)));
     }
     ranking.sort_by_key(|(rank, _)| *rank);
+    if let Some((_, (_, token))) = ranking.last()
+        && LOG_LIMIT.allows("")
+    {
+        tracing::warn!(
+            user = &*token.user,
+            remedy = "make this user's clients reuse their tokens, or lower --auth-token-ttl",
+            "too many tokens: dropping the least recently used ones"
+        );
+    }
     shard.extend(ranking.into_iter().take(SHARD_TOKENS_KEPT).map(|(_, entry)| entry));
 }
 

@@ -1,6 +1,6 @@
 //! The password cache on every route: it saves bcrypt's time, but helps no guesser and outlives no change.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use base64::Engine;
@@ -91,7 +91,7 @@ async fn a_caller_who_hangs_up_learns_one_answer_per_bcrypt() -> Result<()> {
     for route in ROUTES {
         assert!(route.accepts(member, "root", PASSWORD, DEADLINE).await?);
         // If the correct password is answered quickly right after a guess, the guess's silence was an answer.
-        let start = Instant::now();
+        let before = cpu_time(member)?;
         let mut answers = 0;
         for guess in 0..20 {
             let guess = format!("{route:?} {guess}");
@@ -101,9 +101,9 @@ async fn a_caller_who_hangs_up_learns_one_answer_per_bcrypt() -> Result<()> {
             }
         }
         // The margin is for guesses that a busy member drops unseen, because their caller has gone.
-        let bcrypts = start.elapsed().div_duration_f64(bcrypt);
+        let bcrypts = (cpu_time(member)? - before).div_duration_f64(bcrypt);
         assert!(
-            f64::from(answers) <= 2.0 * bcrypts + 6.0,
+            f64::from(answers) <= bcrypts + 10.0,
             "{route:?}: {answers} in {bcrypts:.1} bcrypts"
         );
     }
