@@ -219,7 +219,9 @@ fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
     let has_users = start.security.auth != Auth::None;
     match workload {
         "store" | "growth" | "disk" | "scale" if start.members != 1 => Some("with one member"),
-        "failover" | "fleet" | "leases" | "nodes" if start.members < 3 => Some("with three members or more"),
+        "failover" | "fleet" | "leases" | "nodes" if start.members < 3 => {
+            Some("with three members or more")
+        }
         // Only root may compact, and Kubernetes has no users.
         "nodes" if has_users => Some("without users; --tls is mTLS"),
         // The tables of these workloads have no column for security, and a restart logs users out.
