@@ -160,7 +160,6 @@ pub(crate) async fn authenticate(
 /// separate error for a user without a password.
 async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
     let member = &call.member;
-    let client = call.client();
     member.check_reachable()?;
     member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
@@ -184,13 +183,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         let revision = view.revision();
         drop(view);
         if hash.is_none() || hash != checked {
-            let passwords = &member.requests.passwords;
-            let check = passwords.verify(client, &name, &password, hash.as_deref()).await?;
-            if let PasswordCheck::Rejected { delay } = check {
-                tracing::warn!(user = name, "invalid authentication was requested");
-                tokio::time::sleep(delay).await;
-                return Err(WireError::AuthFailed.into());
-            }
+            verify_password(call, &name, &password, hash.as_deref()).await?;
             checked = hash;
         }
         if !replicated {
@@ -228,6 +221,22 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         }
     }
     Err(WireError::Timeout.into())
+}
+
+async fn verify_password(
+    call: &Call,
+    user: &str,
+    password: &str,
+    hash: Option<&[u8]>,
+) -> Result<()> {
+    match call.member.requests.passwords.verify(call.client(), user, password, hash).await? {
+        PasswordCheck::Accepted => Ok(()),
+        PasswordCheck::Rejected { delay } => {
+            tracing::warn!(user, "invalid authentication was requested");
+            tokio::time::sleep(delay).await;
+            Err(WireError::AuthFailed.into())
+        }
+    }
 }
 
 /// Issues a JWT on another thread, because an RSA signature takes milliseconds.
