@@ -348,7 +348,7 @@ mod tests {
         }
         let revision = put(&mut writer, "config", "");
         // The test takes the place of the catch-up thread, which never learns of these watchers.
-        let parts = &store.parts;
+        let parts = store.parts();
         let outbox = parts.hub.open_outbox();
         let mut behind = Vec::new();
         for next in (2..revision).rev().step_by(100) {
