@@ -11,10 +11,13 @@ cat /etc/kvd/*.yaml | sed \
 # The peer-name component's default yields to the user's own allowed name or peer files, which it could cut off.
 # The pattern matches a key of the peer settings whose value is on the same line or the next.
 others=$(grep -v '^peer-cert-allowed-cn: .* # default$' /run/kvd/kvd.yaml)
-if printf '%s\n' "$others" | sed -E 's,(^| )#.*,,; s,-file: "?/etc/kvd-tls/peer/,,g' |
+if printf '%s\n' "$others" | sed -E 's,(^| )#.*,,; s,: *(null|~)[[:space:]]*$,:,; s,-file: "?/etc/kvd-tls/peer/,,g' |
   awk '/^[^ ]/ { is_peer = tolower($0) ~ /^"?peer-/ } is_peer' | tr -d "][\"'\r" | tr '\n' ';' |
-  grep -qiE 'peer-cert-allowed-cn|(allowed-[a-z]+|(cert|key|ca)-file):( *[^ ;]|[ ;]*(- |[^ ;:]+ *;))'; then
+  grep -qiE '(allowed-[a-z]+|(cert|key|ca)-file):( *[^ ;]|[ ;]*(- |[^ ;:]+ *;))'; then
   printf '%s\n' "$others" >/run/kvd/kvd.yaml
+elif default=$(grep '^peer-cert-allowed-cn: .* # default$' /run/kvd/kvd.yaml); then
+  # An empty name must not repeat the default's key.
+  { printf '%s\n' "$others" | grep -viE '^"?peer-cert-allowed-cn"?:'; echo "$default"; } >/run/kvd/kvd.yaml
 fi
 
 # restore-cluster.sh sets these flags for one start. They replace those of the templates.
