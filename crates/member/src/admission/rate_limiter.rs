@@ -126,8 +126,11 @@ impl RateLimiter {
         if !self.is_on() {
             return check.await;
         }
-        // Charge in advance, so that simultaneous and cancelled checks count too.
-        let has_passed = self.pay(sender, Cost::Request(0), RATE_WAIT_MAX).await && check.await;
+        // Charge in advance, so that simultaneous and cancelled checks count too. The caller's request does
+        // the waiting afterwards.
+        let now = Instant::now().into_std();
+        let delay = self.limits.reserve(sender, Cost::Request(0), now, RATE_WAIT_MAX);
+        let has_passed = delay.is_some() && check.await;
         if has_passed {
             self.limits.refund_request(sender);
         }
