@@ -210,8 +210,10 @@ async fn commands_of_runbooks(member: &Member) -> Result<()> {
     // These have tests of their own.
     let is_tested =
         |line: &str| line.starts_with("doctor") || ["top", "follow status"].contains(&line);
+    let grant = succeed(member, "lease grant 3600")?;
+    let lease = grant.split(' ').nth(1).context("a lease ID")?;
     for line in lines.into_iter().filter(|line| !is_tested(line)) {
-        let line = line.replace("NAME", "m1");
+        let line = line.replace("NAME", "m1").replace("ID", lease);
         wait::until(&line, DEADLINE, || async { succeed(member, &line) }).await?;
     }
     let rows = wait::until("the status", DEADLINE, || async {
