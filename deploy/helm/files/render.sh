@@ -12,7 +12,7 @@ cat /etc/kvd/*.yaml | sed \
 # The pattern matches a key of the peer settings whose value is on the same line or the next.
 others=$(grep -v '^peer-cert-allowed-cn: .* # default$' /run/kvd/kvd.yaml)
 if printf '%s\n' "$others" | sed -E 's,(^| )#.*,,; s,: *(null|~)[[:space:]]*$,:,; s,-file: "?/etc/kvd-tls/peer/,,g' |
-  awk '/^[^ ]/ { is_peer = tolower($0) ~ /^"?peer-/ } is_peer' | tr -d "][\"'\r" | tr '\n' ';' |
+  awk '/^[^ -]/ { is_peer = tolower($0) ~ /^"?peer-/ } is_peer' | tr -d "][\"'\r" | tr '\n' ';' |
   grep -qiE '(allowed-[a-z]+|(cert|key|ca)-file):( *[^ ;]|[ ;]*(- |[^ ;:]+ *;))'; then
   printf '%s\n' "$others" >/run/kvd/kvd.yaml
 elif default=$(grep '^peer-cert-allowed-cn: .* # default$' /run/kvd/kvd.yaml); then
