@@ -1,6 +1,6 @@
 //! auth apply: makes a cluster's users, roles, quotas and rate limits match a file.
 //!
-//! The command reads the [file](super::file) and the [cluster](super::current), and [plans](super::plan) all
+//! The command reads the file and the [cluster](super::current), and [plans](super::plan) all
 //! changes before it makes the first. Each change is a request of its own, so the run is not atomic: after an
 //! interruption, the next run plans the rest.
 
