@@ -179,7 +179,9 @@ async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
         cluster.spawn(0)?;
         cluster.members[0].wait_exit(DEADLINE).await?;
         let log = cluster.members[0].log();
-        ensure!(log.contains("member was removed from"), "{log}");
+        // Once the member has recorded its removal, it exits without asking its peers.
+        let reasons = ["member was removed from", "member has been permanently removed from"];
+        ensure!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
     }
     Ok(())
 }
