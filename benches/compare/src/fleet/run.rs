@@ -33,7 +33,7 @@ enum Fault {
 #[derive(Args, Clone, Copy, Debug, Serialize)]
 #[group(id = "fleet")]
 pub struct Scenario {
-    /// What happens to the members.
+    /// The fault to inject.
     #[arg(long, value_enum, default_value_t = Fault::RollingRestart)]
     fault: Fault,
     /// Number of users that the clients share, with `--auth simple` or `jwt`.

@@ -1,4 +1,4 @@
-//! What takes a member's memory: how much counts towards NOSPACE, and the health conditions that warn of it.
+//! A member's memory use: how much counts towards NOSPACE, and the health conditions that warn of it.
 //!
 //! Only stored data counts. It is the same on every member, so a follower also counts the deadlines that its
 //! leases would need on the leader. The size of the process raises no alarm, because refusing writes would

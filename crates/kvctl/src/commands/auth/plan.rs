@@ -17,7 +17,7 @@ use crate::failure::{Failure, Outcome};
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
-    /// What was not compared or not changed, and why.
+    /// Notes on the items that were not compared or not changed.
     pub(super) notes: Vec<String>,
 }
 
