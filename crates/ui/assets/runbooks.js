@@ -31,13 +31,17 @@ async function fill(article, page, section, signal) {
   const response = await fetch(`${page}.md`, { signal });
   if (!response.ok) throw new Error(`HTTP status ${response.status}`);
   article.append(...(await response.text()).match(BLOCK).map((text) => block(text, page)));
-  const heading = [...article.children].find((child) => child.dataset.section === section);
+  const heading = [...article.children].find(
+    (child) => child.dataset.section === section || child.previousElementSibling?.dataset.aliases?.split(' ').includes(section),
+  );
   if (!heading) scrollTo(0, 0);
   heading?.focus();
   heading?.scrollIntoView();
 }
 
 function block(text, page) {
+  // A line of anchors gives further names to the next heading.
+  if (text.startsWith('<a id=')) return h('span', { 'data-aliases': text.match(/[\w-]+(?=")/g).join(' ') });
   const lines = text.trimEnd().split('\n');
   const [, indent] = /^( *)```/.exec(text) ?? [];
   if (indent !== undefined) return h('pre', { class: 'panel' }, lines.slice(1, -1).map((line) => line.slice(indent.length)).join('\n'));
