@@ -39,7 +39,7 @@ async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histor
         fault(&mut cluster, &mut random).await?;
         // There must be progress after each fault: a run without any would prove nothing.
         let before = running.acknowledged();
-        kvd_tests::wait::until("progress", Duration::from_secs(20), || async {
+        kvd_tests::wait::closely_until("progress", Duration::from_secs(20), || async {
             ensure!(running.acknowledged() > before + 20, "clients are stuck");
             Ok(())
         })

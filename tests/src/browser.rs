@@ -132,7 +132,7 @@ impl Browser {
     ///
     /// Errors: after [`DEADLINE`], with the content of the page.
     pub async fn until(&self, expression: &str) -> Result<Value> {
-        let result = wait::until(expression, DEADLINE, || async {
+        let result = wait::closely_until(expression, DEADLINE, || async {
             let value = self.eval(expression)?;
             let is_true = !matches!(value, Value::Null | Value::Bool(false));
             ensure!(is_true && value != json!("") && value != json!(0), "{value}");
@@ -156,7 +156,7 @@ impl Browser {
     pub async fn press_until(&self, keys: &str, expression: &str) -> Result<Value> {
         let often = wait::until(expression, DEADLINE, || async {
             self.press(keys)?;
-            wait::until(expression, Duration::from_secs(2), || async {
+            wait::closely_until(expression, Duration::from_secs(2), || async {
                 ensure!(self.eval(expression)? == true, "not yet");
                 Ok(())
             })

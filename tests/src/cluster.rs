@@ -125,7 +125,7 @@ impl Cluster {
     ///
     /// Errors: when there is no leader within [`READY_DEADLINE`].
     pub async fn leader(&self) -> Result<usize> {
-        wait::until("one leader", READY_DEADLINE, || async {
+        wait::closely_until("one leader", READY_DEADLINE, || async {
             let mut leads = None;
             let mut running = 0;
             let mut agree = 0;

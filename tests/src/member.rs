@@ -277,6 +277,22 @@ impl Member {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
+    /// Waits until the log of the latest process contains `text`. It does not back off, so a test can
+    /// interrupt the step that the line announces.
+    pub async fn wait_log(&self, text: &str, deadline: Duration) -> Result<()> {
+        self.wait_log_line(text, deadline).await.map(drop)
+    }
+
+    /// As [`Member::wait_log`], and returns the first line that contains `text`.
+    pub async fn wait_log_line(&self, text: &str, deadline: Duration) -> Result<String> {
+        wait::closely_until(&format!("{text:?} in the log of {}", self.name), deadline, || async {
+            let log = self.log();
+            let line = log.lines().find(|line| line.contains(text));
+            line.map(str::to_owned).context(log)
+        })
+        .await
+    }
+
     /// Waits until the member serves clients.
     ///
     /// Errors: when the member ends, or does not serve within `deadline`. The end of the log is
@@ -461,7 +477,7 @@ impl Member {
         let flushes = || self.metric("etcd_disk_backend_commit_duration_seconds_count");
         for _ in 0..4 {
             let before = flushes()?;
-            wait::until("the store is made durable", deadline, || async {
+            wait::closely_until("the store is made durable", deadline, || async {
                 self.put("tick", "").await?;
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 ensure!(flushes()? > before);
@@ -490,7 +506,7 @@ impl Member {
     ///
     /// Errors: after `deadline`.
     pub async fn wait_leader(&self, deadline: Duration) -> Result<u64> {
-        wait::until("a leader", deadline, || async {
+        wait::closely_until("a leader", deadline, || async {
             let status = self.status().await?;
             ensure!(status.leader != 0, "{} knows no leader", self.name);
             Ok(status.leader)

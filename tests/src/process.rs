@@ -77,7 +77,7 @@ impl Process {
     pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
         let log = self.log.clone();
         let child = std::sync::Mutex::new(&mut self.child);
-        wait::until("the end of a process", deadline, || async {
+        wait::closely_until("the end of a process", deadline, || async {
             let mut child = child.lock().expect("nobody panics with it");
             let ended = child.try_wait()?;
             ended.with_context(|| fs::read_to_string(&log).unwrap_or_default())

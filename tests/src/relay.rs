@@ -166,7 +166,7 @@ impl Relay {
 
     async fn pass(mut self, mut stream: TcpStream, from: SocketAddr) -> Result<()> {
         let to = stream.local_addr()?;
-        let sender = wait::until("its process", Duration::from_secs(10), || async {
+        let sender = wait::closely_until("its process", Duration::from_secs(10), || async {
             // No process has a connection that it has closed, and each look costs much.
             let ready = stream.ready(Interest::READABLE).now_or_never();
             if ready.is_some_and(|ready| ready.is_ok_and(|it| it.is_read_closed())) {

@@ -160,7 +160,7 @@ impl Workload {
     /// Errors: after a minute.
     pub async fn progress(&self, operations: u64) -> Result<()> {
         let goal = self.acknowledged() + operations;
-        wait::until("progress", Duration::from_secs(60), || async {
+        wait::closely_until("progress", Duration::from_secs(60), || async {
             let last = self.failures.borrow().last().cloned();
             ensure!(self.acknowledged() > goal, "clients are stuck: {last:?}");
             Ok(())

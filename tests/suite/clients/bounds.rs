@@ -262,7 +262,7 @@ async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -
     let mut paused = watch_previous(member, false).await?;
     let before = sent()?;
     kv.delete_range(delete(list(), false)).await?;
-    wait::until("the response has begun", DEADLINE, || async {
+    wait::closely_until("the response has begun", DEADLINE, || async {
         ensure!(sent()? > before + 6e6);
         Ok(())
     })

@@ -306,7 +306,7 @@ async fn a_trickling_upload_gives_its_memory_back() -> Result<()> {
     for (ended, start, drip) in [(1, grpc, frame(DATA, 0, 1, &[7])), (2, json, vec![b'A'])] {
         let mut socket = TcpStream::connect(member.client_address()).await?;
         socket.write_all(&start).await?;
-        wait::until("the memory", Duration::from_secs(60), || async {
+        wait::closely_until("the memory", Duration::from_secs(60), || async {
             let _may_be_ended = socket.try_write(&drip);
             ensure!(member.log().matches("a slow client's stream").count() >= ended);
             ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);

@@ -460,12 +460,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
     cluster.members[0].kill()?;
     cluster.members[0].set_variable("ETCD_ROOT_PASSWORD", "pw");
     cluster.restart(0).await?;
-    let warning = wait::until("the warning", DEADLINE, || async {
-        let log = cluster.members[0].log();
-        let line = log.lines().find(|line| line.contains("To turn authentication on"));
-        line.map(str::to_owned).context("no warning")
-    })
-    .await?;
+    let warning = cluster.members[0].wait_log_line("To turn authentication on", DEADLINE).await?;
     // A user would type the password.
     apply(&cluster.members[0], &warning.replace("add root`", "add root:pw`"))?;
     cluster.members[1].kill()?;

@@ -88,7 +88,7 @@ async fn a_user_of_one_prefix_sees_what_changed_since_an_exact_second() -> Resul
     succeed(member, &put("before"))?;
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).map(|it| it.as_secs());
     let second = now()?;
-    wait::until("the next second", DEADLINE, || async {
+    wait::closely_until("the next second", DEADLINE, || async {
         ensure!(now()? > second);
         Ok(())
     })

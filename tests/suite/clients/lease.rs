@@ -66,7 +66,7 @@ async fn time_to_live(member: &Member, id: i64) -> Result<LeaseTimeToLiveRespons
 /// Waits until a lease is revoked. Fails if the lease ever has more time left than `ttl` allows, or is long
 /// overdue. It asks the leader for those times, because a lease does not age while the leader is paused.
 async fn wait_expiry(member: &Member, id: i64, ttl: i64) -> Result<()> {
-    let lease = wait::until("the expiry", DEADLINE, || async {
+    let lease = wait::closely_until("the expiry", DEADLINE, || async {
         let lease = time_to_live(member, id).await?;
         let is_on_time = (-OVERDUE_MAX..=ttl + ELECTION).contains(&lease.ttl);
         ensure!(lease.granted_ttl == 0 || !is_on_time, "{lease:?}");
@@ -294,7 +294,7 @@ async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
     for other in others {
         cluster.members[other].signal(Signal::STOP)?;
     }
-    wait::until("the loss of the quorum", 20 * SECOND, || async {
+    wait::closely_until("the loss of the quorum", 20 * SECOND, || async {
         let leader = at.status().await?.leader;
         ensure!(leader == 0, "{leader:x} leads");
         Ok(())
@@ -304,7 +304,7 @@ async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
         cluster.members[other].signal(Signal::CONT)?;
     }
     let age = granted.elapsed();
-    let left = wait::until("a quorum", DEADLINE, || time_to_live(at, 1)).await?.ttl;
+    let left = wait::closely_until("a quorum", DEADLINE, || time_to_live(at, 1)).await?.ttl;
     let most = (60 * SECOND).saturating_sub(age).as_secs() + GAIN_MAX;
     ensure!(u64::try_from(left)? <= most, "{left} s after {age:?}");
     Ok(())
@@ -398,7 +398,7 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     }
     let (_, after_puts) = keys(other).await?;
     // On a slow machine, the first leases may expire before the last put.
-    let first_expiry = wait::until("the first to run out", DEADLINE, || async {
+    let first_expiry = wait::closely_until("the first to run out", DEADLINE, || async {
         let (count, revision) = keys(other).await?;
         ensure!(count < LEASES, "{count} keys");
         Ok(revision)

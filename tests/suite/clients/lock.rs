@@ -439,7 +439,7 @@ async fn calls_that_want_a_leader_wait_for_an_election() -> Result<()> {
     for other in paused {
         other.signal(Signal::STOP)?;
     }
-    wait::until("a member without a leader", SHORT_DEADLINE, || async {
+    wait::closely_until("a member without a leader", SHORT_DEADLINE, || async {
         ensure!(member.status().await?.leader == 0);
         Ok(())
     })

@@ -56,7 +56,7 @@ async fn writes_go_on_when_the_leader_is_killed_and_it_catches_up() -> Result<()
     let other = (leader + 1) % 3;
     cluster.members[leader].kill()?;
     let killed = Instant::now();
-    wait::until("a write", Duration::from_secs(10), || async {
+    wait::closely_until("a write", Duration::from_secs(10), || async {
         let mut kv = cluster.members[other].kv().await?;
         let write = kv.put(put("after", "x"));
         tokio::time::timeout(Duration::from_millis(500), write).await??;
@@ -125,7 +125,7 @@ async fn sigterm_of_the_leader_hands_leadership_over_at_the_next_term() -> Resul
     let old = cluster.members[other].status().await?.leader;
     cluster.members[leader].signal(rustix::process::Signal::TERM)?;
     let sent_at = Instant::now();
-    let now = wait::until("a new leader", Duration::from_secs(5), || async {
+    let now = wait::closely_until("a new leader", Duration::from_secs(5), || async {
         let status = cluster.members[other].status().await?;
         ensure!(status.leader != 0 && status.leader != old, "still {:x}", status.leader);
         Ok(status)

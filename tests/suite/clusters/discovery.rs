@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::DEADLINE;
 
 const TOKEN: &str = "the-token";
 
@@ -51,10 +51,7 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
     kvctl(at, &["put", "/_etcd/registry/the-token/_config/size", "3"])?;
 
     members[0].start("")?;
-    wait::until("it waits for the others", DEADLINE, || async {
-        refused(&members[0], "waiting for peers from discovery service")
-    })
-    .await?;
+    members[0].wait_log("waiting for peers from discovery service", DEADLINE).await?;
     // A member that dies while it waits finds its own registration again.
     members[0].kill()?;
     for member in &mut members[..3] {

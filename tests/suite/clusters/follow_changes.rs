@@ -67,7 +67,7 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
     let old = client(&source)?;
     let mut watch = old.watch("slipped", WatchOptions::new()).await?;
     wait::until("the cutover", DEADLINE, || async { said(kvctl(&cluster, TAKE_OVER)?) }).await?;
-    wait::until("a write that slips through", DEADLINE, || async {
+    wait::closely_until("a write that slips through", DEADLINE, || async {
         disarm(&old).await?;
         Ok(old.set("slipped", "").await?)
     })
@@ -140,7 +140,7 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
     .await?;
     fs::write(source.folder().join("password"), "new")?;
     let before = running.acknowledged();
-    wait::until("progress after a login", DEADLINE, || async {
+    wait::closely_until("progress after a login", DEADLINE, || async {
         tokens.send_replace(log_in().await?);
         ensure!(running.acknowledged() > before + 40);
         Ok(())

@@ -116,7 +116,7 @@ async fn a_standby_copies_large_deletions_in_little_memory_also_across_kills(
     let mut watch = reader.watch(key(KEYS - 2), WatchOptions::new()).await?;
     source.lease_revoke(LEASE).await?;
     let revoked = revision(&source).await?;
-    let count = wait::until("fewer keys", DEADLINE, || async {
+    let count = wait::closely_until("fewer keys", DEADLINE, || async {
         let options = GetOptions::new().prefix().count_only().serializable();
         let count = usize::try_from(reader.get("things/", options).await?.count)?;
         ensure!(count < KEYS);

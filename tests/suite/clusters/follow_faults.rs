@@ -111,7 +111,7 @@ impl Lockers {
     /// Waits until the lock was taken some more times.
     async fn go_on(&self) -> Result<()> {
         let before = self.rounds.load(Ordering::Relaxed);
-        wait::until("the lock changes hands", DEADLINE, || async {
+        wait::closely_until("the lock changes hands", DEADLINE, || async {
             ensure!(self.rounds.load(Ordering::Relaxed) > before + 10);
             Ok(())
         })

@@ -75,7 +75,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
     let (source, cluster) = pair().await?;
     let old = client(&source)?;
     said(kvctl(&cluster, TAKE_OVER)?)?;
-    wait::until("a write that slips through", DEADLINE, || async {
+    wait::closely_until("a write that slips through", DEADLINE, || async {
         disarm(&old).await?;
         Ok(old.set("lost", "1").await?)
     })
@@ -132,9 +132,11 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
     };
     let waiting = async {
         let patient = new.with_timeout(DEADLINE);
-        wait::until("a cutover", DEADLINE, || async { Ok(patient.take_over(true, false).await?) })
-            .await?;
-        wait::until("an expiry", DEADLINE, || is_gone("abandoned")).await?;
+        wait::closely_until("a cutover", DEADLINE, || async {
+            Ok(patient.take_over(true, false).await?)
+        })
+        .await?;
+        wait::closely_until("an expiry", DEADLINE, || is_gone("abandoned")).await?;
         // The lease has a deadline here, so an unanswered question does not end it.
         ensure!(patient.lease_time_to_live(10, false).await?.ttl > 0);
         let refusal = patient.finish_follow().await;
@@ -178,8 +180,10 @@ async fn a_give_back_ends_no_lease_and_needs_the_source_cluster() -> Result<()> 
     });
     let switching = async {
         for _ in 0..5 {
-            wait::until("a cutover", DEADLINE, || async { Ok(new.take_over(true, false).await?) })
-                .await?;
+            wait::closely_until("a cutover", DEADLINE, || async {
+                Ok(new.take_over(true, false).await?)
+            })
+            .await?;
             new.give_back().await?;
         }
         is_done.store(true, Ordering::Relaxed);

@@ -170,8 +170,10 @@ async fn no_change_of_roles_is_lost_in_a_take_over(program: Option<&Path>) -> Re
     };
     // An attempt is given up if it finds a change that is not copied yet.
     let taking_over = async {
-        wait::until("the take-over", DEADLINE, || async { Ok(root.take_over(true, false).await?) })
-            .await?;
+        wait::closely_until("the take-over", DEADLINE, || async {
+            Ok(root.take_over(true, false).await?)
+        })
+        .await?;
         has_taken_over.store(true, Ordering::Relaxed);
         anyhow::Ok(())
     };

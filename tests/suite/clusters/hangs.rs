@@ -42,7 +42,7 @@ async fn write(member: &Member, mebibytes: usize) -> Result<()> {
 
 async fn until_first_file_is_purged(member: &Member) -> Result<()> {
     let first = member.data_dir().join("member/wal/0000000000000001.wal");
-    wait::until("a purge", LONG_DEADLINE, || async {
+    wait::closely_until("a purge", LONG_DEADLINE, || async {
         member.put("tick", "").await?;
         ensure!(!first.exists(), "{}", member.log());
         Ok(())
@@ -127,7 +127,7 @@ async fn a_leader_whose_store_hangs_is_not_ready_and_hands_over() -> Result<()> 
     hung.put("key", "1").await?;
     until_readiness_is(hung, 503, "member/store/").await?;
     ensure!(http::get(&hung.client_address(), "/livez")?.status == 200);
-    wait::until("another leader", LONG_DEADLINE, || async {
+    wait::closely_until("another leader", LONG_DEADLINE, || async {
         let leader = cluster.members[1].status().await?.leader;
         ensure!(leader != 0 && leader != old_leader);
         Ok(())

@@ -76,7 +76,7 @@ async fn an_older_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
     cluster.move_leader(1).await?;
     let client = Client::builder(cluster.client_urls()).build()?;
     for peers in [0, 1] {
-        wait::until("a check", DEADLINE, || async {
+        wait::closely_until("a check", DEADLINE, || async {
             let log = cluster.members[1].log();
             let line = log.lines().rfind(|line| line.contains(CHECKED));
             ensure!(line.is_some_and(|it| it.contains(&format!("checked\":{peers}"))), "{line:?}");

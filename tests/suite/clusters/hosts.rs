@@ -108,7 +108,7 @@ impl Members {
     /// it.
     async fn reached(&mut self, place: usize, what: &str) -> Result<()> {
         let ip = self.running[place].0;
-        wait::until("a port for peers", DEADLINE, || async {
+        wait::closely_until("a port for peers", DEADLINE, || async {
             std::net::TcpStream::connect((ip, 2380))?;
             Ok(())
         })

@@ -173,7 +173,7 @@ async fn a_defragmentation_that_nobody_waits_for_is_counted_to_its_end() -> Resu
     let mut maintenance = member.maintenance().await?;
     let defragmenting =
         tokio::spawn(async move { maintenance.defragment(DefragmentRequest {}).await });
-    wait::until("it is under way, or done", SHORT_DEADLINE, || async {
+    wait::closely_until("it is under way, or done", SHORT_DEADLINE, || async {
         ensure!(has("etcd_disk_defrag_inflight 1")? || ended()?);
         Ok(())
     })

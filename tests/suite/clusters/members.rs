@@ -499,12 +499,7 @@ async fn a_member_removed_before_it_heard_from_anybody_learns_of_it() -> Result<
     member.add_arguments(&["--initial-cluster-state", "existing"]);
     member.add_arguments(&["--listen-peer-urls", "http://127.0.0.1:0"]);
     member.start(&both)?;
-    wait::until("it has joined", AGREE, || async {
-        let log = cluster.members[1].log();
-        ensure!(log.contains("starting a member"), "{log}");
-        Ok(())
-    })
-    .await?;
+    cluster.members[1].wait_log("starting a member", AGREE).await?;
     cluster.members[1].kill()?;
     remove(&cluster.members[0], added.id).await?;
     // A restart ignores `--initial-cluster`. The member asks those that it was told of when it

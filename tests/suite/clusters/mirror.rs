@@ -393,7 +393,7 @@ async fn an_interrupted_or_outdated_handover_moves_no_client() -> Result<()> {
 }
 
 async fn expires(client: &Client, key: &str) -> Result<()> {
-    wait::until("the expiry", LONG_DEADLINE, || async {
+    wait::closely_until("the expiry", LONG_DEADLINE, || async {
         ensure!(client.value(key).await?.is_none(), "{key} exists");
         Ok(())
     })

@@ -101,7 +101,7 @@ async fn many_leases_delay_neither_the_shortest_nor_the_fence() -> Result<()> {
     let mut etcd = restore_etcd(&kvd, 1, &[])?;
     etcd.start_all().await?;
     let copy = client(&etcd)?;
-    let aged = wait::until("an aged lease", LONG_DEADLINE, || async {
+    let aged = wait::closely_until("an aged lease", LONG_DEADLINE, || async {
         Some(copy.lease_time_to_live(LEASES, false).await?.ttl)
             .filter(|ttl| *ttl < 595)
             .context("fresh")
@@ -116,7 +116,7 @@ async fn many_leases_delay_neither_the_shortest_nor_the_fence() -> Result<()> {
     for _ in 0..2 {
         source.alarm_disarm_all().await?;
         // The checks of the leases are 11 s apart.
-        wait::until("the fence", Duration::from_secs(8), || async {
+        wait::closely_until("the fence", Duration::from_secs(8), || async {
             ensure!(!source.alarm_list().await?.alarms.is_empty());
             Ok(())
         })
@@ -126,7 +126,7 @@ async fn many_leases_delay_neither_the_shortest_nor_the_fence() -> Result<()> {
 }
 
 async fn wait_for_renewals(etcd: &Cluster, count: f64) -> Result<()> {
-    wait::until("renewals", LONG_DEADLINE, || async {
+    wait::closely_until("renewals", LONG_DEADLINE, || async {
         ensure!(etcd.members[0].metric(RENEWALS)? >= count);
         Ok(())
     })

@@ -20,15 +20,6 @@ async fn wait_for(member: &Member, line: &str, expected: &str) -> Result<String>
     .await
 }
 
-async fn wait_for_log(member: &Member, expected: &str) -> Result<String> {
-    wait::until(expected, LONG_DEADLINE, || async {
-        let log = member.log();
-        ensure!(log.contains(expected), "{log}");
-        Ok(log)
-    })
-    .await
-}
-
 fn doctor_at(endpoints: &[String]) -> String {
     format!("kvctl --endpoints={} doctor", endpoints.join(","))
 }
@@ -52,7 +43,7 @@ async fn members_that_were_restored_without_their_names_are_separate_clusters() 
     ensure!(text.contains("save a snapshot of each") && text.ends_with("failed\n"), "{text}");
     ensure!(!text.contains("--user"), "{text}");
     wait_for(member, "kvctl doctor --production", "also lists m1").await?;
-    wait_for_log(member, ALONE).await?;
+    member.wait_log(ALONE, LONG_DEADLINE).await?;
 
     for member in &cluster.members {
         printed::at(member, "kvctl user add root:secret; kvctl auth enable")?;
@@ -109,9 +100,11 @@ async fn restore_one_member(mut cluster: Cluster, login: &str) -> Result<()> {
     let [healthy, _, restored] = &cluster.members[..] else {
         anyhow::bail!("the cluster has three members");
     };
-    let log =
-        wait_for_log(restored, "if the others are still serving, replace this member").await?;
-    wait_for_log(healthy, "so replace the peer").await?;
+    restored
+        .wait_log("if the others are still serving, replace this member", LONG_DEADLINE)
+        .await?;
+    let log = restored.log();
+    healthy.wait_log("so replace the peer", LONG_DEADLINE).await?;
     let at_restored = format!("kvctl {login} doctor");
     let at_restored = wait_for(restored, &at_restored, "If the others are still serving").await?;
     ensure!(at_restored.contains("restored from a different state"), "{at_restored}");

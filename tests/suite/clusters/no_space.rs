@@ -111,12 +111,8 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
     let cluster = Cluster::start(1, &flags).await?;
     let member = &cluster.members[0];
     // The index is measured at intervals.
-    wait::until("a refusal", DEADLINE, || fill(member, 20_000, 0)).await?;
-    wait::until("the reason", DEADLINE, || async {
-        ensure!(member.log().contains("the index has reached its memory limit"));
-        Ok(())
-    })
-    .await?;
+    wait::closely_until("a refusal", DEADLINE, || fill(member, 20_000, 0)).await?;
+    member.wait_log("the index has reached its memory limit", DEADLINE).await?;
     expect_advice(member, "the memory of m0 is nearly full", "Give the member more memory").await?;
     empty(member).await?;
     until_writable(member).await
@@ -214,13 +210,9 @@ async fn doctor_blames_the_disk_for_as_long_as_it_keeps_the_alarm_active() -> Re
     cluster.start_all().await?;
     let member = &cluster.members[0];
     disk.leave_free(20)?;
-    wait::until("a refusal", DEADLINE, || fill(member, 1, 1)).await?;
-    let raised: serde_json::Value = wait::until("a log line", DEADLINE, || async {
-        let log = member.log();
-        let line = log.lines().find(|line| line.contains("raising NOSPACE"));
-        Ok(serde_json::from_str(line.context("none yet")?)?)
-    })
-    .await?;
+    wait::closely_until("a refusal", DEADLINE, || fill(member, 1, 1)).await?;
+    let line = member.wait_log_line("raising NOSPACE", DEADLINE).await?;
+    let raised: serde_json::Value = serde_json::from_str(&line)?;
     // This is more than the reserve, but too little to disarm the alarm.
     let reserve = raised["reserve"].as_u64().context("the reserve")?;
     disk.leave_free((reserve * 9 / 8) >> 20)?;

@@ -56,7 +56,7 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     limit("set --user=batch --requests=0")?;
     is_refused(batch.value("a/1").await)?;
     is_refused(batch.lease_keep_alive_once(lease).await)?;
-    wait::until("the refused user in `top`", DEADLINE, || async {
+    wait::closely_until("the refused user in `top`", DEADLINE, || async {
         is_refused(batch.value("a/1").await)?;
         let text = kvctl(member, "--user=root:pw top --once --interval=100ms")?;
         ensure!(text.contains("batch"), "{text}");
@@ -193,7 +193,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     cluster.spawn(0)?;
     let member = &cluster.members[0];
     let address = member.client_address();
-    wait::until("a health check, which is free", DEADLINE, || async {
+    wait::closely_until("a health check, which is free", DEADLINE, || async {
         ensure!(http::get(&address, "/readyz")?.status == 200);
         Ok(())
     })

@@ -191,13 +191,8 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
     let leader = cluster.leader().await?;
     fall_behind(&cluster, leader, 40).await?;
     cluster.spawn(0)?;
-    wait::until("it says that its disk is full", DEADLINE, || async {
-        let log = cluster.members[0].log();
-        ensure!(log.contains("cannot receive a snapshot"), "{log}");
-        ensure!(log.contains("free some space"), "{log}");
-        Ok(())
-    })
-    .await?;
+    cluster.members[0].wait_log("cannot receive a snapshot", DEADLINE).await?;
+    cluster.members[0].wait_log("free some space", DEADLINE).await?;
     for (asked, cause) in [(leader, "m0 cannot catch up"), (0, "its disk is too full")] {
         wait::until("doctor finds the disk", DEADLINE, || async {
             let doctor = cluster.members[asked].kvctl(&["doctor"])?;

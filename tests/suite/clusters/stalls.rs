@@ -33,7 +33,7 @@ pub(super) fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
 }
 
 pub(super) async fn until_a_write_waits(switch: &Path) -> Result<()> {
-    wait::until("a write that waits", AGREE, || async {
+    wait::closely_until("a write that waits", AGREE, || async {
         ensure!(std::fs::metadata(switch)?.len() == 1);
         Ok(())
     })
@@ -54,7 +54,7 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
     cluster.members[others[0]].kv().await?.put(put("before", "1")).await?;
     std::fs::write(switch, "")?;
     let stalled = Instant::now();
-    let new = wait::until("another leads", AGREE, || async {
+    let new = wait::closely_until("another leads", AGREE, || async {
         let status = cluster.members[others[0]].status().await?;
         ensure!(status.leader != 0 && status.leader != old, "{status:?}");
         Ok(status.leader)
@@ -71,11 +71,7 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
     ensure!(kept == new, "the member whose disk stalls asks for nothing");
     std::fs::remove_file(switch)?;
     writers.finish().await?;
-    wait::until("it is trusted again", AGREE, || async {
-        ensure!(cluster.members[leader].log().contains("log's disk has recovered"));
-        Ok(())
-    })
-    .await?;
+    cluster.members[leader].wait_log("log's disk has recovered", AGREE).await?;
     cluster.equal_hashes(AGREE).await?;
     Ok(())
 }
@@ -97,12 +93,7 @@ async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result
     for switch in &switches {
         std::fs::write(switch, "")?;
     }
-    wait::until("the stall is noticed", AGREE, || async {
-        let log = cluster.members[leader].log();
-        ensure!(log.contains("will be leader only if no other member can"));
-        Ok(())
-    })
-    .await?;
+    cluster.members[leader].wait_log("will be leader only if no other member can", AGREE).await?;
     // In this time, the leader checks several times for another member that can lead.
     tokio::time::sleep(Duration::from_millis(500)).await;
     for switch in &switches {
@@ -164,7 +155,7 @@ async fn lease_ids(member: &Member) -> Result<Vec<i64>> {
 
 /// Waits until the lease without a holder has expired, and checks that the other one has not.
 async fn only_the_renewed_lease_stays(member: &Member) -> Result<()> {
-    let left = wait::until("an expiry", AGREE, || async {
+    let left = wait::closely_until("an expiry", AGREE, || async {
         let ids = lease_ids(member).await?;
         ensure!(!ids.contains(&2), "{ids:?}");
         Ok(ids)

@@ -67,7 +67,7 @@ async fn names_that_do_not_resolve_are_retried_each_second_until_sigterm() -> Re
     let started = Instant::now();
     let mut member = Process::start(kvd(&words(&arguments))?, folder.path(), "log")?;
     let failures = |log: &str| log.matches("failed to resolve URL Host").count();
-    let log = kvd_tests::wait::until("three attempts", SHORT_DEADLINE, || async {
+    let log = kvd_tests::wait::closely_until("three attempts", SHORT_DEADLINE, || async {
         let log = fs::read_to_string(folder.path().join("log"))?;
         ensure!(failures(&log) >= 3, "{log}");
         Ok(log)

@@ -40,7 +40,7 @@ async fn a_member_without_a_quorum_answers_probes_then_what_needs_no_leader() ->
     let clients = cluster.members[0].client_address();
     for port in [&monitored, &clients] {
         let probe = || async { http::get(port, "/livez") };
-        let live = wait::until("an answer to the liveness probe", PROBED, probe).await?;
+        let live = wait::closely_until("an answer to the liveness probe", PROBED, probe).await?;
         ensure!(live.status == 200, "{port}: {live:?}");
         let health = http::get(port, "/health?serializable=true")?;
         ensure!(health.status == 200, "{port}: {health:?}");
@@ -323,11 +323,7 @@ async fn the_metrics_port_answers_when_clients_have_used_up_the_connections() ->
     let member = &cluster.members[0];
     let clients = (0..60).map(|_| TcpStream::connect(member.client_address()));
     let _clients = clients.collect::<Result<Vec<_>, _>>()?;
-    wait::until("the limit", SHORT_DEADLINE, || async {
-        ensure!(member.log().contains("allows no more connections"));
-        Ok(())
-    })
-    .await?;
+    member.wait_log("allows no more connections", SHORT_DEADLINE).await?;
     let silent = (0..60).map(|_| TcpStream::connect(&metrics));
     let _silent = silent.collect::<Result<Vec<_>, _>>()?;
     for _ in 0..50 {

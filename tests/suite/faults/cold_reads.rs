@@ -75,7 +75,7 @@ impl HungDisk {
 
     /// Waits until so many reads hang at once. Then it writes, reads and compacts, and ends the hang.
     async fn serve_others_while(&self, reads: u64) -> Result<()> {
-        wait::until("hanging reads", SHORT_DEADLINE, || async {
+        wait::closely_until("hanging reads", SHORT_DEADLINE, || async {
             ensure!(fs::metadata(&self.hang_file)?.len() >= reads);
             Ok(())
         })

@@ -117,11 +117,3 @@ async fn until_repaired(member: &Member, count: u32) -> Result<()> {
     });
     repaired.await.map_err(|error| error.context(member.log()))
 }
-
-async fn until_logged(member: &Member, text: &str) -> Result<()> {
-    wait::until(text, LONG_DEADLINE, || async {
-        ensure!(member.log().contains(text), "{}", member.log());
-        Ok(())
-    })
-    .await
-}

@@ -97,12 +97,8 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     let remedy = format!("`kvctl member replace {name}`");
     cluster.spawn(away)?;
     exits_for_good(&mut cluster, away, &["an older copy", &remedy]).await?;
-    wait::until("the leader says it", SHORT_DEADLINE, || async {
-        let log = cluster.members[leader].log();
-        ensure!(log.contains("older copy") && log.contains(&id), "{log}");
-        Ok(())
-    })
-    .await?;
+    cluster.members[leader].wait_log("older copy", SHORT_DEADLINE).await?;
+    cluster.members[leader].wait_log(&id, SHORT_DEADLINE).await?;
 
     // The leader's remedy has the ID instead of the name.
     let log = cluster.members[leader].log();
@@ -158,11 +154,7 @@ async fn a_member_that_starts_first_with_an_emptied_disk_elects_no_leader() -> R
         let mut cluster = lose_the_second_copy_of_a_write().await?;
         fs::remove_dir_all(cluster.members[1].data_dir())?;
         cluster.spawn(1)?;
-        wait::until("its start without an answer", SHORT_DEADLINE, || async {
-            ensure!(cluster.members[1].log().contains("starting a member"));
-            Ok(())
-        })
-        .await?;
+        cluster.members[1].wait_log("starting a member", SHORT_DEADLINE).await?;
         // A client that stays connected delays the exit beyond the first election.
         let mut client = TcpStream::connect(cluster.members[1].client_address())?;
         client.write_all(b"PUT /v1/kv/key HTTP/1.1\r\nHost: kvd\r\nContent-Length: 1\r\n\r\n")?;

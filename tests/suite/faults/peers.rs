@@ -100,7 +100,7 @@ async fn refused_members_outvote_nobody(programs: [Option<&Path>; 3]) -> Result<
         cluster.members[1].wait_ready(DEADLINE).await?;
     }
     // This line follows the first comparisons.
-    let log = wait::until("it waits for a quorum", DEADLINE, || async {
+    let log = wait::closely_until("it waits for a quorum", DEADLINE, || async {
         let log = cluster.members[0].log();
         ensure!(log.contains("cannot publish this member") || log.contains("found damage"));
         Ok(log)

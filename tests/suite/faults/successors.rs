@@ -44,7 +44,7 @@ async fn settle(cluster: &Cluster, leader: usize) -> Result<()> {
 
 /// Waits until `member` knows a leader after `term`. Returns the leader's term, and true if `member` leads.
 async fn next_leader(member: &Member, term: u64, deadline: Duration) -> Result<(u64, bool)> {
-    wait::until("the next leader", deadline, || async {
+    wait::closely_until("the next leader", deadline, || async {
         let status = member.status().await?;
         ensure!(status.raft_term > term && status.leader != 0);
         let id = status.header.context("a header")?.member_id;

@@ -83,16 +83,6 @@ async fn range(identity: &Identity, address: &str) -> Result<()> {
     Ok(())
 }
 
-async fn wait_log(cluster: &Cluster, text: &str) -> Result<()> {
-    wait::until(text, PATIENCE, || async {
-        let log = cluster.members[0].log();
-        let odd: Vec<&str> = log.lines().filter(|line| !line.contains("\"info\"")).collect();
-        ensure!(log.contains(text), "it is not logged: {}", odd.join("\n"));
-        Ok(())
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn only_certificates_that_fit_are_let_in() -> Result<()> {
     let setup = Setup::new()?;
@@ -171,18 +161,19 @@ async fn a_members_certificate_must_fit_its_address_and_name() -> Result<()> {
     let wrong_address = Leaf { names: vec!["10.255.255.1".into()], ..Leaf::new("member", 22) };
     let wrong = setup.identity(&wrong_address)?.get(&peer, "/version").await;
     ensure!(wrong.is_err() || !wrong?.contains("etcdserver"), "it has no allowed name");
-    wait_log(&cluster, "client certificate authentication failed").await?;
+    cluster.members[0].wait_log("client certificate authentication failed", PATIENCE).await?;
 
     // Without a list of names, the address decides.
     let cluster = setup.start(&["--peer-client-cert-auth"]).await?;
     let peer = cluster.members[0].peer_address();
     let wrong = setup.identity(&wrong_address)?.get(&peer, "/version").await;
     ensure!(wrong.is_err() || !wrong?.contains("etcdserver"), "let in from a wrong address");
-    wait_log(
-        &cluster,
-        "certificate is valid for 10.255.255.1, not 127.0.0.1: add the caller's address",
-    )
-    .await?;
+    cluster.members[0]
+        .wait_log(
+            "certificate is valid for 10.255.255.1, not 127.0.0.1: add the caller's address",
+            PATIENCE,
+        )
+        .await?;
     let skipping =
         setup.start(&["--peer-client-cert-auth", "--peer-skip-client-san-verification"]).await?;
     let peer = skipping.members[0].peer_address();
@@ -236,14 +227,14 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
         Ok(())
     })
     .await?;
-    wait_log(&cluster, "the client speaks plain HTTP to a TLS port").await?;
+    cluster.members[0].wait_log("the client speaks plain HTTP to a TLS port", PATIENCE).await?;
 
     let plain = Cluster::start(1, &[]).await?;
     let address = plain.members[0].client_address();
     let leaf = Leaf::new("alice", 30);
     let error = setup.identity(&leaf)?.connect(&address).await.err().context("a handshake")?;
     ensure!(error.to_string().contains("InvalidContentType"), "{error}");
-    wait_log(&plain, "the client speaks TLS to a port without TLS").await?;
+    plain.members[0].wait_log("the client speaks TLS to a port without TLS", PATIENCE).await?;
 
     // These bytes are neither HTTP nor TLS.
     for noise in [
@@ -326,7 +317,7 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
         setup.secret.swap(&files)
     };
     swap(&bad)?;
-    wait_log(&cluster, "the TLS files have changed and cannot be used").await?;
+    cluster.members[0].wait_log("the TLS files have changed and cannot be used", PATIENCE).await?;
     range(&alice, &address).await.context("the old files are in use")?;
     let metrics = alice.get(&address, "/metrics").await?;
     ensure!(metrics.contains("kvd_tls_reload_failing{port=\"client\"} 1"), "{metrics}");
@@ -336,14 +327,18 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
     );
 
     swap(&good)?;
-    wait_log(&cluster, "the TLS files have changed; new connections use them").await?;
+    cluster.members[0]
+        .wait_log("the TLS files have changed; new connections use them", PATIENCE)
+        .await?;
     let stream = alice.connect(&address).await?;
     let chain = stream.get_ref().1.peer_certificates().context("a certificate")?;
     ensure!(chain[0].as_ref() == pem_der(&fresh.cert)?, "the new certificate is shown");
     open.range(requests::get("k")).await.context("open connections go on")?;
 
     swap(&revoking)?;
-    wait_log(&cluster, "closing a connection: its certificate is no longer").await?;
+    cluster.members[0]
+        .wait_log("closing a connection: its certificate is no longer", PATIENCE)
+        .await?;
     wait::until("the end of the revoked client", PATIENCE, || {
         let mut open = open.clone();
         async move {
@@ -381,7 +376,9 @@ async fn a_connection_is_closed_when_its_certificate_runs_out() -> Result<()> {
     let mut rest = Vec::new();
     // The connection may end in any way.
     drop(tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await?);
-    wait_log(&cluster, "closing a connection: its certificate is no longer").await
+    cluster.members[0]
+        .wait_log("closing a connection: its certificate is no longer", PATIENCE)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret, Shift};
 use kvd_tests::secure::Identity;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::DEADLINE;
 use kvd_tests::{http, printed, shim};
 
 /// Lifetime of the first certificates.
@@ -90,14 +89,6 @@ impl Peers {
     }
 }
 
-async fn wait_log(member: &Member, text: &str) -> Result<()> {
-    wait::until(text, DEADLINE, || async {
-        ensure!(member.log().contains(text), "{}", member.log());
-        Ok(())
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_serves_with_expired_peer_certificates_and_through_their_renewal() -> Result<()> {
     let mut peers = Peers::expired().await?;
@@ -107,10 +98,10 @@ async fn a_cluster_serves_with_expired_peer_certificates_and_through_their_renew
         peers.write_everywhere()?;
         peers.install(index, &Leaf::new("member", 10), &[])?;
         let member = &peers.cluster.members[index];
-        wait_log(member, "new connections use them").await?;
+        member.wait_log("new connections use them", DEADLINE).await?;
         if index < 2 {
             // New connections to the members that are not renewed fail.
-            wait_log(member, "keeping the established peer connections").await?;
+            member.wait_log("keeping the established peer connections", DEADLINE).await?;
         }
         peers.cluster.move_leader(index).await?;
     }
@@ -129,8 +120,8 @@ async fn a_revocation_closes_a_peer_connection_that_has_survived_its_expiry() ->
     for index in [1, 2] {
         peers.install(index, &Leaf::new("member", 10), &[1])?;
         let member = &peers.cluster.members[index];
-        wait_log(member, CLOSED).await?;
-        wait_log(member, "serial 01 revoked").await?;
+        member.wait_log(CLOSED, DEADLINE).await?;
+        member.wait_log("serial 01 revoked", DEADLINE).await?;
     }
     let members = &peers.cluster.members;
     ensure!(printed::at(&members[0], "kvctl --command-timeout=1s put a 2").is_err());

@@ -288,15 +288,7 @@ async fn members_join_over_https_with_certificates_that_are_let_in() -> Result<(
     stranger.extend(state.map(str::to_owned));
     add(&mut joining, &stranger);
     joining.start(&initial)?;
-    wait::until("the refusal of a stranger", SHORT_DEADLINE, || async {
-        let log = cluster.members[0].log();
-        ensure!(
-            log.contains("client certificate authentication failed"),
-            "it is not refused: {log}"
-        );
-        Ok(())
-    })
-    .await?;
+    cluster.members[0].wait_log("client certificate authentication failed", SHORT_DEADLINE).await?;
     joining.kill()?;
     // The later of two equal flags counts.
     add(&mut joining, &files.line(9));

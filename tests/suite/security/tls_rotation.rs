@@ -116,7 +116,7 @@ async fn wait_taken(cluster: &Cluster, count: usize) -> Result<()> {
 /// Waits until the load has made `requests` more requests.
 async fn wait_load(done: &AtomicU64, requests: u64) -> Result<()> {
     let target = done.load(Ordering::Relaxed) + requests;
-    wait::until("the load", DEADLINE, || async {
+    wait::closely_until("the load", DEADLINE, || async {
         let done = done.load(Ordering::Relaxed);
         ensure!(done >= target, "{done} of {target} requests");
         Ok(())
@@ -189,7 +189,7 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     let removed = Instant::now();
     wait_taken(&cluster, 3).await?;
     // The members close the old client's connection and refuse new ones.
-    wait::until("the end of the old client", Duration::from_secs(10), || {
+    wait::closely_until("the end of the old client", Duration::from_secs(10), || {
         let mut client = late_client.clone();
         async move {
             let range = requests::get("k");

@@ -101,11 +101,7 @@ async fn members_100_ms_apart_serve_through_each() -> Result<()> {
 #[tokio::test]
 async fn members_300_ms_apart_serve_through_each_and_advise_other_flags() -> Result<()> {
     let cluster = works_at(Duration::from_millis(300), 2).await?;
-    wait::until("advice in the log", DEADLINE, || async {
-        ensure!(cluster.members[0].log().contains(ADVICE), "there is none");
-        Ok(())
-    })
-    .await
+    cluster.members[0].wait_log(ADVICE, DEADLINE).await
 }
 
 /// Cuts pairs of members, given as distances from the leader. Then writes through `through`.
@@ -116,7 +112,7 @@ async fn survives(size: usize, cut: &[(usize, usize)], through: usize) -> Result
     let place = |number: usize| (leader + number) % size;
     network.cut(cut.iter().map(|(a, b)| (place(*a), place(*b))));
     let started = Instant::now();
-    wait::until("a write", DEADLINE, || async {
+    wait::closely_until("a write", DEADLINE, || async {
         let write = cluster.members[place(through)].put("during", "value");
         tokio::time::timeout(Duration::from_secs(10), write).await?
     })

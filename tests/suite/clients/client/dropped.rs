@@ -231,7 +231,7 @@ async fn a_login_outlives_a_request_that_is_dropped_or_times_out() -> Result<()>
     for (logins, request_timeout) in [(1.0, SHORT_DEADLINE), (2.0, patience)] {
         let client = builder.clone().user("root", "secret").build()?;
         let impatient = client.with_timeout(request_timeout);
-        wait::until("a login that has begun", SHORT_DEADLINE, || async {
+        wait::closely_until("a login that has begun", SHORT_DEADLINE, || async {
             let _abandoned = timeout(2 * patience, impatient.value("a")).await;
             ensure!(member.metric(LOGINS)? >= logins);
             Ok(())

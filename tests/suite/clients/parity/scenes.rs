@@ -89,11 +89,11 @@ async fn replace(cluster: &mut Cluster, program: Option<&Path>) -> Result<()> {
     let mut new = Member::new("m2", &cluster.folder().join("new"))?;
     let members = cluster.members[0].cluster().await?;
     // Both refuse a change until the members have been connected for a while.
-    wait::until("the removal", READY_DEADLINE, || async {
+    wait::closely_until("the removal", READY_DEADLINE, || async {
         Ok(members.clone().member_remove(MemberRemoveRequest { id }).await?)
     })
     .await?;
-    wait::until("the addition", READY_DEADLINE, || async {
+    wait::closely_until("the addition", READY_DEADLINE, || async {
         let request = MemberAddRequest { peer_ur_ls: vec![new.peer_url()], is_learner: false };
         Ok(members.clone().member_add(request).await?)
     })
@@ -192,7 +192,7 @@ async fn a_member_that_none_can_dial_refuses_and_is_not_ready() -> Result<()> {
     let kv = member.kv().await?;
     network.stop_relay(Some(0));
     // A request that waits for a leader ends with a timeout instead.
-    wait::until("the refusals", 2 * READY_DEADLINE, || async {
+    wait::closely_until("the refusals", 2 * READY_DEADLINE, || async {
         let write = kv.clone().put(put("a", "")).await.err();
         let read = kv.clone().range(list()).await.err();
         for error in [write, read] {
@@ -206,7 +206,7 @@ async fn a_member_that_none_can_dial_refuses_and_is_not_ready() -> Result<()> {
     let probe = move || http::request_within(READY_DEADLINE, &address, "GET", "/readyz", "", "");
     assert_eq!(tokio::task::spawn_blocking(probe).await??.status, 503);
     network.stop_relay(None);
-    wait::until("a write", READY_DEADLINE, || async {
+    wait::closely_until("a write", READY_DEADLINE, || async {
         kv.clone().put(put("a", "")).await?;
         Ok(())
     })

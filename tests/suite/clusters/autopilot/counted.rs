@@ -86,7 +86,7 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     // There are two more members than wanted. Those that stop leave, until the wanted number is
     // left.
     wanted.set(2);
-    wait::until("all know", DEADLINE, || async {
+    wait::closely_until("all know", DEADLINE, || async {
         let status = set.status(1)?;
         ensure!(status["desired_replicas"] == 2, "{status:#}");
         Ok(())

@@ -9,12 +9,7 @@ use super::set::{Set, has, id_of, put};
 
 /// Kills a member as soon as its log has `line`.
 async fn kill_at(set: &mut Set, index: usize, line: &str) -> Result<()> {
-    wait::until(line, DEADLINE, || async {
-        let log = set.members[index].log();
-        ensure!(log.contains(line), "{log}");
-        Ok(())
-    })
-    .await?;
+    set.members[index].wait_log(line, DEADLINE).await?;
     set.members[index].kill()
 }
 

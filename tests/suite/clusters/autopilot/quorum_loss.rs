@@ -109,7 +109,7 @@ async fn run(set: &mut Set, line: &str) -> Result<String> {
     let mut shell = printed::shell(&script)?;
     shell.env("PODS", set.folder.path());
     let process = Process::start(shell, set.folder.path(), "operator.log")?;
-    let ended = wait::until(line, 2 * DEADLINE, || {
+    let ended = wait::closely_until(line, 2 * DEADLINE, || {
         let recreated = (0..3).try_for_each(|index| recreate_pod(set, index));
         let log = process.log();
         async move {

@@ -20,7 +20,7 @@ async fn start() -> Result<(Wanted, Set)> {
 }
 
 async fn until_status_has(set: &Set, field: &str, text: &str) -> Result<()> {
-    wait::until(field, DEADLINE, || async {
+    wait::closely_until(field, DEADLINE, || async {
         let status = set.status(0)?;
         ensure!(status[field].to_string().contains(text), "{status:#}");
         Ok(())
@@ -35,11 +35,7 @@ async fn members_leave_although_the_source_fails_and_is_then_slow() -> Result<()
     for index in [1, 2] {
         set.members[index].signal(Signal::TERM)?;
     }
-    wait::until("a failed request", DEADLINE, || async {
-        ensure!(set.members[2].log().contains("returned 503"));
-        Ok(())
-    })
-    .await?;
+    set.members[2].wait_log("returned 503", DEADLINE).await?;
     wanted.answer(Answer::After(Duration::from_secs(4), 1));
     for index in [1, 2] {
         set.members[index].wait_exit(DEADLINE).await?;
@@ -63,11 +59,7 @@ async fn nobody_leaves_or_is_removed_while_the_source_is_silent() -> Result<()> 
     let (wanted, mut set) = start().await?;
     wanted.set(2);
     for member in &set.members {
-        wait::until("the lower number", DEADLINE, || async {
-            ensure!(member.log().contains(r#""desired_replicas":2"#));
-            Ok(())
-        })
-        .await?;
+        member.wait_log(r#""desired_replicas":2"#, DEADLINE).await?;
     }
     wanted.answer(Answer::Never);
     set.members[2].terminate(DEADLINE).await?;

@@ -24,7 +24,7 @@ pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
 
 /// Waits until status, metrics and health conditions say that nothing can be restored.
 async fn wait_red(member: &Member, cause: &str) -> Result<()> {
-    wait::until("a bad condition", DEADLINE, || async {
+    wait::closely_until("a bad condition", DEADLINE, || async {
         let list: Value = http::get(&member.client_address(), "/v1/conditions")?.json()?;
         let mut conditions = list["conditions"].as_array().context("a list")?.iter();
         let condition =
@@ -154,7 +154,7 @@ async fn a_cleanup_runs_while_every_upload_fails() -> Result<()> {
     member.put("a", "1").await?;
     kvctl(member, &["backup", "now"])?;
     bucket.set(Behavior::RefusesAbove(0));
-    wait::until("a cleanup", DEADLINE, || async {
+    wait::closely_until("a cleanup", DEADLINE, || async {
         ensure!(!bucket.names().contains(&first[0]));
         Ok(())
     })
@@ -199,7 +199,7 @@ async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Resul
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     let has = |history: &str| bucket.names().iter().any(|name| name.contains(history));
-    wait::until("the expiry", DEADLINE, || async {
+    wait::closely_until("the expiry", DEADLINE, || async {
         ensure!(!has(&histories[1]));
         Ok(())
     })
@@ -253,7 +253,7 @@ async fn old_deltas_are_listed_rarely_but_a_lost_new_one_is_found() -> Result<()
     wait_fresh(member).await?;
     let lost = format!("-{lost:016}-{:016}-", lost - 1);
     bucket.change(|objects| objects.retain(|name, _| !name.contains(&lost)));
-    wait::until("the finding", DEADLINE, || async {
+    wait::closely_until("the finding", DEADLINE, || async {
         ensure!(member.metric("kvd_backup_restorable")? == 0.0);
         Ok(())
     })

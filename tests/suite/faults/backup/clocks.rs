@@ -67,7 +67,7 @@ async fn wait_full(member: &Member, revision: i64) -> Result<()> {
 }
 
 async fn wait_until(is_reached: impl Fn() -> bool) -> Result<()> {
-    wait::until("a cleanup", DEADLINE, || async {
+    wait::closely_until("a cleanup", DEADLINE, || async {
         ensure!(is_reached());
         Ok(())
     })

@@ -67,7 +67,7 @@ async fn a_restored_copy_leaves_the_history_of_a_quiet_cluster() -> Result<()> {
     restore_member(&copy, 0, URL, &[], &bucket.variables())?;
     bucket.give_to(&mut copy.members[0]);
     copy.start_all().await?;
-    wait::until("answers to two notices", DEADLINE, || async {
+    wait::closely_until("answers to two notices", DEADLINE, || async {
         ensure!(objects().len() >= before.len() + 2);
         Ok(())
     })

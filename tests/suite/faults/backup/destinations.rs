@@ -205,13 +205,9 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     let kept = member.put("a", "kept").await?;
     let request = CompactionRequest { revision: kept, physical: true };
     member.kv().await?.compact(request).await?;
-    wait::until("the compaction", DEADLINE, || async {
-        ensure!(member.log().contains("finished compaction"));
-        // Until then, a delta that was read before the compaction could close the gap.
-        ensure!(member.log().contains("cannot be restored"));
-        Ok(())
-    })
-    .await?;
+    member.wait_log("finished compaction", DEADLINE).await?;
+    // Until then, a delta that was read before the compaction could close the gap.
+    member.wait_log("cannot be restored", DEADLINE).await?;
     bucket.set(Behavior::Works);
     wait_fresh(member).await?;
     cluster.members[0].kill()?;

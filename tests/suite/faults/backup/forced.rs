@@ -25,7 +25,7 @@ async fn force(cluster: &mut Cluster) -> Result<()> {
 async fn wait_next_second() -> Result<()> {
     let now = || std::time::UNIX_EPOCH.elapsed().map(|time| time.as_secs());
     let before = now()?;
-    wait::until("the next second", DEADLINE, || async {
+    wait::closely_until("the next second", DEADLINE, || async {
         ensure!(now()? > before);
         Ok(())
     })

@@ -48,7 +48,7 @@ async fn compact(member: &Member) -> Result<Duration> {
     let before = count();
     let start = Instant::now();
     kvctl(member, &["compaction", &revision])?;
-    wait::until("the end of the compaction", DEADLINE, || async {
+    wait::closely_until("the end of the compaction", DEADLINE, || async {
         ensure!(count() > before, "{}", member.log());
         Ok(start.elapsed())
     })
@@ -117,7 +117,7 @@ async fn a_hung_full_backup_gives_up_its_temporary_file_on_a_short_disk() -> Res
     fs::write(cluster.folder().join("last"), "")?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    wait::until("the upload", DEADLINE, || async {
+    wait::closely_until("the upload", DEADLINE, || async {
         let mut listing = printed::shell("ls nfs-mount*/*/full/*.unfinished")?;
         printed::succeed(listing.current_dir(cluster.folder()))
     })

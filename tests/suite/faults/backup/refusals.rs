@@ -49,7 +49,7 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
         printed::shell(&format!("kvctl get color --at=@$(date +%s) --from-backup={URL}"))?;
     get.envs(bucket.variables()).env("KVCTL_ENDPOINTS", member.client_url());
     let written = printed::at(member, "date +%s")?;
-    wait::until("the next second", DEADLINE, || async {
+    wait::closely_until("the next second", DEADLINE, || async {
         ensure!(printed::at(member, "date +%s")? != written);
         Ok(())
     })

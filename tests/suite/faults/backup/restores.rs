@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_mvcc::Table;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::DEADLINE;
 
 use super::audits::start;
 use super::bucket::{Behavior, Bucket};
@@ -130,22 +130,14 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     // The empty member is first. Otherwise it would learn that the cluster has begun, and exit.
     let initial_cluster = cluster.initial_cluster().to_owned();
     cluster.members[4].start(&initial_cluster)?;
-    wait::until("the empty member", DEADLINE, || async {
-        ensure!(cluster.members[4].log().contains("starting a member"));
-        Ok(())
-    })
-    .await?;
+    cluster.members[4].wait_log("starting a member", DEADLINE).await?;
     for member in &mut cluster.members[..4] {
         member.start(&initial_cluster)?;
     }
     cluster.members[2].wait_ready(DEADLINE).await?;
     ensure!(kvctl(&cluster.members[2], &["get", "a", "--print-value-only"])? == "2\n");
     for member in &cluster.members[3..] {
-        wait::until("a refusal", DEADLINE, || async {
-            ensure!(member.log().contains("restored from a different state"));
-            Ok(())
-        })
-        .await?;
+        member.wait_log("restored from a different state", DEADLINE).await?;
         ensure!(!member.kvctl(&["--command-timeout=1s", "get", "a"])?.status.success());
     }
     Ok(())

@@ -6,12 +6,10 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{damage, printed, shim};
 
-use super::{
-    NEEDLE, filled, key, pad, read_all, stop_all, store_dir, until_logged, until_repaired, value,
-};
+use super::{NEEDLE, filled, key, pad, read_all, stop_all, store_dir, until_repaired, value};
 
 /// Flips a bit in the value of key 100 on the first member, of key 200 on the second, and so on.
 async fn restart_with_a_bit_each(cluster: &mut Cluster) -> Result<()> {
@@ -42,7 +40,7 @@ async fn reads_and_entries_get_damaged_records_from_peers_without_a_restart() ->
     let client = Client::builder(cluster.client_urls()).build()?;
     wait::until("the transaction", DEADLINE, || async { Ok(client.txn(comparing(100)).await?) })
         .await?;
-    until_logged(&cluster.members[0], "fetched copies").await?;
+    cluster.members[0].wait_log("fetched copies", LONG_DEADLINE).await?;
     cluster.equal_hashes(DEADLINE).await?;
     for member in &cluster.members {
         wait::until("all keys", DEADLINE, || read_all(member)).await?;
@@ -77,7 +75,7 @@ async fn a_leader_whose_entry_waits_for_a_record_hands_over() -> Result<()> {
     }
     let client = Client::builder([leader.client_url()]).build()?;
     ensure!(client.txn(comparing(500)).await.is_err());
-    until_logged(leader, "an entry needs a damaged record").await
+    leader.wait_log("an entry needs a damaged record", LONG_DEADLINE).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,7 +95,7 @@ async fn members_go_on_with_their_own_files_after_an_outage_of_their_storage() -
         ensure!(read_all(member).await.is_err());
     }
     for member in &cluster.members {
-        until_logged(member, "the store is not repaired").await?;
+        member.wait_log("the store is not repaired", LONG_DEADLINE).await?;
     }
     fs::remove_file(&outage)?;
     for member in &cluster.members {
@@ -142,7 +140,7 @@ async fn reads_of_the_engine_and_the_log_are_repeated() -> Result<()> {
     let member = &cluster.members[0];
     ensure!(!garble.exists());
     fs::write(&garble, "")?;
-    wait::until("a wrong read", DEADLINE, || async {
+    wait::closely_until("a wrong read", DEADLINE, || async {
         ensure!(!garble.exists());
         Ok(())
     })

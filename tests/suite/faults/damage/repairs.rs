@@ -8,12 +8,10 @@ use kvd_api::pb::etcdserverpb::{AlarmRequest, MemberListRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{damage, http, printed, programs};
 
-use super::{
-    FLAGS, NEEDLE, break_structure, fill, filled, read_all, store_dir, until_logged, until_repaired,
-};
+use super::{FLAGS, NEEDLE, break_structure, fill, filled, read_all, store_dir, until_repaired};
 
 async fn member_ids(member: &Member) -> Result<Vec<u64>> {
     let list = member.cluster().await?.member_list(MemberListRequest::default()).await?;
@@ -53,13 +51,13 @@ async fn a_scrub_finds_what_no_client_reads() -> Result<()> {
     let mut cluster = filled(3, &["--scrub-interval=1s"]).await?;
     let victim = cluster.leader().await?;
     let member = &cluster.members[victim];
-    until_logged(member, "the scrub found no damage").await?;
+    member.wait_log("the scrub found no damage", LONG_DEADLINE).await?;
     ensure!(member.metric("kvd_scrub_last_timestamp_seconds")? > 0.0);
-    wait::until("the value is on the disk", DEADLINE, || async {
+    wait::closely_until("the value is on the disk", DEADLINE, || async {
         damage::flip(&store_dir(member), NEEDLE)
     })
     .await?;
-    until_logged(member, "this member has repaired itself").await?;
+    member.wait_log("this member has repaired itself", LONG_DEADLINE).await?;
     until_repaired(member, 1).await?;
     for member in &cluster.members {
         let alarms = member.maintenance().await?.alarm(AlarmRequest::default()).await?;
@@ -77,8 +75,8 @@ async fn a_member_whose_data_differs_is_outvoted_and_repairs_itself() -> Result<
     cluster.members[0].terminate(DEADLINE).await?;
     damage::falsify(&cluster.members[0].data_dir())?;
     cluster.spawn(0)?;
-    until_logged(&cluster.members[0], "differs from that of the majority").await?;
-    until_logged(&cluster.members[0], "this member has repaired itself").await?;
+    cluster.members[0].wait_log("differs from that of the majority", LONG_DEADLINE).await?;
+    cluster.members[0].wait_log("this member has repaired itself", LONG_DEADLINE).await?;
     until_repaired(&cluster.members[0], 1).await?;
     for other in &cluster.members[1..] {
         ensure!(other.metric("kvd_damage_findings_total")? == 0.0);
@@ -97,7 +95,9 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
         cluster.spawn(index)?;
     }
     for member in &cluster.members[..2] {
-        until_logged(member, "the store is not repaired, and nothing was removed").await?;
+        member
+            .wait_log("the store is not repaired, and nothing was removed", LONG_DEADLINE)
+            .await?;
         let probe = |path| http::get(&member.client_address(), path);
         ensure!(probe("/livez")?.status == 200);
         ensure!(probe("/health?exclude=NOSPACE&serializable=true")?.status == 200);

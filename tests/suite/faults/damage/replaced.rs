@@ -5,10 +5,10 @@ use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{programs, requests};
 
-use super::{decode, until_logged};
+use super::decode;
 
 async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
     let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
@@ -19,7 +19,7 @@ async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
     let request = CompactionRequest { revision: 3, physical: true };
     cluster.members[0].kv().await?.compact(request).await?;
     for member in &cluster.members {
-        until_logged(member, "finished compaction").await?;
+        member.wait_log("finished compaction", LONG_DEADLINE).await?;
     }
     Ok(())
 }

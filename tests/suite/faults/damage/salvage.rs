@@ -8,10 +8,10 @@ use std::time::SystemTime;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{damage, http, printed};
 
-use super::{KEYS, fill, filled, pad, read_all, store_dir, until_logged};
+use super::{KEYS, fill, filled, pad, read_all, store_dir};
 
 fn run(line: &str) -> Result<String> {
     printed::succeed(&mut printed::shell(line)?)
@@ -121,7 +121,7 @@ async fn offline_tools_write_nothing_and_a_start_notices_a_stray_snapshot() -> R
     assert_eq!(modified(&data_dir)?, before);
     fs::rename(data_dir.with_file_name("db"), data_dir.join("member/snap/db"))?;
     cluster.restart(0).await?;
-    until_logged(&cluster.members[0], "kvutl snapshot restore FILE").await
+    cluster.members[0].wait_log("kvutl snapshot restore FILE", LONG_DEADLINE).await
 }
 
 /// A user who may mount a tmpfs may also change owners.
@@ -190,7 +190,7 @@ async fn a_damaged_value_can_be_overwritten_and_compacted_as_the_error_says() ->
     member.add_arguments(&["--scrub-interval=1s"]);
     cluster.restart(0).await?;
     let member = &cluster.members[0];
-    until_logged(member, "the scrub found no damage").await?;
+    member.wait_log("the scrub found no damage", LONG_DEADLINE).await?;
     assert_eq!(printed::at(member, "kvctl get a")?, "a\nVALUE\n");
     read_all(member).await
 }

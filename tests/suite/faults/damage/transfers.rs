@@ -8,12 +8,12 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
 use kvd_tests::relay::Network;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{damage, printed, programs};
 
 use super::{
     FLAGS, NEEDLE, break_structure, fill, filled, pad, stop_all, store_dir, transfers,
-    until_logged, until_repaired,
+    until_repaired,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,9 +74,9 @@ async fn repairs_pause_longer_until_a_comparison_agrees() -> Result<()> {
     for text in ["the store is not repaired", "1 repair did not help", "2 repairs did not help"] {
         break_structure(&cluster.members[0])?;
         cluster.spawn(0)?;
-        until_logged(&cluster.members[0], text).await?;
+        cluster.members[0].wait_log(text, LONG_DEADLINE).await?;
         fs::write(&current, &whole)?;
-        wait::until("the start", DEADLINE, || async {
+        wait::closely_until("the start", DEADLINE, || async {
             ensure!(
                 kvd_tests::http::get(&cluster.members[0].client_address(), "/version")?.status
                     == 200

@@ -29,7 +29,10 @@ async fn three_new_members_serve_no_client_without_a_login() -> Result<()> {
         first_requests.push(tokio::spawn(async move {
             let put = r#"{"key":"YQ=="}"#;
             let send = || http::request_within(DEADLINE, &address, "POST", "/v3/kv/put", "", put);
-            wait::until("an answer", DEADLINE, || async { tokio::task::block_in_place(send) }).await
+            wait::closely_until("an answer", DEADLINE, || async {
+                tokio::task::block_in_place(send)
+            })
+            .await
         }));
     }
     for request in first_requests {
