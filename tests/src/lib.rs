@@ -3,6 +3,7 @@
 //!
 //! - [`ports`]: ports that no other test uses.
 //! - [`member`]: one `kvd` process: start, kill, pause, logs.
+//! - [`kvctl`]: runs `kvctl`, and checks its exit status.
 //! - [`process`]: any other program with its log: `kvd` with unusual arguments, scripts.
 //! - [`printed`]: the commands that errors and the manual print.
 //! - [`requests`]: requests that many suites send.
@@ -33,6 +34,7 @@ mod freshness;
 pub mod history;
 pub mod hosts;
 pub mod http;
+pub mod kvctl;
 pub mod linearizable;
 pub mod member;
 pub mod mirror;

@@ -19,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::freshness;
 use crate::http;
+use crate::kvctl::Kvctl;
 use crate::ports::Port;
 use crate::requests;
 use crate::secure::Identity;
@@ -488,18 +489,11 @@ impl Member {
         Ok(())
     }
 
-    /// Runs `kvctl` against this member and returns its result.
+    /// Runs `kvctl` against this member, whatever its exit status. [`Kvctl`] has more options.
     ///
     /// Errors: when `kvctl` cannot be started.
     pub fn kvctl(&self, arguments: &[&str]) -> Result<std::process::Output> {
-        let mut command = Command::new(binary("kvctl")?);
-        self.direct_kvctl(&mut command);
-        Ok(command
-            .env_remove("KVCTL_BIN")
-            .args(["--endpoints", &self.client_url()])
-            .args(arguments)
-            .stdin(Stdio::null())
-            .output()?)
+        Kvctl::of(self).output(arguments)
     }
 
     /// Waits until the member answers a linearizable status with a leader. Returns the leader's ID.

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
-use crate::member::binary;
+use crate::kvctl::Kvctl;
 use crate::process::Process;
 use crate::programs::etcd;
 
@@ -16,8 +16,7 @@ pub fn restore_etcd(kvd: &Cluster, size: usize, arguments: &[&str]) -> Result<Cl
     let program = etcd()?;
     let mut cluster = Cluster::prepare(size, arguments)?;
     let file = cluster.folder().join("snapshot.db").display().to_string();
-    let saved = kvd.members[0].kvctl(&["snapshot", "save", &file])?;
-    ensure!(saved.status.success(), "{saved:?}");
+    Kvctl::of(&kvd.members[0]).succeed(&["snapshot", "save", &file])?;
     // etcd 3.4 has no etcdutl.
     let tool = Some(program.with_file_name("etcdutl")).filter(|tool| tool.exists());
     let tool = tool.unwrap_or_else(|| program.with_file_name("etcdctl"));
@@ -40,9 +39,7 @@ pub fn restore_etcd(kvd: &Cluster, size: usize, arguments: &[&str]) -> Result<Cl
 ///
 /// Errors: when there is no `kvctl`.
 pub fn command(kvd: &Cluster, etcd: &Cluster, words: &[&str]) -> Result<Command> {
-    let mut command = Command::new(binary("kvctl")?);
-    command.env_remove("KVCTL_BIN");
-    command.args(["--endpoints", &kvd.client_urls().join(","), "mirror"]);
+    let mut command = Kvctl::at(&kvd.client_urls().join(",")).command("mirror")?;
     command.args(words).arg(etcd.client_urls().join(","));
     Ok(command)
 }

@@ -106,14 +106,6 @@ pub fn kvd(arguments: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs `kvctl` with `input` on its standard input.
-///
-/// Errors: when `kvctl` cannot be started.
-pub fn kvctl(arguments: &[&str], input: &str) -> Result<Output> {
-    let mut command = Command::new(binary("kvctl")?);
-    run_with(command.args(arguments), input)
-}
-
 /// Runs a command to its end with `input` on its standard input.
 ///
 /// Errors: when the command cannot be started.

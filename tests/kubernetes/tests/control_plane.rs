@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::programs::etcd;
 use kvd_tests::{http, mirror, wait};
 use serde_json::json;
@@ -210,8 +211,7 @@ async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Res
     })?;
     drop(unmoved);
     let ((), while_taking_over) = under_load(&[&first, &second], "take-over", async {
-        let taken_over = new.members[0].kvctl(&["follow", "take-over", "--quiet-for=2s"])?;
-        ensure!(taken_over.status.success(), "{taken_over:?}");
+        Kvctl::of(&new.members[0]).succeed(&["follow", "take-over", "--quiet-for=2s"])?;
         drop(old);
         // The API servers compact in this time.
         tokio::time::sleep(2 * CALM).await;
@@ -253,8 +253,7 @@ async fn an_api_server_moves_to_kvd_and_back_to_an_etcd() -> Result<()> {
     drop(api);
     let api = ApiServer::start(&kvd.client_urls()).await?;
     wait::until("the cutover", 2 * READY_DEADLINE, || async {
-        let taken_over = kvd.members[0].kvctl(&["follow", "take-over", "--quiet-for=2s"])?;
-        ensure!(taken_over.status.success(), "{taken_over:?}");
+        Kvctl::of(&kvd.members[0]).succeed(&["follow", "take-over", "--quiet-for=2s"])?;
         Ok(())
     })
     .await?;
@@ -377,8 +376,7 @@ async fn a_control_plane_fills_its_quota_and_floods_beside_another() -> Result<(
     let quiet = ApiServer::start(&cluster.client_urls()).await?;
     let noisy = ApiServer::start_below(&cluster.client_urls(), "/noisy").await?;
     let set = ["quota", "set", "/noisy/", "--bytes=2MB", "--history-bytes=3MB"];
-    let set = cluster.members[0].kvctl(&set)?;
-    ensure!(set.status.success(), "{set:?}");
+    Kvctl::of(&cluster.members[0]).succeed(&set)?;
     let ((), failures) = under_load(&[&quiet], "quiet", fill_and_flood(&noisy))?;
     ensure!(failures.is_empty(), "{failures:#?}");
     Ok(())

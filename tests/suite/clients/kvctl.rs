@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::process::Process;
 use kvd_tests::wait::{self, SHORT_DEADLINE};
@@ -13,21 +14,13 @@ use rustix::process::Signal;
 
 /// Runs `kvctl` against one member in the background.
 fn start(member: &Member, folder: &std::path::Path, name: &str, args: &[&str]) -> Result<Process> {
-    let mut command = Command::new(binary("kvctl")?);
-    command.args(["--endpoints", &member.client_url()]).args(args);
-    Process::start(command, folder, name)
-}
-
-fn output(member: &Member, args: &[&str]) -> Result<String> {
-    let output = member.kvctl(args)?;
-    ensure!(output.status.success(), "{args:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
+    Process::start(Kvctl::at(&member.client_url()).command(args)?, folder, name)
 }
 
 /// Puts until the watch has begun, because the watch itself does not report that.
 async fn until_watched(member: &Member, watch: &Process) -> Result<()> {
     wait::until("a watch that has begun", SHORT_DEADLINE, || async {
-        output(member, &["put", "k0", "begun"])?;
+        Kvctl::of(member).succeed(&["put", "k0", "begun"])?;
         ensure!(watch.log().contains("begun"), "not yet");
         Ok(())
     })
@@ -46,15 +39,15 @@ async fn a_watch_prints_runs_its_command_and_survives_its_member() -> Result<()>
     let args = ["watch", "k0", "k9", "--", "sh", "-c", script];
     let mut command = start(member, folder.path(), "command", &args)?;
     until_watched(member, &command).await?;
-    output(member, &["put", "k1", "a b"])?;
-    output(member, &["del", "k1"])?;
+    Kvctl::of(member).succeed(&["put", "k1", "a b"])?;
+    Kvctl::of(member).succeed(&["del", "k1"])?;
     plain.wait_log("PUT\nk1\na b\nDELETE\nk1\na b\nk1\n\n", SHORT_DEADLINE).await?;
     command.wait_log("got \"PUT\" \"k1\" \"a b\"\n", SHORT_DEADLINE).await?;
     command.wait_log("got \"DELETE\" \"k1\" \"\"\n", SHORT_DEADLINE).await?;
 
     cluster.members[0].kill()?;
     cluster.restart(0).await?;
-    output(&cluster.members[0], &["put", "k2", "after"])?;
+    Kvctl::of(&cluster.members[0]).succeed(&["put", "k2", "after"])?;
     plain.wait_log("PUT\nk2\nafter\n", SHORT_DEADLINE).await?;
     Ok(())
 }
@@ -90,7 +83,7 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
     let mirrored = |value: &'static str| {
         let target = &target.members[0];
         wait::until("a copy", SHORT_DEADLINE, move || async move {
-            let copy = output(target, &["get", "k0"])?;
+            let copy = Kvctl::of(target).succeed(&["get", "k0"])?;
             ensure!(copy.ends_with(&format!("{value}\n")), "{copy}");
             Ok(())
         })
@@ -102,7 +95,7 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
     // Longer than a member keeps a watch without a leader.
     watch.wait_log("Waiting for a server: etcdserver: no leader", SHORT_DEADLINE).await?;
     cluster.restart(1).await?;
-    output(&cluster.members[1], &["put", "k0", "after", "--command-timeout=30s"])?;
+    Kvctl::of(&cluster.members[1]).succeed(&["put", "k0", "after", "--command-timeout=30s"])?;
     watch.wait_log("Connected: no change was missed.", SHORT_DEADLINE).await?;
     watch.wait_log("PUT\nk0\nafter\n", SHORT_DEADLINE).await?;
     mirrored("after").await?;
@@ -114,13 +107,13 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
 async fn a_mirror_says_that_its_destination_does_not_answer() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let mut target = Cluster::prepare(1, &[])?;
-    output(&source.members[0], &["put", "k", "v"])?;
+    Kvctl::of(&source.members[0]).succeed(&["put", "k", "v"])?;
     let words = ["make-mirror", &target.members[0].client_url()];
     let mut mirror = start(&source.members[0], source.folder(), "mirror", &words)?;
     mirror.wait_log("the destination cluster does not respond", SHORT_DEADLINE).await?;
     target.start_all().await?;
     mirror.wait_log("Connected: no change was missed.", SHORT_DEADLINE).await?;
-    ensure!(output(&target.members[0], &["get", "k"])? == "k\nv\n");
+    ensure!(Kvctl::of(&target.members[0]).succeed(&["get", "k"])? == "k\nv\n");
     Ok(())
 }
 
@@ -129,9 +122,9 @@ async fn a_watch_from_compacted_history_exits_5() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     for value in ["1", "2", "3"] {
-        output(member, &["put", "k", value])?;
+        Kvctl::of(member).succeed(&["put", "k", value])?;
     }
-    output(member, &["compaction", "3"])?;
+    Kvctl::of(member).succeed(&["compaction", "3"])?;
     let ended = member.kvctl(&["watch", "k", "--rev", "2"])?;
     assert_eq!(ended.status.code(), Some(5));
     assert_eq!(
@@ -153,7 +146,7 @@ async fn a_lock_is_held_by_one_and_released_on_a_signal() -> Result<()> {
     let args = ["lock", "name", "--", "sh", "-c", script];
     let mut second = start(member, folder.path(), "second", &args)?;
     wait::until("a second one in the queue", SHORT_DEADLINE, || async {
-        let keys = output(member, &["get", "name/", "--prefix", "--keys-only"])?;
+        let keys = Kvctl::of(member).succeed(&["get", "name/", "--prefix", "--keys-only"])?;
         ensure!(keys.matches("name/").count() == 2, "{keys}");
         Ok(())
     })
@@ -165,8 +158,8 @@ async fn a_lock_is_held_by_one_and_released_on_a_signal() -> Result<()> {
     assert_eq!(status.code(), Some(7), "{}", second.log());
     ensure!(second.log().starts_with("held name/"), "{}", second.log());
     ensure!(second.log().ends_with("Error: exit status 7\n"), "{}", second.log());
-    assert_eq!(output(member, &["get", "name/", "--prefix"])?, "");
-    assert_eq!(output(member, &["lease", "list"])?, "found 0 leases\n");
+    assert_eq!(Kvctl::of(member).succeed(&["get", "name/", "--prefix"])?, "");
+    assert_eq!(Kvctl::of(member).succeed(&["lease", "list"])?, "found 0 leases\n");
     Ok(())
 }
 
@@ -192,7 +185,7 @@ async fn an_election_has_one_leader_at_a_time_and_is_observed() -> Result<()> {
     let leaders = observer.log();
     let values: Vec<&str> = leaders.lines().skip(1).step_by(2).collect();
     assert_eq!(values, ["p1", "p2"], "{leaders}");
-    output(member, &["get", "name/", "--prefix"]).context("nobody is left")?;
+    Kvctl::of(member).succeed(&["get", "name/", "--prefix"]).context("nobody is left")?;
     Ok(())
 }
 
@@ -203,7 +196,7 @@ async fn member_changes_print_what_a_new_member_needs() -> Result<()> {
     // Nothing listens at this address. That is fine, because a learner does not count for the
     // quorum.
     let args = ["member", "add", "new", "--learner", "--peer-urls=http://127.0.0.1:1"];
-    let added = output(member, &args)?;
+    let added = Kvctl::of(member).succeed(&args)?;
     let mut lines = added.lines();
     let first = lines.next().context("a first line")?;
     // The ID is padded to 16 digits with spaces, as etcdctl does.
@@ -229,9 +222,10 @@ async fn member_changes_print_what_a_new_member_needs() -> Result<()> {
     ] {
         ensure!(rest.contains(&line), "{line} is not in {added}");
     }
-    let updated = output(member, &["member", "update", id, "--peer-urls=http://127.0.0.1:2"])?;
+    let updated =
+        Kvctl::of(member).succeed(&["member", "update", id, "--peer-urls=http://127.0.0.1:2"])?;
     ensure!(updated.starts_with(&format!("Member {id:>16} updated in cluster ")), "{updated}");
-    let removed = output(member, &["member", "remove", id])?;
+    let removed = Kvctl::of(member).succeed(&["member", "remove", id])?;
     ensure!(removed.starts_with(&format!("Member {id:>16} removed from cluster ")), "{removed}");
     let again = member.kvctl(&["member", "remove", id])?;
     assert_eq!(again.status.code(), Some(1));
@@ -245,9 +239,9 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     for key in ["a", "b", "c"] {
-        output(member, &["put", key, "1"])?;
+        Kvctl::of(member).succeed(&["put", key, "1"])?;
     }
-    output(member, &["del", "a"])?;
+    Kvctl::of(member).succeed(&["del", "a"])?;
     // A new cluster raises its protocol level by itself, which would change the later snapshots.
     kvd_tests::wait::until("the protocol level", std::time::Duration::from_secs(30), || async {
         ensure!(member.metric("kvd_protocol_level")? > 0.0);
@@ -256,10 +250,10 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
     .await?;
     let file = folder.path().join("saved");
     let path = file.to_str().context("a path in UTF-8")?;
-    let saved = output(member, &["snapshot", "save", path])?;
+    let saved = Kvctl::of(member).succeed(&["snapshot", "save", path])?;
     ensure!(saved.starts_with(&format!("Snapshot saved at {path}\n")), "{saved}");
     ensure!(!folder.path().join("saved.part").exists());
-    let status = output(member, &["snapshot", "status", path])?;
+    let status = Kvctl::of(member).succeed(&["snapshot", "status", path])?;
     let columns: Vec<&str> = status.trim_end().split(", ").collect();
     assert_eq!(columns[1..3], ["5", "2"], "{status}");
 
@@ -289,7 +283,7 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
         ensure!(piped.status.success() && piped.stdout.is_empty(), "{piped:?}");
         let file = folder.path().join(name);
         let copy = file.to_str().context("a path in UTF-8")?;
-        assert_eq!(output(member, &["snapshot", "status", copy])?, status, "{name}");
+        assert_eq!(Kvctl::of(member).succeed(&["snapshot", "status", copy])?, status, "{name}");
     }
     ensure!(std::fs::symlink_metadata(&pipe)?.file_type().is_fifo());
     ensure!(folder.path().join("stdout").is_symlink());

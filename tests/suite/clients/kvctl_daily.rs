@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::pki::Authority;
 use kvd_tests::ports::Port;
@@ -137,8 +138,7 @@ async fn a_watch_shows_a_line_an_event_with_the_old_value() -> Result<()> {
         &["put", "other", "1"],
         &["del", "app/color"],
     ] {
-        let output = member.kvctl(line)?;
-        ensure!(output.status.success(), "{output:?}");
+        Kvctl::of(member).succeed(line)?;
     }
     let folder = tempfile::tempdir()?;
     let mut command = Command::new(binary("kvctl")?);

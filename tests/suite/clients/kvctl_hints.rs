@@ -5,15 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
 use kvd_tests::ports::Port;
 use kvd_tests::wait;
-
-fn kvctl(endpoints: &str, arguments: &[&str]) -> Result<Output> {
-    let mut command = Command::new(binary("kvctl")?);
-    command.args(["--endpoints", endpoints]).args(arguments);
-    Ok(command.output()?)
-}
 
 fn error_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
@@ -24,14 +19,14 @@ fn a_refused_connection_is_reported_at_once() -> Result<()> {
     let port = Port::reserve()?;
     let endpoint = format!("127.0.0.1:{}", port.number());
     let started = Instant::now();
-    let refused = kvctl(&endpoint, &["get", "a"])?;
+    let refused = Kvctl::at(&endpoint).output(&["get", "a"])?;
     let took = started.elapsed();
     assert_eq!(refused.status.code(), Some(1));
     ensure!(error_text(&refused).contains("Connection refused"), "{refused:?}");
     ensure!(took < Duration::from_secs(4), "{took:?}");
     // Whoever names a time limit waits for the server.
     let started = Instant::now();
-    let waited = kvctl(&endpoint, &["get", "a", "--command-timeout=2s"])?;
+    let waited = Kvctl::at(&endpoint).output(&["get", "a", "--command-timeout=2s"])?;
     ensure!(!waited.status.success());
     ensure!(started.elapsed() >= Duration::from_secs(2));
     Ok(())
@@ -43,21 +38,21 @@ async fn a_lost_majority_is_named_and_so_are_two_clusters() -> Result<()> {
     let other = Cluster::start(1, &["--initial-cluster-token=other"]).await?;
     let url = cluster.members[0].client_url();
     let both = format!("{url},{}", other.members[0].client_url());
-    let mixed = kvctl(&both, &["put", "a", "1"])?;
+    let mixed = Kvctl::at(&both).output(&["put", "a", "1"])?;
     let text = error_text(&mixed);
     ensure!(text.contains("the endpoints belong to different clusters"), "{text}");
     assert_eq!(text.matches(": cluster ").count(), 2, "{text}");
     // Each endpoint can still be asked by itself.
-    ensure!(kvctl(&both, &["endpoint", "status"])?.status.success());
+    ensure!(Kvctl::at(&both).output(&["endpoint", "status"])?.status.success());
 
     cluster.members[1].kill()?;
     cluster.members[2].kill()?;
-    let silent = kvctl(&url, &["put", "a", "1"])?;
+    let silent = Kvctl::at(&url).output(&["put", "a", "1"])?;
     let text = error_text(&silent);
     let reason = format!("{url} answers but has no leader; 2 of 3 members are unreachable");
     ensure!(text.contains(&reason), "{text}");
     // The only member that serves is alone, so it may be the stray one. Its data must not be preferred.
-    let text = String::from_utf8(kvctl(&both, &["doctor"])?.stdout)?;
+    let text = String::from_utf8(Kvctl::at(&both).output(&["doctor"])?.stdout)?;
     ensure!(text.contains("without a leader;") && text.contains(", serving"), "{text}");
     ensure!(text.contains("save a snapshot of each") && !text.contains("replace it"), "{text}");
     Ok(())
@@ -67,7 +62,7 @@ async fn a_lost_majority_is_named_and_so_are_two_clusters() -> Result<()> {
 async fn the_port_for_members_and_a_member_that_waits_are_named() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let text = error_text(&kvctl(&member.peer_url(), &["get", "a"])?);
+    let text = error_text(&Kvctl::at(&member.peer_url()).output(&["get", "a"])?);
     let hint = format!("clients use --endpoints={}\n", member.client_url());
     ensure!(text.contains(&hint), "{text}");
 
@@ -75,7 +70,7 @@ async fn the_port_for_members_and_a_member_that_waits_are_named() -> Result<()> 
     half.spawn(0)?;
     let url = half.members[0].client_url();
     wait::until("a member that waits", Duration::from_secs(30), || async {
-        let text = error_text(&kvctl(&url, &["get", "a", "--command-timeout=1s"])?);
+        let text = error_text(&Kvctl::at(&url).output(&["get", "a", "--command-timeout=1s"])?);
         let hint = format!("{url} is running, but is waiting for a majority of the members.");
         ensure!(text.contains(&hint), "{text}");
         ensure!(!text.contains("Is a server running there?"), "{text}");
@@ -89,7 +84,7 @@ async fn shells_get_commands_flags_and_what_the_server_has() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let url = cluster.members[0].client_url();
     for key in ["app/color", "app/size", "other"] {
-        ensure!(kvctl(&url, &["put", key, "1"])?.status.success());
+        ensure!(Kvctl::at(&url).output(&["put", key, "1"])?.status.success());
     }
     let suggested = |words: &[&str]| -> Result<Vec<String>> {
         let output = Command::new(binary("kvctl")?)
@@ -113,8 +108,8 @@ async fn shells_get_commands_flags_and_what_the_server_has() -> Result<()> {
     let id = format!("{:x}", cluster.members[0].status().await?.leader);
     ensure!(members.contains(&id), "{members:?}");
     ensure!(!suggested(&["profile", "remove", ""])?.contains(&id));
-    ensure!(kvctl(&url, &["user", "add", "ann", "--no-password"])?.status.success());
-    ensure!(kvctl(&url, &["role", "add", "admin"])?.status.success());
+    ensure!(Kvctl::at(&url).output(&["user", "add", "ann", "--no-password"])?.status.success());
+    ensure!(Kvctl::at(&url).output(&["role", "add", "admin"])?.status.success());
     assert_eq!(suggested(&["user", "get", "a"])?, ["ann"]);
     assert_eq!(suggested(&["role", "get", "a"])?, ["admin"]);
     Ok(())

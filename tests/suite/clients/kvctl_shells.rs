@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
 use kvd_tests::wait::{self, LONG_DEADLINE};
 use tempfile::TempDir;
@@ -94,8 +95,7 @@ async fn completes_keys_as_one_word(shell: &str, setup: &str) -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     let put = |key: &str, value: &str| -> Result<()> {
-        let output = member.kvctl(&["put", "--", key, value])?;
-        ensure!(output.status.success(), "{output:?}");
+        Kvctl::of(member).succeed(&["put", "--", key, value])?;
         Ok(())
     };
     for key in ["l/a\ntouch marker", "l/b\u{202e}", "l/c\tx", "n/a b", "--prefix"] {

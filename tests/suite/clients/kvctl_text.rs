@@ -7,19 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::{Member, binary};
-use kvd_tests::{process, wait};
+use kvd_tests::kvctl::Kvctl;
+use kvd_tests::member::binary;
+use kvd_tests::wait;
 use serde_json::{Value, json};
 
 const SPECIAL: [char; 6] = ['\u{202e}', '\u{9b}', '\u{2028}', '\u{200b}', '\u{7f}', '\u{e0041}'];
-
-/// Runs kvctl, and returns its exit code and both outputs.
-fn kvctl(member: &Member, arguments: &[&str], input: &str) -> Result<(Option<i32>, String)> {
-    let endpoints = format!("--endpoints={}", member.client_url());
-    let output = process::kvctl(&[&[&endpoints[..]], arguments].concat(), input)?;
-    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
-    Ok((output.status.code(), text))
-}
 
 #[tokio::test]
 async fn own_commands_escape_special_characters() -> Result<()> {
@@ -29,7 +22,7 @@ async fn own_commands_escape_special_characters() -> Result<()> {
         for value in ["a", "b\nc"] {
             let key = format!("k{character}/x");
             let value = format!("{value}{character}");
-            kvctl(member, &["put", &key, &value], "")?;
+            Kvctl::of(member).code_and_text(&["put", &key, &value])?;
         }
     }
     let history = "history k\u{202e}/x --diff";
@@ -38,14 +31,14 @@ async fn own_commands_escape_special_characters() -> Result<()> {
     {
         for format in ["simple", "json"] {
             let arguments: Vec<&str> = line.split(' ').chain(["-w", format]).collect();
-            let (_, text) = kvctl(member, &arguments, "")?;
+            let (_, text) = Kvctl::of(member).code_and_text(&arguments)?;
             ensure!(text.contains(r"\u202e") && !text.contains(SPECIAL), "{line}: {text:?}");
         }
     }
     let exported = String::from_utf8(member.kvctl(&["export"])?.stdout)?;
-    let (_, text) = kvctl(member, &["import"], &exported)?;
+    let (_, text) = Kvctl::of(member).input(&exported).code_and_text(&["import"])?;
     assert_eq!(text, "0 written, 0 replaced, 6 already there\n");
-    let (_, text) = kvctl(member, &["get", "k\u{202e}/x"], "")?;
+    let (_, text) = Kvctl::of(member).code_and_text(&["get", "k\u{202e}/x"])?;
     assert_eq!(text, "k\u{202e}/x\nb\nc\u{202e}\n", "as etcdctl prints it");
     Ok(())
 }
@@ -57,7 +50,7 @@ async fn logs_escape_special_characters() -> Result<()> {
         let token = format!("--initial-cluster-token={name}");
         let cluster = Cluster::start(1, &[format, "--audit-log-level=metadata", &token]).await?;
         let member = &cluster.members[0];
-        kvctl(member, &["put", &name, "1"], "")?;
+        Kvctl::of(member).code_and_text(&["put", &name, "1"])?;
         wait::until("escaped lines", Duration::from_secs(30), || async {
             for log in [member.log(), fs::read_to_string(member.data_dir().join("audit.log"))?] {
                 ensure!(log.contains("202e") && !log.contains(SPECIAL), "{log:?}");
@@ -74,9 +67,9 @@ async fn import_reads_the_json_of_etcdctl() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     let pairs = r#"{"key":"app/a","value":"1"} {"key":"empty","value":""} {"key":"test","value":{"base64":"/w=="}}"#;
-    kvctl(member, &["import"], pairs)?;
+    Kvctl::of(member).input(pairs).code_and_text(&["import"])?;
     let exported = member.kvctl(&["export"])?.stdout;
-    let (_, printed) = kvctl(member, &["get", "", "--prefix", "-w", "json"], "")?;
+    let (_, printed) = Kvctl::of(member).code_and_text(&["get", "", "--prefix", "-w", "json"])?;
     let document: Value = serde_json::from_str(&printed)?;
     let kvs = document["kvs"].as_array().into_iter().flatten();
     let bare = kvs.clone().map(|kv| json!({ "key": kv["key"], "value": kv["value"] }).to_string());
@@ -88,9 +81,9 @@ async fn import_reads_the_json_of_etcdctl() -> Result<()> {
         (kvs.map(|kv| json!({ "header": {}, "kvs": [kv] }).to_string()).collect(), None),
         (bare.collect(), Some("--encoding=base64")),
     ] {
-        kvctl(member, &["del", "", "--prefix"], "")?;
+        Kvctl::of(member).code_and_text(&["del", "", "--prefix"])?;
         let arguments: Vec<&str> = ["import"].into_iter().chain(encoding).collect();
-        let (_, text) = kvctl(member, &arguments, &input)?;
+        let (_, text) = Kvctl::of(member).input(&input).code_and_text(&arguments)?;
         assert_eq!(text, "3 written, 0 replaced, 0 already there\n", "{input}");
         assert_eq!(member.kvctl(&["export"])?.stdout, exported, "{input}");
     }
@@ -107,7 +100,7 @@ async fn import_decodes_the_values_of_a_consul_export() -> Result<()> {
         { "key": "app/binary", "flags": u64::MAX, "value": "/wA=" },
         { "key": "app/null", "flags": 0, "value": null },
     ]);
-    let (_, text) = kvctl(member, &["import"], &format!("{export:#}"))?;
+    let (_, text) = Kvctl::of(member).input(&format!("{export:#}")).code_and_text(&["import"])?;
     assert_eq!(
         text,
         "1 key had Consul flags, which kvd does not store: app/binary\n\
@@ -117,12 +110,17 @@ async fn import_decodes_the_values_of_a_consul_export() -> Result<()> {
         member.kvctl(&["get", "", "--prefix"])?.stdout,
         b"Zm9v\nbar\napp/\n\napp/binary\n\xff\0\napp/null\n\n"
     );
-    let (code, text) = kvctl(member, &["import", "--overwrite"], r#"[{"key":"Zm9v","flags":0}]"#)?;
+    let (code, text) = Kvctl::of(member)
+        .input(r#"[{"key":"Zm9v","flags":0}]"#)
+        .code_and_text(&["import", "--overwrite"])?;
     ensure!(code == Some(3) && text.contains("have no value"), "{text}");
     let decoded = r#"{"key":"b","flags":0,"value":"plain text"}"#;
-    let (code, text) = kvctl(member, &["import"], decoded)?;
+    let (code, text) = Kvctl::of(member).input(decoded).code_and_text(&["import"])?;
     ensure!(code == Some(3) && text.contains("--encoding=text"), "{text}");
-    assert_eq!(kvctl(member, &["import", "--encoding=text"], decoded)?.0, Some(0));
+    assert_eq!(
+        Kvctl::of(member).input(decoded).code_and_text(&["import", "--encoding=text"])?.0,
+        Some(0)
+    );
     Ok(())
 }
 
@@ -146,12 +144,12 @@ async fn import_refuses_what_is_ambiguous_before_it_writes() -> Result<()> {
         (&leased, "line 2: the key a has the lease ff"),
         (&format!("{good}\n\n{{\"key\":"), "line 3: EOF"),
     ] {
-        let (code, text) = kvctl(member, &["import"], input)?;
+        let (code, text) = Kvctl::of(member).input(input).code_and_text(&["import"])?;
         ensure!(code == Some(3) && text.contains(reason), "{input}: {text}");
         assert_eq!(member.kvctl(&["export"])?.stdout, b"", "{input}");
     }
-    kvctl(member, &["import", "--encoding=text"], bare)?;
-    assert_eq!(kvctl(member, &["get", "Zm9v"], "")?.1, "Zm9v\nYmFy\n");
+    Kvctl::of(member).input(bare).code_and_text(&["import", "--encoding=text"])?;
+    assert_eq!(Kvctl::of(member).code_and_text(&["get", "Zm9v"])?.1, "Zm9v\nYmFy\n");
     Ok(())
 }
 

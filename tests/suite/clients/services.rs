@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, PutRequest};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::process::kvctl;
+use kvd_tests::kvctl::Kvctl;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::transport::Channel;
@@ -156,15 +156,6 @@ async fn alarms_are_obeyed_and_told_as_etcd_does() -> Result<()> {
     Ok(())
 }
 
-/// Runs `kvctl`, which must succeed, and returns its output.
-fn ctl(endpoints: &str, arguments: &[&str], input: &str) -> Result<String> {
-    let mut all = vec!["--endpoints", endpoints];
-    all.extend(arguments);
-    let output = kvctl(&all, input)?;
-    ensure!(output.status.success(), "{arguments:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
@@ -179,22 +170,22 @@ async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
 
     // kvctl does not repeat a put whose outcome is unknown, so this waits for the new leader.
     cluster.members[(down + 1) % 3].wait_leader(std::time::Duration::from_secs(10)).await?;
-    assert_eq!(ctl(&order, &["put", "foo", "bar"], "")?, "OK\n");
-    assert_eq!(ctl(&order, &["get", "foo"], "")?, "foo\nbar\n");
+    assert_eq!(Kvctl::at(&order).succeed(&["put", "foo", "bar"])?, "OK\n");
+    assert_eq!(Kvctl::at(&order).succeed(&["get", "foo"])?, "foo\nbar\n");
     let script = "value(\"foo\") = \"bar\"\n\nput foo baz\nget foo\n\nget foo\n\n";
-    assert_eq!(ctl(&order, &["txn"], script)?, "SUCCESS\n\nOK\n\nfoo\nbaz\n");
-    let compacted = ctl(&order, &["compaction", "3", "--physical"], "")?;
+    assert_eq!(Kvctl::at(&order).input(script).succeed(&["txn"])?, "SUCCESS\n\nOK\n\nfoo\nbaz\n");
+    let compacted = Kvctl::at(&order).succeed(&["compaction", "3", "--physical"])?;
     assert_eq!(compacted, "compacted revision 3\n");
-    assert_eq!(ctl(&order, &["alarm", "list"], "")?, "");
-    assert_eq!(ctl(&order, &["alarm", "disarm"], "")?, "");
-    assert_eq!(ctl(&order, &["del", "foo"], "")?, "1\n");
-    assert_eq!(ctl(&order, &["member", "list"], "")?.lines().count(), 3);
+    assert_eq!(Kvctl::at(&order).succeed(&["alarm", "list"])?, "");
+    assert_eq!(Kvctl::at(&order).succeed(&["alarm", "disarm"])?, "");
+    assert_eq!(Kvctl::at(&order).succeed(&["del", "foo"])?, "1\n");
+    assert_eq!(Kvctl::at(&order).succeed(&["member", "list"])?.lines().count(), 3);
 
     // Commands that ask each endpoint print the answers of the running ones, and fail for the
     // stopped one.
     for command in ["status", "health", "hashkv"] {
         let arguments = ["--endpoints", &all, "--command-timeout=2s", "endpoint", command];
-        let output = kvctl(&arguments, "")?;
+        let output = Kvctl::default().output(&arguments)?;
         assert_eq!(output.status.code(), Some(1), "{command}: {output:?}");
         let text = String::from_utf8(output.stdout)? + &String::from_utf8(output.stderr)?;
         for address in &addresses {
@@ -203,7 +194,7 @@ async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
     }
     cluster.restart(down).await?;
     for command in ["status", "health", "hashkv"] {
-        let json = ctl(&order, &["endpoint", command, "--cluster", "-w", "json"], "")?;
+        let json = Kvctl::at(&order).succeed(&["endpoint", command, "--cluster", "-w", "json"])?;
         let answers: serde_json::Value = serde_json::from_str(&json)?;
         let count = answers.as_array().map(Vec::len);
         assert_eq!(count, Some(3), "{command}: {answers}");
@@ -216,7 +207,7 @@ fn kvctl_says_what_to_do_when_nothing_listens() -> Result<()> {
     let port = kvd_tests::ports::Port::reserve()?;
     let address = format!("127.0.0.1:{}", port.number());
     let arguments = ["--endpoints", &address, "--command-timeout=1s", "get", "foo"];
-    let output = kvctl(&arguments, "")?;
+    let output = Kvctl::default().output(&arguments)?;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let message = String::from_utf8(output.stderr)?;
     for text in [&address, "Connection refused", "Is a server running there?", "--endpoints"] {

@@ -1,28 +1,15 @@
 //! Commands of kvctl's API 2 that run until they are stopped, need certificates, or need a user.
 
-use std::process::{Command, Output};
+use std::process::Output;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::{Member, binary};
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::pki::{Authority, Leaf};
 use kvd_tests::process::Process;
+use kvd_tests::wait;
 use kvd_tests::wait::SHORT_DEADLINE;
-use kvd_tests::{process, wait};
 use rustix::process::Signal;
-
-/// Runs `kvctl` with API 2 against one member, with `input` on its standard input.
-fn run(member: &Member, arguments: &[&str], input: &str) -> Result<Output> {
-    let url = member.client_url();
-    let line = [&["--endpoints", &url], arguments].concat();
-    process::run_with(command()?.args(line), input)
-}
-
-fn command() -> Result<Command> {
-    let mut command = Command::new(binary("kvctl")?);
-    command.env("KVCTL_API", "2").env_remove("KVCTL_BIN");
-    Ok(command)
-}
 
 fn stdout(output: Output) -> Result<String> {
     ensure!(output.status.success(), "{output:?}");
@@ -34,19 +21,21 @@ async fn a_command_runs_for_each_change_until_it_is_interrupted() -> Result<()> 
     let folder = tempfile::tempdir()?;
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let first = stdout(run(member, &["-o", "extended", "set", "d/k", "zero"], "")?)?;
+    let first = Kvctl::at(&member.client_url())
+        .api_2()
+        .succeed(&["-o", "extended", "set", "d/k", "zero"])?;
     let index =
         first.lines().find_map(|line| line.strip_prefix("Modified-Index: ")).context("an index")?;
     let script = "echo $ETCD_WATCH_ACTION $ETCD_WATCH_KEY=$ETCD_WATCH_VALUE \
                   $ETCD_WATCH_MODIFIED_INDEX >>events";
     let url = member.client_url();
-    let mut watch = command()?;
+    let mut watch = Kvctl::default().api_2().command(&[])?;
     watch.args(["--endpoints", &url, "exec-watch", "--recursive"]);
     watch.args(["--after-index", index, "/d", "--", "sh", "-c", script]);
     let mut watch = Process::start(watch, folder.path(), "watch")?;
-    stdout(run(member, &["set", "d/k", "one"], "")?)?;
-    stdout(run(member, &["mkdir", "d/below"], "")?)?;
-    stdout(run(member, &["rm", "d/k"], "")?)?;
+    Kvctl::at(&member.client_url()).api_2().succeed(&["set", "d/k", "one"])?;
+    Kvctl::at(&member.client_url()).api_2().succeed(&["mkdir", "d/below"])?;
+    Kvctl::at(&member.client_url()).api_2().succeed(&["rm", "d/k"])?;
     // Each command is a process of its own, so they may end in any order.
     let index: u64 = index.parse()?;
     let expected = [format!("delete /d/k= {}", index + 3), format!("set /d/k=one {}", index + 1)];
@@ -85,7 +74,9 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
     cluster.start_all().await?;
     let member = &cluster.members[0];
     let secure = [&files[..], &["--ca-file", &ca]].concat();
-    let of = |words: &[&str], input: &str| run(member, &[&secure[..], words].concat(), input);
+    let of = |words: &[&str], input: &str| {
+        Kvctl::at(&member.client_url()).api_2().input(input).output(&[&secure[..], words].concat())
+    };
 
     assert_eq!(stdout(of(&["set", "k", "v"], "")?)?, "v\n");
     assert_eq!(stdout(of(&["get", "k"], "")?)?, "v\n");
@@ -98,7 +89,7 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
         (&[&files[..], &["get", "k"]].concat()[..], 2, "ertificate"),
         (&["--cert-file", &cert, "get", "k"][..], 1, "KeyFile and CertFile must both be present"),
     ] {
-        let output = run(member, arguments, "")?;
+        let output = Kvctl::at(&member.client_url()).api_2().output(arguments)?;
         let text_of = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         ensure!(text_of.contains(text), "{arguments:?}: {text_of}");

@@ -1,12 +1,12 @@
 //! The v2 API and the commands of API 2 on three members.
 
-use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
-use kvd_tests::member::{Member, binary};
+use kvd_tests::kvctl::Kvctl;
+use kvd_tests::member::Member;
 use kvd_tests::wait;
 
 const CLIENTS: usize = 50;
@@ -44,23 +44,6 @@ async fn fifty_clients_swap_one_counter_and_none_is_lost() -> Result<()> {
     assert_eq!(node["node"]["value"], want);
     cluster.equal_hashes(Duration::from_secs(20)).await?;
     Ok(())
-}
-
-/// Runs `kvctl` with API 2 against these members.
-fn kvctl(members: &[&Member], arguments: &[&str], input: &str) -> Result<Output> {
-    use std::io::Write;
-    let urls: Vec<String> = members.iter().map(|member| member.client_url()).collect();
-    let mut child = Command::new(binary("kvctl")?)
-        .env("KVCTL_API", "2")
-        .args(["--endpoints", &urls.join(",")])
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    // This fails if a command that reads no input has ended already.
-    drop(child.stdin.take().context("its input")?.write_all(input.as_bytes()));
-    Ok(child.wait_with_output()?)
 }
 
 /// Arguments, exit code, stdout and stderr, as etcdctl 3.4.23 with API 2 printed them for etcd
@@ -127,22 +110,28 @@ async fn kvctl_of_api_2_speaks_as_etcdctl() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     for (arguments, code, stdout, stderr) in COMMANDS {
-        let output = kvctl(&[member], arguments, "")?;
+        let output = Kvctl::at(&member.client_url()).api_2().output(*arguments)?;
         let line = arguments.join(" ");
         assert_eq!(String::from_utf8_lossy(&output.stdout), *stdout, "{line}: {output:?}");
         assert_eq!(String::from_utf8_lossy(&output.stderr), *stderr, "{line}");
         assert_eq!(output.status.code(), Some(*code), "{line}");
     }
-    let output = kvctl(&[member], &["set", "k"], "from stdin\n")?;
+    let output =
+        Kvctl::at(&member.client_url()).api_2().input("from stdin\n").output(&["set", "k"])?;
     assert_eq!(String::from_utf8_lossy(&output.stdout), "from stdin\n\n");
-    let output = kvctl(&[member], &["member", "list"], "")?;
+    let output = Kvctl::at(&member.client_url()).api_2().output(&["member", "list"])?;
     let list = String::from_utf8_lossy(&output.stdout);
     let id = list.split(':').next().context("an ID")?;
     let url = member.client_url();
     let peer = member.peer_url();
     let want = format!("{id}: name=m0 peerURLs={peer} clientURLs={url} isLeader=true\n");
     assert_eq!(String::from_utf8_lossy(&output.stdout), want);
-    let nobody = kvctl(&[member], &["--endpoints", "http://127.0.0.1:1", "get", "k"], "")?;
+    let nobody = Kvctl::at(&member.client_url()).api_2().output(&[
+        "--endpoints",
+        "http://127.0.0.1:1",
+        "get",
+        "k",
+    ])?;
     assert_eq!(nobody.status.code(), Some(2));
     assert_eq!(
         String::from_utf8_lossy(&nobody.stderr),
@@ -165,8 +154,7 @@ async fn the_leader_dies_and_the_tree_is_there() -> Result<()> {
         let reply = http::get(address, "/v2/keys/message?quorum=true")?.json()?;
         assert_eq!(reply["node"]["value"], "Hello world");
     }
-    let members: Vec<&Member> = cluster.members.iter().collect();
-    let health = kvctl(&members, &["cluster-health"], "")?;
+    let health = Kvctl::at(&cluster.client_urls().join(",")).api_2().output(&["cluster-health"])?;
     let text = String::from_utf8_lossy(&health.stdout).into_owned();
     assert_eq!(health.status.code(), Some(0), "{text}");
     assert_eq!(text.matches(" is healthy: got healthy result from http").count(), 3);
@@ -175,9 +163,9 @@ async fn the_leader_dies_and_the_tree_is_there() -> Result<()> {
     let dead_url = cluster.members[leader].client_url();
     cluster.members[leader].kill()?;
     let left = cluster.leader().await?;
-    let survivor = [&cluster.members[left]];
+    let survivor = cluster.members[left].client_url();
     let text = wait::until("degraded", Duration::from_secs(20), || async {
-        let health = kvctl(&survivor, &["cluster-health"], "")?;
+        let health = Kvctl::at(&survivor).api_2().output(&["cluster-health"])?;
         let text = String::from_utf8_lossy(&health.stdout).into_owned();
         ensure!(text.ends_with("cluster is degraded\n"), "{text}");
         ensure!(health.status.code() == Some(5), "{health:?}");

@@ -5,16 +5,11 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::DEADLINE;
 
 const TOKEN: &str = "the-token";
-
-fn kvctl(registry: &Member, arguments: &[&str]) -> Result<String> {
-    let output = registry.kvctl(arguments)?;
-    ensure!(output.status.success(), "{arguments:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
 
 /// Returns members that know of one another only by `registry`. Their data are in `folder`.
 fn members(registry: &Cluster, folder: &Path, count: usize) -> Result<Vec<Member>> {
@@ -44,11 +39,11 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
     members[0].start("")?;
     ensure!(!members[0].wait_exit(DEADLINE).await?.success());
     refused(&members[0], "discovery: size key not found")?;
-    kvctl(at, &["put", "/_etcd/registry/the-token/_config/size", "three"])?;
+    Kvctl::of(at).succeed(&["put", "/_etcd/registry/the-token/_config/size", "three"])?;
     members[0].start("")?;
     ensure!(!members[0].wait_exit(DEADLINE).await?.success());
     refused(&members[0], "discovery: size key is bad")?;
-    kvctl(at, &["put", "/_etcd/registry/the-token/_config/size", "3"])?;
+    Kvctl::of(at).succeed(&["put", "/_etcd/registry/the-token/_config/size", "3"])?;
 
     members[0].start("")?;
     members[0].wait_log("waiting for peers from discovery service", DEADLINE).await?;
@@ -60,7 +55,7 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
     for member in &mut members[..3] {
         member.wait_ready(READY_DEADLINE).await?;
     }
-    let list = kvctl(&members[1], &["member", "list"])?;
+    let list = Kvctl::of(&members[1]).succeed(&["member", "list"])?;
     for member in &members[..3] {
         let line = format!("started, {}, {}", member.name(), member.peer_url());
         ensure!(list.contains(&line), "{line}: {list}");
@@ -70,11 +65,11 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
     refused(&members[3], "discovery: cluster is full")?;
 
     // The cluster works without the registry from now on.
-    kvctl(&members[0], &["put", "key", "value"])?;
+    Kvctl::of(&members[0]).succeed(&["put", "key", "value"])?;
     drop(registry);
     members[2].kill()?;
     members[2].start("")?;
     members[2].wait_ready(READY_DEADLINE).await?;
-    ensure!(kvctl(&members[2], &["get", "key"])? == "key\nvalue\n");
+    ensure!(Kvctl::of(&members[2]).succeed(&["get", "key"])? == "key\nvalue\n");
     Ok(())
 }

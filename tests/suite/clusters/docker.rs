@@ -13,8 +13,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::hosts::{BRIDGE, Hosts, Record, isolated};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{READY, binary};
-use kvd_tests::process::{Process, kvctl};
+use kvd_tests::process::Process;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use serde_yaml_ng::Value;
@@ -46,13 +47,6 @@ fn run(hosts: &Hosts, ip: Ipv4Addr, settings: &Settings, volume: &str) -> Result
     Process::start(command, hosts.folder.path(), &format!("{ip}.log"))
 }
 
-fn ctl(ip: Ipv4Addr, arguments: &[&str]) -> Result<String> {
-    let endpoint = format!("{ip}:2379");
-    let output = kvctl(&[&["--endpoints", &endpoint], arguments].concat(), "")?;
-    ensure!(output.status.success(), "{arguments:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs namespaces"]
 async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<()> {
@@ -74,7 +68,11 @@ async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<(
         }
         ensure!(members.len() == 3, "{file}");
         let first = members[0].0;
-        assert_eq!(ctl(first, &["put", "message", "Hello world"])?, "OK\n", "{file}");
+        assert_eq!(
+            Kvctl::at(&format!("{first}:2379")).succeed(&["put", "message", "Hello world"])?,
+            "OK\n",
+            "{file}"
+        );
 
         // The first container is lost, and comes back with another address.
         hosts.cut(first)?;
@@ -86,7 +84,11 @@ async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<(
         members[0] = (ip, run(&hosts, ip, settings, &name)?);
         members[0].1.wait_log(READY, DEADLINE).await?;
         for (ip, _) in &members {
-            let value = ctl(*ip, &["get", "message", "--print-value-only"])?;
+            let value = Kvctl::at(&format!("{ip}:2379")).succeed(&[
+                "get",
+                "message",
+                "--print-value-only",
+            ])?;
             assert_eq!(value, "Hello world\n", "{file}");
         }
     }
@@ -230,7 +232,8 @@ impl Swarm {
             let id: u64 = own_id.as_str().context("an ID")?.parse()?;
             for (ip, _) in &self.tasks {
                 if status(*ip)?.json()?["header"]["member_id"] == *leader {
-                    ctl(*ip, &["move-leader", &format!("{id:x}")])?;
+                    Kvctl::at(&format!("{ip}:2379"))
+                        .succeed(&["move-leader", &format!("{id:x}")])?;
                 }
             }
             anyhow::bail!("{leader} leads")
@@ -246,7 +249,7 @@ async fn a_service_of_a_swarm_is_scaled_with_no_command() -> Result<()> {
         return Ok(());
     }
     let mut swarm = Swarm::start().await?;
-    ctl(swarm.tasks[0].0, &["put", "message", "Hello world"])?;
+    Kvctl::at(&format!("{}:2379", swarm.tasks[0].0)).succeed(&["put", "message", "Hello world"])?;
     for count in [4, 2, 3] {
         swarm.lead_by_the_last().await?;
         swarm.scale(count).await?;
@@ -262,7 +265,8 @@ async fn a_service_of_a_swarm_is_scaled_with_no_command() -> Result<()> {
     swarm.publish();
     swarm.whole().await?;
     for (ip, _) in &swarm.tasks {
-        let value = ctl(*ip, &["get", "message", "--print-value-only"])?;
+        let value =
+            Kvctl::at(&format!("{ip}:2379")).succeed(&["get", "message", "--print-value-only"])?;
         assert_eq!(value, "Hello world\n");
     }
 

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Output as ProcessOutput;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use kvd_client::{
     Client, DeleteOptions, EventType, GetOptions, Op, PutOptions, Txn, WatchOptions, WireError,
 };
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::programs::etcd;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
@@ -63,20 +63,9 @@ pub(super) fn client(cluster: &Cluster) -> Result<Client> {
     Ok(Client::builder(cluster.client_urls()).build()?)
 }
 
-/// Asks the first member that runs.
-pub(super) fn kvctl(cluster: &Cluster, arguments: &[&str]) -> Result<ProcessOutput> {
-    let member = cluster.members.iter().find(|member| member.pid().is_some());
-    member.context("a member runs")?.kvctl(arguments)
-}
-
-pub(super) fn said(output: ProcessOutput) -> Result<String> {
-    ensure!(output.status.success(), "{output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 pub(super) async fn wait_phase(cluster: &Cluster, phase: &str) -> Result<Value> {
     wait::until(phase, DEADLINE, || async {
-        let status = said(kvctl(cluster, &["follow", "status", "-w", "json"])?)?;
+        let status = Kvctl::of_cluster(cluster)?.succeed(&["follow", "status", "-w", "json"])?;
         let status: Value = serde_json::from_str(&status)?;
         ensure!(status["phase"] == phase, "{status}");
         Ok(status)
@@ -174,7 +163,7 @@ async fn take_over(server: Server) -> Result<()> {
     let running = Workload::start(&both, &options(1))?;
     running.progress(800).await?;
     let first = check_answers(running, &Histories::new(), &server.url()).await?;
-    let guarded = said(kvctl(&cluster, &["follow", "take-over", "--help"])?)?;
+    let guarded = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "take-over", "--help"])?;
     ensure!(guarded.contains("--old-cluster-lost"), "{guarded}");
 
     // The cutover is not noticed by clients that were moved.
@@ -184,7 +173,7 @@ async fn take_over(server: Server) -> Result<()> {
     new.put("alive", "1", leased).await?;
     let running = Workload::start(&cluster.client_urls(), &options(2))?;
     running.progress(300).await?;
-    println!("{}", said(kvctl(&cluster, TAKE_OVER)?)?);
+    println!("{}", Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?);
     running.progress(300).await?;
     let second = check_answers(running, &first, &cluster.client_urls()[2]).await?;
     drop(second);
@@ -234,10 +223,10 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
     let cluster = follow(&server.url(), &[]).await?;
     let new = client(&cluster)?;
     for round in 0..2 {
-        said(kvctl(&cluster, TAKE_OVER)?)?;
+        Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?;
         let status = wait_phase(&cluster, "open").await?;
         ensure!(status["can_give_back"] == true, "{status}");
-        said(kvctl(&cluster, &["follow", "give-back"])?)?;
+        Kvctl::of_cluster(&cluster)?.succeed(&["follow", "give-back"])?;
         wait_phase(&cluster, "following").await?;
         let value = round.to_string();
         new.put("through the new", &value, PutOptions::new()).await?;
@@ -245,9 +234,9 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
         old.put("through the old", &value, PutOptions::new()).await?;
         ensure!(new.value("through the old").await?.as_deref() == Some(value.as_bytes()));
     }
-    said(kvctl(&cluster, TAKE_OVER)?)?;
+    Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?;
     new.put("own", "1", PutOptions::new()).await?;
-    let refused = kvctl(&cluster, &["follow", "give-back"])?;
+    let refused = Kvctl::of_cluster(&cluster)?.output(&["follow", "give-back"])?;
     let reason = String::from_utf8(refused.stderr)?;
     ensure!(reason.contains("has accepted changes"), "{reason}");
     Ok(())
@@ -278,7 +267,8 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         drop(which.await);
         cluster.restart(victim).await?;
         let status = wait::until("an outcome", DEADLINE, || async {
-            let status = said(kvctl(&cluster, &["follow", "status", "-w", "json"])?)?;
+            let status =
+                Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status", "-w", "json"])?;
             let status: Value = serde_json::from_str(&status)?;
             ensure!(status["phase"] == "following" || status["phase"] == "open", "{status}");
             Ok(status)
@@ -348,13 +338,13 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     ensure!(events[0].r#type == EventType::Delete as i32, "{events:?}");
 
     let lost = ["follow", "take-over", "--old-cluster-lost"];
-    let refused = String::from_utf8(kvctl(&cluster, &lost)?.stderr)?;
+    let refused = String::from_utf8(Kvctl::of_cluster(&cluster)?.output(&lost)?.stderr)?;
     ensure!(refused.contains("the source cluster is still reachable"), "{refused}");
     old.lease_grant(3600, 9).await?;
     old.put("leased", "1", PutOptions::new().lease(9)).await?;
     let last = revision(&new).await?;
     server.stop().await?;
-    let opened = said(kvctl(&cluster, &lost)?)?;
+    let opened = Kvctl::of_cluster(&cluster)?.succeed(&lost)?;
     ensure!(opened.contains(&last.to_string()), "{opened} {last}");
     new.put("a", "2", PutOptions::new()).await?;
 
@@ -402,7 +392,7 @@ async fn clients_wait_until_the_copy_can_begin() -> Result<()> {
         ensure!(refused == Some(WireError::StillCopying), "{refused:?}");
     }
     wait::until("the reason", DEADLINE, || async {
-        let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+        let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
         ensure!(status.contains("authentication on"), "{status}");
         Ok(())
     })
@@ -443,10 +433,10 @@ async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
     old.restart(0).await?;
     write(&old, ["a", "other", "c"]).await?;
     cluster.start_all().await?;
-    let reason = String::from_utf8(kvctl(&cluster, TAKE_OVER)?.stderr)?;
+    let reason = String::from_utf8(Kvctl::of_cluster(&cluster)?.output(TAKE_OVER)?.stderr)?;
     ensure!(reason.contains("between the revisions 2 and 3"), "{reason}");
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
-    let forced = kvctl(&cluster, &["follow", "take-over", "--force"])?;
+    let forced = Kvctl::of_cluster(&cluster)?.output(&["follow", "take-over", "--force"])?;
     ensure!(!forced.status.success(), "{forced:?}");
     Ok(client(&old)?.set("key", "not fenced").await?)
 }
@@ -479,5 +469,5 @@ async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place(
         let keys: Vec<_> = events.filter_map(|event| Some(event.kv?.key)).collect();
         ensure!(keys == [put.unwrap_or(deleted)], "{keys:?}");
     }
-    said(kvctl(&cluster, TAKE_OVER)?).map(drop)
+    Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER).map(drop)
 }

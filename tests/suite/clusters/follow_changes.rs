@@ -9,13 +9,14 @@ use kvd_api::pb::etcdserverpb::AuthenticateRequest;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_client::{Op, PutOptions, Txn, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::copy_dir;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use tokio::sync::watch;
 
-use super::follow::{TAKE_OVER, client, kvctl, options, revision, said};
+use super::follow::{TAKE_OVER, client, options, revision};
 use super::follow_checks::{follower, refusal};
 use super::follow_closed::{root, with_users};
 use super::follow_guards::disarm;
@@ -32,7 +33,8 @@ fn slow() -> Options {
 /// Waits until a forced cutover is refused because of `cause`.
 async fn until_refused(cluster: &Cluster, cause: &str) -> Result<()> {
     wait::until(cause, DEADLINE, || async {
-        let reason = refusal(kvctl(cluster, &["follow", "take-over", "--force"])?)?;
+        let reason =
+            refusal(Kvctl::of_cluster(cluster)?.output(&["follow", "take-over", "--force"])?)?;
         ensure!(reason.contains(cause), "{reason}");
         Ok(())
     })
@@ -66,7 +68,10 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
 
     let old = client(&source)?;
     let mut watch = old.watch("slipped", WatchOptions::new()).await?;
-    wait::until("the cutover", DEADLINE, || async { said(kvctl(&cluster, TAKE_OVER)?) }).await?;
+    wait::until("the cutover", DEADLINE, || async {
+        Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)
+    })
+    .await?;
     wait::closely_until("a write that slips through", DEADLINE, || async {
         disarm(&old).await?;
         Ok(old.set("slipped", "").await?)
@@ -75,7 +80,7 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
     let event = watch.next().await?.events.pop().and_then(|event| event.kv);
     let report = format!("its revisions {} to", event.context("a put")?.mod_revision);
     let is_reported = async |cluster: &Cluster| {
-        let status = said(kvctl(cluster, &["follow", "status"])?)?;
+        let status = Kvctl::of_cluster(cluster)?.succeed(&["follow", "status"])?;
         ensure!(status.contains(&report), "{status}");
         Ok(())
     };
@@ -133,7 +138,7 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
 
     root(&source)?.user_change_password("root", "new").await?;
     wait::until("the refusal", DEADLINE, || async {
-        let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+        let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
         ensure!(status.contains("clients are refused"), "{status}");
         Ok(())
     })
@@ -157,8 +162,10 @@ async fn a_nested_transaction_within_equal_limits_does_not_block_the_cutover() -
     let nested = (0..3).map(|outer| Op::txn(Txn::new().and_then(puts(outer))));
     client(&source)?.txn(Txn::new().and_then(nested)).await?;
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
-    wait::until("the cutover", DEADLINE, || async { said(kvctl(&cluster, TAKE_OVER)?).map(drop) })
-        .await
+    wait::until("the cutover", DEADLINE, || async {
+        Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER).map(drop)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,7 +189,7 @@ async fn an_endpoint_of_another_cluster_with_the_same_id_is_skipped() -> Result<
     }
     ensure!(revision(&client(&source)?).await? == 21);
     ensure!(revision(&client(&twin)?).await? == 51);
-    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
     let report = format!("{} belongs to another cluster with the same ID", urls[1]);
     ensure!(status.contains(&report), "{status}");
     Ok(())

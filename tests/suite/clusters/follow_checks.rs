@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::ports::Port;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
@@ -17,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::follow::{TAKE_OVER, client, kvctl, options, revision, said};
+use super::follow::{TAKE_OVER, client, options, revision};
 
 /// Starts one member that follows `endpoints`, and waits for its copy.
 pub(super) async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Cluster> {
@@ -70,7 +71,7 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
         client.set("service/db/leader", "a").await
     });
 
-    let lines = refusal(kvctl(&cluster, &["follow", "check"])?)?;
+    let lines = refusal(Kvctl::of_cluster(&cluster)?.output(&["follow", "check"])?)?;
     for line in [
         "ok      history",
         "FAILED  direct_writes: a write to service/db/",
@@ -79,7 +80,7 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
         ensure!(lines.contains(line), "{lines}");
     }
     drop(writer);
-    let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
+    let reason = refusal(Kvctl::of_cluster(&cluster)?.output(TAKE_OVER)?)?;
     ensure!(reason.contains("is renewed at the source cluster"), "{reason}");
 
     drop(holder);
@@ -87,7 +88,7 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
     let written = Instant::now();
     old.set("last/key", "").await?;
     revision(&new).await?;
-    let output = kvctl(&cluster, &["follow", "take-over", "--quiet-for=8s"])?;
+    let output = Kvctl::of_cluster(&cluster)?.output(&["follow", "take-over", "--quiet-for=8s"])?;
     ensure!(written.elapsed() >= Duration::from_secs(8) && output.status.success(), "{output:?}");
     ensure!(String::from_utf8(output.stderr)?.contains("8s"));
     let mut histories = running.finish(&Histories::new()).await?;
@@ -107,23 +108,23 @@ async fn a_write_above_the_limit_of_the_new_cluster_is_named() -> Result<()> {
     let new = client(&cluster)?;
     let puts = (0..3).map(|number| Op::put(format!("many/{number}"), "", PutOptions::new()));
     old.txn(Txn::new().and_then(puts)).await?;
-    let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
+    let reason = refusal(Kvctl::of_cluster(&cluster)?.output(TAKE_OVER)?)?;
     ensure!(reason.contains("3 keys to many/"), "{reason}");
 
     old.set("stored/value", [0; 20_000]).await?;
-    let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
+    let reason = refusal(Kvctl::of_cluster(&cluster)?.output(TAKE_OVER)?)?;
     ensure!(
         reason.contains("bytes to stored/") && reason.contains("--max-request-bytes"),
         "{reason}"
     );
-    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
     ensure!(status.contains("s ago, to stored/"), "{status}");
 
     // The history no longer has this one.
     new.set("forwarded/value", [0; 30_000]).await?;
     new.set("forwarded/value", "").await?;
     new.compact(revision(&new).await?, true).await?;
-    let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
+    let reason = refusal(Kvctl::of_cluster(&cluster)?.output(TAKE_OVER)?)?;
     ensure!(reason.contains("bytes to forwarded/"), "{reason}");
     Ok(())
 }
@@ -184,7 +185,7 @@ async fn a_foreign_endpoint_is_skipped_and_reported_without_a_login_there() -> R
     }
     ensure!(revision(&client(&source)?).await? == 21);
     let report = format!("{} belongs to another cluster", foreign.members[0].client_url());
-    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
     ensure!(status.contains(&report), "{status}");
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
     Ok(())
@@ -205,12 +206,13 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready(program: Option<&Path>) -> R
     wait::until("the cause", DEADLINE, || async {
         let reply = ready()?;
         ensure!(reply.status == 503, "{reply:?}");
-        let status = said(kvctl(&standby, &["follow", "status"])?)?;
+        let status = Kvctl::of_cluster(&standby)?.succeed(&["follow", "status"])?;
         ensure!(status.contains("the source cluster is fenced"), "{status}");
         Ok(())
     })
     .await?;
-    let reason = refusal(kvctl(&standby, &["follow", "take-over", "--force"])?)?;
+    let reason =
+        refusal(Kvctl::of_cluster(&standby)?.output(&["follow", "take-over", "--force"])?)?;
     ensure!(reason.contains("the alarm CORRUPT"), "{reason}");
     new.give_back().await?;
     wait::until("a read", DEADLINE, || async { Ok(copy.value("key").await?) }).await?;

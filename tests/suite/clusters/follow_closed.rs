@@ -7,10 +7,11 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, GetOptions, PermissionType, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
 
-use super::follow::{client, follow, kvctl, said, wait_phase};
+use super::follow::{client, follow, wait_phase};
 
 pub(super) fn root(cluster: &Cluster) -> Result<Client> {
     Ok(Client::builder(cluster.client_urls()).user("root", "secret").build()?)
@@ -82,7 +83,8 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
         let reply = http::get(&address, path)?;
         ensure!(reply.status == status, "{path}: {reply:?}");
     }
-    let status = said(kvctl(&cluster, &["follow", "status", "--user=root:secret"])?)?;
+    let status =
+        Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status", "--user=root:secret"])?;
     ensure!(status.starts_with("copying"), "{status}");
     cluster.members[0].terminate(DEADLINE).await?;
     let refusal = format!("{:?}", super::follow_last_copy::save_offline(&cluster));
@@ -99,7 +101,7 @@ async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Resul
     turn_authentication_on(&source).await?;
     wait_closed(&cluster).await?;
     ensure!(tokio::time::timeout(DEADLINE, watch.next()).await?.is_err());
-    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
     ensure!(status.starts_with("following"), "{status}");
 
     // The log keeps it closed, also if the source cluster is gone after a restart.
@@ -167,7 +169,7 @@ async fn a_copy_whose_account_is_refused_closes_until_the_password_file_is_right
     let (source, cluster) = with_users(None).await?;
     root(&source)?.user_change_password("root", "rotated").await?;
     wait_for_alice(&cluster, false).await?;
-    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
     ensure!(status.contains("clients are refused"), "{status}");
     let page = http::get(&cluster.members[0].client_address(), "/v1/autopilot")?.json()?;
     ensure!(page["healthy"] == false, "{page}");

@@ -14,6 +14,7 @@ use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_client::{Client, PutOptions, Session};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::ports::Port;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
@@ -24,8 +25,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::follow::{
-    TAKE_OVER, check_watch, client, compare, fill, follow, kvctl, options, revision, said,
-    wait_phase, watch_all,
+    TAKE_OVER, check_watch, client, compare, fill, follow, options, revision, wait_phase, watch_all,
 };
 
 /// The way to the members of a cluster. While it is closed, connections break and new ones are refused.
@@ -176,7 +176,7 @@ async fn interrupt(cluster: &Cluster, gate: &Gate, old: &Client) -> Result<()> {
         if answer.contains("\"revision\"") {
             let status = wait_phase(cluster, "open").await?;
             ensure!(status["can_give_back"] == true, "{status}");
-            said(kvctl(cluster, &["follow", "give-back"])?)?;
+            Kvctl::of_cluster(cluster)?.succeed(&["follow", "give-back"])?;
         }
         wait_phase(cluster, "following").await?;
         let value = wait.to_string();
@@ -218,7 +218,7 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions(
     let mut others = locks.clone();
     let waiting = tokio::spawn(async move { others.lock(lock(waiter.id)).await });
     running.progress(200).await?;
-    println!("{}", said(kvctl(&cluster, TAKE_OVER)?)?);
+    println!("{}", Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?);
     ensure!(!waiting.is_finished(), "two clients have the lock");
     drop(old_cluster);
     locks.unlock(UnlockRequest { key: held.key }).await?;

@@ -6,12 +6,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, WireError};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::copy_dir;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, printed};
 use rustix::process::Signal;
 
-use super::follow::{TAKE_OVER, client, follow, kvctl, said, wait_phase};
+use super::follow::{TAKE_OVER, client, follow, wait_phase};
 
 /// Returns a source cluster and a cluster that follows it.
 async fn pair() -> Result<(Cluster, Cluster)> {
@@ -65,7 +66,7 @@ async fn a_restored_source_cluster_stops_the_copy_for_good() -> Result<()> {
     }
     cluster.start_all().await?;
     is_refused(&cluster).await?;
-    let forced = kvctl(&cluster, &["follow", "take-over", "--force"])?;
+    let forced = Kvctl::of_cluster(&cluster)?.output(&["follow", "take-over", "--force"])?;
     ensure!(String::from_utf8(forced.stderr)?.contains("it was restored"));
     Ok(())
 }
@@ -74,7 +75,7 @@ async fn a_restored_source_cluster_stops_the_copy_for_good() -> Result<()> {
 async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Result<()> {
     let (source, cluster) = pair().await?;
     let old = client(&source)?;
-    said(kvctl(&cluster, TAKE_OVER)?)?;
+    Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?;
     wait::closely_until("a write that slips through", DEADLINE, || async {
         disarm(&old).await?;
         Ok(old.set("lost", "1").await?)
@@ -83,7 +84,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
     let findings = wait::until("the fence and a finding", DEADLINE, || async {
         let refusal = old.set("lost", "2").await.err().and_then(|error| error.wire());
         ensure!(refusal == Some(WireError::CorruptCluster));
-        let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
+        let findings = String::from_utf8(Kvctl::of_cluster(&cluster)?.output(&["doctor"])?.stdout)?;
         ensure!(findings.contains("the two differ"), "{findings}");
         Ok(findings)
     })
@@ -100,7 +101,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
     let logs: String = cluster.members.iter().map(|it| it.log()).collect();
     printed::at(member, printed::command(&logs, "kvctl follow finish")?)?;
     wait::until("the end of the guard", DEADLINE, || async {
-        let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
+        let findings = String::from_utf8(Kvctl::of_cluster(&cluster)?.output(&["doctor"])?.stdout)?;
         ensure!(!findings.contains("the two differ"), "{findings}");
         Ok(())
     })
@@ -154,7 +155,7 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_cluster_that_is_only_slow_does_not_count_as_stopped() -> Result<()> {
     let (mut source, cluster) = pair().await?;
-    said(kvctl(&cluster, TAKE_OVER)?)?;
+    Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?;
     let new = client(&cluster)?.with_timeout(DEADLINE);
     source.members[0].signal(Signal::STOP)?;
     let refusal = new.finish_follow().await;
@@ -222,7 +223,7 @@ async fn forwarded_writes_do_not_hide_a_slow_direct_writer() -> Result<()> {
         Ok(())
     })
     .await?;
-    let refused = kvctl(&cluster, TAKE_OVER)?;
+    let refused = Kvctl::of_cluster(&cluster)?.output(TAKE_OVER)?;
     ensure!(String::from_utf8(refused.stderr)?.contains("did not come through"));
     moved.abort();
     direct.abort();

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, ensure};
 use kvd_client::{Client, PermissionType, PutOptions, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
 
-use super::follow::{client, kvctl, said};
+use super::follow::client;
 
 /// An old cluster in which alice may use the keys below `app/`, and a cluster that follows it.
 struct Pair {
@@ -68,7 +69,12 @@ impl Pair {
     }
 
     fn take_over(&mut self) -> Result<()> {
-        said(kvctl(&self.new, &["follow", "take-over", "--quiet-for=0s", "--user=root:secret"])?)?;
+        Kvctl::of_cluster(&self.new)?.succeed(&[
+            "follow",
+            "take-over",
+            "--quiet-for=0s",
+            "--user=root:secret",
+        ])?;
         self.old.members[0].kill()
     }
 }

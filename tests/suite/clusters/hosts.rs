@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvd_tests::hosts::{Hosts, Record, isolated};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{READY, binary};
-use kvd_tests::process::{Process, kvctl};
+use kvd_tests::process::Process;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
@@ -119,13 +120,6 @@ impl Members {
         println!("{what}: reached after {:?}", began.elapsed());
         Ok(())
     }
-
-    fn kvctl(&self, arguments: &[&str]) -> Result<String> {
-        let discovery = ["--discovery-srv", DOMAIN, "--discovery-srv-name", "one"];
-        let output = kvctl(&[&discovery, arguments].concat(), "")?;
-        ensure!(output.status.success(), "{arguments:?}: {output:?}");
-        Ok(String::from_utf8(output.stdout)?)
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,8 +146,9 @@ async fn members_are_found_by_srv_records_and_followed_to_other_addresses() -> R
         return Ok(());
     }
     let mut members = Members::start().await?;
-    assert_eq!(members.kvctl(&["put", "key", "1"])?, "OK\n");
-    let list = members.kvctl(&["member", "list"])?;
+    let kvctl = Kvctl::default().flags(&["--discovery-srv", DOMAIN, "--discovery-srv-name", "one"]);
+    assert_eq!(kvctl.succeed(&["put", "key", "1"])?, "OK\n");
+    let list = kvctl.succeed(&["member", "list"])?;
     for name in NAMES {
         let line = format!("started, {name}, http://{name}.{DOMAIN}:2380");
         ensure!(list.contains(&line), "{list}");
@@ -181,6 +176,6 @@ async fn members_are_found_by_srv_records_and_followed_to_other_addresses() -> R
     members.lose(leader).await?;
     members.leader().await?;
     members.reached(leader, "the leader").await?;
-    assert_eq!(members.kvctl(&["get", "key", "--print-value-only"])?, "1\n");
+    assert_eq!(kvctl.succeed(&["get", "key", "--print-value-only"])?, "1\n");
     Ok(())
 }

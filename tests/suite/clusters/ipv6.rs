@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use kvd_tests::hosts::{isolated, replace};
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::READY;
-use kvd_tests::process::{Process, kvctl, kvd};
+use kvd_tests::process::{Process, kvd};
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, shim};
 
@@ -57,12 +58,11 @@ async fn autopilot_probes_and_following_work_with_ipv6_alone() -> Result<()> {
     let follow = "--follow=http://[::1]:12379,six.test:22379";
     let _copy = start(folder.path(), 4, &[follow])?;
     wait::until("a write through the copy", DEADLINE, || async {
-        let put = kvctl(&["--endpoints=[::1]:42379", "put", "a", "b"], "")?;
-        ensure!(put.status.success(), "{put:?}");
+        Kvctl::default().succeed(&["--endpoints=[::1]:42379", "put", "a", "b"])?;
         for address in ["[::1]:32381", "127.0.0.1:32381"] {
             ensure!(http::get(address, "/readyz")?.status == 200, "{address}");
         }
-        let get = kvctl(&["--endpoints=six.test:32379", "get", "a"], "")?;
+        let get = Kvctl::default().output(&["--endpoints=six.test:32379", "get", "a"])?;
         ensure!(get.stdout == b"a\nb\n", "{get:?}");
         Ok(())
     })

@@ -10,6 +10,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
 use kvd_tests::relay::Network;
@@ -433,8 +434,7 @@ async fn force_new_cluster_acts_once_until_a_start_without_it() -> Result<()> {
         let warns = member.log().contains("--force-new-cluster is ignored");
         ensure!(warns == (flag == "true" && members == 2));
         if adds {
-            let added = member.kvctl(&[&add[..], &[&absent.peer_url()]].concat())?;
-            ensure!(added.status.success(), "{added:?}");
+            Kvctl::of(member).succeed(&[&add[..], &[&absent.peer_url()]].concat())?;
         }
     }
     Ok(())

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdpb::Quota;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
@@ -276,8 +277,7 @@ async fn a_file_system_without_a_size_is_not_full() -> Result<()> {
     cluster.restart(2).await?;
     cluster.equal_hashes(DEADLINE).await?;
     for command in [&["compaction", "--physical", "30"][..], &["defrag"]] {
-        let output = cluster.members[2].kvctl(command)?;
-        ensure!(output.status.success(), "{output:?}");
+        Kvctl::of(&cluster.members[2]).succeed(command)?;
     }
     Ok(())
 }

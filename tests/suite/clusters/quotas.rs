@@ -8,6 +8,7 @@ use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use kvd_client::{Client, Code, DeleteOptions, Op, PutOptions, QuotaUsage, Txn};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs};
@@ -20,34 +21,16 @@ pub(super) fn client(member: &Member) -> Result<Client> {
     Ok(Client::builder([member.client_url()]).request_timeout(DEADLINE).build()?)
 }
 
-fn run(member: &Member, line: &str) -> Result<std::process::Output> {
-    let words = ["--command-timeout=60s"].into_iter().chain(line.split(' '));
-    member.kvctl(&words.collect::<Vec<_>>())
-}
-
-/// Runs a command that must succeed. Returns its output.
-pub(super) fn kvctl(member: &Member, line: &str) -> Result<String> {
-    let output = run(member, line)?;
-    ensure!(output.status.success(), "{line}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
-/// Runs a command that must fail. Returns its error.
-pub(super) fn fails(member: &Member, line: &str) -> Result<String> {
-    let output = run(member, line)?;
-    ensure!(!output.status.success(), "{line}: {output:?}");
-    Ok(String::from_utf8(output.stderr)?)
-}
-
 /// Turns authentication on. Returns clients of root, and of a user who may use `prefix`.
 pub(super) fn enable_users(member: &Member, user: &str, prefix: &str) -> Result<(Client, Client)> {
     for name in ["root", user] {
-        kvctl(member, &format!("user add {name}:pw"))?;
-        kvctl(member, &format!("role add {name}"))?;
-        kvctl(member, &format!("user grant-role {name} {name}"))?;
+        Kvctl::patient(member).succeed(&format!("user add {name}:pw"))?;
+        Kvctl::patient(member).succeed(&format!("role add {name}"))?;
+        Kvctl::patient(member).succeed(&format!("user grant-role {name} {name}"))?;
     }
-    kvctl(member, &format!("role grant-permission {user} --prefix readwrite {prefix}"))?;
-    kvctl(member, "auth enable")?;
+    Kvctl::patient(member)
+        .succeed(&format!("role grant-permission {user} --prefix readwrite {prefix}"))?;
+    Kvctl::patient(member).succeed("auth enable")?;
     let login = |name| {
         Client::builder([member.client_url()]).request_timeout(DEADLINE).user(name, "pw").build()
     };
@@ -78,7 +61,7 @@ async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
     let client = client(member)?;
     let txn = |ops: Vec<Op>| client.txn(Txn::new().and_then(ops));
     client.run(put("a/1", 600)).await?;
-    let usage = kvctl(member, "quota set a/ --bytes=1kB --keys=3")?;
+    let usage = Kvctl::patient(member).succeed("quota set a/ --bytes=1kB --keys=3")?;
     ensure!(usage.starts_with("a/  600 B of 1.0 kB, 1 of 3 keys, "), "{usage}");
     client.run(put("a/2", 400)).await?;
     ensure!(refusal(client.run(put("a/3", 3)).await)? == r#""a/" has 1.0 kB of 1.0 kB"#);
@@ -94,31 +77,41 @@ async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
     txn(vec![put("a/1", 3), put("a/b/1", 10)]).await?;
     ensure!(refusal(client.run(put("a/5", 3)).await)? == r#""a/" has 3 of 3 keys"#);
 
-    let doctor = String::from_utf8(run(member, "doctor")?.stdout)?;
+    let doctor = String::from_utf8(Kvctl::patient(member).output("doctor")?.stdout)?;
     ensure!(doctor.contains("the quota of a/ has 3 of 3 keys"), "{doctor}");
     let raise = "quota set --bytes=1000 --keys=6 --history-bytes=1000000 -- a/";
-    ensure!(doctor.contains(raise) && kvctl(member, raise)?.contains("3 of 6 keys"), "{doctor}");
-    kvctl(member, "quota set a/ --bytes=1kB --keys=3")?;
+    ensure!(
+        doctor.contains(raise) && Kvctl::patient(member).succeed(raise)?.contains("3 of 6 keys"),
+        "{doctor}"
+    );
+    Kvctl::patient(member).succeed("quota set a/ --bytes=1kB --keys=3")?;
 
     // The end of a lease frees its keys.
     let lease = client.lease_grant(600, 0).await?.id;
     client.put("a/3", "", PutOptions::new().lease(lease)).await?;
     client.lease_revoke(lease).await?;
-    kvctl(member, "quota set a/b/ --keys=1")?;
+    Kvctl::patient(member).succeed("quota set a/b/ --keys=1")?;
     ensure!(refusal(client.run(put("a/b/2", 5)).await)? == r#""a/b/" has 1 of 1 keys"#);
-    kvctl(member, "quota set a/b/ --keys=1 --warn-only")?;
+    Kvctl::patient(member).succeed("quota set a/b/ --keys=1 --warn-only")?;
     client.run(put("a/b/2", 5)).await?;
     ensure!(member.metric("kvd_quota_warnings_total")? == 1.0);
     ensure!(member.metric("kvd_quota_max_usage_percent")? == 200.0);
     ensure!(client.alarm_list().await?.alarms.is_empty());
-    ensure!(kvctl(member, "tree a/")?.contains("2 keys  quota: 2 of 1 keys (warn only)"));
+    ensure!(
+        Kvctl::patient(member)
+            .succeed("tree a/")?
+            .contains("2 keys  quota: 2 of 1 keys (warn only)")
+    );
     let page = http::get(&member.client_address(), "/v1/quotas")?.json()?;
     ensure!(page["quotas"][0]["bytes"]["used"] == 18, "{page}");
 
     let (root, tenant) = enable_users(member, "tenant", "a/b/")?;
     let hidden = refusal(tenant.run(put("a/b/3", 5)).await)?;
     ensure!(hidden == "a quota is full on a prefix that this user may not read");
-    ensure!(kvctl(member, "--user=tenant:pw quota list")? == "a/b/  2 of 1 keys (warn only)\n");
+    ensure!(
+        Kvctl::patient(member).succeed("--user=tenant:pw quota list")?
+            == "a/b/  2 of 1 keys (warn only)\n"
+    );
     ensure!(tenant.quota_delete("a/b/").await.is_err_and(|it| it.is_permission_denied()));
     ensure!(root.quota_delete("a/").await? && !root.quota_delete("a/").await?);
     tenant.run(put("a/b/3", 5000)).await?;
@@ -134,7 +127,7 @@ async fn full_history_stops_a_flood_but_not_a_leader_until_a_compaction() -> Res
     client.run(put("a/leader", 400)).await?;
     client.txn(flood()).await?;
     // The history from before the quota counts.
-    kvctl(member, "quota set a/ --bytes=1MB --history-bytes=30kB")?;
+    Kvctl::patient(member).succeed("quota set a/ --bytes=1MB --history-bytes=30kB")?;
     let reason = refusal(client.run(put("a/0", 5000)).await)?;
     ensure!(reason.contains(" of 30 kB of history; run `kvctl compaction now`"));
     refusal(client.run(put("a/new", 10)).await)?;
@@ -148,7 +141,7 @@ async fn full_history_stops_a_flood_but_not_a_leader_until_a_compaction() -> Res
         client.run(put("a/leader", 400)).await?;
     }
     client.run(delete("a/7")).await?;
-    kvctl(member, "compaction now")?;
+    Kvctl::patient(member).succeed("compaction now")?;
     ensure!(client.quota_list(false).await?[0].history_bytes == 0);
     client.run(put("a/new", 5000)).await?;
     Ok(())
@@ -209,7 +202,7 @@ async fn equal_usage(cluster: &Cluster) -> Result<Vec<QuotaUsage>> {
 
 /// Runs a command until it succeeds, because a leader may be elected.
 async fn eventually(member: &Member, line: &str) -> Result<String> {
-    wait::until(line, DEADLINE, || async { kvctl(member, line) }).await
+    wait::until(line, DEADLINE, || async { Kvctl::patient(member).succeed(line) }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,7 +243,7 @@ async fn restored(mut restore: Command, program: Option<&std::path::Path>) -> Re
     let file = source.folder().join("snapshot.db");
     let save = format!("snapshot save {}", file.display());
     for line in ["put a/1 x", "quota set a/ --keys=1", "limit set --user=b --requests=0", &save] {
-        kvctl(&source.members[0], line)?;
+        Kvctl::patient(&source.members[0]).succeed(line)?;
     }
     let mut cluster = Cluster::prepare(1, &[])?;
     let member = &cluster.members[0];
@@ -261,7 +254,7 @@ async fn restored(mut restore: Command, program: Option<&std::path::Path>) -> Re
     ensure!(output.status.success(), "{output:?}");
     cluster.members[0].set_program(program);
     cluster.start_all().await?;
-    ensure!(kvctl(&cluster.members[0], "get a/1")? == "a/1\nx\n");
+    ensure!(Kvctl::patient(&cluster.members[0]).succeed("get a/1")? == "a/1\nx\n");
     Ok(cluster)
 }
 
@@ -269,8 +262,8 @@ async fn restored(mut restore: Command, program: Option<&std::path::Path>) -> Re
 async fn a_snapshot_keeps_the_limits() -> Result<()> {
     let cluster = restored(Command::new(binary("kvutl")?), None).await?;
     let member = &cluster.members[0];
-    ensure!(fails(member, "put a/2 x")?.contains("has 1 of 1 keys"));
-    ensure!(kvctl(member, "limit list")?.starts_with("user b: 0 requests"));
+    ensure!(Kvctl::patient(member).fail("put a/2 x")?.contains("has 1 of 1 keys"));
+    ensure!(Kvctl::patient(member).succeed("limit list")?.starts_with("user b: 0 requests"));
     ensure!(member.metric("kvd_protocol_level")? >= 3.0);
     Ok(())
 }
@@ -282,7 +275,7 @@ async fn etcd_restores_a_snapshot_with_limits() -> Result<()> {
     let beside = ["etcdutl", "etcdctl"].map(|name| etcd.with_file_name(name));
     let tool = beside.iter().find(|it| it.exists()).context("etcdutl or etcdctl")?;
     let mut cluster = restored(Command::new(tool), Some(&etcd)).await?;
-    kvctl(&cluster.members[0], "put a/2 x")?;
+    Kvctl::patient(&cluster.members[0]).succeed("put a/2 x")?;
     // The put is only in etcd's log, and the quota that etcd has ignored must not refuse it there.
     cluster.members[0].kill()?;
     let mut migrate = Command::new(binary("kvutl")?);
@@ -297,7 +290,7 @@ async fn a_limit_of_history_warns_unless_the_member_compacts_by_time() -> Result
     for (mode, must_warn) in [("revision", true), ("periodic", false)] {
         let mode = format!("--auto-compaction-mode={mode}");
         let cluster = Cluster::start(1, &[&mode, "--auto-compaction-retention=1"]).await?;
-        let output = run(&cluster.members[0], "quota set a/ --bytes=1MB")?;
+        let output = Kvctl::patient(&cluster.members[0]).output("quota set a/ --bytes=1MB")?;
         let warns = String::from_utf8_lossy(&output.stderr).contains("does not compact by time");
         ensure!(output.status.success() && warns == must_warn, "{output:?}");
     }
@@ -329,22 +322,23 @@ async fn fill_with_leases_and_revoke(engine: &str) -> Result<()> {
         let requests = ids.iter().map(|id| LeaseRevokeRequest { id: *id });
         try_join_all(requests.map(async |it| leases.clone().lease_revoke(it).await)).await?;
     }
-    wait::until("a put", DEADLINE, || async { kvctl(member, "put a 1").map(drop) }).await
+    wait::until("a put", DEADLINE, || async { Kvctl::patient(member).succeed("put a 1").map(drop) })
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_without_a_role_gets_no_more_leases_than_its_limit() -> Result<()> {
     let cluster = Cluster::start(1, &["--max-leases-per-user=1", "--bcrypt-cost=4"]).await?;
     let member = &cluster.members[0];
-    kvctl(member, "user add idle:pw")?;
+    Kvctl::patient(member).succeed("user add idle:pw")?;
     enable_users(member, "a", "/a/")?;
-    let granted = kvctl(member, "--user=idle:pw lease grant 9000")?;
-    let refusal = fails(member, "--user=idle:pw lease grant 9000")?;
+    let granted = Kvctl::patient(member).succeed("--user=idle:pw lease grant 9000")?;
+    let refusal = Kvctl::patient(member).fail("--user=idle:pw lease grant 9000")?;
     ensure!(refusal.contains("--max-leases-per-user"), "{refusal}");
     let id = granted.split(' ').nth(1).context("an ID")?;
-    kvctl(member, &format!("--user=root:pw lease revoke {id}"))?;
+    Kvctl::patient(member).succeed(&format!("--user=root:pw lease revoke {id}"))?;
     for user in ["idle", "a", "root", "root"] {
-        kvctl(member, &format!("--user={user}:pw lease grant 9000"))?;
+        Kvctl::patient(member).succeed(&format!("--user={user}:pw lease grant 9000"))?;
     }
     Ok(())
 }

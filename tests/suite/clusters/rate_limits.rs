@@ -7,12 +7,13 @@ use futures_util::future::join_all;
 use kvd_api::pb::etcdserverpb::SnapshotRequest;
 use kvd_client::{Client, Code, WatchOptions};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs, requests};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::quotas::{client, enable_users, fails, kvctl};
+use super::quotas::{client, enable_users};
 
 const TOO_MANY: &str = "etcdserver: too many requests";
 
@@ -29,11 +30,14 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     let cluster = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
     let member = &cluster.members[0];
     let (root, batch) = enable_users(member, "batch", "a/")?;
-    let limit = |line: &str| kvctl(member, &format!("--user=root:pw limit {line}"));
+    let limit =
+        |line: &str| Kvctl::patient(member).succeed(&format!("--user=root:pw limit {line}"));
     let mut watch = batch.watch("a/", WatchOptions::new().prefix()).await?;
     let lease = batch.lease_grant(600, 0).await?.id;
     ensure!(
-        fails(member, "--user=batch:pw limit delete --user=batch")?.contains("permission denied")
+        Kvctl::patient(member)
+            .fail("--user=batch:pw limit delete --user=batch")?
+            .contains("permission denied")
     );
 
     // A second of requests passes at once. The others cannot be faster than the rate.
@@ -58,12 +62,12 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     is_refused(batch.lease_keep_alive_once(lease).await)?;
     wait::closely_until("the refused user in `top`", DEADLINE, || async {
         is_refused(batch.value("a/1").await)?;
-        let text = kvctl(member, "--user=root:pw top --once --interval=100ms")?;
+        let text = Kvctl::patient(member).succeed("--user=root:pw top --once --interval=100ms")?;
         ensure!(text.contains("batch"), "{text}");
         Ok(())
     })
     .await?;
-    ensure!(fails(member, "--user=batch:wrong get a/1")?.contains(TOO_MANY));
+    ensure!(Kvctl::patient(member).fail("--user=batch:wrong get a/1")?.contains(TOO_MANY));
     let waiting = batch.clone();
     let later = tokio::spawn(async move { waiting.watch("a/2", WatchOptions::new()).await });
     root.set("a/1", "").await?;
@@ -96,7 +100,8 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
 async fn a_streamed_range_and_a_snapshot_keep_to_the_rate_of_bytes() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let limit = |line: &str| kvctl(member, &format!("limit {line} --address=127.0.0.1"));
+    let limit =
+        |line: &str| Kvctl::patient(member).succeed(&format!("limit {line} --address=127.0.0.1"));
     let mut kv = member.kv().await?;
     // The first chunk has 10 keys.
     for key in 'a'..='k' {
@@ -130,7 +135,7 @@ async fn reads_of_the_v2_api_gain_nothing_by_running_at_once() -> Result<()> {
     let address = member.client_address();
     let value = format!("value={}", "x".repeat(1_000_000));
     ensure!(http::form(&address, "PUT", "/v2/keys/a", &value)?.status == 201);
-    kvctl(member, "limit set --address=127.0.0.1 --bytes=1000")?;
+    Kvctl::patient(member).succeed("limit set --address=127.0.0.1 --bytes=1000")?;
     let read = || {
         let address = address.clone();
         spawn_blocking(move || http::get(&address, "/v2/keys/a?quorum=true"))
@@ -156,7 +161,7 @@ async fn folders_levels_and_views_keep_to_the_rate_of_bytes() -> Result<()> {
         ("GET", "/v1/kv/app/?prefix&separator=/", ""),
         ("POST", "/v1/view", &long[..200_000]),
     ] {
-        kvctl(member, "limit set --address=127.0.0.1 --bytes=1000")?;
+        Kvctl::patient(member).succeed("limit set --address=127.0.0.1 --bytes=1000")?;
         let send = || {
             let address = address.clone();
             let body = body.to_owned();
@@ -168,7 +173,7 @@ async fn folders_levels_and_views_keep_to_the_rate_of_bytes() -> Result<()> {
         }
         statuses.sort_unstable();
         assert_eq!(statuses, [200, 429, 429, 429, 429], "{path}");
-        kvctl(member, "limit delete --address=127.0.0.1")?;
+        Kvctl::patient(member).succeed("limit delete --address=127.0.0.1")?;
     }
     Ok(())
 }
@@ -185,10 +190,10 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
         ("set --user=a --bytes=5XB", "give a size"),
         ("delete --user=a", "user a has no rate limit"),
     ] {
-        let text = fails(member, &format!("limit {line}"))?;
+        let text = Kvctl::patient(member).fail(&format!("limit {line}"))?;
         ensure!(text.contains(error), "{line}: {text}");
     }
-    kvctl(member, "limit set --address=127.0.0.1 --requests=0")?;
+    Kvctl::patient(member).succeed("limit set --address=127.0.0.1 --requests=0")?;
     cluster.members[0].kill()?;
     cluster.spawn(0)?;
     let member = &cluster.members[0];
@@ -205,7 +210,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     ] {
         ensure!(reply.status == 429 && reply.body.contains(TOO_MANY), "{}", reply.body);
     }
-    kvctl(member, "limit delete --address=127.0.0.1")?;
+    Kvctl::patient(member).succeed("limit delete --address=127.0.0.1")?;
     Ok(client(member)?.set("a", "1").await?)
 }
 
@@ -217,9 +222,9 @@ async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
     cluster.start_all().await?;
     let new = &cluster.members[0];
     let old = &cluster.members[2];
-    ensure!(fails(old, "limit list")?.contains("needs a newer kvd"));
+    ensure!(Kvctl::patient(old).fail("limit list")?.contains("needs a newer kvd"));
     wait::until("the name of the old member", DEADLINE, || async {
-        let refusal = fails(new, "quota set a/ --keys=0")?;
+        let refusal = Kvctl::patient(new).fail("quota set a/ --keys=0")?;
         ensure!(refusal.contains("member \"m2\" supports level"), "{refusal}");
         Ok(())
     })
@@ -242,5 +247,5 @@ async fn a_new_cluster_takes_its_first_limit_while_a_member_is_down() -> Result<
     })
     .await?;
     cluster.members[(leader + 1) % 3].kill()?;
-    kvctl(&cluster.members[leader], "limit set --user=a --requests=0").map(drop)
+    Kvctl::patient(&cluster.members[leader]).succeed("limit set --user=a --requests=0").map(drop)
 }

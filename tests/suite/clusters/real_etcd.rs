@@ -17,6 +17,7 @@ use kvd_client::{
     Client, Compare, DeleteOptions, GetOptions, KeyValue, Op, PermissionType, PutOptions, Span, Txn,
 };
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{binary, copy_dir};
 use kvd_tests::ports::Port;
 use kvd_tests::printed;
@@ -240,9 +241,8 @@ fn succeed(output: std::io::Result<Output>) -> Result<String> {
 
 /// Saves a snapshot of `server` by `kvctl`.
 fn save(server: &Server, file: &Path) -> Result<()> {
-    let mut command = Command::new(binary("kvctl")?);
-    command.args(["--endpoints", &server.url(), "--user", "root:secret"]);
-    succeed(command.args(["snapshot", "save"]).arg(file).output()).map(drop)
+    let kvctl = Kvctl::at(&server.url()).flags(&["--user", "root:secret"]);
+    kvctl.succeed(&["snapshot", "save", &file.display().to_string()]).map(drop)
 }
 
 /// Restores `file` into `data` by `command`, which is `etcdutl` or `kvutl`.

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::SHORT_DEADLINE;
 
@@ -28,9 +29,8 @@ fn archives() -> Result<Vec<PathBuf>> {
 /// Returns what the member answers to the question that a line of facts begins with.
 fn answer(member: &Member, question: &str) -> Result<String> {
     let ctl = |arguments: &[&str]| -> Result<String> {
-        let output = member.kvctl(arguments)?;
-        let text = [output.stdout, output.stderr].concat();
-        Ok(String::from_utf8(text)?.trim_end().to_owned())
+        let (_, text) = Kvctl::of(member).code_and_text(arguments)?;
+        Ok(text.trim_end().to_owned())
     };
     let root = |arguments: &[&str]| ctl(&[&["--user", "root:secret"], arguments].concat());
     Ok(match question {

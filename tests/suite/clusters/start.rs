@@ -10,23 +10,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::READY;
 use kvd_tests::ports::Port;
-use kvd_tests::process::{Process, kvctl, kvd};
+use kvd_tests::process::{Process, kvd};
 use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{http, wait};
 use rustix::process::Signal;
 
 const STOP: Duration = Duration::from_secs(5);
-
-/// Runs `kvctl`, which must succeed, and returns its standard output.
-fn ctl(endpoints: &str, arguments: &[&str]) -> Result<String> {
-    let mut all = vec!["--endpoints", endpoints];
-    all.extend(arguments);
-    let output = kvctl(&all, "")?;
-    ensure!(output.status.success(), "{arguments:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
 
 /// Ends a member with SIGTERM. It must exit with 0 within five seconds.
 async fn stop(mut member: Process) -> Result<()> {
@@ -170,16 +162,19 @@ async fn the_command_line_of_the_stateful_set_brings_a_cluster_up_and_back() -> 
         member.wait_log(READY, SHORT_DEADLINE).await?;
     }
     let endpoint = |index: usize| format!("localhost:{}", ports[index].0.number());
-    assert_eq!(ctl(&endpoint(0), &["put", "message", "Hello world"])?, "OK\n");
+    assert_eq!(Kvctl::at(&endpoint(0)).succeed(&["put", "message", "Hello world"])?, "OK\n");
     for index in 0..3 {
-        let output = ctl(&endpoint(index), &["get", "message"])?;
+        let output = Kvctl::at(&endpoint(index)).succeed(&["get", "message"])?;
         assert_eq!(output, "message\nHello world\n");
     }
     let last = members.pop().context("three members")?;
     stop(last).await?;
     let mut last = start(2, 2)?;
     last.wait_log(READY, SHORT_DEADLINE).await?;
-    assert_eq!(ctl(&endpoint(2), &["get", "message", "--print-value-only"])?, "Hello world\n");
+    assert_eq!(
+        Kvctl::at(&endpoint(2)).succeed(&["get", "message", "--print-value-only"])?,
+        "Hello world\n"
+    );
     Ok(())
 }
 
@@ -220,10 +215,13 @@ async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restar
         let first = format!("127.0.0.1:{}", first.number());
         let second = format!("127.0.0.1:{}", second.number());
         if round == 1 {
-            assert_eq!(ctl(&first, &["put", "a", "b"])?, "OK\n");
+            assert_eq!(Kvctl::at(&first).succeed(&["put", "a", "b"])?, "OK\n");
         }
-        assert_eq!(ctl(&second, &["get", "a"])?, "a\nb\n");
-        ensure!(ctl(&first, &["member", "list"])?.contains(", m0, "), "the last name counts");
+        assert_eq!(Kvctl::at(&second).succeed(&["get", "a"])?, "a\nb\n");
+        ensure!(
+            Kvctl::at(&first).succeed(&["member", "list"])?.contains(", m0, "),
+            "the last name counts"
+        );
 
         let request = "GET /version HTTP/1.1\r\nHost: kvd\r\nConnection: close\r\n\r\n";
         let answer = ask_unix(&socket, request)?;
@@ -264,7 +262,10 @@ async fn a_config_file_stands_alone() -> Result<()> {
     let mut member = Process::start(command, folder.path(), "log")?;
     member.wait_log(READY, SHORT_DEADLINE).await?;
     let endpoint = format!("127.0.0.1:{}", client.number());
-    ensure!(ctl(&endpoint, &["member", "list"])?.contains(", filed, "), "the file's name counts");
+    ensure!(
+        Kvctl::at(&endpoint).succeed(&["member", "list"])?.contains(", filed, "),
+        "the file's name counts"
+    );
     let metrics = http::get(&endpoint, "/metrics")?.body;
     ensure!(
         metrics.contains("etcd_server_quota_backend_bytes 1.23456789e+08")
@@ -290,7 +291,10 @@ async fn our_variables_win_over_etcds_and_both_over_defaults() -> Result<()> {
     let mut member = Process::start(command, folder.path(), "log")?;
     member.wait_log(READY, SHORT_DEADLINE).await?;
     let endpoint = format!("127.0.0.1:{}", client.number());
-    ensure!(ctl(&endpoint, &["member", "list"])?.contains(", ours, "), "KVD_NAME wins");
+    ensure!(
+        Kvctl::at(&endpoint).succeed(&["member", "list"])?.contains(", ours, "),
+        "KVD_NAME wins"
+    );
     ensure!(folder.path().join("by-etcds-variable/member").is_dir(), "ETCD_DATA_DIR counts");
     stop(member).await
 }
@@ -353,8 +357,8 @@ async fn ctrl_c_stops_the_local_cluster_cleanly() -> Result<()> {
         let mut cluster = local.start(&format!("log.{round}"))?;
         let endpoint = format!("127.0.0.1:{}", local.clients[round].number());
         local.wait_ready(round).await?;
-        assert_eq!(ctl(&endpoint, &["put", "k", "v"])?, "OK\n");
-        assert_eq!(ctl(&endpoint, &["member", "list"])?.lines().count(), 3);
+        assert_eq!(Kvctl::at(&endpoint).succeed(&["put", "k", "v"])?, "OK\n");
+        assert_eq!(Kvctl::at(&endpoint).succeed(&["member", "list"])?.lines().count(), 3);
         cluster.signal(Signal::INT)?;
         let status = cluster.wait_exit(Duration::from_secs(15)).await?;
         let log = cluster.log();
@@ -400,7 +404,7 @@ async fn a_local_cluster_beside_a_running_member_stops_all_and_starts_later() ->
         Ok(())
     })
     .await?;
-    assert_eq!(ctl(&endpoint, &["member", "list"])?.lines().count(), 3);
+    assert_eq!(Kvctl::at(&endpoint).succeed(&["member", "list"])?.lines().count(), 3);
     cluster.signal(Signal::TERM)?;
     let status = cluster.wait_exit(SHORT_DEADLINE).await?;
     assert_eq!(status.code(), Some(0), "{}", cluster.log());

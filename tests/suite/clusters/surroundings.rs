@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::hosts::{Names, Record, isolated, replace};
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::READY;
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvd};
@@ -29,8 +30,7 @@ async fn a_member_without_a_quorum_answers_probes_then_what_needs_no_leader() ->
     cluster.start_all().await?;
     // A restarted member does not know whether a quorum has the last write. So there are two.
     for key in ["a", "last"] {
-        let put = cluster.members[0].kvctl(&["put", key, "b"])?;
-        ensure!(put.status.success(), "{put:?}");
+        Kvctl::of(&cluster.members[0]).succeed(&["put", key, "b"])?;
     }
     cluster.equal_hashes(SHORT_DEADLINE).await?;
     for member in &mut cluster.members {
@@ -275,8 +275,7 @@ async fn members_whose_log_is_not_mounted_lose_nothing_and_come_back() -> Result
         let unmounted = cluster.folder().join("unmounted");
         cluster.members[0].add_arguments(&["--wal-dir", &wal.display().to_string()]);
         cluster.start_all().await?;
-        let put = cluster.members[0].kvctl(&["put", "a", "b"])?;
-        ensure!(put.status.success(), "{put:?}");
+        Kvctl::of(&cluster.members[0]).succeed(&["put", "a", "b"])?;
         cluster.members[0].kill()?;
         // The mount point stays, empty.
         fs::rename(&wal, &unmounted)?;

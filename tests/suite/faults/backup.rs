@@ -76,13 +76,6 @@ fn restore_member(
     restore(url, &[&flags, point].concat(), &member.data_dir(), variables)
 }
 
-/// Runs kvctl, which must succeed. Returns what it printed.
-fn kvctl(member: &Member, arguments: &[&str]) -> Result<String> {
-    let output = member.kvctl(arguments)?;
-    ensure!(output.status.success(), "{output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 /// Runs a restore that must fail. Returns the error.
 fn refused(url: &str, point: &[&str], dir: &Path, variables: &[(&str, String)]) -> Result<String> {
     let dir = dir.display().to_string();

@@ -11,6 +11,7 @@ use kvd_api::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, MoveLeaderRequest, PutRequest,
 };
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait;
@@ -95,8 +96,7 @@ async fn make_room(cluster: &Cluster) -> Result<()> {
     maintenance.defragment(DefragmentRequest {}).await?;
     // The log frees its space in the background.
     wait::until("writes go on", SOON, || async {
-        let disarmed = cluster.members[0].kvctl(&["alarm", "disarm"])?;
-        ensure!(disarmed.status.success(), "{disarmed:?}");
+        Kvctl::of(&cluster.members[0]).succeed(&["alarm", "disarm"])?;
         Ok(put(cluster, 0, 500).await?)
     })
     .await

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary, copy_dir};
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs};
@@ -14,8 +15,7 @@ const VALUE: &str = "acknowledged";
 
 async fn put(member: &Member, key: &str, value: &str) -> Result<()> {
     wait::until("a put succeeds", DEADLINE, || async {
-        let put = member.kvctl(&["put", key, value])?;
-        ensure!(put.status.success(), "{put:?}");
+        Kvctl::of(member).succeed(&["put", key, value])?;
         Ok(())
     })
     .await

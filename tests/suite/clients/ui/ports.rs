@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::ports::Port;
 use kvd_tests::wait::{self, DEADLINE};
 use serde_json::json;
@@ -95,8 +96,7 @@ async fn the_page_can_be_switched_off_and_members_are_told_to_those_who_may_know
 
     for line in ["user add root:pw", "user grant-role root root", "auth enable"] {
         let arguments: Vec<&str> = line.split(' ').collect();
-        let output = member.kvctl(&arguments)?;
-        ensure!(output.status.success(), "{line}: {output:?}");
+        Kvctl::of(member).succeed(&arguments)?;
     }
     let reply = http::get(&client, "/v1/members")?;
     assert_eq!(reply.status, 400, "{reply:?}");

@@ -1,7 +1,8 @@
 //! The quotas on the view of the cluster.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 
 use super::{look, no_complaints, put, turn};
 
@@ -13,8 +14,14 @@ async fn a_quota_shows_its_usage_and_its_prefix_as_text() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     put(&member.client_address(), "<b>/1", "x")?;
-    let set = member.kvctl(&["quota", "set", "<b>/", "--keys=1", "--bytes=1MiB", "--warn-only"])?;
-    ensure!(set.status.success(), "{set:?}");
+    Kvctl::of(member).succeed(&[
+        "quota",
+        "set",
+        "<b>/",
+        "--keys=1",
+        "--bytes=1MiB",
+        "--warn-only",
+    ])?;
     browser.open(&format!("{}/ui/#/cluster", member.client_url()))?;
     for text in ["<b>/", "warn only", "6 B of 1.00 MiB", "1 of 1"] {
         browser.until_shown(text).await?;

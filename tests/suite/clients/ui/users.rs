@@ -3,21 +3,12 @@
 use anyhow::{Result, ensure};
 use kvd_tests::browser::{Browser, keys};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::pki::Authority;
-use kvd_tests::process::kvctl as kvctl_with_input;
 use serde_json::json;
 
 use super::{look, no_complaints, turn};
-
-/// Runs `kvctl` against a member with TLS.
-fn kvctl(member: &Member, authority: &str, arguments: &[&str]) -> Result<()> {
-    let mut line = vec!["--cacert", authority];
-    line.extend(arguments);
-    let output = member.kvctl(&line)?;
-    ensure!(output.status.success(), "{arguments:?}: {output:?}");
-    Ok(())
-}
 
 /// Makes two users. Root may do everything. Alice may read keys that begin with `/app/`, and has
 /// one key of her own.
@@ -34,8 +25,7 @@ fn make_users(member: &Member, authority: &str) -> Result<()> {
         "user grant-role alice readers",
         "auth enable",
     ] {
-        let arguments: Vec<&str> = line.split(' ').collect();
-        kvctl(member, authority, &arguments)?;
+        Kvctl::of(member).flags(&["--cacert", authority]).succeed(line)?;
     }
     Ok(())
 }
@@ -126,8 +116,7 @@ async fn the_session_ends(browser: &Browser, member: &Member, ca: &str) -> Resul
     let url = member.client_url();
     let line = ["--endpoints", &url, "--cacert", ca, "--user", "root:rootpw"];
     let change = ["user", "passwd", "alice", "--interactive=false"];
-    let output = kvctl_with_input(&[&line[..], &change].concat(), "changed\n")?;
-    ensure!(output.status.success(), "{output:?}");
+    Kvctl::default().flags(&line).input("changed\n").succeed(&change)?;
     browser.press("r")?;
     browser.until_shown("Your session has ended. Please sign in again.").await?;
     look(browser, "session-ended")?;

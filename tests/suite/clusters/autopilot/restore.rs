@@ -1,6 +1,7 @@
 //! A set that has lost all its disks restores its backup.
 
 use anyhow::{Result, ensure};
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::set::{Set, has, put};
@@ -17,8 +18,7 @@ fn restorers(set: &Set) -> Vec<&str> {
 async fn back_up_and_lose(set: &mut Set, flags: &[&str]) -> Result<()> {
     for command in ["now", "verify"] {
         wait::until("a backup", DEADLINE, || async {
-            let output = set.members[0].kvctl(&["backup", command])?;
-            ensure!(output.status.success(), "{output:?}");
+            Kvctl::of(&set.members[0]).succeed(&["backup", command])?;
             Ok(())
         })
         .await?;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::pki::{Authority, Leaf, Secret};
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
@@ -22,11 +23,7 @@ impl Admin {
     }
 
     fn run(&self, set: &Set, at: usize, words: &[&str]) -> Result<String> {
-        let mut all: Vec<&str> = self.flags.iter().map(String::as_str).collect();
-        all.extend(words);
-        let output = set.members[at].kvctl(&all)?;
-        ensure!(output.status.success(), "{words:?}: {output:?}");
-        Ok(String::from_utf8(output.stdout)?)
+        Kvctl::of(&set.members[at]).flags(&self.flags).succeed(words)
     }
 
     fn status(&self, set: &Set, at: usize) -> Result<Value> {

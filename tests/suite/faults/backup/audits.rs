@@ -5,13 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE};
 use serde_json::Value;
 
 use super::bucket::{Behavior, Bucket};
 use super::outages::put_random;
-use super::{URL, kvctl, kvutl, read, restore, status, wait_fresh, wait_status};
+use super::{URL, kvutl, read, restore, status, wait_fresh, wait_status};
 
 /// Starts one member with a backup in `bucket`.
 pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
@@ -91,7 +92,7 @@ async fn a_full_backup_ahead_of_the_deltas_leaves_no_gap() -> Result<()> {
     for number in 0..5 {
         member.put("a", number.to_string()).await?;
     }
-    kvctl(member, &["backup", "now"])?;
+    Kvctl::of(member).succeed(&["backup", "now"])?;
     let status = wait_status(member, |status| status["is_checked"] == true).await?;
     ensure!(status["gaps"][0].is_null(), "{status}");
     Ok(())
@@ -107,10 +108,10 @@ async fn a_lost_delta_is_a_gap_and_fails_a_verification_once() -> Result<()> {
         wait_fresh(member).await?;
         revisions.push(member.put("a", number.to_string()).await?);
     }
-    kvctl(member, &["backup", "now"])?;
-    kvctl(member, &["user", "add", "alice:secret"])?;
-    kvctl(member, &["lease", "grant", "3600"])?;
-    ensure!(kvctl(member, &["backup", "verify"])?.contains(", equal"));
+    Kvctl::of(member).succeed(&["backup", "now"])?;
+    Kvctl::of(member).succeed(&["user", "add", "alice:secret"])?;
+    Kvctl::of(member).succeed(&["lease", "grant", "3600"])?;
+    ensure!(Kvctl::of(member).succeed(&["backup", "verify"])?.contains(", equal"));
     let lost = format!("-{:016}-{:016}-", revisions[2], revisions[1]);
     bucket.change(|objects| objects.retain(|name, _| !name.contains(&lost)));
     let status = wait_status(member, |status| !status["gaps"][0].is_null()).await?;
@@ -118,7 +119,7 @@ async fn a_lost_delta_is_a_gap_and_fails_a_verification_once() -> Result<()> {
     ensure!(status["ranges"][1]["first_revision"] == revisions[4], "{status}");
     let output = member.kvctl(&["backup", "verify"])?;
     ensure!(!output.status.success() && String::from_utf8(output.stderr)?.contains("missing"));
-    let text = kvctl(member, &["backup", "verify"])?;
+    let text = Kvctl::of(member).succeed(&["backup", "verify"])?;
     ensure!(text.contains(", equal") && text.contains("\ngap "), "{text}");
     Ok(())
 }
@@ -129,7 +130,7 @@ async fn a_restore_falls_back_from_a_damaged_full_backup() -> Result<()> {
     let mut cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].put("a", "1").await?;
-    kvctl(&cluster.members[0], &["backup", "now"])?;
+    Kvctl::of(&cluster.members[0]).succeed(&["backup", "now"])?;
     let revision = cluster.members[0].put("a", "2").await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
@@ -152,7 +153,7 @@ async fn a_cleanup_runs_while_every_upload_fails() -> Result<()> {
     wait_fresh(member).await?;
     let first = bucket.names();
     member.put("a", "1").await?;
-    kvctl(member, &["backup", "now"])?;
+    Kvctl::of(member).succeed(&["backup", "now"])?;
     bucket.set(Behavior::RefusesAbove(0));
     wait::closely_until("a cleanup", DEADLINE, || async {
         ensure!(!bucket.names().contains(&first[0]));
@@ -242,7 +243,7 @@ async fn old_deltas_are_listed_rarely_but_a_lost_new_one_is_found() -> Result<()
     for _ in 0..3 {
         member.put("a", "1").await?;
         wait_fresh(member).await?;
-        kvctl(member, &["backup", "now"])?;
+        Kvctl::of(member).succeed(&["backup", "now"])?;
         long_listings.push(bucket.listings().iter().filter(|objects| **objects >= OLD).count());
     }
     ensure!(long_listings[0] > 0 && long_listings[0] == long_listings[2], "{long_listings:?}");

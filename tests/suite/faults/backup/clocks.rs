@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::shim;
 use kvd_tests::wait::{self, DEADLINE};
@@ -228,7 +229,7 @@ async fn a_quiet_moment_in_the_window_is_found_after_a_cleanup() -> Result<()> {
     let first = bucket.names();
     let revision = member.put("a", "quiet").await?;
     wait_fresh(member).await?;
-    super::kvctl(member, &["backup", "now"])?;
+    Kvctl::of(member).succeed(&["backup", "now"])?;
     let at = format!("--at=@{}", SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 5400);
     // A member stamps one write a second.
     quiet_moment().await?;

@@ -4,12 +4,13 @@ use std::collections::HashSet;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::copy_dir;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{URL, kvctl, read, refused, restore, restore_member, wait_fresh, wait_status};
+use super::{URL, read, refused, restore, restore_member, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Result<()> {
@@ -40,7 +41,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
         let status = wait_status(member, |status| status["branch"].is_string()).await?;
         let said = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
         ensure!(said.contains("a clone of this cluster"), "{said}");
-        ensure!(kvctl(member, &["backup", "status"])?.contains("--branch "));
+        ensure!(Kvctl::of(member).succeed(&["backup", "status"])?.contains("--branch "));
         let branch = status["branch"].as_str().context("an ID")?;
         let dir = dir.join(value);
         restore(URL, &["--branch", branch], &dir, &bucket.variables())?;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
@@ -12,7 +13,7 @@ use kvd_tests::{printed, shim};
 
 use super::destinations::wait_failure;
 use super::outages::{compare, put_random};
-use super::{kvctl, wait_fresh};
+use super::wait_fresh;
 
 /// Prepares a member with the library in `hang.c`. Returns the URL of its backup, too.
 fn prepare(arguments: &[&str]) -> Result<(Cluster, String)> {
@@ -47,7 +48,7 @@ async fn compact(member: &Member) -> Result<Duration> {
     let count = || member.log().matches("finished compaction").count();
     let before = count();
     let start = Instant::now();
-    kvctl(member, &["compaction", &revision])?;
+    Kvctl::of(member).succeed(&["compaction", &revision])?;
     wait::closely_until("the end of the compaction", DEADLINE, || async {
         ensure!(count() > before, "{}", member.log());
         Ok(start.elapsed())
@@ -67,7 +68,7 @@ async fn a_hung_folder_blocks_no_stop_no_start_and_only_one_compaction() -> Resu
     ensure!(cluster.members[0].terminate(DEADLINE).await?.success());
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    kvctl(member, &["compaction", "11"])?;
+    Kvctl::of(member).succeed(&["compaction", "11"])?;
     put_megabytes(member, 11).await?;
     compact(member).await?;
     for _ in 0..3 {
@@ -82,7 +83,7 @@ async fn a_hung_folder_blocks_no_stop_no_start_and_only_one_compaction() -> Resu
 
     fs::remove_file(trigger)?;
     wait_fresh(member).await?;
-    kvctl(member, &["backup", "verify"])?;
+    Kvctl::of(member).succeed(&["backup", "verify"])?;
     compare(&mut cluster, &url, &[]).await
 }
 
@@ -102,7 +103,7 @@ async fn uploads_that_end_after_their_timeout_damage_nothing() -> Result<()> {
     member.put("a", "newest").await?;
     fs::remove_file(trigger)?;
     wait_fresh(member).await?;
-    kvctl(member, &["backup", "verify"])?;
+    Kvctl::of(member).succeed(&["backup", "verify"])?;
     let mut count = printed::shell("ls nfs-mount*/*/full | wc -l")?;
     let chunks: u32 = printed::succeed(count.current_dir(cluster.folder()))?.trim().parse()?;
     ensure!(chunks >= 3, "the late full backup has lost a chunk");

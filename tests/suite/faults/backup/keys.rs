@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
 use kvd_tests::wait::{self, DEADLINE};
@@ -34,7 +35,7 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
     for digits in ["a", "ba", "c"] {
         // A full backup would otherwise have the older revisions, too.
         let revision = cluster.members[0].put("other", "").await?;
-        super::kvctl(&cluster.members[0], &["compaction", &revision.to_string()])?;
+        Kvctl::of(&cluster.members[0]).succeed(&["compaction", &revision.to_string()])?;
         cluster.members[0].terminate(DEADLINE).await?;
         cluster.members[0].add_arguments(&[&file(digits)?]);
         cluster.start_all().await?;

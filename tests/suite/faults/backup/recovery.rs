@@ -4,13 +4,14 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{URL, kvctl, wait_fresh};
+use super::{URL, wait_fresh};
 
 /// Backs up `a`, and loses the cluster. Returns the name of its history.
 async fn lose_cluster(bucket: &Bucket) -> Result<String> {
@@ -22,7 +23,7 @@ async fn lose_cluster(bucket: &Bucket) -> Result<String> {
 }
 
 fn value(cluster: &Cluster, index: usize) -> Result<String> {
-    kvctl(&cluster.members[index], &["get", "a", "--print-value-only"])
+    Kvctl::of(&cluster.members[index]).succeed(&["get", "a", "--print-value-only"])
 }
 
 /// Starts a member that is alone in its `--initial-cluster`.
@@ -142,7 +143,7 @@ async fn three_empty_members_are_restored_by_the_printed_command() -> Result<()>
     }
     cluster.start_all().await?;
     cluster.members[0].put("a", "newer").await?;
-    let first = kvctl(&cluster.members[2], &["get", "a", "--rev=2"])?;
+    let first = Kvctl::of(&cluster.members[2]).succeed(&["get", "a", "--rev=2"])?;
     ensure!(first == "a\nsaved\n" && value(&cluster, 1)? == "newer\n");
     drop(cluster);
     delete_history(&bucket, &advice)?;
@@ -209,7 +210,13 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     start_alone(first)?;
     first.wait_ready(DEADLINE).await?;
     wait_fresh(first).await?;
-    kvctl(first, &["member", "add", second.name(), "--peer-urls", &second.peer_url()])?;
+    Kvctl::of(first).succeed(&[
+        "member",
+        "add",
+        second.name(),
+        "--peer-urls",
+        &second.peer_url(),
+    ])?;
     second.add_arguments(&["--initial-cluster-state=existing"]);
     second.start(&both)?;
     second.wait_ready(DEADLINE).await?;

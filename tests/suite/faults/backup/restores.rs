@@ -5,12 +5,13 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, ensure};
 use kvd_mvcc::Table;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::copy_dir;
 use kvd_tests::wait::DEADLINE;
 
 use super::audits::start;
 use super::bucket::{Behavior, Bucket};
-use super::{URL, kvctl, names, open, read, refused, restore, restore_member, wait_fresh};
+use super::{URL, names, open, read, refused, restore, restore_member, wait_fresh};
 
 /// Returns `--at` for a second in which nothing is written.
 pub async fn quiet_moment() -> Result<String> {
@@ -22,7 +23,7 @@ pub async fn quiet_moment() -> Result<String> {
 
 /// Grants a lease. Returns its ID.
 fn grant(cluster: &Cluster) -> Result<i64> {
-    let said = kvctl(&cluster.members[0], &["lease", "grant", "3600"])?;
+    let said = Kvctl::of(&cluster.members[0]).succeed(&["lease", "grant", "3600"])?;
     Ok(i64::from_str_radix(said.split(' ').nth(1).context("an ID")?, 16)?)
 }
 
@@ -35,7 +36,7 @@ async fn a_moment_before_the_end_of_a_lease_has_its_key() -> Result<()> {
     wait_fresh(member).await?;
     let revision = member.put_with_lease("leader", "me", lease).await?;
     let at = quiet_moment().await?;
-    kvctl(member, &["lease", "revoke", &format!("{lease:x}")])?;
+    Kvctl::of(member).succeed(&["lease", "revoke", &format!("{lease:x}")])?;
     wait_fresh(member).await?;
     let dir = cluster.folder().join("restored");
     restore(URL, &[&at], &dir, &bucket.variables())?;
@@ -51,7 +52,7 @@ async fn a_key_from_before_a_restart_has_its_lease() -> Result<()> {
     bucket.set(Behavior::Fails(403, "AccessDenied"));
     let lease = grant(&cluster)?;
     let revision = cluster.members[0].put_with_lease("lock", "held", lease).await?;
-    kvctl(&cluster.members[0], &["lease", "revoke", &format!("{lease:x}")])?;
+    Kvctl::of(&cluster.members[0]).succeed(&["lease", "revoke", &format!("{lease:x}")])?;
     cluster.members[0].terminate(DEADLINE).await?;
     bucket.set(Behavior::Works);
     cluster.start_all().await?;
@@ -87,7 +88,7 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
         }
         ends.push((revision, value));
         if value == "clone" {
-            kvctl(&cluster.members[0], &["backup", "now"])?;
+            Kvctl::of(&cluster.members[0]).succeed(&["backup", "now"])?;
         }
         cluster.members[0].kill()?;
     }
@@ -135,7 +136,7 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
         member.start(&initial_cluster)?;
     }
     cluster.members[2].wait_ready(DEADLINE).await?;
-    ensure!(kvctl(&cluster.members[2], &["get", "a", "--print-value-only"])? == "2\n");
+    ensure!(Kvctl::of(&cluster.members[2]).succeed(&["get", "a", "--print-value-only"])? == "2\n");
     for member in &cluster.members[3..] {
         member.wait_log("restored from a different state", DEADLINE).await?;
         ensure!(!member.kvctl(&["--command-timeout=1s", "get", "a"])?.status.success());
@@ -149,20 +150,20 @@ async fn a_restore_has_the_quotas_and_rate_limits_of_its_revision() -> Result<()
     let cluster = start(&bucket, &[]).await?;
     let member = &cluster.members[0];
     wait_fresh(member).await?;
-    kvctl(member, &["quota", "set", "a/", "--keys=1"])?;
-    kvctl(member, &["limit", "set", "--user=batch", "--requests=5"])?;
+    Kvctl::of(member).succeed(&["quota", "set", "a/", "--keys=1"])?;
+    Kvctl::of(member).succeed(&["limit", "set", "--user=batch", "--requests=5"])?;
     let revision = member.put("a/1", "x").await?;
     member.put("b", "x").await?;
-    kvctl(member, &["quota", "delete", "a/"])?;
+    Kvctl::of(member).succeed(&["quota", "delete", "a/"])?;
     wait_fresh(member).await?;
-    kvctl(member, &["backup", "verify"])?;
+    Kvctl::of(member).succeed(&["backup", "verify"])?;
     let mut restored = Cluster::prepare(1, &[])?;
     let point = format!("--revision={revision}");
     restore_member(&restored, 0, URL, &[&point], &bucket.variables())?;
     restored.start_all().await?;
     let member = &restored.members[0];
-    ensure!(kvctl(member, &["quota", "list"])? == "a/  1 of 1 keys\n");
-    ensure!(kvctl(member, &["limit", "list"])? == "user batch: 5 requests a second\n");
+    ensure!(Kvctl::of(member).succeed(&["quota", "list"])? == "a/  1 of 1 keys\n");
+    ensure!(Kvctl::of(member).succeed(&["limit", "list"])? == "user batch: 5 requests a second\n");
     ensure!(member.put("a/2", "x").await.is_err());
     Ok(())
 }

@@ -2,9 +2,10 @@
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::printed;
 
-use super::{kvctl, read, restore, wait_fresh, wait_verification};
+use super::{read, restore, wait_fresh, wait_verification};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_writes_no_compacted_record() -> Result<()> {
@@ -16,8 +17,8 @@ async fn a_restore_writes_no_compacted_record() -> Result<()> {
     wait_fresh(member).await?;
     member.put("key", "compacted-value").await?;
     let revision = member.put("key", "current-value").await?;
-    kvctl(member, &["compaction", &revision.to_string()])?;
-    kvctl(member, &["backup", "verify"])?;
+    Kvctl::of(member).succeed(&["compaction", &revision.to_string()])?;
+    Kvctl::of(member).succeed(&["backup", "verify"])?;
     let restored = cluster.folder().join("restored");
     restore(&url, &[], &restored, &[])?;
     let mut search = printed::shell("grep -rq current-value . && ! grep -r compacted-value .")?;
@@ -53,8 +54,8 @@ async fn a_verification_agrees_with_the_store_around_compactions() -> Result<()>
     let steps = "put a 1,put b 1,put a 2,compaction 4,put b 2,del a,compaction 6,backup now,del b,\
                  compaction 7,put a 3";
     for step in steps.split(',') {
-        kvctl(member, &Vec::from_iter(step.split(' ')))?;
-        kvctl(member, &["backup", "verify"])?;
+        Kvctl::of(member).succeed(&Vec::from_iter(step.split(' ')))?;
+        Kvctl::of(member).succeed(&["backup", "verify"])?;
     }
     Ok(())
 }

@@ -2,10 +2,11 @@
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::programs;
 use kvd_tests::wait::DEADLINE;
 
-use super::{kvctl, read, restore, wait_fresh, wait_status};
+use super::{read, restore, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -26,7 +27,8 @@ async fn old_and_new_members_continue_and_verify_one_encrypted_history() -> Resu
     for (turn, (uploader, stopped)) in [(0, 1), (1, 0), (0, 1)].into_iter().enumerate() {
         // The leader's turn comes last.
         let id = cluster.members[2].status().await?.header.context("a header")?.member_id;
-        kvctl(&cluster.members[cluster.leader().await?], &["move-leader", &format!("{id:x}")])?;
+        Kvctl::of(&cluster.members[cluster.leader().await?])
+            .succeed(&["move-leader", &format!("{id:x}")])?;
         cluster.members[stopped].terminate(DEADLINE).await?;
         let member = &cluster.members[uploader];
         let revision = member.put("a", turn.to_string()).await?;

@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_client::Client;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use kvd_tests::{printed, programs};
 use serde_json::json;
 
-use super::{kvctl, open, restore, wait_fresh};
+use super::{open, restore, wait_fresh};
 
 const FINALIZED: &str = "finalized: only releases that support protocol level 6";
 
@@ -102,7 +103,7 @@ async fn restart_with(cluster: &mut Cluster, index: usize, program: Option<&Path
 
 async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
     wait::until(text, DEADLINE, || async {
-        let status = kvctl(&cluster.members[0], &["upgrade", "status"])?;
+        let status = Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "status"])?;
         ensure!(status.contains(text), "{status}");
         Ok(())
     })
@@ -119,7 +120,7 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
     restart_with(&mut cluster, 0, None).await?;
     wait_upgrade_status(&cluster, "supports level 5").await?;
-    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
+    ensure!(Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"]).is_err());
     wait::until("the note on an old member's status", DEADLINE, || async {
         let note = String::from_utf8(cluster.members[1].kvctl(&["upgrade", "status"])?.stderr)?;
         ensure!(note.contains("level 6 has not been finalized"), "{note}");
@@ -130,12 +131,14 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
         for index in 0..3 {
             restart_with(&mut cluster, index, program).await?;
         }
-        kvctl(&cluster.members[0], &["quota", "set", "a/", "--keys=5"])?;
+        Kvctl::of(&cluster.members[0]).succeed(&["quota", "set", "a/", "--keys=5"])?;
         wait_fresh(&cluster.members[0]).await?;
-        kvctl(&cluster.members[0], &["backup", "verify"])?;
+        Kvctl::of(&cluster.members[0]).succeed(&["backup", "verify"])?;
     }
     wait_upgrade_status(&cluster, "or wait 23h").await?;
-    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with(FINALIZED));
+    ensure!(
+        Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"])?.starts_with(FINALIZED)
+    );
     ensure!(restart_with(&mut cluster, 0, Some(&old)).await.is_err());
     ensure!(cluster.members[0].log().contains("uses protocol level 6"));
     Ok(())
@@ -154,7 +157,7 @@ async fn tokens_change_their_form_only_when_the_upgrade_is_finalized() -> Result
     )?;
     let client = Client::builder(cluster.client_urls()).build()?;
     let before = client.authenticate("root", "x").await?.token;
-    kvctl(member, &["--user=root:x", "upgrade", "finalize"])?;
+    Kvctl::of(member).succeed(&["--user=root:x", "upgrade", "finalize"])?;
     let after = client.authenticate("root", "x").await?.token;
     ensure!(before.contains('.') && !after.contains('.'), "{before} {after}");
     for token in [before, after] {
@@ -170,15 +173,17 @@ async fn an_operator_can_finalize_once_all_members_are_upgraded() -> Result<()> 
     let mut cluster = Cluster::start_program(Some(&old), 3, &[]).await?;
     restart_with(&mut cluster, 0, None).await?;
     wait_upgrade_status(&cluster, "supports level 0").await?;
-    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
+    ensure!(Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"]).is_err());
     for index in 1..3 {
         restart_with(&mut cluster, index, None).await?;
     }
     wait_upgrade_status(&cluster, "All members are upgraded").await?;
     // A quota raises the level, but must not finalize the upgrade.
-    kvctl(&cluster.members[0], &["quota", "set", "a/", "--keys=5"])?;
+    Kvctl::of(&cluster.members[0]).succeed(&["quota", "set", "a/", "--keys=5"])?;
     wait_upgrade_status(&cluster, "or wait 23h").await?;
-    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with(FINALIZED));
+    ensure!(
+        Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"])?.starts_with(FINALIZED)
+    );
     Ok(())
 }
 
@@ -233,8 +238,7 @@ async fn serve_under_each_leader(cluster: &Cluster, earlier: &Histories) -> Resu
     for member in &cluster.members {
         let id = member.status().await?.header.unwrap_or_default().member_id;
         let leader = &cluster.members[cluster.leader().await?];
-        let moved = leader.kvctl(&["move-leader", &format!("{id:x}")])?;
-        ensure!(moved.status.success(), "{moved:?}");
+        Kvctl::of(leader).succeed(&["move-leader", &format!("{id:x}")])?;
         running.progress(300).await?;
     }
     let mut histories = running.finish(earlier).await?;

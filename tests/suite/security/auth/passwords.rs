@@ -10,6 +10,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AuthUserChangePasswordRequest, AuthUserDeleteRequest};
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::DEADLINE;
 use serde_json::json;
@@ -134,8 +135,7 @@ async fn an_address_limit_caps_the_guesses_that_are_hashed() -> Result<()> {
     let (cluster, bcrypt) = start_on_one_cpu().await?;
     let member = &cluster.members[0];
     let root = format!("--user=root:{PASSWORD}");
-    let output = member.kvctl(&[&root, "limit", "set", "--address=127.0.0.1", "--requests=1"])?;
-    ensure!(output.status.success(), "{output:?}");
+    Kvctl::of(member).succeed(&[&root, "limit", "set", "--address=127.0.0.1", "--requests=1"])?;
     let before = cpu_time(member)?;
     let guesses: Vec<String> = (0..60).map(|number| format!("guess {number}")).collect();
     join_all(guesses.iter().map(|guess| Route::V1.accepts(member, "alice", guess, DEADLINE))).await;

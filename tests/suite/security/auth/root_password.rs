@@ -3,19 +3,12 @@
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
-use kvd_tests::member::Member;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::session::{CHEAP, PASSWORD, Session};
 
 const VARIABLE: &str = "ETCD_ROOT_PASSWORD";
-
-fn run(member: &Member, line: &str) -> Result<String> {
-    let words: Vec<&str> = line.split(' ').chain(["--command-timeout=60s"]).collect();
-    let output = member.kvctl(&words)?;
-    ensure!(output.status.success(), "{line}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_new_members_serve_no_client_without_a_login() -> Result<()> {
@@ -56,12 +49,12 @@ async fn a_start_continues_after_each_step_and_not_after_auth_disable() -> Resul
         (&["user grant-role root root"], true),
         (&["auth enable", "--user=root:pw auth disable"], false),
     ] {
-        for step in steps {
-            run(&source.members[0], step)?;
+        for &step in steps {
+            Kvctl::patient(&source.members[0]).succeed(step)?;
         }
         let mut cluster = Cluster::prepare(1, &CHEAP)?;
         let file = cluster.folder().join("snapshot").display().to_string();
-        run(&source.members[0], &format!("snapshot save {file}"))?;
+        Kvctl::patient(&source.members[0]).succeed(&format!("snapshot save {file}"))?;
         let restored = std::process::Command::new(kvd_tests::member::binary("kvutl")?)
             .args(["snapshot", "restore", &file, "--name=m0"])
             .args(["--initial-cluster", cluster.initial_cluster()])
@@ -72,7 +65,7 @@ async fn a_start_continues_after_each_step_and_not_after_auth_disable() -> Resul
         ensure!(restored.status.success(), "{restored:?}");
         cluster.members[0].set_variable(VARIABLE, PASSWORD);
         cluster.start_all().await?;
-        let status = run(&cluster.members[0], "auth status")?;
+        let status = Kvctl::patient(&cluster.members[0]).succeed("auth status")?;
         ensure!(status.contains(&format!("Status: {is_closed}")), "{steps:?}: {status}");
     }
     Ok(())
@@ -89,12 +82,12 @@ async fn an_existing_open_cluster_stays_open_and_warns() -> Result<()> {
         }
         cluster.start_all().await?;
         if is_set_at_first {
-            run(&cluster.members[0], "--user=root:pw auth disable")?;
+            Kvctl::patient(&cluster.members[0]).succeed("--user=root:pw auth disable")?;
         }
         cluster.members[0].kill()?;
         cluster.members[0].set_variable(VARIABLE, PASSWORD);
         cluster.restart(0).await?;
-        run(&cluster.members[0], "put a b")?;
+        Kvctl::patient(&cluster.members[0]).succeed("put a b")?;
         let log = cluster.members[0].log();
         ensure!(log.contains("is open") && log.contains("kvctl auth enable"), "{log}");
     }
