@@ -9,7 +9,7 @@ use crate::member::{Member, binary};
 use crate::process;
 
 /// The endpoints, flags and input with which a test runs `kvctl`. The default has none of them.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Kvctl<'a> {
     member: Option<&'a Member>,
     flags: Vec<String>,

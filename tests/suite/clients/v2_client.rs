@@ -1,7 +1,5 @@
 //! Commands of kvctl's API 2 that run until they are stopped, need certificates, or need a user.
 
-use std::process::Output;
-
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
@@ -11,31 +9,23 @@ use kvd_tests::wait;
 use kvd_tests::wait::SHORT_DEADLINE;
 use rustix::process::Signal;
 
-fn stdout(output: Output) -> Result<String> {
-    ensure!(output.status.success(), "{output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 #[tokio::test]
 async fn a_command_runs_for_each_change_until_it_is_interrupted() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let first = Kvctl::at(&member.client_url())
-        .api_2()
-        .succeed(&["-o", "extended", "set", "d/k", "zero"])?;
+    let kvctl = Kvctl::at(&member.client_url()).api_2();
+    let first = kvctl.succeed(&["-o", "extended", "set", "d/k", "zero"])?;
     let index =
         first.lines().find_map(|line| line.strip_prefix("Modified-Index: ")).context("an index")?;
     let script = "echo $ETCD_WATCH_ACTION $ETCD_WATCH_KEY=$ETCD_WATCH_VALUE \
                   $ETCD_WATCH_MODIFIED_INDEX >>events";
-    let url = member.client_url();
-    let mut watch = Kvctl::default().api_2().command(&[])?;
-    watch.args(["--endpoints", &url, "exec-watch", "--recursive"]);
+    let mut watch = kvctl.command("exec-watch --recursive")?;
     watch.args(["--after-index", index, "/d", "--", "sh", "-c", script]);
     let mut watch = Process::start(watch, folder.path(), "watch")?;
-    Kvctl::at(&member.client_url()).api_2().succeed(&["set", "d/k", "one"])?;
-    Kvctl::at(&member.client_url()).api_2().succeed(&["mkdir", "d/below"])?;
-    Kvctl::at(&member.client_url()).api_2().succeed(&["rm", "d/k"])?;
+    kvctl.succeed(&["set", "d/k", "one"])?;
+    kvctl.succeed(&["mkdir", "d/below"])?;
+    kvctl.succeed(&["rm", "d/k"])?;
     // Each command is a process of its own, so they may end in any order.
     let index: u64 = index.parse()?;
     let expected = [format!("delete /d/k= {}", index + 3), format!("set /d/k=one {}", index + 1)];
@@ -73,14 +63,11 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
     let mut cluster = Cluster::prepare_with_tls(1, &server, (true, false))?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    let secure = [&files[..], &["--ca-file", &ca]].concat();
-    let of = |words: &[&str], input: &str| {
-        Kvctl::at(&member.client_url()).api_2().input(input).output(&[&secure[..], words].concat())
-    };
+    let secure = Kvctl::at(&member.client_url()).api_2().flags(&files).flags(&["--ca-file", &ca]);
 
-    assert_eq!(stdout(of(&["set", "k", "v"], "")?)?, "v\n");
-    assert_eq!(stdout(of(&["get", "k"], "")?)?, "v\n");
-    let health = stdout(of(&["cluster-health"], "")?)?;
+    assert_eq!(secure.succeed(&["set", "k", "v"])?, "v\n");
+    assert_eq!(secure.succeed(&["get", "k"])?, "v\n");
+    let health = secure.succeed(&["cluster-health"])?;
     ensure!(health.ends_with("cluster is healthy\n"), "{health}");
     ensure!(health.contains("healthy result from https://"), "{health}");
     for (arguments, code, text) in [
@@ -96,20 +83,15 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
     }
 
     // Only root may use v2's keys while v3's auth is enabled.
-    let v3 = |words: &[&str]| {
-        let tls = ["--cacert", &ca, "--cert", &cert, "--key", &key];
-        let output = member.kvctl(&[&tls[..], words].concat())?;
-        ensure!(output.status.success(), "{words:?}: {output:?}");
-        Ok(())
-    };
-    v3(&["user", "add", "root:secret"])?;
-    v3(&["auth", "enable"])?;
-    let nobody = of(&["get", "k"], "")?;
+    let v3 = Kvctl::of(member).flags(&["--cacert", &ca, "--cert", &cert, "--key", &key]);
+    v3.succeed(&["user", "add", "root:secret"])?;
+    v3.succeed(&["auth", "enable"])?;
+    let nobody = secure.output(&["get", "k"])?;
     assert_eq!(nobody.status.code(), Some(4), "{nobody:?}");
-    let output = of(&["--username", "root", "get", "k"], "secret\n")?;
-    assert_eq!(stdout(output)?, "Password: \nv\n");
-    assert_eq!(stdout(of(&["-u", "root:secret", "get", "k"], "")?)?, "v\n");
-    let wrong = of(&["--username", "root", "get", "k"], "wrong\n")?;
+    let output = secure.clone().input("secret\n").succeed(&["--username", "root", "get", "k"])?;
+    assert_eq!(output, "Password: \nv\n");
+    assert_eq!(secure.succeed(&["-u", "root:secret", "get", "k"])?, "v\n");
+    let wrong = secure.input("wrong\n").output(&["--username", "root", "get", "k"])?;
     assert_eq!(wrong.status.code(), Some(4), "{wrong:?}");
     Ok(())
 }

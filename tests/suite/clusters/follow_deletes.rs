@@ -220,12 +220,7 @@ async fn a_standby_without_room_for_a_snapshot_asks_again_only_when_it_has_room(
     let mut standby = prepare_standby(&source, 1)?;
     let disk = Tmpfs::mount(&standby.members[0].data_dir(), 128)?;
     standby.spawn(0)?;
-    wait::until("the reason", DEADLINE, || async {
-        let log = standby.members[0].log();
-        ensure!(log.contains("in reserve), but"), "{log}");
-        Ok(())
-    })
-    .await?;
+    standby.members[0].wait_log("in reserve), but", DEADLINE).await?;
     // Several retries pass.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let metrics = kvd_tests::http::get(&source.members[0].client_address(), "/metrics")?.body;

@@ -65,16 +65,11 @@ async fn put_until_refused(cluster: &Cluster) -> Result<u64> {
     for number in 0..600 {
         if let Err(status) = put(cluster, 0, number).await {
             println!("after {number} MB: {status}");
-            let log = || cluster.members[0].log();
             let is_full = status.message().contains("database space exceeded");
-            ensure!(is_full, "{status}: {}", log());
+            ensure!(is_full, "{status}: {}", cluster.members[0].log());
             assert_eq!(status.code(), Code::ResourceExhausted);
             // The alarm follows the first refusal.
-            wait::until("the alarm", SOON, || async {
-                ensure!(log().contains("raising NOSPACE"), "{}", log());
-                Ok(())
-            })
-            .await?;
+            cluster.members[0].wait_log("raising NOSPACE", SOON).await?;
             return Ok(number);
         }
     }

@@ -16,7 +16,7 @@ use super::{URL, kvutl, open, read, refused, restore, status, wait_fresh, wait_v
 
 /// Waits until the member reports a failure that contains `text`.
 pub async fn wait_failure(member: &Member, text: &str) -> Result<()> {
-    wait::until("a failure", DEADLINE, || async {
+    wait::closely_until("a failure", DEADLINE, || async {
         let status = status(member)?;
         let error = status["failure"]["error"].as_str().unwrap_or_default();
         ensure!(error.contains(text), "{status}");
