@@ -51,8 +51,6 @@ impl Cut {
 
 /// Cuts the power at `cut` on a disk that `lies`, and checks the data. Makes the image in the
 /// folder `work`, which it creates and removes.
-///
-/// Errors: the first wrong thing.
 pub async fn check(
     engine: &str,
     (trace, history): (&Trace, &History),

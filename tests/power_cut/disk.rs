@@ -147,8 +147,6 @@ pub fn apply_name(names: &mut Names, change: &NameChange) {
 
 impl<'a> Disk<'a> {
     /// Returns the disk after the first `count` events.
-    ///
-    /// Errors: when the trace contains something that the model does not support.
     pub fn after(trace: &'a Trace, count: usize, lies: Lies) -> Result<Disk<'a>> {
         let root = Node::Dir(Versions { durable: Names::new(), pending: Vec::new() });
         let mut disk = Disk {

@@ -52,8 +52,6 @@ pub enum Volume {
 }
 
 /// Runs all processes in `folder`, and leaves the trace and the history there.
-///
-/// Errors: when kvd fails, or the trace does not match the folder.
 pub async fn run(engine: &str, seed: u64, volume: Volume, folder: &Path) -> Result<()> {
     let tracing = Tracing {
         library: compile_shim(folder)?,
@@ -255,8 +253,6 @@ fn delete(from: u32, to: u32) -> DeleteRangeRequest {
 }
 
 /// Loads the trace and the history that [`run`] left in `folder`.
-///
-/// Errors: when it cannot be read.
 pub fn load(folder: &Path) -> Result<(Trace, History)> {
     let root = folder.join("disk");
     Ok((Trace::read(&folder.join("trace"), &root)?, History::load(&folder.join("history.json"))?))

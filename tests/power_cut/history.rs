@@ -77,7 +77,7 @@ pub fn value_of(id: u64, length: usize) -> Bytes {
 impl History {
     /// Sorts the records of several clients.
     ///
-    /// Errors: when a revision is missing or occurs twice.
+    /// Fails if a revision is missing or occurs twice.
     pub fn finish(&mut self) -> Result<()> {
         self.writes.sort_by_key(|write| write.revision);
         for (index, write) in self.writes.iter().enumerate() {

@@ -46,8 +46,6 @@ impl Survives {
 }
 
 /// Writes an image of `disk` into the new folder `target`.
-///
-/// Errors: when a file cannot be written.
 pub fn write(
     disk: &Disk<'_>,
     survives: Survives,
@@ -210,8 +208,7 @@ fn write_file(content: &Content, path: &Path) -> Result<()> {
 
 /// Checks that the model matches `folder` if everything survives. So the trace has every change.
 ///
-/// Errors: the first difference. A file may be longer if the rest is zeros, because a call may have
-/// extended it after the last record.
+/// A file may end in extra zeros, because a call may have extended it after the last record.
 pub fn compare(disk: &Disk<'_>, folder: &Path) -> Result<()> {
     compare_dir(disk, 0, folder)
 }

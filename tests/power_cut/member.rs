@@ -52,8 +52,6 @@ impl Ports {
 
 impl Process {
     /// Starts `kvd` with its data in `data_dir` and waits until it serves.
-    ///
-    /// Errors: when the process ends early, or does not serve in time.
     pub async fn start(
         engine: &str,
         data_dir: &Path,

@@ -11,8 +11,6 @@ const SHIM: &str = include_str!("shim.c");
 const HEADER: usize = 48;
 
 /// Compiles the library into `folder`.
-///
-/// Errors: when there is no C compiler, or it fails.
 pub fn compile_shim(folder: &Path) -> Result<PathBuf> {
     kvd_tests::shim::compile(folder, "shim", SHIM)
 }
@@ -58,8 +56,6 @@ pub struct Trace {
 
 impl Trace {
     /// Reads the trace of all changes under `root`.
-    ///
-    /// Errors: when the trace is damaged, or has a record that the model does not know.
     pub fn read(file: &Path, root: &Path) -> Result<Trace> {
         let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
         let mut events = Vec::new();

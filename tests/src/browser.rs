@@ -55,8 +55,6 @@ fn programs() -> Option<(PathBuf, PathBuf)> {
 impl Browser {
     /// Starts a browser. With a `home`, it checks the certificates of servers, and shows its own. Chromium
     /// keeps both kinds in `.pki/nssdb` there. Otherwise it accepts any server.
-    ///
-    /// Errors: when the browser is not installed, or does not start.
     pub async fn start(home: Option<&Path>) -> Result<Browser> {
         let (browser, driver) = programs().context("chromium or chromedriver is not installed")?;
         let folder = tempfile::Builder::new().prefix("kvd-browser-").tempdir()?;
@@ -89,24 +87,18 @@ impl Browser {
     }
 
     /// Loads a page and waits until it is complete.
-    ///
-    /// Errors: when it cannot be loaded.
     pub fn open(&self, url: &str) -> Result<()> {
         self.post("url", &json!({ "url": url }))?;
         Ok(())
     }
 
     /// Loads the page again.
-    ///
-    /// Errors: when it cannot be loaded.
     pub fn reload(&self) -> Result<()> {
         self.post("refresh", &json!({}))?;
         Ok(())
     }
 
     /// Returns the value of an expression in the page.
-    ///
-    /// Errors: the exception that the expression throws.
     pub fn eval(&self, expression: &str) -> Result<Value> {
         let script = format!("return ({expression});");
         self.post("execute/sync", &json!({ "script": script, "args": [] }))
@@ -114,8 +106,6 @@ impl Browser {
     }
 
     /// Runs the body of an async function in the page and returns its result.
-    ///
-    /// Errors: the exception that the function throws.
     pub fn run(&self, body: &str) -> Result<Value> {
         let script = format!(
             "const done = arguments[arguments.length - 1]; (async () => {{ {body} }})()
@@ -130,7 +120,7 @@ impl Browser {
 
     /// Waits until an expression in the page is true, and returns its value.
     ///
-    /// Errors: after [`DEADLINE`], with the content of the page.
+    /// Fails after [`DEADLINE`], and quotes the page.
     pub async fn until(&self, expression: &str) -> Result<Value> {
         let result = wait::closely_until(expression, DEADLINE, || async {
             let value = self.eval(expression)?;
@@ -151,8 +141,6 @@ impl Browser {
 
     /// Presses keys until an expression in the page is true. They are repeated because keys are
     /// lost while the page replaces its content, as they are for a user.
-    ///
-    /// Errors: as [`Browser::until`].
     pub async fn press_until(&self, keys: &str, expression: &str) -> Result<Value> {
         let often = wait::until(expression, DEADLINE, || async {
             self.press(keys)?;
@@ -168,8 +156,6 @@ impl Browser {
     }
 
     /// Waits until the page shows a text.
-    ///
-    /// Errors: as [`Browser::until`].
     pub async fn until_shown(&self, text: &str) -> Result<()> {
         let expression = format!("document.body.innerText.includes({})", json!(text));
         self.until(&expression).await?;
@@ -178,8 +164,6 @@ impl Browser {
 
     /// Presses keys one after the other. [`keys::SHIFT`] and [`keys::CONTROL`] are held until the
     /// end.
-    ///
-    /// Errors: when the browser refuses.
     pub fn press(&self, keys: &str) -> Result<()> {
         let mut actions = Vec::new();
         let mut held = Vec::new();
@@ -201,8 +185,6 @@ impl Browser {
 
     /// Waits for an enabled element that matches the selector and has this text, and clicks the first. If a
     /// dialog is open, looks only in the top one.
-    ///
-    /// Errors: when there is no such element after [`DEADLINE`].
     pub fn click(&self, selector: &str, text: &str) -> Result<()> {
         let script = format!(
             "(() => {{
@@ -230,8 +212,6 @@ impl Browser {
     }
 
     /// Sets the system's theme, as the page sees it.
-    ///
-    /// Errors: when the browser refuses.
     pub fn prefer_dark(&self, dark: bool) -> Result<()> {
         let value = if dark { "dark" } else { "light" };
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": value }] });
@@ -240,8 +220,6 @@ impl Browser {
     }
 
     /// Sets the size of the page, in pixels.
-    ///
-    /// Errors: when the browser refuses.
     pub fn resize(&self, width: u32, height: u32) -> Result<()> {
         let size = json!({
             "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false,
@@ -251,8 +229,6 @@ impl Browser {
     }
 
     /// Writes a screenshot to `NAME.png` if `KVD_UI_SCREENSHOTS` names a folder.
-    ///
-    /// Errors: when it cannot be written.
     pub fn screenshot(&self, name: &str) -> Result<()> {
         let Some(folder) = std::env::var_os(SCREENSHOTS).map(PathBuf::from) else {
             return Ok(());
@@ -267,8 +243,6 @@ impl Browser {
     /// Returns the new messages in the browser's console since the last call. They include
     /// violations of the content security policy, script errors and failed loads. Answers that only
     /// have an error status are left out, because the page must explain those.
-    ///
-    /// Errors: when the browser does not answer.
     pub fn log(&self) -> Result<Vec<String>> {
         let log = self.post("se/log", &json!({ "type": "browser" }))?;
         let entries = log.as_array().context("a list")?.iter();

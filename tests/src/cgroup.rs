@@ -16,8 +16,6 @@ pub struct Cgroup(PathBuf);
 
 impl Cgroup {
     /// Creates a cgroup without swap.
-    ///
-    /// Errors: there is no memory controller, or this process may not use it.
     pub fn create(memory_mib: u64) -> Result<Cgroup> {
         static CREATED: AtomicU64 = AtomicU64::new(0);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
@@ -47,16 +45,12 @@ impl Cgroup {
     }
 
     /// Returns the number of processes that were killed for lack of memory.
-    ///
-    /// Errors: the kernel does not report it.
     pub fn kills(&self) -> Result<u64> {
         self.field("memory.events", "oom_kill ")
             .or_else(|_| self.field("memory.oom_control", "oom_kill "))
     }
 
     /// Returns the memory of the processes, without files.
-    ///
-    /// Errors: the kernel does not report it.
     pub fn private_bytes(&self) -> Result<u64> {
         self.field("memory.stat", "anon ").or_else(|_| self.field("memory.stat", "rss "))
     }

@@ -28,16 +28,12 @@ pub struct Cluster {
 
 impl Cluster {
     /// Prepares `size` members `m0`, `m1`, … with the same extra arguments. Does not start them.
-    ///
-    /// Errors: when there are no free ports, or no temporary folder can be made.
     pub fn prepare(size: usize, arguments: &[&str]) -> Result<Cluster> {
         Cluster::prepare_with_tls(size, arguments, (false, false))
     }
 
     /// As [`Cluster::prepare`], with `https` URLs where `tls` is true: `(clients, peers)`. The
     /// arguments must include the settings for TLS.
-    ///
-    /// Errors: as [`Cluster::prepare`].
     pub fn prepare_with_tls(size: usize, arguments: &[&str], tls: (bool, bool)) -> Result<Cluster> {
         let folder = tempfile::Builder::new().prefix("kvd-test-").tempdir()?;
         let mut members = Vec::with_capacity(size);
@@ -54,15 +50,11 @@ impl Cluster {
     }
 
     /// Prepares and starts the members, and waits until every one serves.
-    ///
-    /// Errors: when a member does not serve.
     pub async fn start(size: usize, arguments: &[&str]) -> Result<Cluster> {
         Cluster::start_program(None, size, arguments).await
     }
 
     /// As [`Cluster::start`], with [another program](Member::set_program).
-    ///
-    /// Errors: when a member does not serve.
     pub async fn start_program(
         program: Option<&Path>,
         size: usize,
@@ -92,8 +84,6 @@ impl Cluster {
     }
 
     /// Starts every member that does not run, and waits until they serve.
-    ///
-    /// Errors: when a member does not serve.
     pub async fn start_all(&mut self) -> Result<()> {
         for index in 0..self.members.len() {
             if self.members[index].pid().is_none() {
@@ -107,23 +97,17 @@ impl Cluster {
     }
 
     /// Starts a member without waiting until it serves.
-    ///
-    /// Errors: when the member runs already or cannot be started.
     pub fn spawn(&mut self, index: usize) -> Result<()> {
         self.members[index].start(&self.initial_cluster)
     }
 
     /// Starts a member again and waits until it serves.
-    ///
-    /// Errors: when the member does not serve.
     pub async fn restart(&mut self, index: usize) -> Result<()> {
         self.spawn(index)?;
         self.members[index].wait_ready(READY_DEADLINE).await
     }
 
     /// Returns the index of the leader, as a majority of the running members see it.
-    ///
-    /// Errors: when there is no leader within [`READY_DEADLINE`].
     pub async fn leader(&self) -> Result<usize> {
         wait::closely_until("one leader", READY_DEADLINE, || async {
             let mut leads = None;
@@ -157,8 +141,6 @@ impl Cluster {
     }
 
     /// Makes a member the leader.
-    ///
-    /// Errors: when it does not lead in time.
     pub async fn move_leader(&self, index: usize) -> Result<()> {
         wait::until("the new leader", READY_DEADLINE, || async {
             let header = self.members[index].status().await?.header;
@@ -172,8 +154,6 @@ impl Cluster {
 
     /// Waits until all running members have applied the same revision and have the same hash there.
     /// Returns that hash.
-    ///
-    /// Errors: when they differ after `deadline`.
     pub async fn equal_hashes(&self, deadline: Duration) -> Result<HashKvResponse> {
         wait::until("equal hashes", deadline, || async {
             let mut revision = 0;

@@ -40,8 +40,6 @@ const KINDS: [Kind; 6] = [
 ];
 
 /// Returns the files below `dir` that are not empty, in order.
-///
-/// Errors: `dir` cannot be read.
 pub fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -57,8 +55,6 @@ pub fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Damages a random page in use of a random file below `dir`. Prefers long files. Returns a description.
-///
-/// Errors: there is no file, or it disappears meanwhile.
 pub fn strike(dir: &Path, random: &mut StdRng) -> Result<String> {
     let weight = |path: &PathBuf| match path.metadata() {
         Ok(metadata) if metadata.len() > 16 * PAGE as u64 => 10,
@@ -96,14 +92,14 @@ pub fn strike(dir: &Path, random: &mut StdRng) -> Result<String> {
 
 /// Flips a bit in each copy of `needle` in the files below `dir`.
 ///
-/// Errors: there is no copy.
+/// Fails if no file contains `needle`.
 pub fn flip(dir: &Path, needle: &[u8]) -> Result<()> {
     overwrite(dir, needle, |at| (at, vec![needle[0] ^ 0x10]))
 }
 
 /// Fills each page with zeros that has `needle`, in the files below `dir`.
 ///
-/// Errors: there is no such page.
+/// Fails if no file contains `needle`.
 pub fn zero_pages(dir: &Path, needle: &[u8]) -> Result<()> {
     overwrite(dir, needle, |at| (at / PAGE * PAGE, vec![0; PAGE]))
 }
@@ -126,8 +122,6 @@ fn overwrite(dir: &Path, needle: &[u8], change: impl Fn(usize) -> (usize, Vec<u8
 
 /// Changes the newest value in the redb store of a stopped member as a wrong apply would: its own checks
 /// pass.
-///
-/// Errors: the store has no record.
 pub fn falsify(data_dir: &Path) -> Result<()> {
     forge(&data_dir.join("member").join("store"), |record| {
         *record.last_mut().context("a value")? ^= 1;
@@ -136,8 +130,6 @@ pub fn falsify(data_dir: &Path) -> Result<()> {
 }
 
 /// Changes the newest record of the redb store in `store`, so that the store passes its own checks.
-///
-/// Errors: the store cannot be changed, or `change` fails.
 pub fn forge(store: &Path, change: impl FnOnce(&mut [u8]) -> Result<()>) -> Result<()> {
     let (original, _) = kvd_mvcc::open(store, Options::default())?;
     let mut content = original.content()?;

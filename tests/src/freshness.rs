@@ -25,8 +25,6 @@ struct DepInfo {
 
 /// Returns the folder of a crate that changed after the program `name` in `build_folder` was linked, or
 /// `None` if the program is up to date.
-///
-/// Errors: the program, a manifest or the build folder cannot be read.
 pub(crate) fn changed_crate(
     workspace: &Path,
     build_folder: &Path,

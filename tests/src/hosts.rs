@@ -21,8 +21,6 @@ const TTL_SECONDS: u32 = 5;
 
 /// Runs the test `name`, with its modules, once more in namespaces of its own. Returns true in that inner
 /// run, and false in the outer one after it.
-///
-/// Errors: when the inner run fails, or namespaces cannot be made.
 pub fn isolated(name: &str) -> Result<bool> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(true);
@@ -62,8 +60,6 @@ pub fn isolated(name: &str) -> Result<bool> {
 }
 
 /// Hides a file behind another one in `folder` with `text`, in this mount namespace only.
-///
-/// Errors: when it cannot be mounted.
 pub fn replace(folder: &Path, file: &str, text: &str) -> Result<()> {
     let copy = folder.join(file.replace('/', "_"));
     std::fs::write(&copy, text)?;
@@ -97,8 +93,6 @@ pub struct Names {
 
 impl Names {
     /// Serves on port 53 of `address`, without names at first.
-    ///
-    /// Errors: when the port is taken or forbidden.
     pub fn serve(address: Ipv4Addr) -> Result<Names> {
         let socket = UdpSocket::bind((address, 53))?;
         let names = Names::default();
@@ -196,8 +190,6 @@ pub struct Hosts {
 
 impl Hosts {
     /// Prepares the network. Must run in namespaces, because it hides `/etc/resolv.conf`.
-    ///
-    /// Errors: when the network cannot be made.
     pub fn new() -> Result<Hosts> {
         let folder = tempfile::Builder::new().prefix("kvd-hosts-").tempdir()?;
         // A bridge without a link address of its own takes one of its ports', which may go.
@@ -212,8 +204,6 @@ impl Hosts {
     }
 
     /// Makes a host with an address that none had before, and returns the address.
-    ///
-    /// Errors: when the network namespace cannot be made.
     pub fn add(&mut self) -> Result<Ipv4Addr> {
         self.last += 1;
         let ip = Ipv4Addr::new(10, 0, 0, self.last);
@@ -242,8 +232,6 @@ impl Hosts {
     }
 
     /// Cuts a host off. No packet tells the others.
-    ///
-    /// Errors: when there is no such host.
     pub fn cut(&self, ip: Ipv4Addr) -> Result<()> {
         run("ip link set \"$0\" down", &[Path::new(&port(ip))])
     }

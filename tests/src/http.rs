@@ -19,8 +19,6 @@ pub struct Reply {
 
 impl Reply {
     /// Returns the body as JSON.
-    ///
-    /// Errors: when the body is not JSON.
     pub fn json(&self) -> Result<serde_json::Value> {
         serde_json::from_str(&self.body).with_context(|| format!("not JSON: {:?}", self.body))
     }
@@ -28,22 +26,18 @@ impl Reply {
 
 /// Sends one request and returns the whole answer. `address` is `HOST:PORT`.
 ///
-/// Errors: when the connection is refused, or there is no answer within ten seconds.
+/// Times out after ten seconds.
 pub fn request(address: &str, method: &str, path: &str, body: &str) -> Result<Reply> {
     request_with(address, method, path, "", body)
 }
 
 /// As [`request`], with a form as the body.
-///
-/// Errors: as [`request`].
 pub fn form(address: &str, method: &str, path: &str, body: &str) -> Result<Reply> {
     let kind = "Content-Type: application/x-www-form-urlencoded\r\n";
     request_with(address, method, path, kind, body)
 }
 
 /// As [`request`], with more header lines, each ended by `\r\n`.
-///
-/// Errors: as [`request`].
 pub fn request_with(
     address: &str,
     method: &str,
@@ -55,8 +49,6 @@ pub fn request_with(
 }
 
 /// As [`request_with`], but no part of the answer may take longer than `patience`.
-///
-/// Errors: as [`request`].
 pub fn request_within(
     patience: Duration,
     address: &str,
@@ -90,15 +82,11 @@ pub fn request_within(
 }
 
 /// Sends a GET request.
-///
-/// Errors: as [`request`].
 pub fn get(address: &str, path: &str) -> Result<Reply> {
     request(address, "GET", path, "")
 }
 
 /// Sends a POST request.
-///
-/// Errors: as [`request`].
 pub fn post(address: &str, path: &str, body: &str) -> Result<Reply> {
     request(address, "POST", path, body)
 }

@@ -21,7 +21,7 @@ use crate::history::{Input, Operation, Output, step};
 
 /// Checks one key's history. Returns `Ok` if it is linearizable.
 ///
-/// Errors: the operation that no order explains, and the operations around it.
+/// The error shows the operation that no order explains, and the operations around it.
 pub fn check(history: &[Operation]) -> Result<(), String> {
     let history = prepared(history);
     let needed = |(operation, alike): &(Operation, Alike)| {

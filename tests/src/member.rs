@@ -34,7 +34,7 @@ const TURN_MS_MAX: u64 = 500;
 
 /// Finds the binary `name`: by its environment variable, or in the build folder of this test.
 ///
-/// Errors: the binary in the build folder is missing, or older than its sources.
+/// Fails if the binary in the build folder is older than its sources.
 pub fn binary(name: &str) -> Result<PathBuf> {
     // Each binary is checked once, so that an edit does not fail a suite halfway.
     static UP_TO_DATE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -72,8 +72,6 @@ fn check_built(folder: &Path, name: &str) -> Result<()> {
 }
 
 /// Copies a directory with its whole content, as a backup of a disk does.
-///
-/// Errors: a file that cannot be read or written.
 pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -114,8 +112,6 @@ pub struct Member {
 
 impl Member {
     /// Prepares a member `name` with its data in `folder`. Does not start it.
-    ///
-    /// Errors: when no port is free.
     pub fn new(name: &str, folder: &Path) -> Result<Member> {
         fs::create_dir_all(folder)?;
         Ok(Member {
@@ -246,8 +242,6 @@ impl Member {
     }
 
     /// Starts the process. [`Member::wait_ready`] waits until it serves.
-    ///
-    /// Errors: when the process runs already or cannot be started.
     pub fn start(&mut self, initial_cluster: &str) -> Result<()> {
         ensure!(self.child.is_none(), "{} runs already", self.name);
         self.starts += 1;
@@ -296,8 +290,7 @@ impl Member {
 
     /// Waits until the member serves clients.
     ///
-    /// Errors: when the member ends, or does not serve within `deadline`. The end of the log is
-    /// quoted.
+    /// Fails at once if the process exits.
     pub async fn wait_ready(&mut self, deadline: Duration) -> Result<()> {
         let end = Instant::now() + deadline;
         loop {
@@ -320,8 +313,6 @@ impl Member {
     }
 
     /// Sends a signal to the process.
-    ///
-    /// Errors: when the process does not run.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let number = self.pid().with_context(|| format!("{} does not run", self.name))?;
         let pid = Pid::from_raw(i32::try_from(number)?).context("a process ID is not zero")?;
@@ -330,8 +321,6 @@ impl Member {
     }
 
     /// Kills the process with SIGKILL, as a crash would, and waits for its end.
-    ///
-    /// Errors: when the process does not run.
     pub fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().with_context(|| format!("{} does not run", self.name))?;
         child.kill()?;
@@ -340,8 +329,6 @@ impl Member {
     }
 
     /// Waits until the process ends by itself, and returns its exit status.
-    ///
-    /// Errors: when the process still runs after `deadline`.
     pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
         let end = Instant::now() + deadline;
         loop {
@@ -358,16 +345,12 @@ impl Member {
     }
 
     /// Stops the process with SIGTERM and returns its exit status.
-    ///
-    /// Errors: when it takes longer than `deadline`.
     pub async fn terminate(&mut self, deadline: Duration) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         self.wait_exit(deadline).await
     }
 
     /// Connects to the client port.
-    ///
-    /// Errors: when the connection is refused.
     pub async fn channel(&self) -> Result<Channel> {
         if let Some(identity) = &self.identity {
             return identity.channel(&self.client_address()).await;
@@ -379,22 +362,18 @@ impl Member {
     }
 
     /// Returns a client of the KV service.
-    ///
-    /// Errors: when the connection is refused.
     pub async fn kv(&self) -> Result<KvClient<Channel>> {
         Ok(KvClient::new(self.channel().await?).max_decoding_message_size(usize::MAX))
     }
 
     /// Writes a key over a new connection, and returns the revision of the write.
     ///
-    /// Errors: when the connection or the put is refused. The put is not retried.
+    /// The put is not retried.
     pub async fn put(&self, key: &str, value: impl AsRef<[u8]>) -> Result<i64> {
         self.put_with_lease(key, value, 0).await
     }
 
     /// As [`Member::put`], and attaches the key to `lease`.
-    ///
-    /// Errors: as [`Member::put`].
     pub async fn put_with_lease(
         &self,
         key: &str,
@@ -407,22 +386,16 @@ impl Member {
     }
 
     /// Returns a client of the Maintenance service.
-    ///
-    /// Errors: when the connection is refused.
     pub async fn maintenance(&self) -> Result<MaintenanceClient<Channel>> {
         Ok(MaintenanceClient::new(self.channel().await?))
     }
 
     /// Returns a client of the Cluster service.
-    ///
-    /// Errors: when the connection is refused.
     pub async fn cluster(&self) -> Result<ClusterClient<Channel>> {
         Ok(ClusterClient::new(self.channel().await?))
     }
 
     /// Returns the member's status.
-    ///
-    /// Errors: when the member does not answer within [`wait::SHORT_DEADLINE`].
     pub async fn status(&self) -> Result<StatusResponse> {
         let ask =
             async { Ok(self.maintenance().await?.status(StatusRequest {}).await?.into_inner()) };
@@ -430,8 +403,6 @@ impl Member {
     }
 
     /// Returns the hash of the member's data at `revision`; 0 means the current one.
-    ///
-    /// Errors: when the member does not answer.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse> {
         let request = HashKvRequest { revision };
         Ok(self.maintenance().await?.hash_kv(request).await?.into_inner())
@@ -439,8 +410,6 @@ impl Member {
 
     /// Returns the value of a metric. Ignores its labels and returns the largest value if there are
     /// several.
-    ///
-    /// Errors: when there is no such metric.
     pub fn metric(&self, name: &str) -> Result<f64> {
         let text = http::get(&self.client_address(), "/metrics")?.body;
         let lines = text.lines().filter(|line| line.starts_with(name));
@@ -449,8 +418,6 @@ impl Member {
     }
 
     /// Returns the most resident memory that the process has had, in bytes.
-    ///
-    /// Errors: when the process does not run.
     pub fn peak_memory(&self) -> Result<u64> {
         let pid = self.pid().context("the member does not run")?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -461,8 +428,6 @@ impl Member {
 
     /// Checks that no piece of work has kept the thread of consensus for long. The member measures CPU time,
     /// and the limit leaves room for builds that are not optimised.
-    ///
-    /// Errors: when one has.
     pub fn check_longest_turn(&self) -> Result<()> {
         const MICROSECONDS_MAX: f64 = 100_000.0;
         let longest = self.metric("kvd_consensus_longest_turn_microseconds")?;
@@ -472,8 +437,6 @@ impl Member {
 
     /// Writes to the key `tick` until the store has been flushed often enough. Then the log can be
     /// cut after everything that was written before.
-    ///
-    /// Errors: when that does not happen within `deadline`.
     pub async fn cut_log(&self, deadline: Duration) -> Result<()> {
         let flushes = || self.metric("etcd_disk_backend_commit_duration_seconds_count");
         for _ in 0..4 {
@@ -490,15 +453,11 @@ impl Member {
     }
 
     /// Runs `kvctl` against this member, whatever its exit status. [`Kvctl`] has more options.
-    ///
-    /// Errors: when `kvctl` cannot be started.
     pub fn kvctl(&self, arguments: &[&str]) -> Result<std::process::Output> {
         Kvctl::of(self).output(arguments)
     }
 
     /// Waits until the member answers a linearizable status with a leader. Returns the leader's ID.
-    ///
-    /// Errors: after `deadline`.
     pub async fn wait_leader(&self, deadline: Duration) -> Result<u64> {
         wait::closely_until("a leader", deadline, || async {
             let status = self.status().await?;

@@ -10,8 +10,6 @@ use crate::process::Process;
 use crate::programs::etcd;
 
 /// Restores `size` members of etcd from a new snapshot of `kvd`, and does not start them.
-///
-/// Errors: when etcd is missing, or a command fails.
 pub fn restore_etcd(kvd: &Cluster, size: usize, arguments: &[&str]) -> Result<Cluster> {
     let program = etcd()?;
     let mut cluster = Cluster::prepare(size, arguments)?;
@@ -36,8 +34,6 @@ pub fn restore_etcd(kvd: &Cluster, size: usize, arguments: &[&str]) -> Result<Cl
 }
 
 /// Returns `kvctl mirror` with `words`, from `kvd` to `etcd`.
-///
-/// Errors: when there is no `kvctl`.
 pub fn command(kvd: &Cluster, etcd: &Cluster, words: &[&str]) -> Result<Command> {
     let mut command = Kvctl::at(&kvd.client_urls().join(",")).command("mirror")?;
     command.args(words).arg(etcd.client_urls().join(","));
@@ -45,8 +41,6 @@ pub fn command(kvd: &Cluster, etcd: &Cluster, words: &[&str]) -> Result<Command>
 }
 
 /// Starts [`command`] in the background.
-///
-/// Errors: when it cannot be started.
 pub fn start(kvd: &Cluster, etcd: &Cluster, words: &[&str]) -> Result<Process> {
     let log = format!("{}.log", words[0]);
     Process::start(command(kvd, etcd, words)?, etcd.folder(), &log)

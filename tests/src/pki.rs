@@ -90,8 +90,6 @@ pub struct MemberFiles {
 
 impl Authority {
     /// Writes the files of a member into `folder`. Its certificate is valid for a day.
-    ///
-    /// Errors: when the certificate cannot be made, or a file cannot be written.
     pub fn member_files(&self, folder: &Path) -> Result<MemberFiles> {
         let issued = self.issue(&Leaf::new("member", 1))?;
         let write = |name: &str, content: &str| {
@@ -107,8 +105,6 @@ impl Authority {
     }
 
     /// Makes an authority with a new key.
-    ///
-    /// Errors: when the key cannot be made.
     pub fn new(name: &str) -> Result<Authority> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -127,8 +123,6 @@ impl Authority {
     }
 
     /// Issues a certificate.
-    ///
-    /// Errors: when a name is not allowed in a certificate.
     pub fn issue(&self, leaf: &Leaf) -> Result<Issued> {
         let mut params = CertificateParams::default();
         let name = leaf.common_name.as_str();
@@ -150,8 +144,6 @@ impl Authority {
     }
 
     /// Returns a signed revocation list in DER.
-    ///
-    /// Errors: when the list cannot be signed.
     pub fn revoke(&self, serials: &[u64]) -> Result<Vec<u8>> {
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -180,8 +172,6 @@ pub struct Secret {
 
 impl Secret {
     /// Creates `folder` with these files.
-    ///
-    /// Errors: when a file cannot be written.
     pub fn new(folder: &Path, files: &[(&str, &[u8])]) -> Result<Secret> {
         fs::create_dir_all(folder)?;
         let mut secret = Secret { folder: folder.to_owned(), version: 0 };
@@ -193,8 +183,6 @@ impl Secret {
     }
 
     /// Replaces all files at once.
-    ///
-    /// Errors: when a file cannot be written.
     pub fn swap(&mut self, files: &[(&str, &[u8])]) -> Result<()> {
         self.version += 1;
         let name = format!("..{}", self.version);

@@ -24,8 +24,6 @@ pub struct Port {
 
 impl Port {
     /// Reserves a free port.
-    ///
-    /// Errors: when the shared folder cannot be written, or no port is free.
     pub fn reserve() -> Result<Port> {
         let folder = std::env::temp_dir().join("kvd-test-ports");
         fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;

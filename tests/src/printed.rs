@@ -8,8 +8,6 @@ use crate::member::{Member, binary};
 use crate::process;
 
 /// Returns the first command in backquotes that begins with `start`.
-///
-/// Errors: `text` has none.
 pub fn command<'t>(text: &'t str, start: &str) -> Result<&'t str> {
     let begin = text.find(&format!("`{start}"));
     let rest = &text[begin.with_context(|| format!("no `{start}` in {text}"))? + 1..];
@@ -17,8 +15,6 @@ pub fn command<'t>(text: &'t str, start: &str) -> Result<&'t str> {
 }
 
 /// Returns a shell that runs `line`, with the programs of this build on its search path.
-///
-/// Errors: they are not built.
 pub fn shell(line: &str) -> Result<Command> {
     let programs = binary("kvctl")?.with_file_name("");
     let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
@@ -28,9 +24,7 @@ pub fn shell(line: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs a command without input. Returns its standard output.
-///
-/// Errors: it fails. The error has both outputs.
+/// Runs a command that must succeed, without input. Returns its standard output.
 pub fn succeed(command: &mut Command) -> Result<String> {
     let output = process::run_with(command, "")?;
     let out = String::from_utf8(output.stdout)?;
@@ -40,9 +34,7 @@ pub fn succeed(command: &mut Command) -> Result<String> {
     Ok(out)
 }
 
-/// Runs `line` with `member` as the endpoint of kvctl. Returns its standard output.
-///
-/// Errors: it fails.
+/// Runs `line`, which must succeed, with `member` as the endpoint of kvctl. Returns its standard output.
 pub fn at(member: &Member, line: &str) -> Result<String> {
     let mut command = shell(line)?;
     member.direct_kvctl(&mut command);

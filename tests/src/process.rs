@@ -21,8 +21,6 @@ pub struct Process {
 
 impl Process {
     /// Starts `command` in `folder`. Its log there is called `name`.
-    ///
-    /// Errors: when the process cannot be started.
     pub fn start(mut command: Command, folder: &Path, name: &str) -> Result<Process> {
         let path = folder.join(name);
         let log = File::create(&path)?;
@@ -45,7 +43,7 @@ impl Process {
 
     /// Waits until the log contains `text`.
     ///
-    /// Errors: when `text` is missing after `deadline`, or when the process ends without it.
+    /// Fails at once if the process exits without printing it.
     pub async fn wait_log(&mut self, text: &str, deadline: Duration) -> Result<()> {
         let end = Instant::now() + deadline;
         loop {
@@ -63,8 +61,6 @@ impl Process {
     }
 
     /// Sends a signal to the process and to all processes that it has started.
-    ///
-    /// Errors: when none of them runs.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(i32::try_from(self.child.id())?).context("a process ID")?;
         kill_process_group(pid, signal)?;
@@ -72,8 +68,6 @@ impl Process {
     }
 
     /// Waits until the process ends, and returns its exit status.
-    ///
-    /// Errors: when the process still runs after `deadline`.
     pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
         let log = self.log.clone();
         let child = std::sync::Mutex::new(&mut self.child);
@@ -98,8 +92,6 @@ impl Drop for Process {
 
 /// Returns a command that runs `kvd` with `arguments`. Its environment lacks `KVD_BIN`, because
 /// `kvd` would take that for a setting.
-///
-/// Errors: when there is no such binary.
 pub fn kvd(arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary("kvd")?);
     command.env_remove("KVD_BIN").args(arguments);
@@ -107,8 +99,6 @@ pub fn kvd(arguments: &[&str]) -> Result<Command> {
 }
 
 /// Runs a command to its end with `input` on its standard input.
-///
-/// Errors: when the command cannot be started.
 pub fn run_with(command: &mut Command, input: &str) -> Result<Output> {
     use std::io::Write;
     let mut child = command

@@ -36,8 +36,6 @@ pub struct Production {
 
 impl Production {
     /// Prepares and launches the members with more `arguments`.
-    ///
-    /// Errors: those of [`Production::prepare`] and [`Production::launch`].
     pub async fn start(arguments: &[&str]) -> Result<Production> {
         let mut production = Production::prepare(arguments)?;
         production.launch().await?;
@@ -45,8 +43,6 @@ impl Production {
     }
 
     /// Makes the certificates, and gives the members their flags and more `arguments`.
-    ///
-    /// Errors: no port is free, or a command fails.
     pub fn prepare(arguments: &[&str]) -> Result<Production> {
         let mut cluster = Cluster::prepare_with_tls(3, &[], (true, true))?;
         let folder = cluster.folder().to_owned();
@@ -61,8 +57,6 @@ impl Production {
     }
 
     /// Starts the members, turns authentication on, and starts the traffic.
-    ///
-    /// Errors: a member does not serve, or a command fails.
     pub async fn launch(&mut self) -> Result<()> {
         self.cluster.start_all().await?;
         self.run(&format!(
@@ -73,8 +67,6 @@ impl Production {
     }
 
     /// Prepares another member with a certificate and the same backup. Does not add or start it.
-    ///
-    /// Errors: no port is free, or its certificate cannot be made.
     pub fn prepare_member(&self, name: &str) -> Result<Member> {
         let mut member = Member::new(name, &self.cluster.folder().join(name))?;
         member.use_tls(true, true);
@@ -83,8 +75,6 @@ impl Production {
     }
 
     /// Returns a client with the certificate that `kvctl certs user` has made for `user`.
-    ///
-    /// Errors: there is none.
     pub fn identity(&self, user: &str) -> Result<Identity> {
         identity(self.cluster.folder(), user)
     }
@@ -95,8 +85,6 @@ impl Production {
     }
 
     /// Returns a shell that runs `line` in the cluster's folder. There kvctl reaches all members as root.
-    ///
-    /// Errors: the programs are not built.
     pub fn shell(&self, line: &str) -> Result<Command> {
         let mut command = printed::shell(line)?;
         self.cluster.members[0].direct_kvctl(&mut command);
@@ -107,8 +95,6 @@ impl Production {
     }
 
     /// Runs `line` in [that shell](Production::shell). Returns its standard output.
-    ///
-    /// Errors: it fails.
     pub fn run(&self, line: &str) -> Result<String> {
         printed::succeed(&mut self.shell(line)?)
     }

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 
 /// Returns the folder in an environment variable, such as `KVD_ETCD_BIN`.
-///
-/// Errors: the variable is not set.
 pub fn folder(variable: &str) -> Result<PathBuf> {
     let folder = std::env::var_os(variable).map(PathBuf::from);
     folder.with_context(|| format!("{variable} names no folder: see tests/README.md"))
@@ -22,8 +20,6 @@ pub fn installed(names: &[&str]) -> Option<PathBuf> {
 }
 
 /// Returns the etcd in `KVD_ETCD_BIN`, or else the installed one, such as Debian's.
-///
-/// Errors: there is none.
 pub fn etcd() -> Result<PathBuf> {
     let Ok(folder) = folder("KVD_ETCD_BIN") else {
         return installed(&["etcd"]).context("etcd is not installed (etcd-server)");
@@ -54,15 +50,11 @@ macro_rules! test_on_kvd_and_etcd {
 }
 
 /// Returns the folder with the programs and the chart of an earlier version. `.ci/released` makes one.
-///
-/// Errors: `KVD_RELEASED` is not set.
 pub fn released() -> Result<PathBuf> {
     folder("KVD_RELEASED")
 }
 
 /// Returns the folder with the programs of 0.1.0, which has format 2 and protocol level 0.
-///
-/// Errors: `KVD_OLDER` is not set.
 pub fn older() -> Result<PathBuf> {
     folder("KVD_OLDER")
 }

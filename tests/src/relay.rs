@@ -55,8 +55,6 @@ pub struct Network {
 impl Network {
     /// Puts relays between the members, which must not have been started. Every byte is delayed by
     /// `delay`.
-    ///
-    /// Errors: when no port is free.
     pub async fn between(cluster: &mut Cluster, delay: Duration) -> Result<Network> {
         let cut = watch::Sender::default();
         let processes = watch::Sender::default();
@@ -87,8 +85,6 @@ impl Network {
     }
 
     /// Starts the processes of all members behind the relays. Does not wait until they serve.
-    ///
-    /// Errors: a process cannot be started.
     pub fn start_members(&self, cluster: &mut Cluster) -> Result<()> {
         let initial_cluster = cluster.initial_cluster().to_owned();
         for member in &mut cluster.members {

@@ -25,15 +25,11 @@ pub struct Identity {
 
 impl Identity {
     /// Returns an identity that trusts `roots` (PEM) and shows the certificate `shown`, if any.
-    ///
-    /// Errors: when either cannot be used.
     pub fn new(roots: &str, certificate: Option<&Issued>) -> Result<Identity> {
         Identity::with_protocols(roots, certificate, &[b"h2", b"http/1.1"])
     }
 
     /// As [`Identity::new`], but offers other protocols by ALPN.
-    ///
-    /// Errors: when either cannot be used.
     pub fn with_protocols(
         roots: &str,
         certificate: Option<&Issued>,
@@ -72,8 +68,6 @@ impl Identity {
 
     /// Connects to `address` (`HOST:PORT`) and does the TLS handshake. Expects a certificate for
     /// this host's loopback address.
-    ///
-    /// Errors: when the connection or the handshake fails.
     pub async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
@@ -88,8 +82,7 @@ impl Identity {
 
     /// Returns a connected gRPC channel to `address`.
     ///
-    /// Errors: when the connection is refused. With TLS 1.3 a server that refuses the certificate
-    /// reports it only at the first request.
+    /// With TLS 1.3, a server that rejects the client's certificate reports that only at the first request.
     pub async fn channel(&self, address: &str) -> Result<Channel> {
         // Requests carry this origin. With another scheme etcd ignores the certificate.
         let origin = format!("https://{address}").parse()?;
@@ -108,16 +101,12 @@ impl Identity {
     }
 
     /// Sends `GET path` by HTTP/1 and returns the whole answer.
-    ///
-    /// Errors: when the connection is refused or broken.
     pub async fn get(&self, address: &str, path: &str) -> Result<String> {
         self.ask(address, &format!("GET {path}"), "", "").await
     }
 
     /// Sends `POST path` by HTTP/1 and returns the whole answer. Each of the extra header lines
     /// must end with `\r\n`.
-    ///
-    /// Errors: when the connection is refused or broken.
     pub async fn post(
         &self,
         address: &str,

@@ -6,8 +6,6 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 /// Compiles `source` to the library `name` in `folder`, and returns its path.
-///
-/// Errors: when there is no C compiler, or when it fails.
 pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
     let file = folder.join(format!("{name}.c"));
     let library = folder.join(format!("{name}.so"));
@@ -24,8 +22,6 @@ pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
 }
 
 /// Does the same for a library that replaces `pread`. A member then uses that call for cached records too.
-///
-/// Errors: those of [`compile`].
 pub fn compile_for_reads(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
     compile(folder, name, &[source, include_str!("no_page_cache.c")].concat())
 }

@@ -14,8 +14,6 @@ pub struct Tmpfs {
 
 impl Tmpfs {
     /// Mounts a tmpfs of `mebibytes` at `path`.
-    ///
-    /// Errors: when the mount point cannot be made, or mounting is not permitted.
     pub fn mount(path: &Path, mebibytes: u32) -> Result<Tmpfs> {
         fs::create_dir_all(path)?;
         let size = format!("size={mebibytes}m");
@@ -29,8 +27,6 @@ impl Tmpfs {
     }
 
     /// Adds a file that leaves `mebibytes` free.
-    ///
-    /// Errors: when less than that is free.
     pub fn leave_free(&self, mebibytes: u64) -> Result<()> {
         let file = fs::File::create(self.path.join("other-files"))?;
         let file_system = rustix::fs::statvfs(&self.path)?;
@@ -41,8 +37,6 @@ impl Tmpfs {
     }
 
     /// Changes the size to `mebibytes`.
-    ///
-    /// Errors: when the system refuses.
     pub fn resize(&self, mebibytes: u32) -> Result<()> {
         let output = Command::new("mount")
             .args(["-o", &format!("remount,size={mebibytes}m")])

@@ -60,8 +60,6 @@ pub struct Workload {
 pub type Way = Arc<dyn Fn() -> BoxFuture<'static, Result<Channel>> + Send + Sync>;
 
 /// Returns the way to the member at a URL.
-///
-/// Errors: when the URL is invalid.
 fn way_to(url: &str) -> Result<Way> {
     let endpoint = Endpoint::from_shared(url.to_owned())?
         .connect_timeout(Duration::from_millis(500))
@@ -101,16 +99,12 @@ pub fn key_name(key: usize) -> Bytes {
 
 impl Workload {
     /// Starts the clients against the members at `urls`. Each client uses them in turn.
-    ///
-    /// Errors: when a URL is invalid.
     pub fn start(urls: &[String], options: &Options) -> Result<Workload> {
         let ways: Result<Vec<Way>> = urls.iter().map(|url| way_to(url)).collect();
         Ok(Workload::over(&ways?, options))
     }
 
     /// Starts the clients against the member at `url`. They send the newest of `tokens`.
-    ///
-    /// Errors: when the URL is invalid.
     pub fn with_tokens(url: &str, tokens: Tokens, options: &Options) -> Result<Workload> {
         let login = Login(Some(tokens));
         Ok(Workload::spawn(&[way_to(url)?], &login, options))
@@ -156,8 +150,6 @@ impl Workload {
     }
 
     /// Waits until so many more operations are acknowledged.
-    ///
-    /// Errors: after a minute.
     pub async fn progress(&self, operations: u64) -> Result<()> {
         let goal = self.acknowledged() + operations;
         wait::closely_until("progress", Duration::from_secs(60), || async {
@@ -175,8 +167,6 @@ impl Workload {
 
     /// Stops the clients and returns their histories. `earlier` has the histories of an earlier
     /// workload.
-    ///
-    /// Errors: when a client panicked.
     pub async fn finish(self, earlier: &Histories) -> Result<Histories> {
         self.stop.store(true, Ordering::Relaxed);
         // Keys that no client has used are included, because their earlier values must still be
@@ -193,8 +183,6 @@ impl Workload {
 }
 
 /// Checks that every key's history is linearizable, including its final value.
-///
-/// Errors: the first key that is not linearizable.
 pub fn verify(histories: &Histories) -> Result<()> {
     for (key, history) in histories {
         if let Err(reason) = linearizable::check(history) {
@@ -206,15 +194,11 @@ pub fn verify(histories: &Histories) -> Result<()> {
 
 /// Reads every key of `histories` from `url` and adds the read to its history. So the check fails
 /// if an acknowledged write is lost.
-///
-/// Errors: when a key cannot be read.
 pub async fn read_back(histories: &mut Histories, url: &str) -> Result<()> {
     read_back_over(histories, Endpoint::from_shared(url.to_owned())?.connect().await?).await
 }
 
 /// As [`read_back`], on an existing connection.
-///
-/// Errors: when a key cannot be read.
 pub async fn read_back_over(histories: &mut Histories, channel: Channel) -> Result<()> {
     let mut kv = KvClient::with_interceptor(channel, Login(None));
     for (key, history) in histories.iter_mut() {

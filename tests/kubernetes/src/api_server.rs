@@ -32,15 +32,11 @@ pub struct ApiServer {
 
 impl ApiServer {
     /// Starts an API server whose store has the URLs `stores`.
-    ///
-    /// Errors: when it is not ready in time.
     pub async fn start(stores: &[String]) -> Result<ApiServer> {
         ApiServer::start_below(stores, "/registry").await
     }
 
     /// Starts an API server that keeps its keys below `prefix`.
-    ///
-    /// Errors: when it is not ready in time.
     pub async fn start_below(stores: &[String], prefix: &str) -> Result<ApiServer> {
         let files = tempfile::tempdir()?;
         let folder = files.path();
@@ -94,8 +90,6 @@ impl ApiServer {
     }
 
     /// Starts a controller manager that elects itself and deletes namespaces. It exits if it loses its lease.
-    ///
-    /// Errors: when it cannot be started.
     pub fn start_controller_manager(&self) -> Result<Process> {
         let mut command = Command::new("kube-controller-manager");
         command.args(["--controllers=namespace", "--secure-port=0"]);
@@ -109,8 +103,6 @@ impl ApiServer {
     }
 
     /// Returns the counts of the resources that the API server has listed from its store more than once.
-    ///
-    /// Errors: when it does not count them.
     pub fn repeated_lists(&self) -> Result<Vec<String>> {
         let metrics = http::get(&self.proxy_address, "/metrics")?.body;
         let counts: Vec<&str> = metrics.lines().filter(|line| line.starts_with(LISTS)).collect();
@@ -121,7 +113,7 @@ impl ApiServer {
 
     /// Sends a request.
     ///
-    /// Errors: when there is no answer, or one that is no success.
+    /// Fails unless the response reports success.
     pub fn call(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let body = match body {
             Value::Null => String::new(),
@@ -135,8 +127,6 @@ impl ApiServer {
     }
 
     /// Creates a pod.
-    ///
-    /// Errors: as [`ApiServer::call`].
     pub fn create(&self, name: &str) -> Result<()> {
         let container = json!({"name": "app", "image": "app"});
         let object = json!({"metadata": {"name": name}, "spec": {"containers": [container]}});
@@ -144,8 +134,6 @@ impl ApiServer {
     }
 
     /// Lists all pods from the store, with the list's resource version.
-    ///
-    /// Errors: as [`ApiServer::call`].
     pub fn list(&self) -> Result<(Vec<String>, String)> {
         let list = self.call("GET", PODS, &Value::Null)?;
         let items = list["items"].as_array().context("a list")?;
@@ -156,7 +144,7 @@ impl ApiServer {
     /// Watches the pods after `version` until `last` is created. Returns how often each one was
     /// created. Continues a watch that the server ends, as informers do.
     ///
-    /// Errors: when the server wants a new list, or says nothing for a minute.
+    /// Fails if the server requires a relist, or sends nothing for a minute.
     pub fn watch_until(&self, mut version: String, last: &str) -> Result<BTreeMap<String, usize>> {
         let mut created = BTreeMap::new();
         loop {

@@ -23,8 +23,6 @@ pub struct Checked {
 
 impl Checked {
     /// Starts clients of the Service at `service`, `HOST:PORT`.
-    ///
-    /// Errors: when a runtime cannot be made.
     pub fn start(service: &str) -> Result<Checked> {
         let runtime = Runtime::new()?;
         let url = format!("http://{service}");
@@ -53,7 +51,7 @@ impl Checked {
 
     /// Checks the history since the last check, and starts the next piece.
     ///
-    /// Errors: when the history is not linearizable, or has nothing in it.
+    /// Fails if the history is empty or not linearizable.
     pub fn check(&mut self) -> Result<()> {
         let done = self.running.take().context("clients")?;
         ensure!(done.acknowledged() > 0, "no request was answered");

@@ -18,8 +18,6 @@ pub fn repository() -> PathBuf {
 
 /// Runs `test` inside of a cluster. `name` is the name of the `#[test]` function that calls, and `settings`
 /// are environment variables of `cluster/run`.
-///
-/// Errors: those of `test`, and if the machine lacks something.
 pub fn in_cluster(
     name: &str,
     settings: &[(&str, &str)],
@@ -48,8 +46,6 @@ pub struct Paused(String);
 
 impl Paused {
     /// Stops `program`, such as `api` or `dns`, by the name that `cluster/run` gives it.
-    ///
-    /// Errors: when it does not run.
     pub fn new(program: &str) -> Result<Paused> {
         let work = std::env::var("WORK").context("the cluster's folder")?;
         let file = Path::new(&work).join(format!("{program}.pid"));

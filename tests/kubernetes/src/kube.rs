@@ -12,8 +12,6 @@ use serde_json::{Value, json};
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// Runs a command line to its end and returns its output.
-///
-/// Errors: when it fails.
 pub fn run(line: &str) -> Result<String> {
     let mut words = line.split_whitespace();
     let program = words.next().context("a program")?;
@@ -32,8 +30,6 @@ pub fn run(line: &str) -> Result<String> {
 }
 
 /// Waits until `condition` holds.
-///
-/// Errors: after `deadline`, with its last error.
 pub fn until<T>(deadline: Duration, mut condition: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + deadline;
     loop {
@@ -51,8 +47,6 @@ pub struct Members(pub &'static str);
 
 impl Members {
     /// Runs `kubectl` in the namespace.
-    ///
-    /// Errors: when it fails.
     pub fn kubectl(self, arguments: &str) -> Result<String> {
         run(&format!("kubectl --namespace {} {arguments}", self.0))
     }
@@ -63,8 +57,6 @@ impl Members {
     }
 
     /// Returns the address of the Service for clients.
-    ///
-    /// Errors: when there is no such Service.
     pub fn service(self) -> Result<String> {
         let service = self.object("service/etcd-client")?;
         let address = service["spec"]["clusterIP"].as_str();
@@ -72,8 +64,6 @@ impl Members {
     }
 
     /// Returns `HOST:PORT` of a pod's member.
-    ///
-    /// Errors: when the pod has no address.
     pub fn address(self, pod: &str) -> Result<String> {
         let pod = self.object(&format!("pod/{pod}"))?;
         let ip = pod["status"]["podIP"].as_str();
@@ -81,8 +71,6 @@ impl Members {
     }
 
     /// Returns the name of the node that a pod runs on.
-    ///
-    /// Errors: when the pod is on none.
     pub fn node(self, pod: &str) -> Result<String> {
         let pod = self.object(&format!("pod/{pod}"))?;
         let node = pod["spec"]["nodeName"].as_str();
@@ -90,8 +78,6 @@ impl Members {
     }
 
     /// Returns the number of the pod whose member is the leader, of three.
-    ///
-    /// Errors: when none leads in time.
     pub fn leader(self) -> Result<usize> {
         until(Duration::from_secs(20), || {
             for place in 0..3 {
@@ -107,8 +93,6 @@ impl Members {
 
     /// Waits until `count` pods are ready and up to date, and are all members of one cluster, with the
     /// same data.
-    ///
-    /// Errors: after `deadline`.
     pub fn converge(self, count: usize, deadline: Duration) -> Result<()> {
         let converged = until(deadline, || {
             let set = self.object("statefulset/etcd")?;
@@ -158,7 +142,7 @@ impl Members {
 
 /// Sends a request to the HTTP API at `address`.
 ///
-/// Errors: when there is no answer, or one that is not 200.
+/// Fails unless the status is 200.
 pub fn call(address: &str, path: &str, body: &Value) -> Result<Value> {
     let reply = http::request(address, "POST", path, &body.to_string())?;
     ensure!(reply.status == 200, "{path}: {} {}", reply.status, reply.body);

@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(90);
 
 /// Runs the session in `sessions/NAME.txt`. In its commands, `$REPOSITORY` is the folder of this repository.
 ///
-/// Errors: a command that does not print what it should.
+/// Fails if a command prints anything but the expected output.
 pub fn run(name: &str) -> Result<()> {
     let repository = host::repository().canonicalize()?;
     let path = repository.join(format!("tests/kubernetes/sessions/{name}.txt"));

@@ -69,7 +69,7 @@ impl Writers {
 
     /// Stops the clients and reads back what was acknowledged.
     ///
-    /// Errors: when an acknowledged write is missing, or none was acknowledged.
+    /// Fails if an acknowledged write is missing, or if no write was acknowledged.
     pub fn finish(self) -> Result<Report> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Written::default();

@@ -31,7 +31,7 @@ struct Created {
 
 /// Creates objects until `stop` is set, and lists them now and then.
 ///
-/// Errors: a list without an object that was created before.
+/// Fails if a list lacks an object that was created before it.
 fn create(api: &ApiServer, prefix: &str, stop: &AtomicBool) -> Result<Created> {
     let mut created = Created::default();
     for number in 0_u32.. {

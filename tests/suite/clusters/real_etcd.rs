@@ -219,8 +219,6 @@ async fn content(server: &Server) -> Result<Content> {
 }
 
 /// Compares two stores.
-///
-/// Errors: the first part that differs.
 fn same(actual: &Content, expected: &Content) -> Result<()> {
     let left = actual;
     let right = expected;
