@@ -4,6 +4,7 @@ CARGO ?= cargo
 PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
+TEST_ENV :=
 # Long runs take a fresh seed, unless SEED replays one.
 RUN_SEED := $(or $(SEED),$(shell date +%s))
 RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
@@ -49,7 +50,7 @@ package:
 
 # With the tests that need more than Rust, if this machine has it.
 test:
-	$(CARGO) test --workspace $(RUNNER) --no-fail-fast $(TEST_ARGS)
+	$(TEST_ENV) $(CARGO) test --workspace $(RUNNER) --no-fail-fast $(TEST_ARGS)
 
 # Rebuilds the programs and runs one suite, or a part of it: make suite SUITE=clients TEST=watch::
 # Built together with the suite, the dependencies keep the features that they have in `make test`.
@@ -239,9 +240,11 @@ portable:
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
 NIGHTLY ?= test sim parity damage fuzz model growth planted aarch64 portable machine
+# Only `test` gets these counts, because they would take too long under emulation.
+NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
-		$(MAKE) --keep-going TWICE=1 $(NIGHTLY)
+		$(MAKE) --keep-going TWICE=1 TEST_ENV="$(NIGHTLY_COUNTS)" $(NIGHTLY)
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build

@@ -39,7 +39,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
 /// and are sometimes killed.
 #[tokio::test]
 async fn a_raced_bootstrap_always_makes_one_cluster() -> Result<()> {
-    let runs: u64 = env_number("KVD_BOOTSTRAP_RUNS").unwrap_or(5);
+    let runs: u64 = env_number("KVD_BOOTSTRAP_RUNS").unwrap_or(2);
     let seed = kvd_base::seed::seed();
     println!("seed {seed}: replay with KVD_SEED={seed} KVD_BOOTSTRAP_RUNS={runs}");
     let mut random = StdRng::seed_from_u64(seed);

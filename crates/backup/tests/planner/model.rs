@@ -500,11 +500,13 @@ fn run(runtime: &Runtime, seed: u64) {
 #[test]
 fn every_moment_that_an_audit_calls_restorable_equals_the_model() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-    match env_number("KVD_SEED") {
-        Some(seed) => run(&runtime, seed),
+    let count = env_number("KVD_SEEDS");
+    let seeds: Vec<u64> = match env_number("KVD_SEED") {
+        Some(first) => (first..first + count.unwrap_or(1)).collect(),
         // With seed 69, a write overtakes the upload of a wrong time.
-        None => (0..env_number("KVD_SEEDS").unwrap_or(11))
-            .chain([69])
-            .for_each(|seed| run(&runtime, seed)),
+        None => (0..count.unwrap_or(3)).chain([69]).collect(),
+    };
+    for seed in seeds {
+        run(&runtime, seed);
     }
 }

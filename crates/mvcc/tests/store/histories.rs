@@ -19,7 +19,7 @@ use rand::{Rng, SeedableRng};
 type Outcome = Result<(), Box<dyn StdError>>;
 
 const KEYS: [&str; 6] = ["a", "aa", "b", "ba", "c", "d"];
-const HISTORIES: u64 = 10_000;
+const HISTORIES: u64 = 1_000;
 /// One of this many histories uses a disk engine, and is closed and reopened.
 const ON_DISK: u64 = 50;
 

@@ -86,7 +86,7 @@ async fn damage_at_random(engine: &str) -> Result<()> {
     let mut cluster = filled(3, &[&engine_flag, "--scrub-interval=1s"]).await?;
     let first = env_number("KVD_SEED").unwrap_or(1);
     let mut outcomes = BTreeMap::<&str, u32>::new();
-    for seed in first..first + env_number("KVD_DAMAGES").unwrap_or(3) {
+    for seed in first..first + env_number("KVD_DAMAGES").unwrap_or(2) {
         *outcomes.entry(round(&mut cluster, seed).await?).or_default() += 1;
         println!("{engine}: {outcomes:?}");
     }
