@@ -170,18 +170,24 @@ async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
     }
     wait::until("the removal", DEADLINE, || async {
         let removed = others[0].clone().member_remove(MemberRemoveRequest { id }).await;
-        let list = others[1].clone().member_list(MemberListRequest::default()).await?;
-        ensure!(list.into_inner().members.len() == 2, "{removed:?}");
+        // A peer that has not applied the removal would still repair the store.
+        for other in &others {
+            let list = other.clone().member_list(MemberListRequest::default()).await?;
+            ensure!(list.into_inner().members.len() == 2, "{removed:?}");
+        }
         Ok(())
     })
     .await?;
-    for _ in 0..2 {
+    // The first start finds the damage, and learns of the removal when it asks a peer for the store. The
+    // second start finds the record of the removal.
+    for reason in [
+        "the member was removed from the cluster while its store was damaged",
+        "permanently removed from the cluster, and member IDs are never reused",
+    ] {
         cluster.spawn(0)?;
         cluster.members[0].wait_exit(DEADLINE).await?;
         let log = cluster.members[0].log();
-        // Once the member has recorded its removal, it exits without asking its peers.
-        let reasons = ["member was removed from", "member has been permanently removed from"];
-        ensure!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
+        ensure!(log.contains(reason), "{log}");
     }
     Ok(())
 }
