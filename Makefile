@@ -177,13 +177,13 @@ kubernetes:
 	$(CARGO) test --workspace --no-run
 	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1 \
-		$(if $(KVD_RELEASED),,--skip released)
+		--skip control_plane:: $(if $(KVD_RELEASED),,--skip released)
 
 # Two control planes share three members, and one of them floods. Needs kube-apiserver, kube-controller-manager
 # and kubectl.
 tenants:
 	$(CARGO) test --workspace --no-run
-	$(CARGO) test --workspace --test control_plane -- --nocapture --ignored fills_its_quota
+	$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored fills_its_quota
 
 # Clients hog the memory of three members in eleven ways, each alone and all at once. No member may pass its cap.
 hogs:

@@ -1,8 +1,9 @@
 //! The commands of `docs/kubernetes.md` while clients write through the Service.
 //!
-//! It needs root and the programs that `cluster/run` names.
+//! Except for [`control_plane`], the tests need root and the programs that `cluster/run` names.
 #![allow(missing_docs)]
 
+mod control_plane;
 mod random;
 mod release;
 mod steps;

@@ -1,7 +1,6 @@
 //! Real API servers keep their pods in three members, which are killed and restarted, or take over from etcd.
 //!
 //! It needs `kube-apiserver` and `kubectl`.
-#![allow(missing_docs)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
