@@ -189,3 +189,16 @@ pub fn replace_command(name: &str, id: u64) -> String {
         format!("`kvctl member replace {}`", shell_word(name))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_error_keeps_the_text_that_released_kvctl_matches() {
+        assert_eq!(
+            VERIFICATION_EXCEEDS_MEMORY,
+            "a backup verification does not fit into --memory-limit"
+        );
+    }
+}

@@ -523,6 +523,29 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn markers_keep_the_first_sentence_that_other_releases_recognise() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let config = config(dir.path());
+        fs::create_dir(config.member_dir()).expect("the directory");
+        for (marker, sentence) in [
+            (
+                outdated(&config, MemberId(1), "details"),
+                "the data of this member is an older copy, or its disk lost what was synced",
+            ),
+            (
+                contradicted(&config, MemberId(1), "details"),
+                "the cluster has lost acknowledged writes that this member has applied",
+            ),
+        ] {
+            assert!(marker.starts_with(sentence), "{marker}");
+            let released_marker = format!("{sentence}: the advice of another release");
+            mark_unusable(&config, &released_marker).expect("written");
+            let error = refuse_removed(&config).expect_err("refused").to_string();
+            assert!(error.contains(&released_marker), "{error}");
+        }
+    }
+
+    #[test]
     fn the_data_of_a_removed_member_is_refused() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let config = config(dir.path());

@@ -125,6 +125,12 @@ async fn three_empty_members_are_restored_by_the_printed_command() -> Result<()>
         Ok(said)
     })
     .await?;
+    // Released copies of this script delete volumes if they find these words, so the words must not change.
+    let script = include_str!("../../../../deploy/k8s/restore-cluster.sh");
+    ensure!(
+        script.contains(r#"$findings == *"has started empty"*"#),
+        "the script matches other words"
+    );
     let line = printed::command(&advice, "kvutl restore")?;
     let own_flags = |member: &Member| {
         let data_dir = member.data_dir();
