@@ -27,7 +27,7 @@ async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histor
         seed,
         operations: 3_200,
         pause: Duration::ZERO,
-        patience: workload::SHORT_PATIENCE,
+        patience: workload::SHORT_TIMEOUT,
     };
     let mut running = Workload::start(&urls, &options)?;
     let mut rounds = 0;

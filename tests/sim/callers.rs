@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use kvd_tests::requests;
-use kvd_tests::workload::{SHORT_PATIENCE, Way};
+use kvd_tests::workload::{SHORT_TIMEOUT, Way};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::{sleep, timeout};
@@ -22,7 +22,7 @@ use crate::watchers::Goal;
 /// Number of keys. Their names have one digit.
 const KEYS: u32 = 8;
 /// A reader's timeout. It is longer than most pauses, so that the reader sees responses from before a pause.
-const LONG_PATIENCE: Duration = Duration::from_secs(8);
+const LONG_TIMEOUT: Duration = Duration::from_secs(8);
 /// Most revisions by which a compaction, a read of the past or a comparison goes back.
 const PAST: i64 = 60;
 
@@ -53,12 +53,12 @@ impl Caller {
 
     /// Makes all kinds of calls until clients must stop.
     pub async fn read_and_write(self, pause: Duration) {
-        self.repeat(Caller::draw_request, pause, SHORT_PATIENCE).await;
+        self.repeat(Caller::draw_request, pause, SHORT_TIMEOUT).await;
     }
 
     /// Makes linearizable reads until clients must stop, and waits for a member that is paused or cut off.
     pub async fn read(self, pause: Duration) {
-        self.repeat(|it| Request::RequestRange(it.draw_range()), pause, LONG_PATIENCE).await;
+        self.repeat(|it| Request::RequestRange(it.draw_range()), pause, LONG_TIMEOUT).await;
     }
 
     /// Stays with a member until a call fails.
@@ -93,7 +93,7 @@ impl Caller {
                 self.history.watch(&channel, revision - 1, revision).await
             };
             // Faults and earlier compactions make it fail. The history keeps any violation.
-            drop(timeout(LONG_PATIENCE, compaction).await);
+            drop(timeout(LONG_TIMEOUT, compaction).await);
             sleep(Duration::from_millis(self.random.random_range(0..3_000))).await;
         }
     }
@@ -102,7 +102,7 @@ impl Caller {
     async fn connect(&mut self) -> Option<Channel> {
         while !self.goal.is_over() {
             let way = &self.ways[self.random.random_range(0..self.ways.len())];
-            if let Ok(Ok(channel)) = timeout(SHORT_PATIENCE, way()).await {
+            if let Ok(Ok(channel)) = timeout(SHORT_TIMEOUT, way()).await {
                 return Some(channel);
             }
             sleep(Duration::from_millis(100)).await;

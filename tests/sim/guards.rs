@@ -72,7 +72,7 @@ pub async fn play(mut random: StdRng) -> Result<String> {
         seed: random.random(),
         operations: 200,
         pause: Duration::from_millis(400),
-        patience: workload::SHORT_PATIENCE,
+        patience: workload::SHORT_TIMEOUT,
     };
     let mut run = Run { random, net, card, old, new };
     let backup = run.old.machines[0].back_up(&run.old.world)?;

@@ -25,8 +25,8 @@ use crate::history::{Input, Operation, Output};
 use crate::requests;
 use crate::{linearizable, wait};
 
-/// The patience of a client that should soon try another member.
-pub const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+/// The request timeout of a client that should soon try another member.
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Settings of a workload.
 #[derive(Clone, Debug)]

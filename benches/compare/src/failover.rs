@@ -23,7 +23,7 @@ const WRITERS: usize = 4;
 /// Time for which the clients write before the fault, and after it.
 const MARGIN: Duration = Duration::from_secs(1);
 /// Longer than etcd's own time limit.
-const PATIENCE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause of a client after an error.
 const RETRY: Duration = Duration::from_millis(20);
 
@@ -88,7 +88,7 @@ pub async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
     let mut leader = None;
     let mut followers = Vec::new();
     for (url, process) in cluster.urls().into_iter().zip(cluster.process_ids()) {
-        let client = Client::builder([url]).request_timeout(PATIENCE).build()?;
+        let client = Client::builder([url]).request_timeout(REQUEST_TIMEOUT).build()?;
         let status = client.any_status().await?;
         if status.header.context("a header")?.member_id == status.leader {
             leader = Pid::from_raw(i32::try_from(process)?);
@@ -104,7 +104,7 @@ pub async fn write(client: &Client, end: &Cell<Option<Instant>>) -> (Duration, u
     let mut last = Instant::now();
     let mut pause = Duration::ZERO;
     let mut failed = 0;
-    while end.get().is_none_or(|end| last < end) && pause < 2 * PATIENCE {
+    while end.get().is_none_or(|end| last < end) && pause < 2 * REQUEST_TIMEOUT {
         let is_acknowledged = client.set("failover", "value").await.is_ok();
         pause = pause.max(last.elapsed());
         if is_acknowledged {

@@ -14,7 +14,7 @@ use crate::servers::{Cluster, Kind, Start};
 /// Puts in a second, and the clients that share them.
 const RATE: u32 = 2_000;
 const WRITERS: u32 = 100;
-const PATIENCE: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The figures of a take-over.
 #[derive(Clone, Debug, Serialize)]
@@ -88,7 +88,7 @@ pub async fn measure(
 }
 
 fn client(cluster: &Cluster) -> Result<Client> {
-    Ok(Client::builder(cluster.urls()).request_timeout(PATIENCE).build()?)
+    Ok(Client::builder(cluster.urls()).request_timeout(REQUEST_TIMEOUT).build()?)
 }
 
 /// Puts at the [`RATE`] until `work` is done. Returns its result, and the time of each put.

@@ -23,7 +23,7 @@ const WRITERS: u32 = 50;
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 /// Number of records that a small compaction removes. They are spread over the whole store.
 const FEW_RECORDS: usize = 1000;
-const PATIENCE: Duration = Duration::from_secs(3600);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The size of the store, and the steps that are optional.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -97,7 +97,7 @@ pub async fn measure(kind: &Kind, start: Start<'_>, size: Size) -> Result<Vec<St
     SmallRng::seed_from_u64(1).fill_bytes(&mut noise);
     let mut run = Run {
         server: kind.name(),
-        client: Client::builder(cluster.urls()).request_timeout(PATIENCE).build()?,
+        client: Client::builder(cluster.urls()).request_timeout(OPERATION_TIMEOUT).build()?,
         cluster,
         size,
         noise,
@@ -213,11 +213,11 @@ impl Run {
             }
         };
         let remark = if self.size.quiet_join {
-            tokio::time::timeout(PATIENCE, caught_up).await??;
+            tokio::time::timeout(OPERATION_TIMEOUT, caught_up).await??;
             String::new()
         } else {
             let puts = self.beside_puts(|_| ("small".to_owned(), &self.noise[..100]), caught_up);
-            tokio::time::timeout(PATIENCE, puts).await??
+            tokio::time::timeout(OPERATION_TIMEOUT, puts).await??
         };
         let cpu_seconds = learner.cpu_seconds()?;
         self.client.member_remove(added.member.context("the learner")?.id).await?;
@@ -298,7 +298,7 @@ impl Run {
             }
             anyhow::Ok(())
         };
-        tokio::time::timeout(PATIENCE, applied).await??;
+        tokio::time::timeout(OPERATION_TIMEOUT, applied).await??;
         Ok(deletion
             .map_or_else(|error| format!("; the request failed: {error}"), |_| String::new()))
     }

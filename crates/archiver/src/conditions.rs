@@ -1,4 +1,4 @@
-//! The backup's part in the member's reports.
+//! The health conditions, metrics and status that the backup adds to a member's reports.
 
 use std::time::Duration;
 
@@ -8,25 +8,27 @@ use kvd_api::pb::kvdpeerpb::{BackupFailure, StandingReply};
 use kvd_member::replica::health::Reporter;
 
 use crate::feature::{Backup, Settings};
-use crate::schedule::{FULL_AGE, age};
+use crate::schedule::{FULL_BACKUP_AGE_MAX, age};
 use crate::status::Restorability;
 
-/// Age in seconds of a change that is not in the backup, above which the backup does not work.
-const AGE_MAX: u64 = 300;
-/// Time for which a backup may be unrestorable before that is a fault. Its first full backup needs a moment.
-const GRACE: Duration = Duration::from_secs(10);
-/// Seconds that a full backup or a verification may take beyond twice its interval.
-const OVERDUE: u64 = 3600;
+/// The `backup_age` condition turns bad when a change has waited this long for its upload.
+const LAG_SECONDS_MAX: u64 = 300;
+/// How long a backup may be unrestorable before it is reported. This gives the first full backup time to
+/// finish.
+const UNRESTORABLE_GRACE: Duration = Duration::from_secs(10);
+/// A full backup or a verification is overdue after twice its interval plus this margin.
+const OVERDUE_MARGIN_SECONDS: u64 = 3600;
 
 impl Backup {
-    fn restorable(&self, state: &BackupState) -> Condition {
+    fn restorable_condition(&self, state: &BackupState) -> Condition {
         const NAME: &str = "backup_restorable";
         if let Some(mismatch) = self.mismatch() {
             return Condition::bad(NAME, mismatch.cause, mismatch.remedy);
         }
-        // A failure ends the doubt of the first seconds.
+        // A failed action makes the condition bad immediately, even before the first audit or during the
+        // grace period.
         let failure = self.status.failure().map(|it| it.to_string());
-        let cause = match (self.status.verdict(state), failure) {
+        let cause = match (self.status.restorability(state), failure) {
             (Restorability::Restorable, _) => return Condition::good(NAME),
             (Restorability::Unknown, _) if self.status.is_audit_due() => {
                 return Condition::unknown(NAME, "the backup destination is being checked");
@@ -34,7 +36,9 @@ impl Backup {
             (Restorability::Unknown, None) => {
                 return Condition::unknown(NAME, "the backup destination has not been checked yet");
             }
-            (Restorability::Broken { cause, since }, None) if since.elapsed() < GRACE => {
+            (Restorability::Broken { cause, since }, None)
+                if since.elapsed() < UNRESTORABLE_GRACE =>
+            {
                 return Condition::unknown(NAME, cause);
             }
             (Restorability::Unknown, Some(failure)) => failure,
@@ -50,15 +54,15 @@ impl Backup {
         )
     }
 
-    fn verified(&self, state: &BackupState, interval: Duration) -> Condition {
+    fn verification_condition(&self, state: &BackupState, interval: Duration) -> Condition {
         const NAME: &str = "backup_verification";
         let remedy = "`kvctl backup verify` tries again, and `kvctl backup status` lists what can be restored.";
-        let waited = match state.proved {
+        let overdue_seconds = match state.proved {
             0 => self.status.started().elapsed().as_secs(),
-            verified => age(verified).saturating_sub(interval.as_secs().saturating_mul(2)),
+            verified_at => age(verified_at).saturating_sub(interval.as_secs().saturating_mul(2)),
         };
         match state.proof_failure.as_str() {
-            "" if waited > OVERDUE => {
+            "" if overdue_seconds > OVERDUE_MARGIN_SECONDS => {
                 Condition::bad(NAME, "the verification of the backup is overdue", remedy)
             }
             "" if state.proved == 0 => {
@@ -76,32 +80,38 @@ impl Backup {
     fn running_conditions(&self, settings: &Settings) -> Vec<Condition> {
         let state = self.state();
         let lag = self.lag(&state).unsigned_abs();
-        let is_behind = lag > AGE_MAX.max(settings.interval.as_secs().saturating_mul(2));
+        let is_behind = lag > LAG_SECONDS_MAX.max(settings.interval.as_secs().saturating_mul(2));
         // In whole minutes, so that all members report the same cause.
-        let behind = is_behind
+        let lag_problem = is_behind
             .then(|| format!("the backup lacks the changes of the last {} s", lag - lag % 60));
         let failure = self.status.failure();
-        let behind = match failure {
-            Some(failure) if behind.is_none() && self.status.is_stuck(&state) => {
+        let lag_problem = match failure {
+            Some(failure) if lag_problem.is_none() && self.status.is_stuck(&state) => {
                 Some(format!("the backup lacks the last changes: {failure}"))
             }
-            _ => behind,
+            _ => lag_problem,
         };
+        // Without a quorum, uploads cannot be recorded in the log, so the replicated state may show a lag
+        // that the destination does not have.
         let revision = self.member.store.current_revision();
-        let behind =
-            if behind.is_some() && self.status.has_unnoted(revision) { None } else { behind };
-        let is_overdue =
-            state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
-        let overdue = is_overdue.then(|| {
+        let lag_problem =
+            if lag_problem.is_some() && self.status.is_restorable_without_quorum(revision) {
+                None
+            } else {
+                lag_problem
+            };
+        let is_overdue = state.full_uploaded > 0
+            && age(state.full_uploaded) > 2 * FULL_BACKUP_AGE_MAX + OVERDUE_MARGIN_SECONDS;
+        let overdue_problem = is_overdue.then(|| {
             format!("the last full backup dates from {}", kvd_backup::time(state.full_uploaded))
         });
         let branches = self.status.current_audit(&state).map_or(0, |audit| audit.branches);
         let mut conditions = vec![
-            self.restorable(&state),
-            self.predecessor(settings),
-            self.lost_writes(settings),
-            Condition::checked("backup_age", behind, CHECK_DESTINATION),
-            Condition::checked("backup_full", overdue, CHECK_DESTINATION),
+            self.restorable_condition(&state),
+            self.predecessor_condition(settings),
+            self.lost_writes_condition(settings),
+            Condition::checked("backup_age", lag_problem, CHECK_DESTINATION),
+            Condition::checked("backup_full", overdue_problem, CHECK_DESTINATION),
             Condition::checked(
                 "backup_writers",
                 (branches > 0)
@@ -110,7 +120,9 @@ impl Backup {
                  backup status` shows this cluster's branch.",
             ),
         ];
-        conditions.extend(settings.verify_interval.map(|interval| self.verified(&state, interval)));
+        conditions.extend(
+            settings.verify_interval.map(|interval| self.verification_condition(&state, interval)),
+        );
         conditions
     }
 }

@@ -17,24 +17,24 @@ use crate::uploader::Uploader;
 pub struct Settings {
     /// The URL, for logs and the status.
     pub to: Location,
-    /// The objects at that URL, with the keys.
+    /// Access to the objects at that URL, together with the encryption keys.
     pub repository: Repository,
-    /// The name of the installation, which marks its histories.
+    /// The installation's name (`--backup-owner`), with which its histories are labelled.
     pub owner: Option<String>,
     /// Longest time until a change is in the backup.
     pub interval: Duration,
-    /// Time for which every moment can be restored. `None` keeps everything.
+    /// The retention window for point-in-time recovery. `None` keeps everything.
     pub keep: Option<Duration>,
-    /// Time between two verifications. `None` disables them.
+    /// The interval between verifications. `None` disables them.
     pub verify_interval: Option<Duration>,
-    /// Maximum number of bytes uploaded a second. 0 means no limit.
+    /// The upload rate limit in bytes per second. 0 means no limit.
     pub rate: u64,
 }
 
 /// The continuous backup of a member.
 pub struct Backup {
     pub(crate) member: Arc<MemberContext>,
-    /// `None` if the member takes no part in a backup.
+    /// `None` if no backup is configured on this member.
     pub(crate) settings: Option<Settings>,
     pub(crate) status: Status,
     /// True if the store was empty when the member started.
@@ -46,7 +46,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Makes the backup of a member. Nothing is uploaded before [`Backup::run`].
+    /// Creates a member's backup. Nothing is uploaded until [`Backup::run`] is called.
     pub fn new(member: Arc<MemberContext>, settings: Option<Settings>) -> Arc<Backup> {
         Arc::new(Backup {
             started_empty: member.store.current_revision() <= 1,
@@ -63,8 +63,8 @@ impl Backup {
         self.uploader.lock().upgrade().filter(|uploader| !uploader.stop.is_cancelled())
     }
 
-    /// Uploads until the task is aborted. Waits for ever without settings, and returns only if no thread can
-    /// be started.
+    /// Uploads until the task is aborted, or idles if no backup is configured. Returns only if its threads
+    /// cannot be started.
     ///
     /// After an abort no request reaches the destination and nothing is proposed. The next run waits until
     /// the threads of this one have ended.
@@ -79,7 +79,7 @@ impl Backup {
                 Ok(threads) => threads,
                 Err(error) => return tracing::error!(%error, "cannot start the backup threads"),
             };
-            self.status.note_start();
+            self.status.record_start();
             let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));
             *self.uploader.lock() = Arc::downgrade(&uploader);
             threads.run(async move { uploader.run().await }).await;

@@ -18,12 +18,12 @@ use kvd_state::error::{Error, Result};
 use crate::feature::{Backup, Settings};
 use crate::uploader::Uploader;
 
-/// Time between two comparisons while this member cannot find the backup.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between comparisons while this member cannot find the backup.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A difference between the members.
+/// A difference between the members' backup settings, worded for a health condition.
 #[derive(Clone)]
-pub(crate) struct Mismatch {
+pub(crate) struct SettingsMismatch {
     pub(crate) cause: String,
     pub(crate) remedy: &'static str,
 }
@@ -41,16 +41,16 @@ impl From<&Settings> for BackupSettings {
 impl Backup {
     /// Returns true if the cluster's current history is not in this member's `--backup-to`. The member then
     /// audits nothing.
-    pub(crate) fn is_elsewhere(&self) -> bool {
+    pub(crate) fn has_different_destination(&self) -> bool {
         let state = self.state();
         state.number > 0
             && self.settings.as_ref().is_some_and(|it| it.to.to_string() != state.place)
     }
 
-    /// Returns the difference between the members, while it keeps this one from finding the backup.
-    pub(crate) fn mismatch(&self) -> Option<Mismatch> {
+    /// Returns the last mismatch found, but only while this member cannot find the cluster's backup.
+    pub(crate) fn mismatch(&self) -> Option<SettingsMismatch> {
         let mismatch = self.status.mismatch.lock().clone()?;
-        (self.status.lacks_objects() || self.is_elsewhere()).then_some(mismatch)
+        (self.status.lacks_objects() || self.has_different_destination()).then_some(mismatch)
     }
 }
 
@@ -59,8 +59,8 @@ impl Uploader {
     pub(crate) async fn watch_mismatch(&self) {
         let status = &self.backup.status;
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let mismatch = if status.lacks_objects() || self.backup.is_elsewhere() {
+            tokio::time::sleep(COMPARISON_INTERVAL).await;
+            let mismatch = if status.lacks_objects() || self.backup.has_different_destination() {
                 self.find_mismatch().await
             } else {
                 None
@@ -69,25 +69,27 @@ impl Uploader {
         }
     }
 
-    /// Fails if the members differ, so that a verification does not report that as damage.
-    pub(crate) async fn refuse_mismatch(&self) -> Result<()> {
+    /// Fails if the members' backup settings differ, so that a verification does not mistake that for damage.
+    pub(crate) async fn check_settings_match(&self) -> Result<()> {
         match self.find_mismatch().await {
-            Some(Mismatch { cause, remedy }) => Err(Error::Unknown(format!("{cause}. {remedy}"))),
+            Some(SettingsMismatch { cause, remedy }) => {
+                Err(Error::Unknown(format!("{cause}. {remedy}")))
+            }
             None => Ok(()),
         }
     }
 
-    async fn find_mismatch(&self) -> Option<Mismatch> {
+    async fn find_mismatch(&self) -> Option<SettingsMismatch> {
         // The condition `store` reports an unreadable member list.
         let members = members::statuses(&self.member).await.ok()?;
         if let Some(destinations) = list_differences(&members, |it| it.destination.clone()) {
-            return Some(Mismatch {
+            return Some(SettingsMismatch {
                 cause: format!("the members have different backup destinations: {destinations}"),
                 remedy: "Set the same --backup-to on all members, and restart them one at a time.",
             });
         }
         if let Some(keys) = list_differences(&members, describe_key) {
-            return Some(Mismatch {
+            return Some(SettingsMismatch {
                 cause: format!("the members have different backup keys: {keys}"),
                 remedy: "Give all members the same --backup-key-file, and restart them one at a time. \
                          Keep each of these keys in that file, because parts of the backup may need it.",
@@ -98,10 +100,10 @@ impl Uploader {
 
     /// Detects one path that leads to a separate directory on each machine. For a short time after objects
     /// are lost, a shared directory looks the same, because the members do not audit it simultaneously.
-    fn find_unshared_directory(&self, members: &[PolledMember]) -> Option<Mismatch> {
+    fn find_unshared_directory(&self, members: &[PolledMember]) -> Option<SettingsMismatch> {
         let destination = self.settings.to.to_string();
         let status = &self.backup.status;
-        // A first full backup that is under way is missing as well.
+        // Missing objects are expected until the first full backup has been uploaded.
         let state = self.backup.state();
         let is_missing = state.full_uploaded > 0
             && status.current_audit(&state).is_some_and(|audit| audit.problem.is_some());
@@ -110,7 +112,7 @@ impl Uploader {
         }
         let mut others = members.iter().filter(|it| it.member.id != self.member.member_id.0);
         let other = others.find(|it| can_restore(it))?;
-        Some(Mismatch {
+        Some(SettingsMismatch {
             cause: format!(
                 "the members see different files in {destination}: {} lacks some that {} found at its \
                  last check",
@@ -135,7 +137,8 @@ fn describe_key(settings: &BackupSettings) -> String {
     }
 }
 
-/// Lists each value of a setting with its members. Returns `None` if those that report it agree.
+/// Lists each value of a setting with the members that use it. Returns `None` if all members that answered
+/// agree.
 fn list_differences(
     members: &[PolledMember],
     value: fn(&BackupSettings) -> String,

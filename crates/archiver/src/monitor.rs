@@ -1,11 +1,13 @@
-//! Audits the destination, so that the status tells what is there and not what was sent, and cleans it up.
+//! Audits the destination and removes expired objects. The audits let the status report what is really
+//! stored, rather than what was sent.
 //!
-//! Every member audits with its own credentials and keys. The member whose turn it is also removes expired
-//! objects, whether uploads succeed or not, and repairs a broken backup with a new full one. If the cluster
-//! is quiet, it uploads an empty delta when a clone or a restored copy could take the history for abandoned.
+//! Every member audits with its own credentials and keys. The first available member in the upload order also
+//! removes expired objects, even while uploads fail, and repairs a broken backup with a new full backup. In
+//! an idle cluster it uploads an empty delta whenever a clone or a restored copy could mistake the history
+//! for an abandoned one.
 //!
 //! Clouds bill every page of a listing. So the audit of a long history lists only the deltas of the newest
-//! chain, and takes the older ones from the previous audit. All are listed every [`WHOLE_LISTING_AUDITS`]
+//! chain, and takes the older ones from the previous audit. All are listed every [`AUDITS_PER_FULL_LISTING`]
 //! audits, and before a problem is reported or an object is removed.
 
 use std::time::{Duration, Instant};
@@ -17,56 +19,58 @@ use kvd_state::apply;
 use kvd_state::error::Result;
 
 use crate::schedule::UPLOAD_CHANGES;
-use crate::status::{Epoch, Finding};
+use crate::status::{AuditOutcome, FullBackupEpoch};
 use crate::uploader::{Uploader, head};
 
-/// Time between two audits, in upload intervals, and its limits.
-const INTERVALS: u32 = 6;
-const PERIOD_MIN: Duration = Duration::from_secs(2);
-const PERIOD_MAX: Duration = Duration::from_secs(60);
-/// The period is at least this much for each segment, because a listing costs a request for 1,000 objects.
+/// The audit period is this many upload intervals, clamped to the limits below.
+const UPLOAD_INTERVALS_PER_AUDIT: u32 = 6;
+const AUDIT_PERIOD_MIN: Duration = Duration::from_secs(2);
+const AUDIT_PERIOD_MAX: Duration = Duration::from_secs(60);
+/// Lengthens the audit period of a large history, because a listing costs one request per 1,000 objects.
 const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
 /// Number of audits after which the older deltas are listed again.
-const WHOLE_LISTING_AUDITS: u32 = 120;
+const AUDITS_PER_FULL_LISTING: u32 = 120;
 /// With fewer old segments than this, one listing of everything takes the fewest requests.
 const OLD_SEGMENTS_MIN: usize = 3000;
-/// Time for which a destination may list an object late. It doubles with each repair that does not help.
+/// How long to wait for a missing object to appear in listings before repairing the backup. The delay doubles
+/// after each repair that does not help.
 const LISTING_DELAY: Duration = Duration::from_secs(10);
-const DOUBLINGS_MAX: u32 = 8;
-/// Time between two listings of the parents of a forced cluster, in audits.
-const PARENT_AUDITS: u32 = 60;
-/// Time between two warnings that objects cannot be removed.
+const DELAY_DOUBLINGS_MAX: u32 = 8;
+/// After `--force-new-cluster`, the old cluster's histories are listed once in this many audits.
+const AUDITS_PER_PARENT_LISTING: u32 = 60;
+/// The interval between warnings that objects cannot be removed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A head that could not be restored.
+/// The last upload that an audit found to be unrestorable, and when that was first seen.
 #[derive(Clone, Copy)]
-struct Suspicion {
+struct UnrestorableHead {
     head: Head,
     since: Instant,
 }
 
-/// The memory of the audits of one history.
+/// The state that is carried from one audit of a history to the next.
 struct Monitor<'a> {
     uploader: &'a Uploader,
     auditor: Auditor,
-    /// The epoch of the last audit, and the time of the next one.
-    epoch: Option<Epoch>,
-    next: Instant,
-    /// The catalog of the last audit and the log index from which the next one lists the deltas, unless it
-    /// must list them all.
-    reusable: Option<(Catalog, u64)>,
+    /// Identifies the full backup that was the newest at the last audit.
+    epoch: Option<FullBackupEpoch>,
+    next_audit: Instant,
+    /// The last audit's catalog, and the log index from which the next audit must list deltas. `None` forces
+    /// a complete listing.
+    cached_catalog: Option<(Catalog, u64)>,
     /// Number of audits since the last one that listed everything.
     partial_listings: u32,
     has_cleanup_failed: bool,
-    suspicion: Option<Suspicion>,
+    unrestorable: Option<UnrestorableHead>,
     /// The number of full backups in a row that have not repaired the backup.
     failed_repairs: u32,
-    /// The time of the newest object, and when a listing first had it.
-    newest: Option<(i64, Instant)>,
+    /// The timestamp of the newest object, and when this member first saw it in a listing.
+    newest_object: Option<(i64, Instant)>,
     ancestors: Ancestors,
     next_parent_listing: Instant,
-    warned: Option<Instant>,
-    /// True once this process has marked the history, which may be older than `--backup-owner`.
+    warned_at: Option<Instant>,
+    /// True once this process has labelled the history with `--backup-owner`, which may have been set after
+    /// the history began.
     has_set_owner: bool,
 }
 
@@ -75,72 +79,75 @@ impl Uploader {
     pub(crate) async fn monitor(&self) {
         let mut monitor = Monitor::new(self, "");
         loop {
-            tokio::time::sleep(self.poll()).await;
-            let Some(state) = self.state().ok().filter(|state| self.has_begun(state)) else {
+            tokio::time::sleep(self.poll_interval()).await;
+            let Some(state) = self.state().ok().filter(|state| self.has_started_history(state))
+            else {
                 continue;
             };
             if monitor.auditor.history() != state.history {
                 monitor = Monitor::new(self, &state.history);
             }
-            monitor.step(&state).await;
+            monitor.audit_if_due(&state).await;
         }
     }
 
     /// The time between two audits of a small history.
     fn audit_period(&self) -> Duration {
-        let intervals = self.settings.interval.saturating_mul(INTERVALS);
-        intervals.clamp(PERIOD_MIN, PERIOD_MAX)
+        let intervals = self.settings.interval.saturating_mul(UPLOAD_INTERVALS_PER_AUDIT);
+        intervals.clamp(AUDIT_PERIOD_MIN, AUDIT_PERIOD_MAX)
     }
 }
 
 impl<'a> Monitor<'a> {
     fn new(uploader: &'a Uploader, history: &str) -> Monitor<'a> {
-        let answer_time = 2 * uploader.audit_period() + PERIOD_MIN;
+        let answer_time = 2 * uploader.audit_period() + AUDIT_PERIOD_MIN;
         Monitor {
             uploader,
             auditor: Auditor::new(&uploader.repository, history),
             epoch: None,
-            next: Instant::now(),
-            reusable: None,
+            next_audit: Instant::now(),
+            cached_catalog: None,
             partial_listings: 0,
             has_cleanup_failed: false,
-            suspicion: None,
+            unrestorable: None,
             failed_repairs: 0,
-            newest: None,
+            newest_object: None,
             ancestors: Ancestors::new(
                 &uploader.repository,
                 history,
                 answer_time.as_secs().cast_signed(),
             ),
             next_parent_listing: Instant::now(),
-            warned: None,
+            warned_at: None,
             has_set_owner: false,
         }
     }
 
-    /// Audits and cleans up, if that is due.
-    async fn step(&mut self, state: &BackupState) {
-        let epoch = Epoch::of(state);
+    /// Audits and cleans up if the period has elapsed, an audit was requested, or there is a new full backup.
+    async fn audit_if_due(&mut self, state: &BackupState) {
+        let epoch = FullBackupEpoch::of(state);
         if self.epoch.as_ref() != Some(&epoch) {
-            self.failed_repairs += u32::from(self.suspicion.take().is_some());
+            // A new full backup counts as a failed repair until an audit succeeds and resets the count.
+            self.failed_repairs += u32::from(self.unrestorable.take().is_some());
             self.epoch = Some(epoch.clone());
-        } else if Instant::now() < self.next && !self.uploader.backup.status.is_audit_due() {
+        } else if Instant::now() < self.next_audit && !self.uploader.backup.status.is_audit_due() {
             return;
         }
-        // A newer head could be listed late each time.
-        let head = self.suspicion.map_or(head(state), |suspicion| suspicion.head);
+        // Keep auditing the head that failed. If listings lag, the newest head would be missing every time.
+        let head = self.unrestorable.map_or(head(state), |unrestorable| unrestorable.head);
         let (catalog, mut audit) = self.audit(head).await;
-        // A full backup that is ahead of the deltas follows no gap, because the next delta passes it.
+        // Ignore a full backup that is ahead of the deltas. It looks like a gap, but the next delta will
+        // close it.
         if let Ok(Audit { ranges, .. }) = &mut audit
             && let Some(current) = ranges.iter().position(|it| it.last >= state.revision)
             && ranges[current].first <= state.revision
         {
             ranges.truncate(current + 1);
         }
-        let is_sound = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
+        let is_restorable = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
         let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
         let segments = catalog.as_ref().map_or(0, |catalog| catalog.segments().len());
-        self.publish(epoch, head, audit, segments);
+        self.publish_audit(epoch, head, audit, segments);
         self.set_owner().await;
         if let Ok(catalog) = &catalog
             && let Err(error) = self.uploader.find_predecessor(&state.history, catalog).await
@@ -151,24 +158,26 @@ impl<'a> Monitor<'a> {
             tracing::debug!(%error, "cannot check this cluster's earlier backups for writes that \
                 --force-new-cluster lost");
         }
-        let (Ok(catalog), Some(before)) = (catalog, self.uploader.before(state)) else {
+        // The remaining steps write to the destination, so only one member performs them.
+        let (Ok(catalog), Some(preceding)) = (catalog, self.uploader.preceding_uploaders(state))
+        else {
             return;
         };
         let retention = self.retention(&catalog);
-        if !self.uploader.are_away(&before).await {
+        if !self.uploader.are_all_absent(&preceding).await {
             return;
         }
-        if needs_delta || retention.quiet > 0 && self.has_notice(&catalog).await {
-            let result = self.show_life(head).await;
+        if needs_delta || retention.idle_seconds > 0 && self.has_expiry_notice(&catalog).await {
+            let result = self.upload_heartbeat_delta(head).await;
             let status = &self.uploader.backup.status;
-            status.note(&self.uploader.member.metrics, UPLOAD_CHANGES, &result);
+            status.record_outcome(&self.uploader.member.metrics, UPLOAD_CHANGES, &result);
         }
-        if let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
-            && self.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
+        if let Err(error) = self.clean_up(&catalog, head, retention, is_restorable).await
+            && self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL)
         {
-            // This is no failure of the backup: a bucket may keep objects for a time.
+            // The backup itself still works. The bucket may have a retention lock that forbids deletion.
             tracing::warn!(%error, "expired backup objects cannot be removed; trying again");
-            self.warned = Some(Instant::now());
+            self.warned_at = Some(Instant::now());
         }
     }
 
@@ -194,39 +203,42 @@ impl<'a> Monitor<'a> {
             // A delta that precedes the full backup may still be on its way.
             let first = start.min(head.index);
             let old_segments = catalog.segments().partition_point(|it| it.segment.index < first);
-            self.reusable = (old_segments >= OLD_SEGMENTS_MIN).then(|| (catalog.clone(), first));
+            self.cached_catalog =
+                (old_segments >= OLD_SEGMENTS_MIN).then(|| (catalog.clone(), first));
         }
         (Ok(catalog), audit)
     }
 
-    /// Returns `None` if everything must be listed. That is so after any error or problem, which the audit of
-    /// the whole listing then reports.
+    /// Audits with a partial listing. Returns `None` if a complete listing is due, or after any error or
+    /// problem, which the complete audit then reports.
     async fn audit_newest_chain(&mut self, head: Head) -> Option<(Catalog, Audit)> {
-        let (previous, first) = self.reusable.take()?;
-        if self.partial_listings + 1 >= WHOLE_LISTING_AUDITS
+        let (previous, first) = self.cached_catalog.take()?;
+        if self.partial_listings + 1 >= AUDITS_PER_FULL_LISTING
             || self.uploader.backup.status.is_audit_due()
         {
             return None;
         }
         let history = self.auditor.history();
         let catalog =
-            previous.read_from(&self.uploader.repository, history, first).await.ok()??;
+            previous.refresh_from(&self.uploader.repository, history, first).await.ok()??;
         let audit = self.auditor.audit(&catalog, head).await.ok()?;
         (audit.chain_start >= Some(first)).then_some((catalog, audit))
     }
 
     fn list_everything_now(&mut self) {
-        self.reusable = None;
-        self.next = Instant::now();
+        self.cached_catalog = None;
+        self.next_audit = Instant::now();
     }
 
-    /// Lists the parents of a forced cluster if that is due. In between, it only notices their deletion.
+    /// Periodically checks for writes that `--force-new-cluster` lost. Between those checks, it only drops
+    /// findings about histories that have been deleted.
     async fn find_lost_writes(&mut self) -> Result<()> {
         if Instant::now() < self.next_parent_listing {
             return self.uploader.forget_deleted_parents().await;
         }
         self.uploader.find_lost_writes().await?;
-        self.next_parent_listing = Instant::now() + self.uploader.audit_period() * PARENT_AUDITS;
+        self.next_parent_listing =
+            Instant::now() + self.uploader.audit_period() * AUDITS_PER_PARENT_LISTING;
         Ok(())
     }
 
@@ -239,8 +251,9 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Returns true if a restored copy is going to remove this history, unless a newer segment appears.
-    async fn has_notice(&self, catalog: &Catalog) -> bool {
+    /// Returns true if a cluster that was restored from this history has announced that it will delete the
+    /// history unless a newer segment appears.
+    async fn has_expiry_notice(&self, catalog: &Catalog) -> bool {
         match kvd_backup::last_notice(&self.uploader.repository, self.auditor.history()).await {
             Ok(notice) => notice.is_some() && notice >= catalog.last_written(),
             Err(error) => {
@@ -250,57 +263,61 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Uploads a delta after `head`, even an empty one, unless the cluster has uploaded one since.
-    async fn show_life(&mut self, head: Head) -> Result<()> {
-        // A member that is behind would take the uploads of its own cluster for those of a clone.
+    /// Shows that the history is in use by uploading a delta, even an empty one. Does nothing if there has
+    /// been an upload since `head`.
+    async fn upload_heartbeat_delta(&mut self, head: Head) -> Result<()> {
+        // Catch up first: a lagging member would mistake its own cluster's uploads for a clone's.
         self.uploader.member.read_barrier().await?;
         let state = self.uploader.state()?;
         if state.link == head.id {
             self.uploader.upload_delta(&state, false).await?;
-            self.next = self.next.min(Instant::now() + PERIOD_MIN);
+            self.next_audit = self.next_audit.min(Instant::now() + AUDIT_PERIOD_MIN);
         }
         Ok(())
     }
 
     /// Passes the result of an audit to the status, and sets the time of the next one.
-    fn publish(
+    fn publish_audit(
         &mut self,
-        epoch: Epoch,
+        epoch: FullBackupEpoch,
         head: Head,
         audit: kvd_backup::Result<Audit>,
         segments: usize,
     ) {
-        let usual = self.uploader.audit_period();
+        let base_period = self.uploader.audit_period();
         let mut period =
-            usual.max(PERIOD_PER_SEGMENT * u32::try_from(segments).unwrap_or(u32::MAX));
-        let mut needs_full = audit.as_ref().is_ok_and(|audit| audit.needs_old_key);
+            base_period.max(PERIOD_PER_SEGMENT * u32::try_from(segments).unwrap_or(u32::MAX));
+        let mut needs_full_backup = audit.as_ref().is_ok_and(|audit| audit.needs_old_key);
         if audit.as_ref().is_ok_and(|audit| audit.problem.is_none()) {
-            (self.suspicion, self.failed_repairs) = (None, 0);
+            (self.unrestorable, self.failed_repairs) = (None, 0);
         } else {
+            // The listing may just be lagging. Audit again soon, and request a full backup only if the
+            // problem persists.
             let since = Instant::now();
-            let elapsed = self.suspicion.get_or_insert(Suspicion { head, since }).since.elapsed();
-            let delay = LISTING_DELAY * (1 << self.failed_repairs.min(DOUBLINGS_MAX));
-            needs_full = audit.is_ok() && elapsed >= delay;
+            let elapsed =
+                self.unrestorable.get_or_insert(UnrestorableHead { head, since }).since.elapsed();
+            let delay = LISTING_DELAY * (1 << self.failed_repairs.min(DELAY_DOUBLINGS_MAX));
+            needs_full_backup = audit.is_ok() && elapsed >= delay;
             period = period.min((elapsed / 4).max(Duration::from_secs(1)));
         }
-        self.next = Instant::now() + period;
+        self.next_audit = Instant::now() + period;
         let is_displaced = audit.as_ref().is_ok_and(|audit| audit.is_displaced);
-        self.uploader.backup.status.note_audit(Finding {
-            needs_history: needs_full && is_displaced && self.failed_repairs > 0,
+        self.uploader.backup.status.record_audit(AuditOutcome {
+            needs_new_history: needs_full_backup && is_displaced && self.failed_repairs > 0,
             epoch,
-            needs_full,
+            needs_full_backup,
             audit,
         });
     }
 
     fn retention(&mut self, catalog: &Catalog) -> Retention {
         let written = catalog.last_written().unwrap_or(0);
-        let same = self.newest.filter(|(newest, _)| *newest == written);
-        let (_, since) = *self.newest.insert(same.unwrap_or((written, Instant::now())));
+        let unchanged = self.newest_object.filter(|(newest_object, _)| *newest_object == written);
+        let (_, since) = *self.newest_object.insert(unchanged.unwrap_or((written, Instant::now())));
         Retention {
-            keep: self.uploader.keep(),
+            keep: self.uploader.retention_seconds(),
             clock: unix_seconds(),
-            quiet: i64::try_from(since.elapsed().as_secs()).unwrap_or(0),
+            idle_seconds: i64::try_from(since.elapsed().as_secs()).unwrap_or(0),
         }
     }
 
@@ -309,8 +326,9 @@ impl<'a> Monitor<'a> {
         catalog: &Catalog,
         head: Head,
         retention: Retention,
-        is_sound: bool,
+        is_restorable: bool,
     ) -> Result<()> {
+        // Delete only on the basis of a complete listing. A partial listing can merely request one.
         if self.partial_listings == 0 {
             let result = self.auditor.clean_up(catalog, head, retention).await;
             self.has_cleanup_failed = result.is_err();
@@ -323,15 +341,17 @@ impl<'a> Monitor<'a> {
         {
             self.list_everything_now();
         }
-        if is_sound { self.expire_ancestors(catalog, retention).await } else { Ok(()) }
+        // While this history cannot be restored, an ancestor may be the only usable backup.
+        if is_restorable { self.expire_ancestors(catalog, retention).await } else { Ok(()) }
     }
 
-    /// Removes the histories that this cluster was restored from, when they are old and have no cluster.
+    /// Removes the histories that this cluster was restored from, once they have expired and no cluster
+    /// writes to them.
     async fn expire_ancestors(&mut self, catalog: &Catalog, retention: Retention) -> Result<()> {
         let mut ancestors = apply::ancestors(&self.uploader.member.store);
         ancestors.retain(|(name, _)| name != self.auditor.history());
-        for (at, (history, fork)) in ancestors.iter().enumerate() {
-            let successor = ancestors.get(at + 1).map(|(name, _)| name.as_str());
+        for (position, (history, fork)) in ancestors.iter().enumerate() {
+            let successor = ancestors.get(position + 1).map(|(name, _)| name.as_str());
             let objects =
                 self.ancestors.expire(history, successor, *fork, catalog, retention).await?;
             if objects > 0 {

@@ -1,6 +1,8 @@
-//! Notices a cluster that has started empty beside the backup of another one. After the loss of all volumes
-//! that is a mistake, and clients would silently see no keys. Also notices a cluster that was forced from a
-//! survivor which was behind the backup.
+//! Detects earlier backup histories that contain writes which this cluster lacks.
+//!
+//! A cluster that starts empty next to another cluster's backup has probably lost all its volumes, and its
+//! clients would silently see no keys. A cluster created with `--force-new-cluster` has lost writes if the
+//! surviving member was behind the backup.
 
 use kvd_api::health::Condition;
 use kvd_backup::Catalog;
@@ -15,65 +17,72 @@ use crate::feature::{Backup, Settings};
 use crate::uploader::Uploader;
 
 /// Seconds for which a cluster with keys counts as new.
-const NEW: i64 = 24 * 3600;
-/// The log index below which a history has begun together with its cluster.
-const FIRST_ENTRIES: u64 = 10_000;
+const NEW_CLUSTER_SECONDS: i64 = 24 * 3600;
+/// A history whose first segment is below this log index is assumed to be as old as its cluster.
+const STARTUP_ENTRIES_MAX: u64 = 10_000;
 
 impl Uploader {
-    /// Returns true if the cluster has begun without data, and is empty or has begun within a day.
-    fn is_new(&self, catalog: &Catalog) -> bool {
+    /// Returns true if the cluster started without data, and either remains empty or is less than a day old.
+    fn is_new_cluster(&self, catalog: &Catalog) -> bool {
         let store = &self.member.store;
         let Some(first) = catalog.segments().first() else {
             return false;
         };
         // Clients may have written before the first full backup.
         let began_empty = first.segment.revision <= 1
-            || self.backup.started_empty && first.segment.index < FIRST_ENTRIES;
+            || self.backup.started_empty && first.segment.index < STARTUP_ENTRIES_MAX;
         began_empty
-            && (store.current_revision() <= 1 || unix_seconds() - first.written < NEW)
+            && (store.current_revision() <= 1
+                || unix_seconds() - first.written < NEW_CLUSTER_SECONDS)
             && apply::ancestors(store).is_empty()
     }
 
-    /// Looks for the earlier histories with data that no other one has replaced, if this cluster is new.
-    /// `catalog` is that of `own`.
-    pub(crate) async fn find_predecessor(&self, own: &str, catalog: &Catalog) -> Result<()> {
-        let names = if self.is_new(catalog) && !apply::has_followed(&self.member.store)? {
+    /// If this cluster is new, records the earlier histories that contain data and have not been superseded.
+    /// `catalog` lists `own_history`.
+    pub(crate) async fn find_predecessor(
+        &self,
+        own_history: &str,
+        catalog: &Catalog,
+    ) -> Result<()> {
+        let names = if self.is_new_cluster(catalog) && !apply::has_followed(&self.member.store)? {
             self.repository.histories().await?
         } else {
             Vec::new()
         };
-        let known = self.backup.status.predecessors.lock().clone();
-        if !known.is_empty() && known.iter().all(|(name, _)| names.contains(name)) {
+        let known_predecessors = self.backup.status.predecessors.lock().clone();
+        if !known_predecessors.is_empty()
+            && known_predecessors.iter().all(|(name, _)| names.contains(name))
+        {
             return Ok(());
         }
-        // A name is a time and a random number.
-        let mut names = Vec::from_iter(
-            names
-                .into_iter()
-                .filter(|name| name != own && name.split('Z').next() <= own.split('Z').next()),
-        );
+        // History names start with a timestamp that ends in `Z`. Keep those that are not newer than this
+        // cluster's.
+        let mut names = Vec::from_iter(names.into_iter().filter(|name| {
+            name != own_history && name.split('Z').next() <= own_history.split('Z').next()
+        }));
         if let Some(owner) = &self.settings.owner
             && !names.is_empty()
         {
             let owners = self.repository.owners().await?;
             names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
         }
-        let mut earlier = Vec::new();
+        let mut earlier_histories = Vec::new();
         for name in names {
-            earlier.push(Summary::read(&self.settings.to, &self.repository, name).await?);
+            earlier_histories.push(Summary::read(&self.settings.to, &self.repository, name).await?);
         }
-        earlier.retain(|history| history.has_full);
-        *self.backup.status.predecessors.lock() = succession::current(&earlier)
+        earlier_histories.retain(|history| history.has_full);
+        *self.backup.status.predecessors.lock() = succession::current(&earlier_histories)
             .map(|history| (history.name.clone(), history.to_string()))
             .collect();
-        let Condition { cause, remedy, .. } = self.backup.predecessor(&self.settings);
+        let Condition { cause, remedy, .. } = self.backup.predecessor_condition(&self.settings);
         if !cause.is_empty() {
             tracing::warn!(remedy, "{cause}");
         }
         Ok(())
     }
 
-    /// Looks for the histories that go beyond the revision at which this cluster left them by force.
+    /// Records the ancestor histories that continue past the revision at which `--force-new-cluster` forked
+    /// this cluster.
     pub(crate) async fn find_lost_writes(&self) -> Result<()> {
         let mut lost_writes = Vec::new();
         for (name, fork) in apply::ancestors(&self.member.store) {
@@ -84,7 +93,7 @@ impl Uploader {
             }
         }
         *self.backup.status.lost_writes.lock() = lost_writes;
-        let Condition { cause, remedy, .. } = self.backup.lost_writes(&self.settings);
+        let Condition { cause, remedy, .. } = self.backup.lost_writes_condition(&self.settings);
         if !cause.is_empty() {
             tracing::warn!(remedy, "{cause}");
         }
@@ -102,7 +111,7 @@ impl Uploader {
 }
 
 impl Backup {
-    pub(crate) fn lost_writes(&self, settings: &Settings) -> Condition {
+    pub(crate) fn lost_writes_condition(&self, settings: &Settings) -> Condition {
         const NAME: &str = "backup_lost_writes";
         let Some((history, first, last)) = self.status.lost_writes.lock().last().cloned() else {
             return Condition::good(NAME);
@@ -125,9 +134,9 @@ impl Backup {
         )
     }
 
-    pub(crate) fn predecessor(&self, settings: &Settings) -> Condition {
+    pub(crate) fn predecessor_condition(&self, settings: &Settings) -> Condition {
         const NAME: &str = "backup_predecessor";
-        let (names, texts): (Vec<_>, Vec<_>) =
+        let (names, descriptions): (Vec<_>, Vec<_>) =
             self.status.predecessors.lock().iter().cloned().unzip();
         let (history, owner) = match &names[..] {
             [] => return Condition::good(NAME),
@@ -135,8 +144,11 @@ impl Backup {
             _ => ("HISTORY", "backup histories of other clusters to choose from"),
         };
         let url = &settings.to;
-        let texts = texts.join("; ");
-        let cause = format!("this cluster has started empty, but {url} has {owner}: {texts}");
+        let descriptions = descriptions.join("; ");
+        // Released versions of `restore-cluster.sh` delete volumes if `doctor` prints "has started empty".
+        // Keep these words, and use them in no other finding.
+        let cause =
+            format!("this cluster has started empty, but {url} has {owner}: {descriptions}");
         let url = shell_word(url.to_string());
         let history = shell_word(history);
         let flags = remedies::restore_flags(&self.member.config, remedies::Members::InitialCluster);

@@ -17,19 +17,19 @@ use kvd_state::datadir::snapshot::Restore;
 use kvd_state::error::{Error, Result, StartError};
 use prost::Message;
 
-/// The folder in which the member's directory is made, inside the data directory.
-const STAGING: &str = "restoring";
-/// The folder in which a separate log is made, inside its own directory.
-const WAL_STAGING: &str = "restoring-log";
+/// The subdirectory of the data directory in which the restored member is assembled.
+const STAGING_DIR: &str = "restoring";
+/// The subdirectory of a separate `--wal-dir` in which the restored log is assembled.
+const WAL_STAGING_DIR: &str = "restoring-log";
 
 /// The backup from which a new cluster starts. Nothing in it is opened unless a restore runs.
 #[derive(Clone, Debug)]
 pub struct Recovery {
     /// The destination of the backup.
     pub from: Location,
-    /// With `--restore-own-backup`, the only owner whose histories count.
+    /// With `--restore-own-backup`, only histories labelled with this owner are considered.
     pub owner: Option<String>,
-    /// The file with its keys.
+    /// The file that contains the backup's encryption keys.
     pub key_file: Option<PathBuf>,
     /// Accepts unencrypted objects although there is a key.
     pub allows_unencrypted: bool,
@@ -47,7 +47,7 @@ pub struct Recovery {
     pub all_are_empty: bool,
     /// True if the member has `--follow`.
     pub follows: bool,
-    /// See [`Restore::bump_revision`]. It counts from the highest revision of all histories.
+    /// See [`Restore::bump_revision`]. The bump is added to the highest revision of all histories.
     pub bump_revision: u64,
 }
 
@@ -63,21 +63,23 @@ impl Recovery {
         Ok(())
     }
 
-    /// Makes the data of the only member in `config.initial_cluster`. The data is whole or missing after a
-    /// crash. Blocks, so async threads must not call it.
+    /// Restores the data directory of the only member in `config.initial_cluster`. After a crash, the data is
+    /// either complete or absent. Blocks, so async threads must not call it.
     ///
     /// Fails if nothing can be restored, a directory is in use, or the flags are left from an earlier
     /// restore.
     pub fn run(&self, config: &Config) -> Result<()> {
         self.check_not_following()?;
         let member_dir = config.member_dir();
-        let staging = config.data_dir.join(STAGING);
+        let staging = config.data_dir.join(STAGING_DIR);
         let wal_dir = config.wal_path();
+        // A separate log directory may be on another file system. Stage the log there, so that it can be
+        // renamed into place.
         let staged_wal = match make_absolute(&wal_dir)?.strip_prefix(make_absolute(&member_dir)?) {
-            Ok(inside) => staging.join("member").join(inside),
-            Err(_) => wal_dir.join(WAL_STAGING),
+            Ok(relative_path) => staging.join("member").join(relative_path),
+            Err(_) => wal_dir.join(WAL_STAGING_DIR),
         };
-        prepare(config, &staging, &staged_wal)?;
+        prepare_directories(config, &staging, &staged_wal)?;
         let restore = Restore {
             snapshot: PathBuf::new(),
             skip_hash_check: false,
@@ -94,27 +96,28 @@ impl Recovery {
         }
         log_location::record(&staging.join("member"), config.wal_dir.as_deref())?;
         if !staged_wal.starts_with(&staging) {
-            for file in entries(&staged_wal)? {
-                let moved = wal_dir.join(file.file_name());
-                fs::rename(file.path(), &moved).map_err(io_at(&moved))?;
+            for file in list_directory(&staged_wal)? {
+                let target_path = wal_dir.join(file.file_name());
+                fs::rename(file.path(), &target_path).map_err(io_error_at(&target_path))?;
             }
             remove(&staged_wal)?;
-            kvd_base::directory::sync(&wal_dir).map_err(io_at(&wal_dir))?;
+            kvd_base::directory::sync(&wal_dir).map_err(io_error_at(&wal_dir))?;
         }
-        fs::rename(staging.join("member"), &member_dir).map_err(io_at(&member_dir))?;
+        // This rename commits the restore.
+        fs::rename(staging.join("member"), &member_dir).map_err(io_error_at(&member_dir))?;
         remove(&staging)?;
-        kvd_base::directory::sync(&config.data_dir).map_err(io_at(&config.data_dir))
+        kvd_base::directory::sync(&config.data_dir).map_err(io_error_at(&config.data_dir))
     }
 
-    /// Chooses and reads as the restore of a whole cluster does, but writes nothing. Blocks.
+    /// Performs a dry run: selects and reads the backup like a real restore, but writes nothing. Blocks.
     ///
     /// Fails wherever the real restore would.
     pub fn rehearse(&self) -> Result<()> {
-        let runtime = runtime()?;
+        let runtime = new_runtime()?;
         let (history, _) = runtime.block_on(self.open())?;
-        let point =
-            point::rehearse(&history, self.target, runtime.handle()).map_err(with_own_flags)?;
-        refuse_without_root(&point.output)?;
+        let point = point::rehearse(&history, self.target, runtime.handle())
+            .map_err(with_server_flag_names)?;
+        check_login_possible(&point.output)?;
         for note in &point.warnings {
             tracing::warn!(
                 note,
@@ -129,7 +132,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Returns false if only the histories of an owner count, and it has none.
+    /// Returns false if `--restore-own-backup` is set and the owner has no backup, so the cluster should
+    /// start empty.
     ///
     /// Fails if the destination cannot be read, or the owner has several histories.
     pub fn is_needed(&self) -> BoxFuture<'_, Result<bool>> {
@@ -149,11 +153,12 @@ impl Recovery {
     }
 
     fn restore(&self, config: &Config, restore: &Restore) -> Result<()> {
-        let runtime = runtime()?;
-        let (history, highest) = runtime.block_on(self.open())?;
+        let runtime = new_runtime()?;
+        let (history, highest_revision) = runtime.block_on(self.open())?;
         let mut restore = restore.clone();
-        if self.owner.is_some() && highest <= 1 {
-            // The cluster stays new, so that a root password acts if the backup has ended before it did.
+        if self.owner.is_some() && highest_revision <= 1 {
+            // The backup has no keys. Skip the bump so that the cluster still counts as new and applies its
+            // initial root password, which the backup may predate.
             restore.bump_revision = 0;
         }
         tracing::info!(from = %self.from, history = history.name, "restoring the backup");
@@ -163,13 +168,13 @@ impl Recovery {
             &restore,
             runtime.handle(),
             &self.choice,
-            highest,
+            highest_revision,
         )
-        .map_err(with_own_flags)?;
+        .map_err(with_server_flag_names)?;
         if !self.all_are_empty && self.history.is_none() {
-            refuse_one_of_several(config, &history.name, &restored.output)?;
+            check_no_peers_may_survive(config, &history.name, &restored.output)?;
         }
-        refuse_without_root(&restored.output)?;
+        check_login_possible(&restored.output)?;
         for note in &restored.warnings {
             tracing::warn!(
                 note,
@@ -184,8 +189,9 @@ impl Recovery {
         Ok(())
     }
 
-    /// Opens the chosen history, or for the newest state the one that has replaced the others. Also returns
-    /// the highest revision of all histories, which clients may have seen.
+    /// Opens the history that the user selected. Without a selection, the newest state comes from the history
+    /// that superseded all others. Also returns the highest revision of all histories, which clients may have
+    /// seen.
     pub async fn open(&self) -> Result<(History, i64)> {
         let repository = self.repository()?;
         let keys = repository.keys().clone();
@@ -211,7 +217,7 @@ impl Recovery {
         };
         let history = History::open(&repository, choice)
             .await
-            .map_err(|error| with_unreadable(error, &histories))?;
+            .map_err(|error| add_unreadable_histories(error, &histories))?;
         if self.history.is_none() {
             for older in
                 histories.iter().filter(|other| other.name != history.name && other.revision > 1)
@@ -224,9 +230,11 @@ impl Recovery {
                 );
             }
         }
+        // If the new cluster backs up elsewhere, that destination may show that this restore has been done
+        // before.
         if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
             match succession::summaries(to, &Repository::new(to.open()?, keys)).await {
-                Ok(more) => histories.extend(more),
+                Ok(summaries) => histories.extend(summaries),
                 // The user may restore from a replica because that destination is down.
                 Err(error) => {
                     tracing::warn!(%error, "cannot check whether --backup-to has a newer backup; continuing")
@@ -235,16 +243,16 @@ impl Recovery {
         }
         succession::refuse_leftover(&histories, &history.name, &self.choice)?;
         succession::refuse_unreadable(&histories, &history.name, &self.choice)?;
-        let highest = histories.iter().map(|history| history.revision).max();
-        Ok((history, highest.unwrap_or(0)))
+        let highest_revision = histories.iter().map(|history| history.revision).max();
+        Ok((history, highest_revision.unwrap_or(0)))
     }
 }
 
 fn make_absolute(path: &Path) -> Result<PathBuf> {
-    std::path::absolute(path).map_err(io_at(path))
+    std::path::absolute(path).map_err(io_error_at(path))
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime> {
+fn new_runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -252,8 +260,9 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
         .map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))
 }
 
-/// Adds the reasons why histories cannot be read to the question for one. The key may be wrong.
-fn with_unreadable(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
+/// Extends the error that asks the user to choose a history with the reasons why some are unreadable, such as
+/// a wrong key.
+fn add_unreadable_histories(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
     let kvd_backup::Error::Unreachable(question) = error else {
         return error;
     };
@@ -265,8 +274,8 @@ fn with_unreadable(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backu
     kvd_backup::Error::Unreachable(lines.join("\n"))
 }
 
-/// Replaces the flags of `kvutl restore` in the advice of an error.
-fn with_own_flags(error: Error) -> Error {
+/// Rewrites the `kvutl restore` flags in an error's advice as the server's `--restore-*` flags.
+fn with_server_flag_names(error: Error) -> Error {
     match error {
         Error::Repository(kvd_backup::Error::Unreachable(text)) => {
             let text = text
@@ -278,8 +287,9 @@ fn with_own_flags(error: Error) -> Error {
     }
 }
 
-/// Refuses the backup of a locked standby that knew no root, because the member would serve it to everybody.
-fn refuse_without_root(tables: &Tables) -> Result<()> {
+/// Rejects a backup that a standby made before it had a root user. Nobody could log in to the restored
+/// member, and turning authentication off would expose its data.
+fn check_login_possible(tables: &Tables) -> Result<()> {
     let entries = tables.iter().filter_map(|((table, key), value)| {
         Some((Table::from_number(*table)?, key.clone(), value.clone()))
     });
@@ -293,9 +303,9 @@ fn refuse_without_root(tables: &Tables) -> Result<()> {
     ).into())
 }
 
-/// Refuses a member that has grown into a cluster since its restore. The others may only be stopped or cut
-/// off.
-fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Result<()> {
+/// Fails if this member was restored before and other members have joined it since. They may only be stopped
+/// or partitioned, so a second restore could split the cluster.
+fn check_no_peers_may_survive(config: &Config, history: &str, tables: &Tables) -> Result<()> {
     let members: Vec<Member> = tables
         .iter()
         .filter(|((table, _), _)| *table == Table::Members as u8)
@@ -321,19 +331,20 @@ fn is_local(member: &Member, config: &Config) -> bool {
 }
 
 /// Checks that the member has no data, and removes what an interrupted restore has left.
-fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
+fn prepare_directories(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
     let member_dir = config.member_dir();
     let wal_dir = config.wal_path();
-    if !entries(&member_dir)?.is_empty() {
+    if !list_directory(&member_dir)?.is_empty() {
         return Err(StartError::Config(format!(
             "{} contains data that is not from a kvd member: move it away",
             member_dir.display()
         ))
         .into());
     }
-    // Only a complete restore moves its log into place.
+    // If the staging directory holds a complete member, the log files are from a restore that was interrupted
+    // while moving them, and can be deleted.
     let is_own_log = staging.join("member").join("identity").exists();
-    for path in entries(&wal_dir)?.iter().map(fs::DirEntry::path) {
+    for path in list_directory(&wal_dir)?.iter().map(fs::DirEntry::path) {
         if path.extension() != Some("wal".as_ref()) {
             continue;
         }
@@ -344,7 +355,7 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
         wal_dir.display()
         )).into());
         }
-        fs::remove_file(&path).map_err(io_at(&path))?;
+        fs::remove_file(&path).map_err(io_error_at(&path))?;
     }
     remove(staged_wal)?;
     remove(staging)?;
@@ -352,15 +363,15 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
 }
 
 /// Lists a directory. A missing one is empty.
-fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>> {
+fn list_directory(dir: &Path) -> Result<Vec<fs::DirEntry>> {
     if dir.exists() {
-        fs::read_dir(dir).and_then(Iterator::collect).map_err(io_at(dir))
+        fs::read_dir(dir).and_then(Iterator::collect).map_err(io_error_at(dir))
     } else {
         Ok(Vec::new())
     }
 }
 
-fn io_at(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+fn io_error_at(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     let path = path.to_owned();
     |source| Error::Io { path, source }
 }

@@ -15,14 +15,14 @@ use kvd_state::error::Result;
 use serde_json::{Value, json};
 
 use crate::feature::{Backup, Settings};
-use crate::schedule::Work;
+use crate::schedule::BackupJob;
 use crate::status::{EndState, Restorability};
 
 fn seconds_since(since: Instant) -> i64 {
     i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)
 }
 
-fn span(range: &RestorableRange) -> Span {
+fn to_span(range: &RestorableRange) -> Span {
     Span {
         first_revision: range.first,
         last_revision: range.last,
@@ -32,7 +32,7 @@ fn span(range: &RestorableRange) -> Span {
 }
 
 /// Returns the revisions between two ranges.
-fn gap(pair: &[RestorableRange]) -> RestorableRange {
+fn gap_between(pair: &[RestorableRange]) -> RestorableRange {
     RestorableRange {
         first: pair[0].last + 1,
         last: pair[1].first - 1,
@@ -43,9 +43,9 @@ fn gap(pair: &[RestorableRange]) -> RestorableRange {
 
 /// Returns the time at which any member has last completed `action`, in seconds since 1970.
 fn last_success(state: &BackupState, action: &str) -> i64 {
-    if action == Work::Full.name() {
+    if action == BackupJob::Full.name() {
         state.full_uploaded
-    } else if action != Work::Verify.name() {
+    } else if action != BackupJob::Verify.name() {
         state.uploaded
     } else if state.proof_failure.is_empty() {
         state.proved
@@ -66,15 +66,17 @@ impl Backup {
         if state.number == 0 || !store.has_changed(state.revision, state.index) {
             return 0;
         }
-        // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
-        let lacking = self.status.lacking_since().map_or(0, seconds_since);
-        let first = store.times_after(state.revision).next();
-        lacking.max(first.map_or(0, |(_, written)| unix_seconds().saturating_sub(written)))
+        // Revision timestamps alone are not enough: lease and user changes have no revision, and a clock may
+        // have been wrong. So also use the wait that this member has measured.
+        let pending_seconds = self.status.pending_since().map_or(0, seconds_since);
+        let oldest_pending = store.times_after(state.revision).next();
+        pending_seconds
+            .max(oldest_pending.map_or(0, |(_, written)| unix_seconds().saturating_sub(written)))
     }
 
     /// Returns the age in seconds of the oldest change that may be missing in a restore.
     fn age(&self, state: &BackupState) -> i64 {
-        match self.status.verdict(state) {
+        match self.status.restorability(state) {
             Restorability::Broken { since, .. } => self.lag(state).max(seconds_since(since)),
             _ => self.lag(state),
         }
@@ -92,8 +94,8 @@ impl Backup {
         })
     }
 
-    /// Returns the newest failure of any member, preferring one that no later attempt has made up for.
-    /// Members take turns, so the one that is asked may not have made the attempt.
+    /// Returns the newest failure on any member, preferring failures that no later attempt has resolved. All
+    /// members are asked, because any of them may have made the attempt.
     async fn last_failure(&self) -> Result<Option<FailedAction>> {
         let statuses = members::ask_all(&self.member, StandingRequest::default()).await?;
         let state = self.state();
@@ -116,7 +118,7 @@ impl Backup {
         let audit = self.status.current_audit(&state);
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
         let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
-        let problem = match (self.mismatch(), self.status.verdict(&state)) {
+        let problem = match (self.mismatch(), self.status.restorability(&state)) {
             (Some(mismatch), _) => Some(mismatch.cause),
             (None, Restorability::Broken { cause, .. }) => Some(cause),
             _ => None,
@@ -148,8 +150,8 @@ impl Backup {
             } else {
                 None
             },
-            ranges: ranges.iter().map(span).collect(),
-            gaps: ranges.windows(2).map(|pair| span(&gap(pair))).collect(),
+            ranges: ranges.iter().map(to_span).collect(),
+            gaps: ranges.windows(2).map(|pair| to_span(&gap_between(pair))).collect(),
             problem,
             verification: (state.proved > 0).then(|| Verification {
                 time: state.proved,
@@ -193,7 +195,7 @@ impl Backup {
         metrics.backup_age.set(self.age(&state));
         metrics
             .backup_restorable
-            .set((self.status.verdict(&state) == Restorability::Restorable).into());
+            .set((self.status.restorability(&state) == Restorability::Restorable).into());
         metrics.backup_gaps.set(self.status.ranges(&state).windows(2).len() as i64);
         metrics.backup_full.set(state.full_uploaded);
         let interval = settings.verify_interval.map_or(0, |interval| interval.as_secs());

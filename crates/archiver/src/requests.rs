@@ -1,5 +1,5 @@
-//! Work that does not wait for its turn: a full backup or a verification that an operator asks for, and the
-//! last delta before a stop.
+//! Unscheduled work: a full backup or verification that an operator requests, and the final delta at
+//! shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use futures_util::future::BoxFuture;
 use kvd_state::error::{Error, Result};
 
 use crate::feature::Backup;
-use crate::schedule::Work;
+use crate::schedule::BackupJob;
 use crate::status::Restorability;
 use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
-/// Time for the last delta. It leaves most of Kubernetes' 30 s to the other steps of a stop.
-const LAST_DELTA: Duration = Duration::from_secs(5);
-/// Time for an audit to find a new full backup.
-const AUDIT_WAIT: Duration = Duration::from_secs(60);
+/// Leaves most of Kubernetes' 30 s grace period for the other shutdown steps.
+const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for an audit to confirm a new full backup.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Backup {
     /// Uploads a full backup, and waits until an audit has found it.
@@ -24,10 +24,14 @@ impl Backup {
     /// Fails if this member takes no part in a backup, or the upload has failed.
     pub fn upload_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            self.on_threads(|uploader| async move {
+            self.run_on_backup_threads(|uploader| async move {
                 uploader.catch_up().await?;
                 let result = uploader.upload_full(None).await;
-                uploader.backup.status.note(&uploader.member.metrics, Work::Full.name(), &result);
+                uploader.backup.status.record_outcome(
+                    &uploader.member.metrics,
+                    BackupJob::Full.name(),
+                    &result,
+                );
                 result?;
                 uploader.wait_for_audit().await
             })
@@ -35,17 +39,21 @@ impl Backup {
         })
     }
 
-    /// Verifies the whole window.
+    /// Verifies every segment in the retention window.
     ///
     /// Fails if this member takes no part in a backup, or the verification has failed.
     pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            self.on_threads(|uploader| async move {
+            self.run_on_backup_threads(|uploader| async move {
                 uploader.catch_up().await?;
-                // The first full backup may be on its way.
+                // Wait for a full backup that is in progress, because it may be the first.
                 drop(uploader.full_upload.lock().await);
                 let result = verification::verify(&uploader, Scope::Window).await;
-                uploader.backup.status.note(&uploader.member.metrics, Work::Verify.name(), &result);
+                uploader.backup.status.record_outcome(
+                    &uploader.member.metrics,
+                    BackupJob::Verify.name(),
+                    &result,
+                );
                 result
             })
             .await
@@ -59,22 +67,25 @@ impl Backup {
                 return;
             }
             let upload =
-                self.on_threads(|uploader| async move { uploader.upload_last_delta().await });
-            let error = match tokio::time::timeout(LAST_DELTA, upload).await {
+                self.run_on_backup_threads(
+                    |uploader| async move { uploader.upload_last_delta().await },
+                );
+            let error = match tokio::time::timeout(FINAL_UPLOAD_TIMEOUT, upload).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("the upload did not finish within {LAST_DELTA:?}"),
+                Err(_) => format!("the upload did not finish within {FINAL_UPLOAD_TIMEOUT:?}"),
             };
             tracing::warn!(error, "the member is stopping before its last changes were backed up");
         })
     }
 
-    /// Runs `work` on the threads of the task, so that it ends with the task. A failure starts an audit.
-    async fn on_threads<F>(&self, work: impl FnOnce(Arc<Uploader>) -> F) -> Result<()>
+    /// Runs `work` on the backup's threads, so that stopping the backup cancels it. A failure triggers an
+    /// audit.
+    async fn run_on_backup_threads<F>(&self, work: impl FnOnce(Arc<Uploader>) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let uploader = self.uploader().ok_or_else(|| self.explain_stop())?;
+        let uploader = self.uploader().ok_or_else(|| self.not_running_error())?;
         let runtime = uploader.runtime.clone();
         let stop = uploader.stop.clone();
         runtime
@@ -82,11 +93,11 @@ impl Backup {
             .await
             .ok()
             .flatten()
-            .ok_or_else(|| self.explain_stop())?
+            .ok_or_else(|| self.not_running_error())?
             .inspect_err(|_| self.status.request_audit())
     }
 
-    fn explain_stop(&self) -> Error {
+    fn not_running_error(&self) -> Error {
         Error::Unknown(match self.settings {
             Some(_) => "the backup is not running: it pauses while a copy made with --follow is \
                 incomplete, or while the members' data differs"
@@ -102,23 +113,23 @@ impl Uploader {
     async fn catch_up(&self) -> Result<()> {
         self.member.read_barrier().await?;
         // A new history would move the whole cluster's backup to this member's destination.
-        if self.backup.is_elsewhere() {
-            self.refuse_mismatch().await?;
+        if self.backup.has_different_destination() {
+            self.check_settings_match().await?;
         }
         let state = self.state()?;
-        if self.has_begun(&state) { Ok(()) } else { self.begin(&state).await }
+        if self.has_started_history(&state) { Ok(()) } else { self.begin_history(&state).await }
     }
 
     async fn wait_for_audit(&self) -> Result<()> {
         let status = &self.backup.status;
-        let deadline = tokio::time::Instant::now() + AUDIT_WAIT;
+        let deadline = tokio::time::Instant::now() + AUDIT_TIMEOUT;
         loop {
             let state = self.state()?;
             if status.current_audit(&state).is_some_and(|audit| audit.problem.is_none()) {
                 return Ok(());
             }
             if tokio::time::Instant::now() > deadline {
-                let cause = match status.verdict(&state) {
+                let cause = match status.restorability(&state) {
                     Restorability::Broken { cause, .. } => cause,
                     _ => "the backup destination has not answered".to_owned(),
                 };
@@ -126,7 +137,7 @@ impl Uploader {
                     "the full backup was uploaded, but cannot be restored: {cause}"
                 )));
             }
-            tokio::time::sleep(self.poll()).await;
+            tokio::time::sleep(self.poll_interval()).await;
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Decides when this member uploads changes, makes a full backup, or verifies the backup. The members take
-//! turns; see `turns`.
+//! turns; see `upload_order`.
 
 use std::time::Duration;
 
@@ -12,42 +12,43 @@ use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
 /// Longest time between two polls for changes, so that a compaction does not wait long.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_MAX: Duration = Duration::from_millis(500);
 /// Shortest time between two polls.
 const POLL_MIN: Duration = Duration::from_millis(10);
-/// Longest time between two full backups.
-pub(crate) const FULL_AGE: u64 = 24 * 3600;
-/// Shortest time between two full backups, and the bytes of deltas that are worth one.
-const FULL_AGE_MIN: u64 = 3600;
-const FULL_BYTES_MIN: u64 = 256 << 20;
-/// Seconds after a failed verification until the next one, at most.
-const VERIFICATION_RETRY: u64 = 3600;
-/// Longest pause after a failed full backup or verification. The first one is the interval of uploads.
-const PAUSE_MAX: Duration = Duration::from_secs(120);
+/// The longest time between two full backups, in seconds.
+pub(crate) const FULL_BACKUP_AGE_MAX: u64 = 24 * 3600;
+/// Large deltas trigger an early full backup, but only after this many seconds and the number of bytes below.
+const FULL_BACKUP_AGE_MIN: u64 = 3600;
+const DELTA_BYTES_PER_FULL_MIN: u64 = 256 << 20;
+/// A failed verification is retried within this time.
+const VERIFICATION_RETRY_SECONDS: u64 = 3600;
+/// The pause after a failed full backup or verification starts at the upload interval, and doubles up to this
+/// limit.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// The name of the upload of a delta in the status.
+/// The action under which the status reports a failed delta upload.
 pub(crate) const UPLOAD_CHANGES: &str = "upload changes";
 
-/// Work that takes long.
+/// A long-running job: starting a history, uploading a full backup, or verifying.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum BackupJob {
     Begin,
     Full,
     Verify,
 }
 
-impl Work {
+impl BackupJob {
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Work::Begin => "begin a backup",
-            Work::Full => "upload a full backup",
-            Work::Verify => "verify the backup",
+            BackupJob::Begin => "begin a backup",
+            BackupJob::Full => "upload a full backup",
+            BackupJob::Verify => "verify the backup",
         }
     }
 }
 
-/// Returns the seconds between a time and now. A time in the future counts, too: a clock that was ahead for a
-/// while must not stop full backups and verifications for as long.
+/// Returns the distance in seconds between a Unix time and now. Future times count as old too, so that a
+/// clock that was once ahead cannot postpone full backups and verifications.
 pub(crate) fn age(seconds: i64) -> u64 {
     unix_seconds().abs_diff(seconds)
 }
@@ -60,56 +61,64 @@ impl Uploader {
             self.run_full_backups(),
             self.monitor(),
             self.watch_mismatch(),
-            self.watch_ends()
+            self.monitor_history_ends()
         );
     }
 
     /// The time between two polls of the state.
-    pub(crate) fn poll(&self) -> Duration {
-        (self.settings.interval / 10).clamp(POLL_MIN, POLL)
+    pub(crate) fn poll_interval(&self) -> Duration {
+        (self.settings.interval / 10).clamp(POLL_MIN, POLL_MAX)
     }
 
     /// Uploads the changes every interval, when it is this member's turn.
     async fn upload_deltas(&self) {
         let store = &self.member.store;
-        let mut last_try: Option<Instant> = None;
-        let mut waiting: Option<(u64, Instant)> = None;
+        let mut last_attempt: Option<Instant> = None;
+        let mut pending: Option<(u64, Instant)> = None;
         loop {
-            tokio::time::sleep(self.poll()).await;
+            tokio::time::sleep(self.poll_interval()).await;
             let Ok(state) = self.state() else { continue };
-            if !self.has_begun(&state) {
+            if !self.has_started_history(&state) {
                 continue; // a full backup begins the history
             }
             store.note_backup(state.index, state.revision);
-            // A destination that lists but refuses writes lets a chain begin, and leaves it without its full
-            // backup. Such a chain restores nothing, so compactions need not wait for it.
+            // If the destination allows listing but rejects writes, a chain starts but never gets its full
+            // backup. Nothing can be restored from it, so compactions need not wait for its deltas.
             store.set_backup_paused(state.full_bytes == 0 && self.backup.status.is_stuck(&state));
             let has_changed = store.has_changed(state.revision, state.index);
-            self.backup.status.note_changes(has_changed, state.index);
+            self.backup.status.record_pending_changes(has_changed, state.index);
             if !has_changed {
-                waiting = None;
+                pending = None;
                 continue;
             }
-            let same = waiting.filter(|(number, _)| *number == state.number);
-            let (_, since) = *waiting.insert(same.unwrap_or((state.number, Instant::now())));
-            let is_awaited = store.backup_is_awaited();
-            let is_old = |begun: Instant| is_awaited || begun.elapsed() >= self.pace();
-            let Some(before) = self.before(&state) else { continue };
-            if !last_try.is_none_or(is_old) {
+            // Any member's upload changes the state's number, which restarts the wait.
+            let unchanged = pending.filter(|(number, _)| *number == state.number);
+            let (_, pending_since) =
+                *pending.insert(unchanged.unwrap_or((state.number, Instant::now())));
+            let is_compaction_waiting = store.is_compaction_waiting_for_backup();
+            let is_due =
+                |start: Instant| is_compaction_waiting || start.elapsed() >= self.upload_delay();
+            let Some(preceding) = self.preceding_uploaders(&state) else { continue };
+            if !last_attempt.is_none_or(is_due) {
                 continue;
             }
-            let had_turns = self.had_their_turns(&before, since);
-            let is_turn = had_turns || is_old(since) && self.cannot_upload(&before).await;
-            if !is_turn {
-                continue;
+            let turns_expired = self.have_turns_expired(&preceding, pending_since);
+            if !turns_expired {
+                // Step in early only if the upload is due and no preceding member can perform it.
+                let must_step_in =
+                    is_due(pending_since) && self.are_all_absent_or_stuck(&preceding).await;
+                if !must_step_in {
+                    continue;
+                }
             }
-            last_try = Some(Instant::now());
-            let is_last = had_turns && before.len() + 1 == self.member.status().voters.len();
-            let result = self.upload_delta(&state, is_last).await;
+            last_attempt = Some(Instant::now());
+            let is_last_candidate =
+                turns_expired && preceding.len() + 1 == self.member.status().voters.len();
+            let result = self.upload_delta(&state, is_last_candidate).await;
             if result.is_err() {
-                self.backup.status.note_stuck(&state);
+                self.backup.status.mark_stuck(&state);
             }
-            self.backup.status.note(&self.member.metrics, UPLOAD_CHANGES, &result);
+            self.backup.status.record_outcome(&self.member.metrics, UPLOAD_CHANGES, &result);
         }
     }
 
@@ -118,35 +127,39 @@ impl Uploader {
         let started = Instant::now();
         let mut pause = self.settings.interval;
         loop {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_MAX).await;
             let Ok(state) = self.state() else { continue };
             if apply::cluster_version(&self.member.store).is_none() {
                 continue;
             }
-            let Some(before) = self.before(&state) else { continue };
-            let work = if !self.has_begun(&state) || self.backup.status.needs_history(&state) {
-                Work::Begin
+            let Some(preceding) = self.preceding_uploaders(&state) else { continue };
+            let job = if !self.has_started_history(&state)
+                || self.backup.status.needs_new_history(&state)
+            {
+                BackupJob::Begin
             } else if self.full_is_due(&state) {
-                Work::Full
+                BackupJob::Full
             } else if self.verification_is_due(&state) {
-                Work::Verify
+                BackupJob::Verify
             } else {
                 continue;
             };
-            // The first member may be there and not reach the destination.
-            let is_late = state.number == 0 && self.had_their_turns(&before, started);
-            if !is_late && !self.are_away(&before).await {
+            // A preceding member may be running but unable to reach the destination, so do not wait for it
+            // indefinitely.
+            let is_first_backup_overdue =
+                state.number == 0 && self.have_turns_expired(&preceding, started);
+            if !is_first_backup_overdue && !self.are_all_absent(&preceding).await {
                 continue;
             }
-            let result = match work {
-                Work::Begin => self.begin(&state).await,
-                Work::Full => self.upload_full(Some(&state)).await,
-                Work::Verify => verification::verify(self, Scope::Sample).await,
+            let result = match job {
+                BackupJob::Begin => self.begin_history(&state).await,
+                BackupJob::Full => self.upload_full(Some(&state)).await,
+                BackupJob::Verify => verification::verify(self, Scope::Sample).await,
             };
-            self.backup.status.note(&self.member.metrics, work.name(), &result);
+            self.backup.status.record_outcome(&self.member.metrics, job.name(), &result);
             if result.is_err() {
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                pause = (pause * 2).min(RETRY_PAUSE_MAX);
             } else {
                 pause = self.settings.interval;
             }
@@ -156,13 +169,19 @@ impl Uploader {
     fn full_is_due(&self, state: &BackupState) -> bool {
         let age = age(state.full_uploaded);
         let has_changed = state.revision > state.full_revision || state.part_bytes > 0;
-        let is_worth_it = state.part_bytes > state.full_bytes.max(FULL_BYTES_MIN);
-        // Nothing can be removed before a later full backup is old enough.
-        let age_max = self.settings.keep.map_or(FULL_AGE, |keep| keep.as_secs().min(FULL_AGE));
-        state.full_uploaded == 0
-            || age >= FULL_AGE
-            || self.backup.status.needs_full(state)
-            || has_changed && (age >= age_max || is_worth_it && age >= FULL_AGE_MIN)
+        let are_deltas_large = state.part_bytes > state.full_bytes.max(DELTA_BYTES_PER_FULL_MIN);
+        // Old objects expire only when a later full backup replaces them, so a short retention needs more
+        // frequent full backups.
+        let age_max = self
+            .settings
+            .keep
+            .map_or(FULL_BACKUP_AGE_MAX, |keep| keep.as_secs().min(FULL_BACKUP_AGE_MAX));
+        let is_required = state.full_uploaded == 0
+            || age >= FULL_BACKUP_AGE_MAX
+            || self.backup.status.needs_full_backup(state);
+        let allows_expiry = age >= age_max;
+        let speeds_up_restore = are_deltas_large && age >= FULL_BACKUP_AGE_MIN;
+        is_required || has_changed && (allows_expiry || speeds_up_restore)
     }
 
     fn verification_is_due(&self, state: &BackupState) -> bool {
@@ -171,7 +190,7 @@ impl Uploader {
         };
         let mut interval = interval.as_secs();
         if !state.proof_failure.is_empty() {
-            interval = interval.min(VERIFICATION_RETRY);
+            interval = interval.min(VERIFICATION_RETRY_SECONDS);
         }
         // A backup that the audit has found broken is repaired first.
         let audit = self.backup.status.current_audit(state);

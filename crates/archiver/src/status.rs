@@ -12,41 +12,42 @@ use kvd_state::error::Result;
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 
-use crate::mismatch::Mismatch;
+use crate::mismatch::SettingsMismatch;
 
-/// Time between two warnings about the same fault.
+/// The interval between warnings about the same fault.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time between two full backups. An audit holds for one epoch.
+/// Identifies the period from one full backup to the next. An audit's result is valid only within its epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Epoch {
+pub(crate) struct FullBackupEpoch {
     history: String,
+    /// The upload time, revision and size of the newest full backup.
     full: (i64, i64, u64),
 }
 
-impl Epoch {
-    pub(crate) fn of(state: &BackupState) -> Epoch {
-        Epoch {
+impl FullBackupEpoch {
+    pub(crate) fn of(state: &BackupState) -> FullBackupEpoch {
+        FullBackupEpoch {
             history: state.history.clone(),
             full: (state.full_uploaded, state.full_revision, state.full_bytes),
         }
     }
 }
 
-/// The outcome of an audit.
-pub(crate) struct Finding {
-    pub(crate) epoch: Epoch,
+pub(crate) struct AuditOutcome {
+    pub(crate) epoch: FullBackupEpoch,
     pub(crate) audit: kvd_backup::Result<Audit>,
     /// True if a new full backup is the remedy.
-    pub(crate) needs_full: bool,
-    /// True if that full backup must begin a history, because a clone's uploads have hidden the last one.
-    pub(crate) needs_history: bool,
+    pub(crate) needs_full_backup: bool,
+    /// True if the full backup must start a new history, because a restore from this one would follow a
+    /// clone's uploads.
+    pub(crate) needs_new_history: bool,
 }
 
 /// The verdict on whether the last upload can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Restorability {
-    /// No audit has checked this history, or none since a command failed.
+    /// The history has not been audited, or an operator's command has failed since the last audit.
     Unknown,
     Restorable,
     /// It cannot be restored, or the destination cannot be read.
@@ -56,15 +57,15 @@ pub(crate) enum Restorability {
     },
 }
 
-/// The end of a history in the destination.
-pub(crate) struct End {
+/// The newest point of a history, as read from the destination.
+pub(crate) struct HistoryEnd {
     pub(crate) history: String,
     /// The last revision, or 0 if it is not known.
     pub(crate) revision: i64,
     pub(crate) state: EndState,
 }
 
-/// The use of an [`End`] for a recovery.
+/// Whether an operator could recover this cluster from a [`HistoryEnd`].
 #[derive(Clone, Copy)]
 pub(crate) enum EndState {
     /// It restores this cluster's log up to `index`.
@@ -76,9 +77,9 @@ pub(crate) enum EndState {
     Diverged,
 }
 
-impl End {
-    pub(crate) fn new(history: &str, revision: i64, state: EndState) -> End {
-        End { history: history.to_owned(), revision, state }
+impl HistoryEnd {
+    pub(crate) fn new(history: &str, revision: i64, state: EndState) -> HistoryEnd {
+        HistoryEnd { history: history.to_owned(), revision, state }
     }
 }
 
@@ -107,25 +108,27 @@ impl From<Failure> for BackupFailure {
     }
 }
 
-/// The last events of the backup on this member.
+/// What this member has most recently observed about the backup.
 pub(crate) struct Status {
-    /// The start of the task.
+    /// When the backup task started.
     started: Mutex<Instant>,
     failure: Mutex<Option<Failure>>,
-    /// The log index of the state that lacks changes, and when this member saw that.
-    lacking: Mutex<Option<(u64, Instant)>>,
-    /// The number of the state after which this member could upload nothing, or 0.
-    stuck: AtomicU64,
+    /// While changes await upload: the log index at which the backup ends, and when this member first saw
+    /// them.
+    pending_changes: Mutex<Option<(u64, Instant)>>,
+    /// The `BackupState::number` at which this member last failed to upload a delta, or 0.
+    stuck_state_number: AtomicU64,
     /// The histories of earlier clusters that this new one may have to restore, with their descriptions.
     pub(crate) predecessors: Mutex<Vec<(String, String)>>,
-    /// The parent histories with writes that this forced cluster lacks, with their first and last revision.
+    /// The histories that contain writes lost by `--force-new-cluster`, each with the first and last lost
+    /// revision.
     pub(crate) lost_writes: Mutex<Vec<(String, i64, i64)>>,
-    /// The ends that may have the newest state. Empty while this member has a leader.
-    pub(crate) ends: Mutex<Vec<End>>,
+    /// The ends of the histories that may hold the newest state. Empty while this member has a leader.
+    pub(crate) ends: Mutex<Vec<HistoryEnd>>,
     /// The difference between the members that explains why objects seem to be missing.
-    pub(crate) mismatch: Mutex<Option<Mismatch>>,
-    /// The last audit, and the time since which audits have had this verdict.
-    finding: Mutex<Option<(Finding, Instant)>>,
+    pub(crate) mismatch: Mutex<Option<SettingsMismatch>>,
+    /// The last audit, and when the backup last changed between restorable and broken.
+    audit_outcome: Mutex<Option<(AuditOutcome, Instant)>>,
     /// True from the failure of an operator's command until the next audit.
     is_audit_due: AtomicBool,
 }
@@ -135,19 +138,19 @@ impl Default for Status {
         Status {
             started: Mutex::new(Instant::now()),
             failure: Mutex::default(),
-            lacking: Mutex::default(),
-            stuck: AtomicU64::new(0),
+            pending_changes: Mutex::default(),
+            stuck_state_number: AtomicU64::new(0),
             lost_writes: Mutex::default(),
             predecessors: Mutex::default(),
             ends: Mutex::default(),
             mismatch: Mutex::default(),
-            finding: Mutex::default(),
+            audit_outcome: Mutex::default(),
             is_audit_due: AtomicBool::new(false),
         }
     }
 }
 
-impl Finding {
+impl AuditOutcome {
     fn problem(&self) -> Option<String> {
         match &self.audit {
             Ok(audit) => audit.problem.clone(),
@@ -157,51 +160,57 @@ impl Finding {
 }
 
 impl Status {
-    /// Notes the start of the task.
-    pub(crate) fn note_start(&self) {
+    /// Records that the task has started, and discards the previous run's audit.
+    pub(crate) fn record_start(&self) {
         *self.started.lock() = Instant::now();
-        *self.finding.lock() = None;
+        *self.audit_outcome.lock() = None;
     }
 
     pub(crate) fn started(&self) -> Instant {
         *self.started.lock()
     }
 
-    /// Notes if the state that ends at this log index lacks changes.
-    pub(crate) fn note_changes(&self, has_changed: bool, index: u64) {
-        let mut lacking = self.lacking.lock();
-        let same = lacking.filter(|(noted, _)| *noted == index);
-        *lacking = has_changed.then(|| same.unwrap_or((index, Instant::now())));
+    /// Records whether changes await upload. Their wait restarts whenever the backup's log `index` advances.
+    pub(crate) fn record_pending_changes(&self, has_changed: bool, index: u64) {
+        let mut pending_changes = self.pending_changes.lock();
+        let previous = pending_changes.filter(|(recorded_index, _)| *recorded_index == index);
+        *pending_changes = has_changed.then(|| previous.unwrap_or((index, Instant::now())));
     }
 
     /// The time since which this member has seen changes that the backup lacks.
-    pub(crate) fn lacking_since(&self) -> Option<Instant> {
-        self.lacking.lock().map(|(_, since)| since)
+    pub(crate) fn pending_since(&self) -> Option<Instant> {
+        self.pending_changes.lock().map(|(_, since)| since)
     }
 
-    /// Notes that this member cannot upload what follows `state`, so that another one does.
-    pub(crate) fn note_stuck(&self, state: &BackupState) {
-        self.stuck.store(state.number, Ordering::Relaxed);
+    /// Records that this member cannot upload the changes after `state`, so that another member takes over.
+    pub(crate) fn mark_stuck(&self, state: &BackupState) {
+        self.stuck_state_number.store(state.number, Ordering::Relaxed);
     }
 
-    /// Returns true if this member could upload nothing after `state`.
+    /// Returns true if this member has failed to upload the changes after `state`.
     pub(crate) fn is_stuck(&self, state: &BackupState) -> bool {
-        state.number > 0 && self.stuck.load(Ordering::Relaxed) == state.number
+        state.number > 0 && self.stuck_state_number.load(Ordering::Relaxed) == state.number
     }
 
-    /// Notes the outcome of an action.
-    pub(crate) fn note(&self, metrics: &Metrics, action: &'static str, result: &Result<()>) {
+    /// Records and logs an action's failure, or clears its earlier failure if it has succeeded.
+    pub(crate) fn record_outcome(
+        &self,
+        metrics: &Metrics,
+        action: &'static str,
+        result: &Result<()>,
+    ) {
         let mut failure = self.failure.lock();
-        let same = failure.take_if(|failure| failure.action == action);
+        let previous = failure.take_if(|failure| failure.action == action);
         let Err(error) = result else {
-            if same.is_some() {
+            if previous.is_some() {
                 tracing::info!(action, "the backup works again");
             }
             return;
         };
         metrics.backup_failures.inc();
         let text = error.to_string();
-        let logged_at = same.map(|same| same.logged_at).filter(|at| at.elapsed() < LOG_INTERVAL);
+        let logged_at =
+            previous.map(|previous| previous.logged_at).filter(|at| at.elapsed() < LOG_INTERVAL);
         if logged_at.is_none() {
             tracing::warn!(action, error = text, "the backup failed; trying again");
         }
@@ -213,8 +222,8 @@ impl Status {
         });
     }
 
-    /// Returns true if the destination restores `revision`, although no quorum can note that.
-    pub(crate) fn has_unnoted(&self, revision: i64) -> bool {
+    /// Returns true if a listing made while there is no leader shows that `revision` can be restored.
+    pub(crate) fn is_restorable_without_quorum(&self, revision: i64) -> bool {
         let ends = self.ends.lock();
         ends.iter()
             .any(|end| matches!(end.state, EndState::Restorable { .. }) && end.revision >= revision)
@@ -233,24 +242,30 @@ impl Status {
         self.is_audit_due.load(Ordering::Relaxed)
     }
 
-    /// Notes the outcome of an audit.
-    pub(crate) fn note_audit(&self, finding: Finding) {
-        let mut last = self.finding.lock();
-        if finding.needs_full && !last.as_ref().is_some_and(|(last, _)| last.needs_full) {
-            let cause = finding.problem().unwrap_or_else(|| "the key has changed".to_owned());
+    /// Stores an audit's outcome, and warns when a new full backup first becomes necessary.
+    pub(crate) fn record_audit(&self, audit_outcome: AuditOutcome) {
+        let mut last = self.audit_outcome.lock();
+        if audit_outcome.needs_full_backup
+            && !last.as_ref().is_some_and(|(last, _)| last.needs_full_backup)
+        {
+            let cause = audit_outcome.problem().unwrap_or_else(|| "the key has changed".to_owned());
             tracing::warn!(cause, "a new full backup is needed");
         }
-        let same =
-            last.take().filter(|(last, _)| last.problem().is_some() == finding.problem().is_some());
-        *last = Some((finding, same.map_or_else(Instant::now, |(_, since)| since)));
+        let previous = last
+            .take()
+            .filter(|(last, _)| last.problem().is_some() == audit_outcome.problem().is_some());
+        *last = Some((audit_outcome, previous.map_or_else(Instant::now, |(_, since)| since)));
         self.is_audit_due.store(false, Ordering::Relaxed);
     }
 
-    /// Tells if the backup that `state` describes can be restored.
-    pub(crate) fn verdict(&self, state: &BackupState) -> Restorability {
-        let finding = self.finding.lock();
-        match finding.as_ref().filter(|(finding, _)| finding.epoch.history == state.history) {
-            Some((finding, since)) => match finding.problem() {
+    /// Returns whether the backup that `state` describes can be restored, according to the last audit.
+    pub(crate) fn restorability(&self, state: &BackupState) -> Restorability {
+        let audit_outcome = self.audit_outcome.lock();
+        match audit_outcome
+            .as_ref()
+            .filter(|(audit_outcome, _)| audit_outcome.epoch.history == state.history)
+        {
+            Some((audit_outcome, since)) => match audit_outcome.problem() {
                 Some(cause) => Restorability::Broken { cause, since: *since },
                 None if self.is_audit_due() => Restorability::Unknown,
                 None => Restorability::Restorable,
@@ -265,45 +280,47 @@ impl Status {
 
     /// Returns true if the last audit could list the destination, but found objects missing or unusable.
     pub(crate) fn lacks_objects(&self) -> bool {
-        let finding = self.finding.lock();
-        finding.as_ref().is_some_and(|(it, _)| it.audit.is_ok() && it.problem().is_some())
+        let audit_outcome = self.audit_outcome.lock();
+        audit_outcome.as_ref().is_some_and(|(it, _)| it.audit.is_ok() && it.problem().is_some())
     }
 
-    /// Returns the last audit if it is of the epoch of `state`.
+    /// Returns the last audit, or `None` if it failed or predates the newest full backup.
     pub(crate) fn current_audit(&self, state: &BackupState) -> Option<Audit> {
-        let finding = self.finding.lock();
-        let (finding, _) =
-            finding.as_ref().filter(|(finding, _)| finding.epoch == Epoch::of(state))?;
-        finding.audit.clone().ok()
+        let audit_outcome = self.audit_outcome.lock();
+        let (audit_outcome, _) = audit_outcome
+            .as_ref()
+            .filter(|(audit_outcome, _)| audit_outcome.epoch == FullBackupEpoch::of(state))?;
+        audit_outcome.audit.clone().ok()
     }
 
     /// Returns true if the last audit asks for a full backup, and none has come since.
-    pub(crate) fn needs_full(&self, state: &BackupState) -> bool {
-        let finding = self.finding.lock();
-        finding
-            .as_ref()
-            .is_some_and(|(finding, _)| finding.needs_full && finding.epoch == Epoch::of(state))
+    pub(crate) fn needs_full_backup(&self, state: &BackupState) -> bool {
+        let audit_outcome = self.audit_outcome.lock();
+        audit_outcome.as_ref().is_some_and(|(audit_outcome, _)| {
+            audit_outcome.needs_full_backup && audit_outcome.epoch == FullBackupEpoch::of(state)
+        })
     }
 
     /// Returns true if the last audit asks for another history, and no full backup has come since.
-    pub(crate) fn needs_history(&self, state: &BackupState) -> bool {
-        let finding = self.finding.lock();
-        finding
-            .as_ref()
-            .is_some_and(|(finding, _)| finding.needs_history && finding.epoch == Epoch::of(state))
+    pub(crate) fn needs_new_history(&self, state: &BackupState) -> bool {
+        let audit_outcome = self.audit_outcome.lock();
+        audit_outcome.as_ref().is_some_and(|(audit_outcome, _)| {
+            audit_outcome.needs_new_history && audit_outcome.epoch == FullBackupEpoch::of(state)
+        })
     }
 
     /// Returns the restorable ranges: those of the last audit, with the deltas that have continued them
     /// since.
     pub(crate) fn ranges(&self, state: &BackupState) -> Vec<RestorableRange> {
-        let finding = self.finding.lock();
-        let Some((Finding { epoch, audit: Ok(audit), .. }, _)) =
-            finding.as_ref().filter(|(finding, _)| finding.epoch.history == state.history)
+        let audit_outcome = self.audit_outcome.lock();
+        let Some((AuditOutcome { epoch, audit: Ok(audit), .. }, _)) = audit_outcome
+            .as_ref()
+            .filter(|(audit_outcome, _)| audit_outcome.epoch.history == state.history)
         else {
             return Vec::new();
         };
         let mut ranges = audit.ranges.clone();
-        let is_continued = audit.problem.is_none() && *epoch == Epoch::of(state);
+        let is_continued = audit.problem.is_none() && *epoch == FullBackupEpoch::of(state);
         if let Some(last) =
             ranges.last_mut().filter(|last| is_continued && last.last < state.revision)
         {

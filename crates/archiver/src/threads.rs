@@ -8,13 +8,13 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
-/// Niceness of the threads, as for long reads.
+/// The same reduced priority that long-running reads use.
 const NICENESS: i32 = 5;
 
 /// The threads of the backup. Dropping this stops them without waiting.
 pub(crate) struct Threads {
     runtime: Option<Runtime>,
-    /// Cancelled by the drop. Work that blocks must watch it.
+    /// Cancelled on drop. Blocking work must check it regularly.
     pub(crate) stop: CancellationToken,
 }
 
@@ -25,7 +25,7 @@ impl Threads {
             .worker_threads(1)
             .thread_name("backup")
             .on_thread_start(move || {
-                // Each thread keeps this closure, and so the lock.
+                // Every thread holds this closure, so the lock is released only when the last thread exits.
                 let _running = &running;
                 if let Err(error) = kvd_os::set_thread_niceness(NICENESS) {
                     tracing::debug!(%error, "cannot lower the priority of the backup threads");
@@ -40,7 +40,7 @@ impl Threads {
         self.runtime.as_ref().expect("it is there until the drop").handle()
     }
 
-    /// Runs `work` on the threads. Its panic continues in the caller.
+    /// Runs `work` on the threads, and propagates its panic to the caller.
     pub(crate) async fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         let runtime = self.handle();
         let work = self.stop.clone().run_until_cancelled_owned(work);
@@ -52,7 +52,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // Requests end first, because their timers must not outlive the runtime.
+        // Cancel the requests first, because their timers must not outlive the runtime.
         self.stop.cancel();
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();

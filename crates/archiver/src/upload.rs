@@ -17,14 +17,14 @@ use kvd_state::error::{Error, Result};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// Number of tries to read a content and its hash without a compaction in between.
-const ATTEMPTS: usize = 10;
-/// Time that a chunk may take even though a compaction is urgent.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
-/// Time between two checks for a shortage of space.
+/// How often to try reading the store's content and its hash with no compaction in between.
+const ATTEMPTS_MAX: usize = 10;
+/// How long a chunk's upload may delay an urgent compaction before it is cancelled.
+const CHUNK_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The interval between checks for a shortage of space.
 const SPACE_POLL: Duration = Duration::from_millis(100);
 
-/// A history to write to and read from.
+/// The history that an upload writes to, with the handles that blocking code needs to access it.
 #[derive(Clone)]
 pub(crate) struct Sink {
     pub(crate) member: Arc<MemberContext>,
@@ -39,10 +39,11 @@ impl Sink {
         SegmentWriter::new(&self.repository, &self.history, segment, file)
     }
 
-    /// Adds an entry while the caller holds compactions back.
+    /// Adds an entry to the segment. The caller is blocking compactions, so this fails if the upload is slow
+    /// and a compaction becomes urgent.
     fn add(&self, writer: &mut SegmentWriter, entry: &Entry) -> Result<()> {
-        self.run_unless(writer.add(entry), async {
-            tokio::time::sleep(CHUNK_PATIENCE).await;
+        self.run_unless_cancelled(writer.add(entry), async {
+            tokio::time::sleep(CHUNK_GRACE_PERIOD).await;
             while !self.is_compaction_urgent() {
                 tokio::time::sleep(SPACE_POLL).await;
             }
@@ -52,25 +53,25 @@ impl Sink {
 
     /// Uploads the chunks that wait in a temporary file.
     fn finish_spooled(&self, writer: SegmentWriter) -> Result<u64> {
-        self.run_unless(writer.finish(), async {
-            while !self.is_disk_short() {
+        self.run_unless_cancelled(writer.finish(), async {
+            while !self.is_disk_nearly_full() {
                 tokio::time::sleep(SPACE_POLL).await;
             }
             "the member's disk has no room to keep the temporary file of the upload"
         })
     }
 
-    /// Runs `upload` until it ends, or until `objection` returns a reason to cancel it.
-    fn run_unless<T>(
+    /// Runs `upload` until it ends, or until `cancel_reason` returns a reason to cancel it.
+    fn run_unless_cancelled<T>(
         &self,
         upload: impl Future<Output = kvd_backup::Result<T>>,
-        objection: impl Future<Output = &'static str>,
+        cancel_reason: impl Future<Output = &'static str>,
     ) -> Result<T> {
         Ok(self.runtime.block_on(async {
             tokio::select! {
                 biased;
                 outcome = upload => outcome,
-                reason = objection => Err(kvd_backup::Error::Store {
+                reason = cancel_reason => Err(kvd_backup::Error::Store {
                     destination: "the backup".to_owned(),
                     action: "finish an upload".to_owned(),
                     problem: reason.to_owned(),
@@ -81,10 +82,10 @@ impl Sink {
 
     fn is_compaction_urgent(&self) -> bool {
         self.member.needs_compaction_now()
-            || self.member.store.is_compacting() && self.is_disk_short()
+            || self.member.store.is_compacting() && self.is_disk_nearly_full()
     }
 
-    fn is_disk_short(&self) -> bool {
+    fn is_disk_nearly_full(&self) -> bool {
         self.member.space.is_near_reserve(self.member.store.waiting_bytes())
     }
 }
@@ -101,7 +102,7 @@ pub(crate) struct FullBackup {
 ///
 /// Fails with the errors of the store.
 pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         let compacted = store.compacted_revision();
         let content = store.content()?;
         match store.hash_history(content.revision()) {
@@ -123,37 +124,40 @@ impl FullBackup {
     /// Fails with the errors of the store.
     pub(crate) fn begin(
         store: &Store,
-        before: &BackupState,
+        previous_state: &BackupState,
         parent: u64,
         key: KeyId,
     ) -> Result<FullBackup> {
-        // The store forgets exact times as soon as a delta has them, and hashing takes long.
-        let earlier = store.times_after(0);
+        // Read the timestamps before hashing, which is slow: the store discards exact times once a delta has
+        // uploaded them.
+        let earlier_times = store.times_after(0);
         let (content, hash) = hashed_content(store)?;
-        let later = store.times_after(earlier.clone().last().map_or(0, |(revision, _)| revision));
+        let later_times =
+            store.times_after(earlier_times.clone().last().map_or(0, |(revision, _)| revision));
         let last = content.revision();
-        let times =
-            Box::new(earlier.chain(later).take_while(move |(revision, _)| *revision <= last));
+        let times = Box::new(
+            earlier_times.chain(later_times).take_while(move |(revision, _)| *revision <= last),
+        );
         let segment = Segment {
             kind: Kind::Full,
             index: content.position().index,
             revision: content.revision(),
             since: hash.compact_revision.max(0),
-            seconds: last_time(times.clone().last(), before),
+            seconds: newest_revision_time(times.clone().last(), previous_state),
             parent,
             id: 0,
         };
         Ok(FullBackup { content, hash, times, segment: segment.with_new_id(key) })
     }
 
-    /// Writes it. Returns its size in the destination. It waits in `file` for the upload, so that compactions
-    /// go on in this time.
+    /// Uploads the backup and returns its stored size. If `file` is given, the backup is spooled there first,
+    /// so that compactions can resume during the upload.
     pub(crate) fn upload(mut self, sink: &Sink, file: Option<File>) -> Result<u64> {
         let is_spooled = file.is_some();
         let mut writer = sink.writer(self.segment, file);
-        records(&mut self.content, &mut writer, sink)?;
-        all_tables(&self.content, &mut writer, sink)?;
-        times(&mut self.times, &mut writer, sink)?;
+        write_records(&mut self.content, &mut writer, sink)?;
+        write_all_tables(&self.content, &mut writer, sink)?;
+        write_times(&mut self.times, &mut writer, sink)?;
         let hash = Hash {
             revision: self.hash.revision,
             compacted: self.hash.compact_revision,
@@ -168,25 +172,30 @@ impl FullBackup {
     }
 }
 
-/// Writes the changes since `before`. Returns the segment, and its size in the store.
+/// Uploads the changes since `previous_state`. Returns the segment and its size in the destination.
 ///
 /// Fails with [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of them.
-pub(crate) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<(Segment, u64)> {
-    let mut changes = store.changes(before.revision, before.index)?;
+pub(crate) fn write_delta(
+    store: &Store,
+    previous_state: &BackupState,
+    sink: &Sink,
+) -> Result<(Segment, u64)> {
+    let mut changes = store.changes(previous_state.revision, previous_state.index)?;
     let segment = Segment {
         kind: Kind::Delta,
         index: changes.content.position().index,
         revision: changes.content.revision(),
-        since: before.revision,
-        seconds: last_time(changes.times.last().copied(), before),
-        parent: before.link,
+        since: previous_state.revision,
+        seconds: newest_revision_time(changes.times.last().copied(), previous_state),
+        parent: previous_state.link,
         id: 0,
     };
     let segment = segment.with_new_id(sink.repository.keys().current());
     let mut writer = sink.writer(segment, None);
-    records(&mut changes.content, &mut writer, sink)?;
+    write_records(&mut changes.content, &mut writer, sink)?;
     match changes.edits {
-        None => all_tables(&changes.content, &mut writer, sink)?,
+        // The individual edits are unknown, for example after a restart, so write the tables in full.
+        None => write_all_tables(&changes.content, &mut writer, sink)?,
         Some(edits) => {
             for edit in edits {
                 let entry = Entry::Edit {
@@ -200,24 +209,24 @@ pub(crate) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
             }
         }
     }
-    times(changes.times.iter().copied(), &mut writer, sink)?;
+    write_times(changes.times.iter().copied(), &mut writer, sink)?;
     drop(changes.content);
     Ok((segment, sink.runtime.block_on(writer.finish())?))
 }
 
-/// Returns the time of the newest revision, as its member's clock had it. The latest of all times would let
-/// one clock that was ahead spoil the later ones.
-fn last_time(newest: Option<(i64, i64)>, before: &BackupState) -> i64 {
+/// Returns the timestamp of the newest revision. Using the maximum of all timestamps instead would let one
+/// fast clock distort every later segment.
+fn newest_revision_time(newest: Option<(i64, i64)>, previous_state: &BackupState) -> i64 {
     match newest {
-        Some((revision, seconds)) if revision > before.revision => seconds,
-        _ if before.seconds > 0 => before.seconds,
+        Some((revision, seconds)) if revision > previous_state.revision => seconds,
+        _ if previous_state.seconds > 0 => previous_state.seconds,
         _ => unix_seconds(),
     }
 }
 
-fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
+fn write_records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
     loop {
-        // A writer with a file makes no request that would notice the stop.
+        // Check explicitly, because spooling to a file sends no request that could be cancelled.
         if sink.stop.is_cancelled() {
             return Err(Error::Unknown("the backup task has stopped".to_owned()));
         }
@@ -232,7 +241,7 @@ fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Re
     }
 }
 
-fn all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
+fn write_all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
     let index = content.position().index;
     let revision = content.revision();
     sink.add(writer, &Entry::AllTables { index, revision })?;
@@ -243,7 +252,7 @@ fn all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) -> Res
     Ok(())
 }
 
-fn times(
+fn write_times(
     times: impl Iterator<Item = (i64, i64)>,
     writer: &mut SegmentWriter,
     sink: &Sink,

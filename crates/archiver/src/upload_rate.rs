@@ -13,10 +13,10 @@ use kvd_base::token_bucket::TokenBucket;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Objects whose requests end when the member stops, and whose uploads keep to a rate.
+/// Wraps a destination to limit its upload rate, and to cancel its requests when the backup stops.
 pub(crate) struct ThrottledStore {
     objects: Arc<dyn Objects>,
-    /// The rate of bytes. `None` means no limit.
+    /// Limits the bytes per second. `None` means no limit.
     bucket: Option<Mutex<TokenBucket>>,
     stop: CancellationToken,
 }
@@ -34,8 +34,8 @@ impl ThrottledStore {
         }
     }
 
-    /// Returns the time to wait before an upload of so many bytes.
-    fn pause(&self, bytes: usize) -> Duration {
+    /// Charges `bytes` to the rate limit, and returns how long their upload must wait.
+    fn reserve_bandwidth(&self, bytes: usize) -> Duration {
         let Some(bucket) = &self.bucket else {
             return Duration::ZERO;
         };
@@ -73,7 +73,7 @@ impl fmt::Debug for ThrottledStore {
 impl Objects for ThrottledStore {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         self.until_stopped(async move {
-            tokio::time::sleep(self.pause(body.len())).await;
+            tokio::time::sleep(self.reserve_bandwidth(body.len())).await;
             self.objects.put(name, body).await
         })
     }

@@ -1,9 +1,9 @@
-//! Uploads deltas and full backups, and notes them in the log.
+//! Uploads deltas and full backups, and records them in the Raft log.
 //!
 //! Every member knows the state of the backup, because each upload ends with a log entry
 //! ([`BackupState`]). So every member can go on where another one has stopped.
 //!
-//! Two members that upload at once harm nothing; see [`kvd_backup`].
+//! Concurrent uploads by two members are harmless; see [`kvd_backup`].
 //!
 //! A member that ran an older release, or that was restored from a snapshot of one, does not know the state.
 //! It asks the others before it begins a history.
@@ -30,16 +30,16 @@ use crate::threads::Threads;
 use crate::upload::{self, FullBackup, Sink};
 use crate::upload_rate::ThrottledStore;
 
-/// Number of tries to change the state while other members do so, too.
-const ATTEMPTS: usize = 5;
-/// Largest store whose full backup waits in a file for its upload.
+/// How often to retry an update of the replicated state that conflicts with another member's.
+const ATTEMPTS_MAX: usize = 5;
+/// A full backup of a store up to this size is spooled to a temporary file, if the disk has room.
 const SPOOL_BYTES_MAX: u64 = 256 << 20;
-/// Time for which a stopping member tries to note its last delta. The others may have stopped.
-const LAST_NOTE: Duration = Duration::from_millis(500);
+/// How long a stopping member tries to record its last delta in the log. The quorum may already be gone.
+const FINAL_RECORD_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest wait for a compaction after a failed upload.
 const COMPACTION_WAIT: Duration = Duration::from_secs(30);
-/// Pauses between checks for an object that the destination may list late.
-pub(crate) const LISTED_LATE: [Duration; 4] = [
+/// The pauses between checks for a new object, because a destination's listings may lag.
+pub(crate) const LISTING_RETRY_DELAYS: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
     Duration::from_secs(4),
@@ -67,7 +67,7 @@ pub(crate) fn head(state: &BackupState) -> Head {
 }
 
 /// Returns the state after `member` has added `segment`.
-fn continued(state: &BackupState, segment: &Segment, member: MemberId) -> BackupState {
+fn state_after_upload(state: &BackupState, segment: &Segment, member: MemberId) -> BackupState {
     BackupState {
         link: segment.id,
         index: segment.index,
@@ -80,14 +80,14 @@ fn continued(state: &BackupState, segment: &Segment, member: MemberId) -> Backup
 }
 
 impl Uploader {
-    /// Makes an uploader whose requests end with `threads`.
+    /// Creates an uploader whose requests end with `threads`.
     pub(crate) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
         let stop = threads.stop.clone();
         let repository = &settings.repository;
         let rate = settings.rate;
         Uploader {
             repository: repository
-                .through(|objects| Arc::new(ThrottledStore::new(objects, rate, stop.clone()))),
+                .wrap_objects(|objects| Arc::new(ThrottledStore::new(objects, rate, stop.clone()))),
             member: Arc::clone(&backup.member),
             backup,
             settings,
@@ -99,22 +99,22 @@ impl Uploader {
         }
     }
 
-    /// The state that all members know.
+    /// Returns the replicated backup state.
     pub(crate) fn state(&self) -> Result<BackupState> {
         apply::backup(&self.member.store)
     }
 
     /// Returns true if `state` is about this cluster's history in this member's destination.
-    pub(crate) fn has_begun(&self, state: &BackupState) -> bool {
+    pub(crate) fn has_started_history(&self, state: &BackupState) -> bool {
         state.number > 0 && state.place == self.settings.to.to_string()
     }
 
-    /// The length of the window in seconds. `None` keeps everything.
-    pub(crate) fn keep(&self) -> Option<i64> {
+    /// The length of the retention window. `None` keeps everything.
+    pub(crate) fn retention_seconds(&self) -> Option<i64> {
         self.settings.keep.map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
     }
 
-    /// Marks a history with the name of the installation, if it has one.
+    /// Labels a history with `--backup-owner`, if that is set.
     pub(crate) async fn set_owner(&self, history: &str) -> Result<()> {
         if let Some(owner) = &self.settings.owner {
             self.repository.set_owner(history, owner).await?;
@@ -132,14 +132,20 @@ impl Uploader {
         }
     }
 
-    /// Uploads the changes since `state`. If a compaction has removed some of them here, another member may
-    /// still have them, because its compaction began later. So only the last one leaves a gap.
-    pub(crate) async fn upload_delta(&self, state: &BackupState, is_last: bool) -> Result<()> {
-        let _only = self.delta_upload.lock().await;
+    /// Uploads the changes since `state`. If this member has already compacted some of them, another member
+    /// may still have them. Only the last candidate in the upload order therefore accepts a gap and starts a
+    /// new chain.
+    pub(crate) async fn upload_delta(
+        &self,
+        state: &BackupState,
+        is_last_candidate: bool,
+    ) -> Result<()> {
+        let _guard = self.delta_upload.lock().await;
         if self.state()?.link != state.link {
             return Ok(()); // another upload was faster
         }
-        // A folder may be a disk of each member. Then the deltas would go to different ones.
+        // A `file://` destination may be a separate disk on each member, which would scatter one history's
+        // deltas.
         if MemberId(state.member) != self.member.member_id
             && !self.has_history(&state.history).await?
         {
@@ -153,17 +159,21 @@ impl Uploader {
             return self.begin_chain(state, true).await;
         }
         // No member has the revisions that a cutover has skipped.
-        let is_last = is_last || apply::has_skipped_after(&self.member.store, state.revision)?;
+        let is_last_candidate =
+            is_last_candidate || apply::has_skipped_after(&self.member.store, state.revision)?;
         let (segment, bytes) = match self.write_delta(state).await {
-            Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
+            Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. }))
+                if !is_last_candidate =>
+            {
                 tracing::debug!(
                     after = state.revision,
                     compacted,
                     "this member has already compacted revisions that are not backed up, so another \
                      member must upload them"
                 );
-                self.backup.status.note_stuck(state);
-                // Success would clear the report of an outage that continues.
+                self.backup.status.mark_stuck(state);
+                // Probe the destination, because returning success during an outage would clear the reported
+                // failure.
                 self.repository.histories().await?;
                 return Ok(());
             }
@@ -178,12 +188,12 @@ impl Uploader {
             }
             written => written?,
         };
-        self.note_delta(&segment, bytes).await
+        self.record_delta(&segment, bytes).await
     }
 
     /// Uploads deltas until the backup has every change up to a log index. Returns that state.
     pub(crate) async fn upload_through(&self, index: u64) -> Result<BackupState> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let state = self.state()?;
             if state.index >= index || !self.member.store.has_changed(state.revision, state.index) {
                 return Ok(state);
@@ -193,11 +203,12 @@ impl Uploader {
         Err(Error::Internal("this member cannot upload its last changes to the backup".to_owned()))
     }
 
-    /// Uploads the changes that the backup lacks. A restore finds them even if the log does not note them.
+    /// Uploads the remaining changes at shutdown. A restore finds them even if the upload cannot be recorded
+    /// in the log.
     pub(crate) async fn upload_last_delta(&self) -> Result<()> {
-        let _only = self.delta_upload.lock().await;
+        let _guard = self.delta_upload.lock().await;
         let state = self.state()?;
-        if !self.has_begun(&state) {
+        if !self.has_started_history(&state) {
             return Err(Error::Backup("the first full backup has not started".to_owned()));
         }
         if !self.member.store.has_changed(state.revision, state.index) {
@@ -214,7 +225,7 @@ impl Uploader {
         }
         let (segment, bytes) = self.write_delta(&state).await?;
         let is_noted = matches!(
-            tokio::time::timeout(LAST_NOTE, self.note_delta(&segment, bytes)).await,
+            tokio::time::timeout(FINAL_RECORD_TIMEOUT, self.record_delta(&segment, bytes)).await,
             Ok(Ok(()))
         );
         tracing::info!(
@@ -225,8 +236,8 @@ impl Uploader {
         Ok(())
     }
 
-    /// Runs an upload. If the destination fails, lets a running compaction finish, which one attempt after
-    /// the other could otherwise hold back for the whole outage.
+    /// Runs an upload. After a destination error, waits for any running compaction, which back-to-back
+    /// retries could otherwise block for the whole outage.
     async fn run_upload<T: Send + 'static>(
         &self,
         upload: impl FnOnce() -> Result<T> + Send + 'static,
@@ -235,7 +246,7 @@ impl Uploader {
         if matches!(outcome, Err(Error::Repository(_))) {
             let deadline = Instant::now() + COMPACTION_WAIT;
             while self.member.store.is_removing_records() && Instant::now() < deadline {
-                tokio::time::sleep(self.poll()).await;
+                tokio::time::sleep(self.poll_interval()).await;
             }
         }
         outcome
@@ -243,30 +254,30 @@ impl Uploader {
 
     async fn write_delta(&self, state: &BackupState) -> Result<(Segment, u64)> {
         let store = self.member.store.clone();
-        let before = state.clone();
+        let previous_state = state.clone();
         let sink = self.sink(&state.history);
         let (segment, bytes) =
-            self.run_upload(move || upload::delta(&store, &before, &sink)).await?;
+            self.run_upload(move || upload::write_delta(&store, &previous_state, &sink)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         Ok((segment, bytes))
     }
 
-    async fn note_delta(&self, segment: &Segment, bytes: u64) -> Result<()> {
+    async fn record_delta(&self, segment: &Segment, bytes: u64) -> Result<()> {
         let own_id = self.member.member_id;
-        self.change(|state| {
+        self.update_state(|state| {
             // Another member may have uploaded the same changes first.
             (state.link == segment.parent).then(|| BackupState {
                 part_bytes: state.part_bytes + bytes,
-                ..continued(state, segment, own_id)
+                ..state_after_upload(state, segment, own_id)
             })
         })
         .await
         .map(drop)
     }
 
-    /// Returns true if the destination has a history. Some destinations list it a while after it was begun.
+    /// Returns true if the destination contains the history. Retries for a while, because listings may lag.
     async fn has_history(&self, name: &String) -> Result<bool> {
-        for pause in LISTED_LATE {
+        for pause in LISTING_RETRY_DELAYS {
             if self.repository.histories().await?.contains(name) {
                 return Ok(true);
             }
@@ -275,8 +286,9 @@ impl Uploader {
         Ok(self.repository.histories().await?.contains(name))
     }
 
-    /// Begins a history, unless another member knows the one of this cluster.
-    pub(crate) async fn begin(&self, state: &BackupState) -> Result<()> {
+    /// Starts a history. If this member has no backup state but another member does, adopts that state
+    /// instead.
+    pub(crate) async fn begin_history(&self, state: &BackupState) -> Result<()> {
         if state.number > 0 {
             return self.begin_chain(state, true).await;
         }
@@ -284,47 +296,49 @@ impl Uploader {
         let states =
             statuses.iter().filter_map(|other| other.answer.as_ref().ok()?.backup.as_ref());
         match states.max_by_key(|state| state.number) {
-            Some(newest) if newest.number > 0 => {
-                self.change(|state| (state.number == 0).then(|| newest.clone())).await.map(drop)
-            }
+            Some(newest) if newest.number > 0 => self
+                .update_state(|state| (state.number == 0).then(|| newest.clone()))
+                .await
+                .map(drop),
             _ => self.begin_chain(state, true).await,
         }
     }
 
-    /// Begins a history (`is_new`), or another chain after a gap, with a full backup. The changes after it
-    /// can be uploaded at once.
-    async fn begin_chain(&self, before: &BackupState, is_new: bool) -> Result<()> {
+    /// Uploads the full backup that starts a new history, or a new chain after a gap. It is recorded in the
+    /// log first, so that deltas can follow while it uploads.
+    async fn begin_chain(&self, previous_state: &BackupState, is_new_history: bool) -> Result<()> {
         let _guard = self.full_upload.lock().await;
-        if self.state()?.link != before.link {
+        if self.state()?.link != previous_state.link {
             return Ok(()); // another upload was faster
         }
-        // The others of a cluster that was split may go on with the old history.
-        let (history, parent) = if is_new {
+        // Use a new name, because after a split the other members may continue the old history.
+        let (history, parent) = if is_new_history {
             (Repository::new_history(), 0)
         } else {
-            (before.history.clone(), before.link)
+            (previous_state.history.clone(), previous_state.link)
         };
         self.set_owner(&history).await?;
-        let full = self.begin_full(before, parent).await?;
+        let full = self.begin_full(previous_state, parent).await?;
         let segment = full.segment;
         let own_id = self.member.member_id;
         let has_begun = self
-            .change(|state| {
-                let mut next = continued(state, &segment, own_id);
-                // The last verification was that of another destination, or of a forced cluster's parent.
-                if !self.has_begun(state) {
+            .update_state(|state| {
+                let mut next = state_after_upload(state, &segment, own_id);
+                // The last verification applied to another destination, or to the cluster before
+                // `--force-new-cluster`.
+                if !self.has_started_history(state) {
                     next.proved = 0;
                     next.proved_revision = 0;
                     next.proof_failure.clear();
                 }
-                (state.link == before.link).then(|| BackupState {
+                (state.link == previous_state.link).then(|| BackupState {
                     history: history.clone(),
                     place: self.settings.to.to_string(),
                     part_bytes: 0,
                     full_revision: 0,
                     full_uploaded: 0,
                     full_bytes: 0,
-                    oldest: if is_new { 0 } else { state.oldest },
+                    oldest: if is_new_history { 0 } else { state.oldest },
                     ..next
                 })
             })
@@ -340,25 +354,28 @@ impl Uploader {
         self.finish_full(full, &history).await
     }
 
-    /// Uploads a full backup beside the chain, unless one has come since the state `unless_after`.
-    pub(crate) async fn upload_full(&self, unless_after: Option<&BackupState>) -> Result<()> {
+    /// Uploads an additional full backup without interrupting the deltas. Skips it if another one has
+    /// finished since the state `scheduled_from`.
+    pub(crate) async fn upload_full(&self, scheduled_from: Option<&BackupState>) -> Result<()> {
         let _guard = self.full_upload.lock().await;
         let state = self.state()?;
-        if unless_after.is_some_and(|before| state.full_uploaded != before.full_uploaded) {
+        if scheduled_from
+            .is_some_and(|previous_state| state.full_uploaded != previous_state.full_uploaded)
+        {
             return Ok(());
         }
         let full = self.begin_full(&state, state.link).await?;
         self.finish_full(full, &state.history).await
     }
 
-    async fn begin_full(&self, before: &BackupState, parent: u64) -> Result<FullBackup> {
-        // Asks first, because reading the whole store is expensive.
+    async fn begin_full(&self, previous_state: &BackupState, parent: u64) -> Result<FullBackup> {
+        // Check that the destination responds before reading the whole store, which is expensive.
         self.repository.histories().await?;
         self.member.store.set_backup_paused(false);
         let store = self.member.store.clone();
-        let before = before.clone();
+        let previous_state = previous_state.clone();
         let key = self.repository.keys().current();
-        blocking(move || FullBackup::begin(&store, &before, parent, key)).await
+        blocking(move || FullBackup::begin(&store, &previous_state, parent, key)).await
     }
 
     async fn finish_full(&self, full: FullBackup, history: &str) -> Result<()> {
@@ -367,23 +384,25 @@ impl Uploader {
         let space = &self.member.space;
         let size = self.member.store.size_in_use();
         let folder = self.member.config.member_dir();
-        // Without the file, the backup is uploaded while it is read, and compactions wait.
-        // A large store goes without it only if its quota has room for much history.
-        let is_roomy = u64::try_from(self.member.config.quota()).map_or(true, |it| size < it / 2);
-        let has_file = (size <= SPOOL_BYTES_MAX || !is_roomy)
+        // Without a spool file, compactions must wait for the whole upload. A large store skips the file only
+        // if its quota leaves room for the history that builds up meanwhile.
+        let has_spare_quota =
+            u64::try_from(self.member.config.quota()).map_or(true, |it| size < it / 2);
+        let should_spool = (size <= SPOOL_BYTES_MAX || !has_spare_quota)
             && space.lacks_for_copy(size).is_none()
             && !space.is_near_reserve(size + self.member.store.waiting_bytes());
-        let file = has_file.then(|| tempfile::tempfile_in(folder).ok()).flatten();
-        let _room = file.as_ref().map(|_| space.copying(size));
+        let file = should_spool.then(|| tempfile::tempfile_in(folder).ok()).flatten();
+        let _reservation = file.as_ref().map(|_| space.copying(size));
         let bytes = self.run_upload(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
-        self.change(|state| {
+        self.update_state(|state| {
             let ranges = self.backup.status.ranges(state);
             let now = unix_seconds();
             (state.history == history).then(|| BackupState {
                 full_revision: segment.revision,
-                // Two full backups within a second are two epochs.
+                // Keep the timestamps distinct, so that audits can tell apart two full backups within one
+                // second.
                 full_uploaded: now + i64::from(now == state.full_uploaded),
                 full_bytes: bytes,
                 part_bytes: 0,
@@ -396,19 +415,20 @@ impl Uploader {
         Ok(())
     }
 
-    /// Changes the state on all members. Returns false if `next` returns `None`, because the change does not
-    /// apply any more.
-    pub(crate) async fn change(
+    /// Updates the replicated state by compare-and-swap. Returns false if `next` returns `None`, meaning that
+    /// the update no longer applies.
+    pub(crate) async fn update_state(
         &self,
         next: impl Fn(&BackupState) -> Option<BackupState>,
     ) -> Result<bool> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let current = self.state()?;
-            let Some(wanted) = next(&current) else {
+            let Some(new_state) = next(&current) else {
                 return Ok(false);
             };
-            let wanted = BackupState { number: current.number.max(wanted.number) + 1, ..wanted };
-            let reply = self.member.propose(self.command(wanted)).await?;
+            let new_state =
+                BackupState { number: current.number.max(new_state.number) + 1, ..new_state };
+            let reply = self.member.propose(self.command(new_state)).await?;
             if matches!(reply.applied, Applied::BackupNoted { is_next: true }) {
                 return Ok(true);
             }
@@ -420,8 +440,8 @@ impl Uploader {
         ))
     }
 
-    /// Returns the command that sets `state`. Members below its protocol level get the state inside another
-    /// one.
+    /// Returns the command that sets `state`. If the protocol level is too low for `SetBackupState`, the
+    /// state is carried in `SetClusterVersion`.
     fn command(&self, state: BackupState) -> Request {
         let request = Request::SetBackupState(state.clone());
         if self.member.request_level(commands::row(&request).level) {

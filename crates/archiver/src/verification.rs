@@ -22,17 +22,17 @@ use kvd_state::error::{Error, Result};
 
 use crate::status::Restorability;
 use crate::upload;
-use crate::uploader::{LISTED_LATE, Uploader, head};
+use crate::uploader::{LISTING_RETRY_DELAYS, Uploader, head};
 
 /// Number of tries to find a state that can be compared.
-const ATTEMPTS: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 /// The limit on a verification's wait for memory, and the time between its checks.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
-/// The folder in the member's directory that a killed verification of 0.2.0 has left.
-const FOLDER: &str = "proof";
+/// The scratch directory that kvd 0.2.0 left behind if it was killed during a verification.
+const LEGACY_SCRATCH_DIR: &str = "proof";
 /// The tables that are compared.
-const TABLES: [Table; 7] = [
+const COMPARED_TABLES: [Table; 7] = [
     Table::Alarm,
     Table::Lease,
     Table::Auth,
@@ -41,12 +41,12 @@ const TABLES: [Table; 7] = [
     Table::Quotas,
     Table::RateLimits,
 ];
-/// The bytes and the number of old segments that a scheduled verification reads, unless the window would
-/// then need more than [`SAMPLES_MAX`] verifications.
-const SAMPLE: (u64, u64) = (1 << 30, 10_000);
+/// How many bytes and how many old segments a scheduled verification reads. Samples grow if covering the
+/// retention window would take more than [`SAMPLES_MAX`] verifications.
+const SAMPLE_SIZE: (u64, u64) = (1 << 30, 10_000);
 const SAMPLES_MAX: u64 = 7;
 
-/// The part of the window that a verification reads.
+/// How much of the retention window a verification reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// The new segments, and a rotating sample of the old ones.
@@ -80,42 +80,43 @@ impl Checkpoint {
 ///
 /// Fails if the backup is damaged or differs, or could not be read.
 pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
-    let _only = uploader.verification.lock().await;
-    // A verification first uploads the latest changes, which would break the other members' backup.
-    if uploader.backup.status.verdict(&uploader.state()?) != Restorability::Restorable {
-        uploader.refuse_mismatch().await?;
+    let _guard = uploader.verification.lock().await;
+    // A verification first uploads the latest changes. With mismatched settings, that would break the other
+    // members' backup.
+    if uploader.backup.status.restorability(&uploader.state()?) != Restorability::Restorable {
+        uploader.check_settings_match().await?;
     }
-    let (compared, mut failures) = match compare_current(uploader).await {
+    let (verified_plan, mut failures) = match compare_current(uploader).await {
         Ok(plan) => (Some(plan), Vec::new()),
         Err(error @ (Error::Io { .. } | Error::Store(_))) => {
-            note_own_failure(uploader, &error).await?;
+            record_local_failure(uploader, &error).await?;
             return Err(error);
         }
         Err(error) if is_inconclusive(&error) => return Err(error),
         Err(error) => {
             if matches!(error, Error::Repository(kvd_backup::Error::Unreachable(_))) {
-                uploader.refuse_mismatch().await?;
+                uploader.check_settings_match().await?;
             }
             (None, vec![error.to_string()])
         }
     };
     let state = uploader.state()?;
-    failures.extend(scrub(uploader, &state, scope, compared.as_ref()).await?);
+    failures.extend(scrub(uploader, &state, scope, verified_plan.as_ref()).await?);
     failures.dedup();
     let failure = match &failures[..] {
         [] => String::new(),
         [only] => only.clone(),
         [first, others @ ..] => format!("{first}; further faults: {}", others.len()),
     };
-    let revision = compared.map_or(state.revision, |plan| plan.revision);
+    let revision = verified_plan.map_or(state.revision, |plan| plan.revision);
     tracing::info!(revision, failure, "verified the backup");
     uploader
-        .change(|current| {
+        .update_state(|current| {
             Some(BackupState {
                 proved: unix_seconds(),
                 proved_revision: revision,
                 proof_failure: failure.clone(),
-                // After a failure a new full backup follows at once.
+                // Clearing this time after a failure makes a new full backup due immediately.
                 full_uploaded: if failure.is_empty() { current.full_uploaded } else { 0 },
                 ..current.clone()
             })
@@ -124,10 +125,11 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     if failure.is_empty() { Ok(()) } else { Err(Error::Backup(failure)) }
 }
 
-/// Tells all members that this one's disk or memory has stopped a verification. A full backup would not help.
-async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
+/// Records that the verification failed because of this member's disk or memory. It requests no full backup,
+/// which would not help.
+async fn record_local_failure(uploader: &Uploader, error: &Error) -> Result<()> {
     uploader
-        .change(|current| {
+        .update_state(|current| {
             Some(BackupState {
                 proved: unix_seconds(),
                 proof_failure: format!("member {}: {error}", uploader.member.config.name),
@@ -138,7 +140,7 @@ async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
     Ok(())
 }
 
-/// Stops a verification while the process stays above its memory limit. Blocks.
+/// Blocks until the process is below its memory limit, and fails if that takes longer than `MEMORY_WAIT`.
 fn check_memory(member: &MemberContext) -> Result<()> {
     let started = Instant::now();
     while member.budget.is_exceeded() {
@@ -168,7 +170,8 @@ fn is_inconclusive(error: &Error) -> bool {
     }
 }
 
-/// Reads the segments that `compared` has not read. Returns the faults that are new.
+/// Verifies the checksums of the segments in `scope` that the plan `compared` did not cover. Returns the
+/// newly found faults.
 async fn scrub(
     uploader: &Uploader,
     state: &BackupState,
@@ -178,32 +181,34 @@ async fn scrub(
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
     let count = catalog.segments().len() as u64;
-    let samples = match (scope, compared) {
+    let sample_count = match (scope, compared) {
         (Scope::Sample, Some(_)) => {
-            bytes.div_ceil(SAMPLE.0).max(count.div_ceil(SAMPLE.1)).clamp(1, SAMPLES_MAX)
+            bytes.div_ceil(SAMPLE_SIZE.0).max(count.div_ceil(SAMPLE_SIZE.1)).clamp(1, SAMPLES_MAX)
         }
         _ => 1,
     };
     let interval =
         uploader.settings.verify_interval.map_or(1, |interval| interval.as_secs().max(1));
-    let sample = unix_seconds().unsigned_abs() / interval % samples;
+    // Derive the sample from the clock, so that it rotates whichever member verifies.
+    let sample = unix_seconds().unsigned_abs() / interval % sample_count;
     let compared: HashSet<u64> =
         compared.iter().flat_map(|plan| &plan.segments).map(|stored| stored.segment.id).collect();
     let is_due = |stored: &StoredSegment| {
         let segment = stored.segment;
         !compared.contains(&segment.id)
-            && (segment.revision > state.proved_revision || segment.id % samples == sample)
+            && (segment.revision > state.proved_revision || segment.id % sample_count == sample)
     };
-    let start =
-        uploader.keep().map_or(0, |keep| catalog.last_written().unwrap_or(0).saturating_sub(keep));
+    let window_start = uploader
+        .retention_seconds()
+        .map_or(0, |keep| catalog.last_written().unwrap_or(0).saturating_sub(keep));
     let auditor = Auditor::new(&uploader.repository, &state.history);
-    Ok(auditor.scrub(&catalog, head(state), start, is_due).await?)
+    Ok(auditor.scrub(&catalog, head(state), window_start, is_due).await?)
 }
 
 /// Compares this member's current state with the backup. Returns the plan that has rebuilt it.
 async fn compare_current(uploader: &Uploader) -> Result<Plan> {
     use kvd_backup::Error::{Missing, Unreachable};
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         let member = Arc::clone(&uploader.member);
         let checkpoint = blocking(move || {
             check_memory(&member)?;
@@ -211,15 +216,16 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
         })
         .await?;
         let state = uploader.upload_through(checkpoint.index).await?;
-        let mut compared = rebuild(uploader, &state, &checkpoint).await;
-        for pause in LISTED_LATE {
-            if !matches!(compared, Err(Error::Repository(Missing(_) | Unreachable(_)))) {
+        let mut result = rebuild(uploader, &state, &checkpoint).await;
+        // The delta that was just uploaded may not be listed yet.
+        for pause in LISTING_RETRY_DELAYS {
+            if !matches!(result, Err(Error::Repository(Missing(_) | Unreachable(_)))) {
                 break;
             }
             tokio::time::sleep(pause).await;
-            compared = rebuild(uploader, &state, &checkpoint).await;
+            result = rebuild(uploader, &state, &checkpoint).await;
         }
-        if let Some(plan) = compared? {
+        if let Some(plan) = result? {
             return Ok(plan);
         }
     }
@@ -237,7 +243,7 @@ async fn rebuild(
     checkpoint: &Checkpoint,
 ) -> Result<Option<Plan>> {
     let member = Arc::clone(&uploader.member);
-    let leftover = member.config.member_dir().join(FOLDER);
+    let leftover = member.config.member_dir().join(LEGACY_SCRATCH_DIR);
     blocking(move || remove(&leftover)).await?;
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
@@ -249,12 +255,15 @@ async fn rebuild(
         );
         return Err(kvd_backup::Error::Unreachable(text).into());
     }
-    let later = catalog
+    // A full backup from after the checkpoint cannot reproduce the checkpoint's tables.
+    let later_full_backups = catalog
         .segments()
         .iter()
         .map(|stored| stored.segment)
         .filter(|segment| segment.kind == Kind::Full && segment.index > checkpoint.index);
-    let Some(mut plan) = planner.without(later.map(|full| full.id)).plan_through(index) else {
+    let Some(mut plan) =
+        planner.without(later_full_backups.map(|full| full.id)).plan_through(index)
+    else {
         return Ok(None);
     };
     plan.revision = checkpoint.revision;
@@ -273,7 +282,8 @@ async fn rebuild(
     .await
 }
 
-/// Returns true if `point` has the state of `checkpoint`, and false if it has another moment.
+/// Returns true if the restored `point` matches `checkpoint`, and false if it represents a different moment
+/// and cannot be compared.
 ///
 /// Fails with [`Error::Backup`] if they differ.
 fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
@@ -281,24 +291,24 @@ fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
     let (Some(hash), None) = (point.hash(checkpoint.hash)?, point.replay.tables_of) else {
         return Ok(false);
     };
-    let differs = |what: String| {
+    let mismatch_error = |what: String| {
         Error::Backup(format!(
             "the backup differs from this member at revision {}: {what}",
             checkpoint.revision
         ))
     };
     if hash != checkpoint.hash.hash {
-        return Err(differs(format!(
+        return Err(mismatch_error(format!(
             "HashKV is {hash:08x} instead of {:08x}",
             checkpoint.hash.hash
         )));
     }
-    for table in TABLES {
+    for table in COMPARED_TABLES {
         let restored = (point.replay.tables.iter())
             .filter(|((number, _), _)| *number == table as u8)
             .map(|((_, key), value)| (key.clone(), value.clone()));
         if !restored.eq(checkpoint.tables.rows(table)) {
-            return Err(differs(format!("the table {table:?} has different entries")));
+            return Err(mismatch_error(format!("the table {table:?} has different entries")));
         }
     }
     Ok(true)

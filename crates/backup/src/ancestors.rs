@@ -1,8 +1,8 @@
 //! Expires the *ancestors* of a history: those that its cluster was restored from.
 //!
-//! The cluster of an ancestor may be alive and quiet, and the restored one only a copy. So the restored
-//! cluster first puts a *notice* into its own history. A live cluster answers a notice about its history with
-//! a delta.
+//! The ancestor's cluster may be alive but idle, and the restored cluster only a copy of it. Before deleting
+//! anything, the restored cluster therefore writes an expiry *notice* into its own history. A live cluster
+//! answers a notice about its history by uploading a delta.
 //!
 //! ```text
 //! last upload        keep / 2            keep
@@ -16,34 +16,36 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use crate::catalog::{Catalog, NOTICES};
+use crate::catalog::{Catalog, NOTICES_FOLDER};
 use crate::dates::time;
 use crate::error::Result;
 use crate::fork::Fork;
 use crate::repository::Repository;
 use crate::retention::Retention;
 
-/// Seconds since the last upload for which a history may be in use. A quiet cluster uploads once a day.
+/// A history may be in use for this many seconds after its last upload, because an idle cluster uploads only
+/// once a day.
 pub const IN_USE: i64 = 25 * 3600;
-/// Seconds after which a notice has had its answer, whatever the flags of the other cluster are.
-const ANSWER_MAX: i64 = 600;
+/// Any live cluster answers a notice within this time, whatever its flags.
+const ANSWER_SECONDS_MAX: i64 = 600;
 
 /// The next step for an ancestor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum ExpiryStep {
     Wait,
     Notify,
     Remove,
 }
 
-/// The ancestors of one history.
+/// Tracks and expires the histories that one cluster was restored from.
 #[derive(Clone, Debug)]
 pub struct Ancestors {
     repository: Repository,
     history: String,
-    /// The seconds that a cluster with this one's flags needs to answer a notice.
+    /// How many seconds a cluster with the same flags as this one needs to answer a notice.
     answer_time: i64,
-    /// The time of the newest segment of each ancestor at its last listing. `None` if it is gone or stays.
+    /// The time of each ancestor's newest segment when it was last listed. `None` if the ancestor is gone or
+    /// must be kept.
     last_written: HashMap<String, Option<i64>>,
 }
 
@@ -58,12 +60,11 @@ impl Ancestors {
         }
     }
 
-    /// Puts a notice about `ancestor`, or removes it, if that is due. `own` is the catalog of this history.
-    /// Returns the number of removed objects.
+    /// Writes an expiry notice for `ancestor` or deletes the ancestor, whichever is due. Returns the number
+    /// of deleted objects.
     ///
-    /// `successor` is the next ancestor, if there is one. If `ancestor` went on after that one began, this
-    /// cluster comes from a copy and lacks those changes, so `ancestor` stays. It also stays if it may have
-    /// changes after `fork`.
+    /// An ancestor is kept if it may contain changes that this cluster lacks: changes after `fork`, or after
+    /// `successor`, the next ancestor, began.
     ///
     /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn expire(
@@ -71,38 +72,39 @@ impl Ancestors {
         ancestor: &str,
         successor: Option<&str>,
         fork: Option<Fork>,
-        own: &Catalog,
+        own_catalog: &Catalog,
         retention: Retention,
     ) -> Result<usize> {
-        let now = retention.now(own);
-        let notice = own.notices.get(ancestor).copied();
+        let now = retention.now(own_catalog);
+        let notice = own_catalog.notices.get(ancestor).copied();
         let keep = retention.keep.unwrap_or(i64::MAX);
         let answer_time = self.answer_time;
         let step = |written: Option<i64>| {
-            written.map_or(Step::Wait, |written| {
+            written.map_or(ExpiryStep::Wait, |written| {
                 next_step(now - written, notice.map(|notice| now - notice), keep, answer_time)
             })
         };
-        if self.last_written.get(ancestor).is_some_and(|written| step(*written) == Step::Wait) {
+        if self.last_written.get(ancestor).is_some_and(|written| step(*written) == ExpiryStep::Wait)
+        {
             return Ok(0);
         }
         let catalog = Catalog::read(&self.repository, ancestor).await?;
-        let name = format!("{NOTICES}/{ancestor}");
-        // The name of a history begins with its time.
+        let name = format!("{NOTICES_FOLDER}/{ancestor}");
+        // A history's name starts with its creation time, so the two can be compared as text.
         let has_ended =
             |written: &i64| successor.is_none_or(|name| *time(*written).replace(':', "-") <= *name);
         let written = catalog.last_written().filter(|written| {
-            has_ended(written) && fork.is_none_or(|fork| fork.has_all_of(&catalog))
+            has_ended(written) && fork.is_none_or(|fork| fork.includes_all_changes_of(&catalog))
         });
         self.last_written.insert(ancestor.to_owned(), written);
         match step(written) {
-            Step::Wait => Ok(0),
-            Step::Notify => {
+            ExpiryStep::Wait => Ok(0),
+            ExpiryStep::Notify => {
                 let path = format!("{}/{name}", self.history);
                 self.repository.objects.put(&path, Bytes::new()).await?;
                 Ok(0)
             }
-            Step::Remove => {
+            ExpiryStep::Remove => {
                 let objects = self.repository.delete_history(ancestor, &catalog).await?;
                 self.repository.delete(&self.history, &[name]).await?;
                 Ok(objects)
@@ -111,15 +113,18 @@ impl Ancestors {
     }
 }
 
-/// Decides by the ages of the ancestor's last upload and of the last notice about it, in seconds.
-fn next_step(age: i64, notice_age: Option<i64>, keep: i64, answer_time: i64) -> Step {
-    let patience = answer_time.max((keep / 2).min(ANSWER_MAX));
+/// Chooses the next step from the ages, in seconds, of the ancestor's last upload and of the last notice
+/// about it.
+fn next_step(age: i64, notice_age: Option<i64>, keep: i64, answer_time: i64) -> ExpiryStep {
+    let answer_timeout = answer_time.max((keep / 2).min(ANSWER_SECONDS_MAX));
     match notice_age {
-        _ if age > keep.max(IN_USE) => Step::Remove,
-        None => Step::Notify,
-        Some(answered) if answered >= age && age > keep / 2 => Step::Notify,
-        Some(waited) if waited < age && waited > patience && age > keep => Step::Remove,
-        Some(_) => Step::Wait,
+        _ if age > keep.max(IN_USE) => ExpiryStep::Remove,
+        None => ExpiryStep::Notify,
+        // An upload answered the last notice, but the ancestor has been idle since. Ask again.
+        Some(answered) if answered >= age && age > keep / 2 => ExpiryStep::Notify,
+        // The notice went unanswered, and the retention window has passed.
+        Some(waited) if waited < age && waited > answer_timeout && age > keep => ExpiryStep::Remove,
+        Some(_) => ExpiryStep::Wait,
     }
 }
 
@@ -130,7 +135,7 @@ pub async fn last_notice(repository: &Repository, history: &str) -> Result<Optio
     let mut newest = None;
     for other in repository.histories().await? {
         if other != history {
-            let listing = repository.objects.list(&format!("{other}/{NOTICES}")).await?;
+            let listing = repository.objects.list(&format!("{other}/{NOTICES_FOLDER}")).await?;
             newest = newest.max(Catalog::of(&other, listing).notices.get(history).copied());
         }
     }
@@ -161,7 +166,7 @@ mod tests {
         let retention = Retention {
             keep: Some(1),
             clock: catalog.last_written().unwrap() + 2 * IN_USE,
-            quiet: 2 * IN_USE,
+            idle_seconds: 2 * IN_USE,
         };
         for (revision, noted_index, removed) in [(8, 20, 0), (9, 19, 0), (9, 20, 1)] {
             let fork = Some(Fork { revision, noted_index });
@@ -174,18 +179,18 @@ mod tests {
     #[test]
     fn an_ancestor_goes_only_if_it_is_old_and_has_not_answered() {
         for (age, notice_age, step) in [
-            (10, None, Step::Notify),
-            (500, None, Step::Notify),
-            (10, Some(20), Step::Wait),
-            (60, Some(70), Step::Notify),
-            (500, Some(510), Step::Notify),
-            (90, Some(80), Step::Wait),
-            (500, Some(40), Step::Wait),
-            (110, Some(60), Step::Remove),
-            (IN_USE + 1, None, Step::Remove),
+            (10, None, ExpiryStep::Notify),
+            (500, None, ExpiryStep::Notify),
+            (10, Some(20), ExpiryStep::Wait),
+            (60, Some(70), ExpiryStep::Notify),
+            (500, Some(510), ExpiryStep::Notify),
+            (90, Some(80), ExpiryStep::Wait),
+            (500, Some(40), ExpiryStep::Wait),
+            (110, Some(60), ExpiryStep::Remove),
+            (IN_USE + 1, None, ExpiryStep::Remove),
         ] {
             assert_eq!(next_step(age, notice_age, 100, 6), step, "{age}, {notice_age:?}");
         }
-        assert_eq!(next_step(9 * IN_USE, Some(IN_USE), i64::MAX, 6), Step::Wait);
+        assert_eq!(next_step(9 * IN_USE, Some(IN_USE), i64::MAX, 6), ExpiryStep::Wait);
     }
 }

@@ -16,10 +16,10 @@ use crate::retention::Retention;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
-/// Seconds since its last upload for which a clone counts as active.
-const ACTIVE: i64 = 600;
+/// A clone counts as active for this long after its last upload.
+const ACTIVE_CLONE_SECONDS: i64 = 600;
 
-/// The last segment that the cluster's log has accepted.
+/// The newest segment whose upload is recorded in the cluster's Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Its ID.
@@ -31,13 +31,14 @@ pub struct Head {
 /// The result of an audit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Audit {
-    /// The revisions that the member's keys restore.
+    /// The revisions that can be restored with this member's encryption keys.
     pub ranges: Vec<RestorableRange>,
     /// The reason why the head cannot be restored. A new full backup repairs that.
     pub problem: Option<String>,
-    /// True if the problem is that a restore would end at a segment that the head has no link to.
+    /// True if the problem is that a restore would end at a segment unrelated to the head, such as a clone's
+    /// upload.
     pub is_displaced: bool,
-    /// True if the head needs another key than the one that encrypts.
+    /// True if restoring the head requires a key other than the current encryption key.
     pub needs_old_key: bool,
     /// The number of clones that write to this history.
     pub branches: usize,
@@ -50,27 +51,27 @@ pub struct Audit {
     pub chain_start: Option<u64>,
 }
 
-/// A member's view of its history.
+/// Audits, scrubs and cleans up one history with a member's credentials and keys.
 #[derive(Clone, Debug)]
 pub struct Auditor {
     repository: Repository,
     history: String,
-    /// The full backups whose last chunk the current key has opened.
-    opened: HashSet<u64>,
+    /// The IDs of the full backups whose last chunk was read successfully with the current key.
+    decrypted_full_backups: HashSet<u64>,
     /// The segments that an audit could not read.
     unreadable: HashSet<u64>,
     legacy_keys: LegacyKeys,
-    /// The last full backup that a cleanup has read.
+    /// The ID of the last full backup that a cleanup verified before deleting older ones.
     checked_base: Option<u64>,
 }
 
 impl Auditor {
-    /// Makes the auditor of a history.
+    /// Creates the auditor of a history.
     pub fn new(repository: &Repository, history: &str) -> Auditor {
         Auditor {
             repository: repository.clone(),
             history: history.to_owned(),
-            opened: HashSet::new(),
+            decrypted_full_backups: HashSet::new(),
             unreadable: HashSet::new(),
             legacy_keys: LegacyKeys::new(repository, history),
             checked_base: None,
@@ -82,25 +83,26 @@ impl Auditor {
         &self.history
     }
 
-    /// Returns the planner of a restore with this member's keys.
+    /// Returns a planner that uses only undamaged segments which this member can decrypt.
     pub fn planner(&self, catalog: &Catalog, head: Head) -> Planner {
         let planner = Planner::new(catalog, Some(head.id)).without_marked(catalog);
         planner.with_keys(self.repository.keys()).without(self.unreadable.iter().copied())
     }
 
-    /// Finds out what `catalog` restores. Reads the ends of the head's plan, which tries the permission to
-    /// read and the keys.
+    /// Determines what can be restored from `catalog`. It also reads from the first and last segment of the
+    /// head's restore plan, to test the read permission and the keys.
     ///
     /// Fails with [`Error::Store`].
     pub async fn audit(&mut self, catalog: &Catalog, head: Head) -> Result<Audit> {
         let listed: HashSet<u64> =
             catalog.segments.iter().map(|stored| stored.segment.id).collect();
-        self.opened.retain(|id| listed.contains(id));
+        self.decrypted_full_backups.retain(|id| listed.contains(id));
         self.unreadable.retain(|id| listed.contains(id));
-        self.unreadable.extend(self.legacy_keys.locked(catalog).await?);
+        self.unreadable.extend(self.legacy_keys.undecryptable_segments(catalog).await?);
         let needs_delta = needs_delta(catalog, head);
         let mut cause = None;
-        let recent = catalog.last_written().unwrap_or(0) - ACTIVE;
+        let active_since = catalog.last_written().unwrap_or(0) - ACTIVE_CLONE_SECONDS;
+        // Each round excludes one more unreadable segment, until a plan works or none is left.
         loop {
             let planner = self.planner(catalog, head);
             let mut audit = Audit {
@@ -108,18 +110,19 @@ impl Auditor {
                 branches: planner
                     .branches()
                     .iter()
-                    .filter(|branch| branch.end.written > recent)
+                    .filter(|branch| branch.end.written > active_since)
                     .count(),
                 has_forked: !planner.branches().is_empty(),
                 needs_delta,
                 ..Audit::default()
             };
             let Some(plan) = planner.plan_through(head.index) else {
-                audit.problem = Some(cause.unwrap_or_else(|| self.problem(catalog, head)));
+                audit.problem =
+                    Some(cause.unwrap_or_else(|| self.explain_unrestorable(catalog, head)));
                 return Ok(audit);
             };
             let end = plan.segments.last();
-            if end.is_some_and(|end| !has_head(catalog, &end.segment, head)) {
+            if end.is_some_and(|end| !shares_lineage_with_head(catalog, &end.segment, head)) {
                 let text = "the last upload is missing, or an upload from a clone of this cluster would be \
                      restored instead";
                 (audit.problem, audit.is_displaced) = (Some(text.to_owned()), true);
@@ -128,11 +131,13 @@ impl Auditor {
             match self.probe(&plan.segments).await {
                 Ok(is_current) => {
                     audit.chain_start = plan.segments.first().map(|full| full.segment.index);
-                    let current = planner.with_keys(&self.repository.keys().first_only());
+                    let current =
+                        planner.with_keys(&self.repository.keys().with_current_key_only());
                     audit.needs_old_key = !is_current || current.plan_through(head.index).is_none();
                     return Ok(audit);
                 }
-                // A cleanup may have removed it since the listing. The next listing tells.
+                // A cleanup may have deleted the object since the listing, so leave the decision to the next
+                // audit.
                 Err(error @ Error::Missing(_)) => return Err(error),
                 Err(error) => {
                     self.unreadable.insert(error.segment().ok_or_else(|| error.clone())?.id);
@@ -142,8 +147,8 @@ impl Auditor {
         }
     }
 
-    /// Reads the last chunk of a plan, and once that of its full backup. Returns true if the full backup has
-    /// the current key.
+    /// Reads the plan's last chunk and, the first time, the last chunk of its full backup. Returns true if
+    /// the full backup uses the current key.
     async fn probe(&mut self, segments: &[Arc<StoredSegment>]) -> Result<bool> {
         let [full, deltas @ ..] = segments else {
             return Ok(true);
@@ -151,92 +156,101 @@ impl Auditor {
         let read = |repository: &Repository, stored: &StoredSegment| {
             Pages::new(repository, &self.history, vec![Arc::new(stored.last_chunk())]).check()
         };
-        let is_opened = self.opened.contains(&full.segment.id);
-        if let Some(last) = deltas.last().or(is_opened.then_some(full)) {
+        let was_decrypted = self.decrypted_full_backups.contains(&full.segment.id);
+        if let Some(last) = deltas.last().or(was_decrypted.then_some(full)) {
             read(&self.repository, last).await?;
         }
-        if is_opened {
+        if was_decrypted {
             return Ok(true);
         }
-        let current = self.repository.with_keys(self.repository.keys().first_only());
+        let current = self.repository.with_keys(self.repository.keys().with_current_key_only());
         if read(&current, full).await.is_err() {
             return read(&self.repository, full).await.map(|()| false);
         }
-        self.opened.insert(full.segment.id);
+        self.decrypted_full_backups.insert(full.segment.id);
         Ok(true)
     }
 
-    fn problem(&self, catalog: &Catalog, head: Head) -> String {
-        let any_key = Planner::new(catalog, Some(head.id)).without_marked(catalog);
-        let text = match any_key.plan_through(head.index) {
+    fn explain_unrestorable(&self, catalog: &Catalog, head: Head) -> String {
+        let planner_with_all_keys = Planner::new(catalog, Some(head.id)).without_marked(catalog);
+        let text = match planner_with_all_keys.plan_through(head.index) {
             Some(_) if self.unreadable.is_empty() => {
                 "it is not encrypted with the keys of this member"
             }
             Some(_) => "an object is damaged, or is not encrypted with the keys of this member",
-            None if any_key.ranges().is_empty() => "the destination has no usable full backup",
+            None if planner_with_all_keys.ranges().is_empty() => {
+                "the destination has no usable full backup"
+            }
             None => "a delta since the last usable full backup is missing or damaged",
         };
         text.to_owned()
     }
 
-    /// Reads the segments for which `is_due` returns true, and those with a mark. Marks damaged and lost
-    /// segments, and removes the marks of sound ones. Ignores losses before `start`, the beginning of the
-    /// window. Returns a sentence for each new mark.
+    /// Reads the segments that `is_due` selects and those already marked as damaged. Marks damaged and lost
+    /// segments, and unmarks intact ones. Ignores losses before `window_start`. Returns a message for each
+    /// new mark.
     ///
     /// Fails with [`Error::Store`].
     pub async fn scrub(
         &self,
         catalog: &Catalog,
         head: Head,
-        start: i64,
+        window_start: i64,
         is_due: impl Fn(&StoredSegment) -> bool,
     ) -> Result<Vec<String>> {
         let planner = Planner::new(catalog, Some(head.id));
         let mut findings = Vec::new();
         for (mark, written) in planner.lost() {
-            if written >= start && !is_marked(catalog, mark.id) {
+            if written >= window_start && !is_marked(catalog, mark.id) {
                 self.repository.mark(&self.history, mark).await?;
                 findings
                     .push(format!("some objects of backup segment {:016x} are missing", mark.id));
             }
         }
-        let locked: HashSet<u64> = self.locked_for_checks(catalog).await?;
-        let mut due: Vec<Arc<StoredSegment>> = Vec::new();
-        for stored in planner.segments().filter(|stored| !locked.contains(&stored.segment.id)) {
-            if stored.is_whole() && (is_due(stored) || is_marked(catalog, stored.segment.id)) {
-                due.push(Arc::clone(stored));
+        let undecryptable: HashSet<u64> = self.uncheckable_segments(catalog).await?;
+        let mut due_segments: Vec<Arc<StoredSegment>> = Vec::new();
+        for stored in
+            planner.segments().filter(|stored| !undecryptable.contains(&stored.segment.id))
+        {
+            if stored.has_all_chunks() && (is_due(stored) || is_marked(catalog, stored.segment.id))
+            {
+                due_segments.push(Arc::clone(stored));
             }
         }
-        let damaged = self.find_damage(due.clone()).await?;
+        let damaged = self.find_damage(due_segments.clone()).await?;
         for (mark, error) in &damaged {
             // A cleanup may have removed it since the listing.
             let has_expired = matches!(error, Error::Missing(_))
-                && due.iter().any(|stored| stored.segment.id == mark.id && stored.written < start);
+                && due_segments
+                    .iter()
+                    .any(|stored| stored.segment.id == mark.id && stored.written < window_start);
             if !is_marked(catalog, mark.id) && !has_expired {
                 self.repository.mark(&self.history, *mark).await?;
                 findings.push(error.to_string());
             }
         }
-        let is_sound = |mark: &&DamageMark| {
-            due.iter().any(|stored| stored.segment.id == mark.id)
+        let is_intact = |mark: &&DamageMark| {
+            due_segments.iter().any(|stored| stored.segment.id == mark.id)
                 && !damaged.iter().any(|(other, _)| other.id == mark.id)
         };
-        let stale: Vec<String> =
-            catalog.marks.iter().filter(is_sound).map(DamageMark::name).collect();
-        self.repository.delete(&self.history, &stale).await?;
+        let stale_marks: Vec<String> =
+            catalog.marks.iter().filter(is_intact).map(DamageMark::name).collect();
+        self.repository.delete(&self.history, &stale_marks).await?;
         Ok(findings)
     }
 
-    /// Returns the destination for reads that only check objects, so unencrypted ones do no harm.
-    fn for_checks(&self) -> Repository {
+    /// Returns a repository that also accepts unencrypted objects. That is safe because the data is only
+    /// checked, never restored.
+    fn repository_for_checks(&self) -> Repository {
         let keys = self.repository.keys().clone();
         self.repository.with_keys(keys.allow_unencrypted(true))
     }
 
     /// Returns the IDs of the segments that cannot be checked, because this member lacks their key.
-    async fn locked_for_checks(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
-        let repository = self.for_checks();
-        let legacy = LegacyKeys::new(&repository, &self.history).locked(catalog).await?;
+    async fn uncheckable_segments(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
+        let repository = self.repository_for_checks();
+        let legacy =
+            LegacyKeys::new(&repository, &self.history).undecryptable_segments(catalog).await?;
         Ok(catalog
             .segments
             .iter()
@@ -252,16 +266,17 @@ impl Auditor {
         &self,
         mut segments: Vec<Arc<StoredSegment>>,
     ) -> Result<Vec<(DamageMark, Error)>> {
-        let repository = self.for_checks();
+        let repository = self.repository_for_checks();
         let mut damaged = Vec::new();
         while let Err(error) = Pages::in_member(&repository, &self.history, &segments).check().await
         {
-            let at = error
+            let position = error
                 .segment()
                 .and_then(|bad| segments.iter().position(|stored| stored.segment == bad))
                 .ok_or_else(|| error.clone())?;
-            damaged.push((DamageMark::of(&segments[at].segment), error));
-            segments.drain(..=at);
+            damaged.push((DamageMark::of(&segments[position].segment), error));
+            // Everything before the damaged segment was intact, so resume after it.
+            segments.drain(..=position);
         }
         Ok(damaged)
     }
@@ -275,8 +290,11 @@ impl Auditor {
         head: Head,
         retention: Retention,
     ) -> Result<bool> {
-        let locked = self.legacy_keys.locked(catalog).await?;
-        Ok(!retention.expired(catalog, head.id, self.repository.keys(), &locked).names.is_empty())
+        let undecryptable = self.legacy_keys.undecryptable_segments(catalog).await?;
+        Ok(!retention
+            .expired(catalog, head.id, self.repository.keys(), &undecryptable)
+            .names
+            .is_empty())
     }
 
     /// Removes the expired objects. Returns their number. A full backup is read before it replaces an older
@@ -289,13 +307,13 @@ impl Auditor {
         head: Head,
         retention: Retention,
     ) -> Result<usize> {
-        let locked = self.legacy_keys.locked(catalog).await?;
-        let expired = retention.expired(catalog, head.id, self.repository.keys(), &locked);
+        let undecryptable = self.legacy_keys.undecryptable_segments(catalog).await?;
+        let expired = retention.expired(catalog, head.id, self.repository.keys(), &undecryptable);
         if let Some(base) =
             expired.new_base.filter(|base| self.checked_base != Some(base.segment.id))
         {
             let id = base.segment.id;
-            if !self.locked_for_checks(catalog).await?.contains(&id)
+            if !self.uncheckable_segments(catalog).await?.contains(&id)
                 && let Some((mark, error)) = self.find_damage(vec![base]).await?.pop()
             {
                 self.repository.mark(&self.history, mark).await?;
@@ -312,34 +330,35 @@ fn is_marked(catalog: &Catalog, id: u64) -> bool {
     catalog.marks.iter().any(|mark| mark.id == id)
 }
 
-/// Returns true if `end`, which is not older than the head, is of the head's cluster. A log index does not
-/// tell that, because a clone counts on from the same one.
-fn has_head(catalog: &Catalog, end: &Segment, head: Head) -> bool {
+/// Returns true if `end`, which is not older than the head, was written by the same cluster. Log indexes
+/// cannot show that, because a clone continues from the same index.
+fn shares_lineage_with_head(catalog: &Catalog, end: &Segment, head: Head) -> bool {
     let parents: HashMap<u64, u64> =
         catalog.segments.iter().map(|it| (it.segment.id, it.segment.parent)).collect();
     // The head may have been in flight when a full backup began.
-    descends(&parents, end.id, head.id)
-        || end.kind == Kind::Full && descends(&parents, head.id, end.parent)
+    descends_from(&parents, end.id, head.id)
+        || end.kind == Kind::Full && descends_from(&parents, head.id, end.parent)
 }
 
-fn descends(parents: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bool {
+fn descends_from(parents: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bool {
     std::iter::successors(Some(id), |id| parents.get(id).copied())
+        // The limit guards against a cycle in forged or damaged names.
         .take(parents.len() + 1)
         .any(|id| id == ancestor)
 }
 
-/// Returns true if a restore without a choice neither ends at the head nor offers it as a branch. Also
-/// returns true if a clone has written long after the head, because the clone would take this branch for a
-/// dead one.
+/// Returns true if this cluster must upload a delta to keep its branch visible. That is the case if a default
+/// restore would neither end at the head nor offer it as a branch, or if a clone has written so much later
+/// that it would consider this branch abandoned.
 fn needs_delta(catalog: &Catalog, head: Head) -> bool {
     let is_head =
         |stored: &&Arc<StoredSegment>| stored.segment.id == head.id && stored.is_finished();
-    let Some(own) = catalog.segments.iter().find(is_head) else {
+    let Some(head_segment) = catalog.segments.iter().find(is_head) else {
         return false;
     };
     let lineage = Planner::new(catalog, None).lineage;
     let branches = lineage.branches.iter().map(|branch| &branch.end);
     let ends: Vec<_> = lineage.head.iter().chain(branches).collect();
     !ends.is_empty() && !ends.iter().any(is_head)
-        || ends.iter().any(|end| end.written > own.written + ACTIVE / 2)
+        || ends.iter().any(|end| end.written > head_segment.written + ACTIVE_CLONE_SECONDS / 2)
 }

@@ -3,18 +3,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::destination::objects::{ListedObject, UNFINISHED};
+use crate::destination::objects::{ListedObject, UNFINISHED_SUFFIX};
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
-/// The folder of a history with its notices of expiry. See `ancestors`.
-pub(crate) const NOTICES: &str = "expires";
-/// The folder of a history with its [marks](DamageMark).
-const MARKS: &str = "damaged";
+/// The subfolder of a history that holds its expiry notices. See `ancestors`.
+pub(crate) const NOTICES_FOLDER: &str = "expires";
+/// The subfolder of a history that holds its [damage marks](DamageMark).
+const MARKS_FOLDER: &str = "damaged";
 
-/// A note in the destination that a segment is lost or damaged: an empty object `damaged/INDEX-ID`.
+/// Records that a segment is lost or damaged. It is stored as the empty object `damaged/INDEX-ID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct DamageMark {
     /// The log index of the segment, or of the one after it if it is lost.
@@ -31,11 +31,11 @@ impl DamageMark {
 
     /// The name of its object.
     pub fn name(&self) -> String {
-        format!("{MARKS}/{:016}-{:016x}", self.index, self.id)
+        format!("{MARKS_FOLDER}/{:016}-{:016x}", self.index, self.id)
     }
 
     fn parse(name: &str) -> Option<DamageMark> {
-        let (index, id) = name.strip_prefix(MARKS)?.strip_prefix('/')?.split_once('-')?;
+        let (index, id) = name.strip_prefix(MARKS_FOLDER)?.strip_prefix('/')?.split_once('-')?;
         Some(DamageMark { index: index.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? })
     }
 }
@@ -46,9 +46,9 @@ pub struct Catalog {
     /// All segments, by log index.
     pub(crate) segments: Vec<Arc<StoredSegment>>,
     pub(crate) marks: Vec<DamageMark>,
-    /// Temporary files of writes to a folder.
+    /// The temporary files of unfinished writes to a `file://` destination.
     pub(crate) temporary: Vec<ListedObject>,
-    /// The time of each notice of expiry, by the history that it is about.
+    /// When each expiry notice was written, keyed by the ancestor history that it concerns.
     pub(crate) notices: HashMap<String, i64>,
 }
 
@@ -64,14 +64,14 @@ impl Catalog {
     /// catalog. Returns `None` if those have probably changed: a full backup is gone or a mark is new.
     ///
     /// Fails with [`Error::Store`](crate::Error::Store).
-    pub async fn read_from(
+    pub async fn refresh_from(
         &self,
         repository: &Repository,
         history: &str,
         first: u64,
     ) -> Result<Option<Catalog>> {
         let mut listing = Vec::new();
-        for folder in [MARKS, NOTICES, Kind::Full.folder()] {
+        for folder in [MARKS_FOLDER, NOTICES_FOLDER, Kind::Full.folder()] {
             listing.extend(repository.objects.list(&format!("{history}/{folder}")).await?);
         }
         let deltas = format!("{history}/{}", Kind::Delta.folder());
@@ -100,19 +100,20 @@ impl Catalog {
             .sort_by_key(|stored| (stored.segment.index, stored.written, stored.segment.id));
     }
 
-    /// Sorts the objects of a listing. Ignores those that kvd has not written.
+    /// Groups the objects of a listing into segments, marks and notices. Ignores objects that kvd did not
+    /// write.
     pub fn of(history: &str, listing: Vec<ListedObject>) -> Catalog {
         let mut catalog = Catalog::default();
         let mut segments: HashMap<Segment, StoredSegment> = HashMap::new();
         for object in listing {
             let name = object.name.strip_prefix(history);
             let name = name.unwrap_or(&object.name).trim_start_matches('/');
-            if name.ends_with(UNFINISHED) {
+            if name.ends_with(UNFINISHED_SUFFIX) {
                 let name = name.to_owned();
                 catalog.temporary.push(ListedObject { name, ..object });
                 continue;
             }
-            if let Some((NOTICES, ancestor)) = name.split_once('/') {
+            if let Some((NOTICES_FOLDER, ancestor)) = name.split_once('/') {
                 catalog.notices.insert(ancestor.to_owned(), object.written);
             }
             catalog.marks.extend(DamageMark::parse(name));
@@ -148,7 +149,7 @@ impl Catalog {
         &self.segments
     }
 
-    /// The notes about lost and damaged segments.
+    /// The marks for lost and damaged segments.
     pub fn marks(&self) -> &[DamageMark] {
         &self.marks
     }
@@ -169,7 +170,7 @@ impl Catalog {
             self.segments.iter().flat_map(|stored| stored.chunks()).collect();
         names.extend(self.marks.iter().map(DamageMark::name));
         names.extend(self.temporary.iter().map(|object| object.name.clone()));
-        names.extend(self.notices.keys().map(|name| format!("{NOTICES}/{name}")));
+        names.extend(self.notices.keys().map(|name| format!("{NOTICES_FOLDER}/{name}")));
         names.sort_by(|a, b| b.cmp(a));
         names
     }

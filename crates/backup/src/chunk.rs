@@ -1,4 +1,4 @@
-//! The content of an object.
+//! The format of a chunk, which is the content of one backup object.
 //!
 //! ```text
 //! chunk    "KVDBACK" version(1)  flags(1)  body            flags: 1 if the body is encrypted
@@ -23,16 +23,17 @@ use crate::key::{KeyId, Keyring};
 
 const MAGIC: &[u8; 7] = b"KVDBACK";
 const VERSION: u8 = 1;
-const ENCRYPTED: u8 = 1;
-/// Level of zstd. Higher ones take more time than they save.
-const LEVEL: i32 = 1;
-/// Size of the entries after which a chunk ends.
+const FLAG_ENCRYPTED: u8 = 1;
+/// Higher compression levels cost more time than they save in the upload.
+const ZSTD_LEVEL: i32 = 1;
+/// A chunk is closed once its uncompressed entries reach this size.
 pub(crate) const CHUNK_BYTES: usize = 8 << 20;
-/// Size of an object that counts as small.
-pub(crate) const SMALL_BYTES: usize = 256 << 10;
+/// Objects up to this size are cheap enough to prefetch, and to decompress without preallocating.
+pub(crate) const SMALL_OBJECT_BYTES: usize = 256 << 10;
 /// Largest decompressed chunk. A revision may have hundreds of large values.
-const BYTES_MAX: usize = 1 << 30;
-/// Most entries that are decoded at once. Small ones take more memory than their bytes.
+const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
+/// Limits how many entries are decoded at once, because small entries take far more memory decoded than
+/// encoded.
 const PAGE_ENTRIES: usize = 4096;
 
 /// The hash by which members compare their history.
@@ -42,7 +43,7 @@ pub struct Hash {
     pub revision: i64,
     /// The compacted revision, or -1.
     pub compacted: i64,
-    /// `HashKV`.
+    /// The checksum that the `HashKV` RPC returns.
     pub hash: u32,
 }
 
@@ -56,14 +57,14 @@ pub enum Entry {
         /// The encoded `mvccpb.KeyValue`.
         value: Bytes,
     },
-    /// The following edits are all entries of all tables. What was before is void.
+    /// Starts a complete dump of the tables. The edits that follow replace all earlier table contents.
     AllTables {
         /// The log index.
         index: u64,
         /// The revision.
         revision: i64,
     },
-    /// A change of a small table.
+    /// A change to a metadata table, such as the leases or users.
     Edit {
         /// The log index of the command.
         index: u64,
@@ -131,12 +132,12 @@ pub(crate) fn encode(entry: &Entry, out: &mut BytesMut) {
     }
 }
 
-/// Takes one entry out of `from`. Returns `None` if the bytes are none.
+/// Consumes one entry from `from`. Returns `None` if the bytes are not a valid entry.
 fn decode(from: &mut Bytes) -> Option<Entry> {
     fn take(from: &mut Bytes, length: usize) -> Option<Bytes> {
         (length <= from.len()).then(|| from.split_to(length))
     }
-    fn long(from: &mut Bytes) -> Option<Bytes> {
+    fn take_length_prefixed(from: &mut Bytes) -> Option<Bytes> {
         let length = from.try_get_u32().ok()?;
         take(from, length as usize)
     }
@@ -144,7 +145,7 @@ fn decode(from: &mut Bytes) -> Option<Entry> {
         b'k' => {
             let length = from.try_get_u8().ok()?;
             let key = take(from, length.into())?;
-            let value = long(from)?;
+            let value = take_length_prefixed(from)?;
             Entry::Record { key, value }
         }
         b'a' => {
@@ -154,11 +155,11 @@ fn decode(from: &mut Bytes) -> Option<Entry> {
             index: from.try_get_u64().ok()?,
             revision: from.try_get_i64().ok()?,
             table: from.try_get_u8().ok()?,
-            // Copies, because a replay keeps them, and a slice would keep the whole chunk.
-            key: Bytes::copy_from_slice(&long(from)?),
+            // Copy the bytes: a replay retains them, and a slice would keep the whole chunk in memory.
+            key: Bytes::copy_from_slice(&take_length_prefixed(from)?),
             value: match from.try_get_u8().ok()? {
                 0 => None,
-                _ => Some(Bytes::copy_from_slice(&long(from)?)),
+                _ => Some(Bytes::copy_from_slice(&take_length_prefixed(from)?)),
             },
         },
         b's' => {
@@ -177,12 +178,13 @@ fn checksum(name: &str, entries: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), entries)
 }
 
-/// Makes the object `name` from encoded entries.
+/// Builds the object `name` by checksumming, compressing and, if there is a key, encrypting the encoded
+/// entries.
 pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> {
     let key = keys.first();
     let mut body = checksum(name, entries).to_be_bytes().to_vec();
     // Writing to memory cannot fail, but the library may.
-    zstd::Encoder::new(&mut body, LEVEL)
+    zstd::Encoder::new(&mut body, ZSTD_LEVEL)
         .and_then(|mut encoder| {
             encoder.write_all(entries)?;
             encoder.finish().map(drop)
@@ -194,7 +196,7 @@ pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> 
     let mut object = BytesMut::with_capacity(body.len() + 64);
     object.put_slice(MAGIC);
     object.put_u8(VERSION);
-    object.put_u8(if key.is_some() { ENCRYPTED } else { 0 });
+    object.put_u8(if key.is_some() { FLAG_ENCRYPTED } else { 0 });
     match key {
         Some(key) => key.seal(name, body, &mut object)?,
         None => object.put_slice(&body),
@@ -202,14 +204,15 @@ pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> 
     Ok(object.freeze())
 }
 
-/// Checks and decompresses the object `name`. `named` is the key that its segment names.
+/// Decrypts, decompresses and verifies the object `name`. `expected_key` is the key ID from its segment's
+/// name, if any.
 ///
 /// Fails with [`Error::Damaged`], [`Error::NewerFormat`], and the errors about keys.
 pub(crate) fn open(
     name: &str,
     mut object: Bytes,
     keys: &Keyring,
-    named: Option<KeyId>,
+    expected_key: Option<KeyId>,
 ) -> Result<Chunk> {
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
         return Err(damaged(name, "it is not a backup chunk"));
@@ -220,8 +223,8 @@ pub(crate) fn open(
         let name = name.to_owned();
         return Err(Error::NewerFormat { name, version });
     }
-    let is_encrypted = flags & ENCRYPTED != 0;
-    let body = match named {
+    let is_encrypted = flags & FLAG_ENCRYPTED != 0;
+    let body = match expected_key {
         Some(key) if is_encrypted == (key == KeyId::NONE) => {
             return Err(damaged(
                 name,
@@ -230,22 +233,25 @@ pub(crate) fn open(
         }
         _ if !is_encrypted && keys.accepts(KeyId::NONE) => object.to_vec(),
         _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),
-        _ => keys.open(name, &object).ok_or_else(|| match named {
+        _ => keys.open(name, &object).ok_or_else(|| match expected_key {
             Some(key) if keys.accepts(key) => damaged(name, "it is truncated or was modified"),
             Some(key) => Error::WrongKey { name: name.to_owned(), key },
             None => Error::Undecryptable(name.to_owned()),
         })?,
     };
-    let Some((crc, packed)) = body.split_first_chunk::<4>() else {
+    let Some((crc, compressed)) = body.split_first_chunk::<4>() else {
         return Err(damaged(name, "it is truncated"));
     };
     drop(object);
-    // A vector that grew would need twice the memory.
-    let mut entries =
-        Vec::with_capacity(if packed.len() > SMALL_BYTES { CHUNK_BYTES * 5 / 4 } else { 0 });
-    zstd::Decoder::new(packed)
+    // Preallocate for a large chunk, because growing the vector would need twice the memory.
+    let mut entries = Vec::with_capacity(if compressed.len() > SMALL_OBJECT_BYTES {
+        CHUNK_BYTES * 5 / 4
+    } else {
+        0
+    });
+    zstd::Decoder::new(compressed)
         .and_then(|decoder| {
-            let mut bounded = std::io::Read::take(decoder, BYTES_MAX as u64);
+            let mut bounded = std::io::Read::take(decoder, DECOMPRESSED_BYTES_MAX as u64);
             std::io::Read::read_to_end(&mut bounded, &mut entries)
         })
         .map_err(|error| damaged(name, &format!("it cannot be decompressed: {error}")))?;
@@ -286,8 +292,13 @@ impl Chunk {
 mod tests {
     use super::*;
 
-    fn open(name: &str, object: Bytes, keys: &Keyring, named: Option<KeyId>) -> Result<Vec<Entry>> {
-        super::open(name, object, keys, named)?.next_page()
+    fn open(
+        name: &str,
+        object: Bytes,
+        keys: &Keyring,
+        expected_key: Option<KeyId>,
+    ) -> Result<Vec<Entry>> {
+        super::open(name, object, keys, expected_key)?.next_page()
     }
 
     #[test]
@@ -357,7 +368,8 @@ mod tests {
         let object = sealed(&keys("ab"));
         let key = keys("a").current();
         assert!(!object.windows(5).any(|bytes| bytes == b"lease"));
-        let read = |digits, named| open("part/1", object.clone(), &keys(digits), named);
+        let read =
+            |digits, expected_key| open("part/1", object.clone(), &keys(digits), expected_key);
         for other in ["", "b"] {
             let name = "part/1".to_owned();
             assert_eq!(read(other, None), Err(Error::Undecryptable(name.clone())));

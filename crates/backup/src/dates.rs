@@ -1,4 +1,4 @@
-//! Reads and writes the dates of points in a history. Times are seconds since 1970.
+//! Parses and formats the times used for point-in-time recovery. Times are seconds since 1970.
 
 use std::time::{Duration, SystemTime};
 
@@ -29,11 +29,11 @@ fn read_date(text: &str) -> Option<i64> {
     (seconds >= 0).then_some(seconds)
 }
 
-/// The forms that [`read_time`] takes, for errors.
+/// Describes the formats that [`read_time`] accepts, for error messages.
 pub const TIME_FORMS: &str =
     "an age ('10m', '3d'), a local time ('07:00'), or a UTC date and time ('2026-12-24 11:59')";
 
-/// Reads a time as all programs take it: `now`, an age such as `3d` or `10m ago`, a time of day such as
+/// Parses a time argument: `now`, an age such as `3d` or `10m ago`, a time of day such as
 /// `07:00`, a date, or `@` and seconds since 1970.
 pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
     let text = text.trim();
@@ -53,7 +53,7 @@ fn read_time_ago(text: &str, now: SystemTime) -> Option<i64> {
 fn read_age(text: &str) -> Option<Duration> {
     let age = match text.trim_end_matches("ago").trim_end() {
         "now" => return Some(Duration::ZERO),
-        // That is a revision.
+        // A bare 0 is a revision number, although it would parse as a duration.
         "0" => return None,
         age => age,
     };
@@ -63,7 +63,7 @@ fn read_age(text: &str) -> Option<Duration> {
     }
 }
 
-/// Reads `07:00` or `07:00:30`, the last time that the clock of this machine showed it.
+/// Parses `07:00` or `07:00:30` as the most recent occurrence of that local time.
 fn read_time_of_day(text: &str, now: DateTime<Local>) -> Option<i64> {
     let time = NaiveTime::parse_from_str(text, "%T")
         .or_else(|_| NaiveTime::parse_from_str(text, "%R"))

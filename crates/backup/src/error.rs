@@ -6,10 +6,10 @@ use crate::segment::{Kind, Segment};
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error of a backup. No text has credentials or keys in it.
+/// A backup error. Its message never contains credentials or encryption keys.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The URL names no destination for backups.
+    /// The URL is not a valid backup destination.
     #[error(
         "backup URL {url:?}: {problem}; use s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH \
          or file:///FOLDER"
@@ -20,7 +20,7 @@ pub enum Error {
         /// The reason.
         problem: String,
     },
-    /// The destination did not do what was asked.
+    /// A request to the destination failed.
     #[error("{destination}: cannot {action}: {problem}")]
     Store {
         /// The URL.
@@ -37,13 +37,13 @@ pub enum Error {
         destination: String,
         /// The operation.
         action: String,
-        /// The limit.
+        /// The timeout that expired.
         seconds: u64,
     },
-    /// An object that a listing had is gone.
+    /// A listed object no longer exists.
     #[error("{0} is missing")]
     Missing(String),
-    /// An object is not as it was written.
+    /// An object is corrupt.
     #[error("{name} is damaged: {problem}")]
     Damaged {
         /// The object.
@@ -56,10 +56,10 @@ pub enum Error {
     WrongKey {
         /// The object.
         name: String,
-        /// The key that it names.
+        /// The ID of the key that it requires.
         key: KeyId,
     },
-    /// An object of an earlier version, which names no key, cannot be decrypted.
+    /// An object from an earlier release, which recorded no key ID, cannot be decrypted.
     #[error("{0} cannot be decrypted: it is damaged, or --backup-key-file lacks its key")]
     Undecryptable(String),
     /// An object is not encrypted, although a key was given.

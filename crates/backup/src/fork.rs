@@ -1,6 +1,7 @@
-//! The point at which `--force-new-cluster` has left a history.
+//! The point at which `--force-new-cluster` forked a new cluster from a backup history.
 //!
-//! The survivor may have been behind the backup. That history is then the last copy of the later writes.
+//! The surviving member may have been behind the backup. The old history is then the last copy of the later
+//! writes.
 
 use std::fmt;
 
@@ -9,26 +10,27 @@ use crate::segment::Kind;
 
 const PREFIX: &str = "forced=";
 
-/// The part of its parent history that a forced cluster has.
+/// How much of the old cluster's history the surviving member had when it was forced into a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fork {
     /// The survivor's revision, before any bump.
     pub revision: i64,
-    /// The log index of the last upload that the survivor's log has noted.
+    /// The log index of the last upload that is recorded in the survivor's log.
     pub noted_index: u64,
 }
 
 impl Fork {
-    /// Reads the text of `Display`. Returns `None` for any other, such as the flags of a restore.
+    /// Parses the `Display` format. Returns `None` for any other text, such as the flags recorded by a
+    /// restore.
     pub fn parse(text: &[u8]) -> Option<Fork> {
         let numbers = str::from_utf8(text).ok()?.strip_prefix(PREFIX)?;
         let (revision, index) = numbers.split_once(',')?;
         Some(Fork { revision: revision.parse().ok()?, noted_index: index.parse().ok()? })
     }
 
-    /// Returns true if the forced cluster is known to have all changes in `parent`. Revisions alone do not
-    /// tell: users change without one, and the log of a deposed leader ends with other writes.
-    pub(crate) fn has_all_of(&self, parent: &Catalog) -> bool {
+    /// Returns true if the forked cluster certainly has every change in `parent`. Comparing revisions is not
+    /// enough: user changes create no revision, and a deposed leader's log may end with different writes.
+    pub(crate) fn includes_all_changes_of(&self, parent: &Catalog) -> bool {
         parent.last_revision() <= self.revision
             && parent
                 .segments()

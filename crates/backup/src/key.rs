@@ -90,21 +90,21 @@ impl Keyring {
     pub fn read<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> Result<Keyring> {
         let mut keyring = Keyring::default();
         for path in paths {
-            let wrong = |problem: String| Error::KeyFile {
+            let key_file_error = |problem: String| Error::KeyFile {
                 path: path.as_ref().display().to_string(),
                 problem,
             };
             let text = kvd_base::text_file::load(path.as_ref())
-                .map_err(|error| wrong(error.to_string()))?;
+                .map_err(|error| key_file_error(error.to_string()))?;
             let advice =
                 "each line needs 64 hexadecimal digits; generate a key with: openssl rand -hex 32";
-            let parsed = Keyring::parse(&text).ok_or_else(|| wrong(advice.to_owned()))?;
+            let parsed = Keyring::parse(&text).ok_or_else(|| key_file_error(advice.to_owned()))?;
             keyring.keys.extend(parsed.keys);
         }
         Ok(keyring)
     }
 
-    /// Reads the text of a key file. Returns `None` if it has no key, or something else.
+    /// Parses a key file. Returns `None` if it is empty or contains anything but keys.
     pub fn parse(text: &str) -> Option<Keyring> {
         let keys: Vec<_> = text
             .split_whitespace()
@@ -119,8 +119,8 @@ impl Keyring {
         Keyring { allows_unencrypted, ..self }
     }
 
-    /// Returns a keyring that reads only what this one writes.
-    pub fn first_only(&self) -> Keyring {
+    /// Returns a keyring with only the key that encrypts new chunks.
+    pub fn with_current_key_only(&self) -> Keyring {
         Keyring { keys: self.keys.iter().take(1).cloned().collect(), allows_unencrypted: false }
     }
 

@@ -1,7 +1,7 @@
 //! Finds the segments of version 0.1.0 that a keyring cannot read.
 //!
-//! Their names tell no key, so only a read does. A key changes seldom. So this module reads each full backup
-//! and the two ends of the deltas between them, and bisects only if the ends differ.
+//! Their names contain no key ID, so the only test is to read them. Keys rarely change, so this module reads
+//! each full backup and the first and last delta between them, and bisects only if the results differ.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::repository::Repository;
 use crate::segment::Kind;
 use crate::stored::StoredSegment;
 
-/// The segments without a named key that were read with one keyring.
+/// Caches which segments without a key ID a keyring can decrypt.
 #[derive(Clone, Debug)]
 pub(crate) struct LegacyKeys {
     repository: Repository,
     history: String,
-    is_locked: HashMap<u64, bool>,
+    is_undecryptable: HashMap<u64, bool>,
 }
 
 impl LegacyKeys {
@@ -26,47 +26,48 @@ impl LegacyKeys {
         LegacyKeys {
             repository: repository.clone(),
             history: history.to_owned(),
-            is_locked: HashMap::new(),
+            is_undecryptable: HashMap::new(),
         }
     }
 
-    /// Returns the IDs of the segments that name no key and need another keyring.
+    /// Returns the IDs of the segments that have no key ID and that this keyring cannot decrypt.
     ///
     /// Fails with [`Error::Store`].
-    pub(crate) async fn locked(&mut self, catalog: &Catalog) -> Result<Vec<u64>> {
+    pub(crate) async fn undecryptable_segments(&mut self, catalog: &Catalog) -> Result<Vec<u64>> {
         let legacy: Vec<_> = catalog
             .segments
             .iter()
-            .filter(|stored| stored.segment.key().is_none() && stored.is_whole())
+            .filter(|stored| stored.segment.key().is_none() && stored.has_all_chunks())
             .collect();
         let mut runs: Vec<_> = legacy.chunk_by(|a, b| is_delta(a) && is_delta(b)).collect();
-        let mut locked = Vec::new();
+        let mut undecryptable = Vec::new();
         while let Some(run) = runs.pop() {
             let first = run[0];
             let last = run[run.len() - 1];
             match (self.probe(first).await?, self.probe(last).await?) {
-                (true, true) => locked.extend(run.iter().map(|stored| stored.segment.id)),
+                (true, true) => undecryptable.extend(run.iter().map(|stored| stored.segment.id)),
                 (false, false) => {}
                 _ => runs.extend(run.chunks(run.len().div_ceil(2))),
             }
         }
-        Ok(locked)
+        Ok(undecryptable)
     }
 
     /// Returns true if the last chunk of a segment needs another keyring.
     async fn probe(&mut self, stored: &StoredSegment) -> Result<bool> {
-        if let Some(is_locked) = self.is_locked.get(&stored.segment.id) {
-            return Ok(*is_locked);
+        if let Some(is_undecryptable) = self.is_undecryptable.get(&stored.segment.id) {
+            return Ok(*is_undecryptable);
         }
         let chunk = vec![Arc::new(stored.last_chunk())];
-        let is_locked = match Pages::new(&self.repository, &self.history, chunk).check().await {
-            Err(Error::Undecryptable(_) | Error::Unencrypted(_)) => true,
-            Err(error) if error.segment().is_none() => return Err(error),
-            // A verification reports damage and losses.
-            _ => false,
-        };
-        self.is_locked.insert(stored.segment.id, is_locked);
-        Ok(is_locked)
+        let is_undecryptable =
+            match Pages::new(&self.repository, &self.history, chunk).check().await {
+                Err(Error::Undecryptable(_) | Error::Unencrypted(_)) => true,
+                Err(error) if error.segment().is_none() => return Err(error),
+                // Damaged or missing objects are not a key problem. The verification reports them.
+                _ => false,
+            };
+        self.is_undecryptable.insert(stored.segment.id, is_undecryptable);
+        Ok(is_undecryptable)
     }
 }
 

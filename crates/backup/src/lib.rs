@@ -1,4 +1,5 @@
-//! A continuous backup: its objects in a bucket or folder, and the way from them to any revision.
+//! The continuous backup format: its objects in a bucket or folder, and how to restore any revision from
+//! them.
 //!
 //! # Objects
 //!

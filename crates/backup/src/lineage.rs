@@ -1,6 +1,7 @@
 //! Selects the segments that one cluster has written.
 //!
-//! Each segment names its parent, so the segments form trees. The *lineage* is the way back from a head.
+//! Each segment refers to its parent, so the segments form trees. A *lineage*, or trunk, is the path from the
+//! newest segment back to the oldest.
 //!
 //! ```text
 //!  full ◄─ delta ◄─ delta ◄─ delta     (lost) ◄─ delta ◄─ delta      the lineage, with a break
@@ -26,7 +27,7 @@ use crate::stored::StoredSegment;
 pub struct Branch {
     /// Its last segment, whose ID names the branch.
     pub end: Arc<StoredSegment>,
-    /// True if the choice of the caller fits this branch, too.
+    /// True if this branch also matches the caller's selection, which is then ambiguous.
     pub is_candidate: bool,
 }
 
@@ -35,12 +36,13 @@ pub struct Branch {
 pub(crate) struct Lineage {
     pub(crate) deltas: Vec<Arc<StoredSegment>>,
     pub(crate) fulls: Vec<Arc<StoredSegment>>,
-    /// The last segment of the way back.
+    /// The newest segment of the lineage.
     pub(crate) head: Option<Arc<StoredSegment>>,
     pub(crate) branches: Vec<Branch>,
 }
 
-/// The segments that can be on the way back from a head: deltas, and committed full backups.
+/// The parent links between the segments that can be part of a lineage: finished deltas and committed
+/// segments.
 struct Forest<'a> {
     nodes: Vec<&'a Arc<StoredSegment>>,
     positions: HashMap<u64, usize>,
@@ -62,28 +64,31 @@ impl<'a> Forest<'a> {
             .collect();
         let mut positions = HashMap::new();
         let mut parents = HashMap::new();
-        for (at, stored) in nodes.iter().enumerate() {
+        for (position, stored) in nodes.iter().enumerate() {
             let Segment { id, parent, .. } = stored.segment;
-            positions.insert(id, at);
+            positions.insert(id, position);
             *parents.entry(parent).or_insert(false) |= committed.contains(&id);
         }
         Forest { nodes, positions, committed, parents }
     }
 
-    fn segment(&self, at: usize) -> &Segment {
-        &self.nodes[at].segment
+    fn segment(&self, position: usize) -> &Segment {
+        &self.nodes[position].segment
     }
 
-    fn parent(&self, at: usize) -> Option<usize> {
-        self.positions.get(&self.segment(at).parent).copied().filter(|parent| *parent < at)
+    fn parent(&self, position: usize) -> Option<usize> {
+        self.positions
+            .get(&self.segment(position).parent)
+            .copied()
+            .filter(|parent| *parent < position)
     }
 
     fn has_committed_child(&self, id: u64) -> bool {
         self.parents.get(&id) == Some(&true)
     }
 
-    fn is_dead_end(&self, at: usize) -> bool {
-        let segment = self.segment(at);
+    fn is_dead_end(&self, position: usize) -> bool {
+        let segment = self.segment(position);
         !self.committed.contains(&segment.id) && self.has_committed_child(segment.parent)
     }
 
@@ -98,25 +103,28 @@ impl<'a> Forest<'a> {
         ids
     }
 
-    /// Returns the segment before another one. After a break it is the last end that fits.
-    fn previous(&self, at: usize) -> Option<usize> {
-        let segment = self.segment(at);
+    /// Returns the position of a segment's parent. If the parent is lost, returns the newest earlier segment
+    /// that could have preceded the gap.
+    fn previous(&self, position: usize) -> Option<usize> {
+        let segment = self.segment(position);
         let revision = match segment.kind {
             Kind::Delta => segment.since,
             Kind::Full => segment.revision,
         };
-        let fits = |earlier: &usize| {
+        let can_precede = |earlier: &usize| {
             let end = self.segment(*earlier);
             end.revision <= revision
                 && !self.has_committed_child(end.id)
                 && !self.is_dead_end(*earlier)
         };
-        self.parent(at)
-            .or_else(|| if segment.parent == 0 { None } else { (0..at).rev().find(fits) })
+        self.parent(position).or_else(|| {
+            if segment.parent == 0 { None } else { (0..position).rev().find(can_precede) }
+        })
     }
 }
 
-/// Returns true if one log can have led to `segment` and to all of `trunk`: revisions ascend with the index.
+/// Returns true if `segment` and `trunk` can come from the same Raft log, in which revisions never decrease
+/// as the index grows.
 fn is_consistent(trunk: &[Segment], segment: &Segment) -> bool {
     let before = trunk.partition_point(|other| other.index <= segment.index);
     let after = trunk.partition_point(|other| other.index < segment.index);
@@ -133,63 +141,72 @@ impl Lineage {
             .filter(|id| forest.positions.contains_key(id) || forest.parents.contains_key(id));
         let candidates = chosen.map(|id| forest.descendants(id));
         let is_candidate = |id: u64| candidates.as_ref().is_none_or(|ids| ids.contains(&id));
-        let head = (0..forest.nodes.len())
-            .rev()
-            .find(|at| is_candidate(forest.segment(*at).id) && !forest.is_dead_end(*at));
-        let mut way: Vec<usize> = std::iter::successors(head, |at| forest.previous(*at)).collect();
-        way.reverse();
-        let trunk: Vec<Segment> = way.iter().map(|at| *forest.segment(*at)).collect();
-        let is_outside = |at: &usize| way.binary_search(at).is_err();
+        // Walk back from the newest eligible segment to find the trunk.
+        let head = (0..forest.nodes.len()).rev().find(|position| {
+            is_candidate(forest.segment(*position).id) && !forest.is_dead_end(*position)
+        });
+        let mut trunk_positions: Vec<usize> =
+            std::iter::successors(head, |position| forest.previous(*position)).collect();
+        trunk_positions.reverse();
+        let trunk: Vec<Segment> =
+            trunk_positions.iter().map(|position| *forest.segment(*position)).collect();
+        let is_off_trunk = |position: &usize| trunk_positions.binary_search(position).is_err();
         let mut branches = Vec::new();
         let mut forks = HashSet::new();
-        for at in (0..forest.nodes.len()).rev().filter(is_outside) {
-            let end = forest.segment(at);
+        for position in (0..forest.nodes.len()).rev().filter(is_off_trunk) {
+            let end = forest.segment(position);
+            // A single uncommitted segment that is consistent with the trunk merely lost an upload race.
+            // Anything more shows a second cluster.
             let is_branch = forest.committed.contains(&end.id)
-                || forest.parent(at).filter(is_outside).is_some()
+                || forest.parent(position).filter(is_off_trunk).is_some()
                 || !is_consistent(&trunk, end)
                 || trunk.last().is_some_and(|head| end.revision > head.revision);
+            // Report each branch once, at its tip, and remember where it leaves the trunk.
             if is_branch && !forest.parents.contains_key(&end.id) {
-                let outside =
-                    std::iter::successors(Some(at), |at| forest.parent(*at).filter(is_outside));
-                forks.extend(outside.last().map(|first| forest.segment(first).parent));
+                let branch_positions = std::iter::successors(Some(position), |position| {
+                    forest.parent(*position).filter(is_off_trunk)
+                });
+                forks.extend(branch_positions.last().map(|first| forest.segment(first).parent));
                 branches.push(Branch {
-                    end: Arc::clone(forest.nodes[at]),
+                    end: Arc::clone(forest.nodes[position]),
                     is_candidate: is_candidate(end.id),
                 });
             }
         }
-        let on_way = way.iter().map(|at| Arc::clone(forest.nodes[*at]));
+        let trunk_segments =
+            trunk_positions.iter().map(|position| Arc::clone(forest.nodes[*position]));
         Lineage {
-            deltas: on_way.filter(|stored| stored.segment.kind == Kind::Delta).collect(),
-            fulls: fulls(catalog, &forest, &trunk, &forks),
-            head: head.map(|at| Arc::clone(forest.nodes[at])),
+            deltas: trunk_segments.filter(|stored| stored.segment.kind == Kind::Delta).collect(),
+            fulls: select_full_backups(catalog, &forest, &trunk, &forks),
+            head: head.map(|position| Arc::clone(forest.nodes[position])),
             branches,
         }
     }
 }
 
-/// Returns the full backups in `trunk` and beside it. `forks` are the IDs at which branches begin. A full
-/// backup beside a fork may be of either cluster, so it counts for neither.
-fn fulls(
+/// Returns the full backups that are on `trunk` or attached to it. `forks` are the IDs at which branches
+/// begin. A full backup attached to a fork could belong to either cluster, so it is left out.
+fn select_full_backups(
     catalog: &Catalog,
     forest: &Forest<'_>,
     trunk: &[Segment],
     forks: &HashSet<u64>,
 ) -> Vec<Arc<StoredSegment>> {
-    let own: HashSet<u64> = trunk.iter().flat_map(|segment| [segment.id, segment.parent]).collect();
-    let belongs = |stored: &&Arc<StoredSegment>| {
+    let trunk_ids: HashSet<u64> =
+        trunk.iter().flat_map(|segment| [segment.id, segment.parent]).collect();
+    let belongs_to_trunk = |stored: &&Arc<StoredSegment>| {
         let full = &stored.segment;
         if forest.positions.contains_key(&full.id) {
-            return own.contains(&full.id);
+            return trunk_ids.contains(&full.id);
         }
-        let is_beside = own.contains(&full.parent) && !forks.contains(&full.parent);
-        stored.is_finished() && (is_beside || forks.is_empty()) && is_consistent(trunk, full)
+        let is_attached = trunk_ids.contains(&full.parent) && !forks.contains(&full.parent);
+        stored.is_finished() && (is_attached || forks.is_empty()) && is_consistent(trunk, full)
     };
     catalog
         .segments
         .iter()
         .filter(|stored| stored.segment.kind == Kind::Full)
-        .filter(belongs)
+        .filter(belongs_to_trunk)
         .cloned()
         .collect()
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::chunk::{self, Chunk, Entry, SMALL_BYTES};
+use crate::chunk::{self, Chunk, Entry, SMALL_OBJECT_BYTES};
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::stored::StoredSegment;
 
 /// Number of chunks that are fetched at once.
-const AHEAD: usize = 8;
+const PREFETCH_CHUNKS: usize = 8;
 
 /// The entries of some segments, page by page.
 pub struct Pages {
@@ -22,7 +22,10 @@ pub struct Pages {
 impl Pages {
     /// Reads `segments` of a history in this order.
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
-        Pages { chunks: fetch(repository, history, &segments, AHEAD), current: Chunk::default() }
+        Pages {
+            chunks: fetch(repository, history, &segments, PREFETCH_CHUNKS),
+            current: Chunk::default(),
+        }
     }
 
     /// As [`Pages::new`], but fetches only small segments ahead, because a serving member has little memory.
@@ -32,8 +35,8 @@ impl Pages {
         segments: &[Arc<StoredSegment>],
     ) -> Pages {
         let runs = segments.chunk_by(|a, b| is_small(a) == is_small(b)).map(|run| {
-            let ahead = if is_small(&run[0]) { AHEAD } else { 1 };
-            fetch(repository, history, run, ahead)
+            let prefetch = if is_small(&run[0]) { PREFETCH_CHUNKS } else { 1 };
+            fetch(repository, history, run, prefetch)
         });
         Pages {
             chunks: stream::iter(Vec::from_iter(runs)).flatten().boxed(),
@@ -50,7 +53,7 @@ impl Pages {
             if !page.is_empty() {
                 return Ok(Some(page));
             }
-            // Frees its memory before the next one is decompressed.
+            // Free the finished chunk before decompressing the next.
             self.current = Chunk::default();
             let Some(chunk) = self.chunks.try_next().await? else {
                 return Ok(None);
@@ -59,7 +62,7 @@ impl Pages {
         }
     }
 
-    /// Reads all chunks for their checksums.
+    /// Reads all chunks to verify their checksums.
     ///
     /// Fails with the errors of [`Pages::next`].
     pub async fn check(mut self) -> Result<()> {
@@ -69,15 +72,15 @@ impl Pages {
 }
 
 fn is_small(stored: &StoredSegment) -> bool {
-    stored.bytes <= SMALL_BYTES as u64
+    stored.bytes <= SMALL_OBJECT_BYTES as u64
 }
 
-/// Fetches the chunks of `segments`, `ahead` at once.
+/// Fetches the chunks of `segments` in order, with up to `prefetch` requests in flight.
 fn fetch(
     repository: &Repository,
     history: &str,
     segments: &[Arc<StoredSegment>],
-    ahead: usize,
+    prefetch: usize,
 ) -> BoxStream<'static, Result<Chunk>> {
     let mut names = Vec::new();
     for stored in segments {
@@ -93,7 +96,7 @@ fn fetch(
         async move { (name, key, repository.objects.get(&path).await) }
     });
     objects
-        .buffered(ahead)
+        .buffered(prefetch)
         .map(move |(name, key, object)| chunk::open(&name, object?, &keys, key))
         .boxed()
 }

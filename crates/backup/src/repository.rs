@@ -14,12 +14,12 @@ use crate::destination::objects::Objects;
 use crate::error::{Error, Result};
 use crate::key::Keyring;
 
-/// Number of objects in one request that removes them. It is the limit of S3.
+/// The most objects that S3 deletes in one request.
 const DELETE_BATCH: usize = 1000;
-/// The folder beside the histories with an empty object `OWNER/HISTORY` for each that has an owner.
-const OWNERS: &str = "owners";
+/// The top-level folder that records who owns each history, as empty objects named `OWNER/HISTORY`.
+const OWNERS_FOLDER: &str = "owners";
 
-/// A checked URL.
+/// The validated URL of a backup destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location(String);
 
@@ -30,29 +30,29 @@ impl Location {
     pub fn parse(url: &str) -> Result<Location> {
         let url = url.trim_end_matches('/');
         let Some((scheme, rest)) = url.split_once("://") else {
-            return Err(refuse_url(url, "it has no scheme"));
+            return Err(url_error(url, "it has no scheme"));
         };
         let scheme = &*scheme.to_ascii_lowercase();
         let location = Location(format!("{scheme}://{rest}"));
         if !["s3", "gs", "az", "file"].contains(&scheme) {
-            return Err(refuse_url(scheme, "the scheme is unknown"));
+            return Err(url_error(scheme, "the scheme is unknown"));
         }
         let host = rest.split('/').next().unwrap_or_default();
         if scheme == "file" {
             return if rest.starts_with('/') {
                 Ok(location)
             } else {
-                Err(refuse_url(url, "the folder must be an absolute path"))
+                Err(url_error(url, "the folder must be an absolute path"))
             };
         }
         if rest.contains(['?', '#', '@']) {
             let problem = "credentials and options come from the environment, not from the URL";
-            return Err(refuse_url(&format!("{scheme}://…"), problem));
+            return Err(url_error(&format!("{scheme}://…"), problem));
         }
-        if host.is_empty() { Err(refuse_url(url, "it names no bucket")) } else { Ok(location) }
+        if host.is_empty() { Err(url_error(url, "it names no bucket")) } else { Ok(location) }
     }
 
-    /// Returns the objects. Does not access the destination, which may hang.
+    /// Creates the client for this destination. Sends no request, because the destination may hang.
     ///
     /// Fails with [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub fn open(&self) -> Result<Arc<dyn Objects>> {
@@ -65,7 +65,7 @@ impl Location {
     }
 }
 
-fn refuse_url(safe_url: &str, problem: &str) -> Error {
+fn url_error(safe_url: &str, problem: &str) -> Error {
     Error::Url { url: safe_url.to_owned(), problem: problem.to_owned() }
 }
 
@@ -83,17 +83,20 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Uses `objects`. Chunks are encrypted if there is a key.
+    /// Creates a repository on top of `objects`. Chunks are encrypted if `keys` contains a key.
     pub fn new(objects: Arc<dyn Objects>, keys: Keyring) -> Repository {
         Repository { objects, keys }
     }
 
-    /// Returns the same destination, with `wrap` around its objects.
-    pub fn through(&self, wrap: impl FnOnce(Arc<dyn Objects>) -> Arc<dyn Objects>) -> Repository {
+    /// Returns the same repository with its object store wrapped by `wrap`, for example to throttle it.
+    pub fn wrap_objects(
+        &self,
+        wrap: impl FnOnce(Arc<dyn Objects>) -> Arc<dyn Objects>,
+    ) -> Repository {
         Repository { objects: wrap(Arc::clone(&self.objects)), keys: self.keys.clone() }
     }
 
-    /// The keys.
+    /// The encryption keys.
     pub fn keys(&self) -> &Keyring {
         &self.keys
     }
@@ -114,17 +117,17 @@ impl Repository {
     /// Fails with [`Error::Store`].
     pub async fn histories(&self) -> Result<Vec<String>> {
         let mut names = self.objects.folders().await?;
-        // Other folders may be beside them.
+        // The destination may also contain unrelated folders.
         names.retain(|name| is_history(name));
         names.sort();
         Ok(names)
     }
 
-    /// Notes that a history belongs to the installation `owner`.
+    /// Records that a history belongs to the installation `owner`.
     ///
     /// Fails with [`Error::Store`].
     pub async fn set_owner(&self, history: &str, owner: &str) -> Result<()> {
-        let name = format!("{OWNERS}/{owner}/{history}");
+        let name = format!("{OWNERS_FOLDER}/{owner}/{history}");
         self.objects.put(&name, Bytes::new()).await
     }
 
@@ -132,7 +135,7 @@ impl Repository {
     ///
     /// Fails with [`Error::Store`].
     pub async fn owners(&self) -> Result<HashMap<String, String>> {
-        let mut objects = self.objects.list(OWNERS).await?;
+        let mut objects = self.objects.list(OWNERS_FOLDER).await?;
         objects.sort_by_key(|object| object.written);
         let owners = objects.iter().filter_map(|object| {
             let mut parts = object.name.rsplit('/').map(str::to_owned);
@@ -141,7 +144,7 @@ impl Repository {
         Ok(owners.collect())
     }
 
-    /// Notes in a history that a segment is lost or damaged.
+    /// Records in a history that a segment is lost or damaged.
     ///
     /// Fails with [`Error::Store`].
     pub async fn mark(&self, history: &str, mark: DamageMark) -> Result<()> {
@@ -171,7 +174,7 @@ impl Repository {
     }
 }
 
-/// Returns true for a name of [`Repository::new_history`].
+/// Returns true if `name` has the format that [`Repository::new_history`] generates.
 pub fn is_history(name: &str) -> bool {
     let pattern = "0000-00-00T00-00-00Z-";
     name.len() == pattern.len() + 8

@@ -1,4 +1,4 @@
-//! The names of segments, which tell what the segments have.
+//! Segment names, which encode what each segment contains.
 
 use std::fmt;
 
@@ -49,7 +49,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Returns the segment with a new ID, which names the key of its chunks.
+    /// Returns the segment with a new random ID, which embeds the ID of its encryption key.
     pub fn with_new_id(self, key: KeyId) -> Segment {
         let random = rand::random_range(1..1_u64 << 20);
         let id = (random << 16 | u64::from(key.0)) << CHECKSUM_BITS;
@@ -57,7 +57,7 @@ impl Segment {
         Segment { id, ..self }
     }
 
-    /// Returns the key of its chunks, or `None` if it names none, as those of earlier versions.
+    /// Returns the ID of the encryption key, or `None` for a segment from a release that did not record it.
     pub fn key(&self) -> Option<KeyId> {
         (self.id & CHECKSUM_MASK == self.checksum())
             .then_some(KeyId((self.id >> CHECKSUM_BITS) as u16))
@@ -86,7 +86,7 @@ impl Segment {
             id: u64::from_str_radix(fields.next()?, 16).ok()?,
         };
         let numbers = [segment.revision, segment.since, segment.seconds];
-        // Larger numbers are not kvd's, and sums of them would overflow.
+        // kvd never writes larger numbers, and arithmetic on them could overflow.
         (fields.next().is_none()
             && numbers.iter().all(|number| *number < i64::MAX)
             && segment.seconds < 1 << 40)

@@ -3,27 +3,28 @@
 use crate::segment::Segment;
 
 /// Seconds by which the clocks of members and of the destination may differ.
-pub(crate) const CLOCKS_DIFFER: i64 = 60;
+pub(crate) const CLOCK_SKEW_MAX: i64 = 60;
 
-/// A segment with the objects that a listing had of it.
+/// A segment and those of its objects that a listing contained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSegment {
     /// The segment.
     pub segment: Segment,
     /// The size of its objects in bytes.
     pub bytes: u64,
-    /// The time of its newest object by the clock of the store, in seconds since 1970.
+    /// The time of its newest object by the destination's clock, in seconds since 1970.
     pub written: i64,
-    /// The number of each object, and true for the last one.
+    /// Each chunk's number, and whether it is marked as the segment's last chunk.
     pub(crate) chunks: Vec<(u32, bool)>,
-    /// True if an object has no bytes. kvd writes none such.
+    /// True if an object is empty, which indicates damage because kvd never writes an empty chunk.
     pub(crate) has_empty_chunk: bool,
 }
 
 impl StoredSegment {
-    /// The time of its last revision, in seconds since 1970, or a later one if the clock was ahead.
+    /// The time of its last revision, in seconds since 1970. If the member's clock was ahead, the upload time
+    /// is used instead.
     pub(crate) fn seconds(&self) -> i64 {
-        if self.segment.seconds > self.written + CLOCKS_DIFFER {
+        if self.segment.seconds > self.written + CLOCK_SKEW_MAX {
             self.written
         } else {
             self.segment.seconds
@@ -35,13 +36,13 @@ impl StoredSegment {
         self.chunks.last().is_some_and(|(_, is_last)| *is_last)
     }
 
-    /// Returns the segment with its last chunk alone, which is the smallest.
+    /// Returns a copy that lists only the last chunk, which is the cheapest to read.
     pub fn last_chunk(&self) -> StoredSegment {
         StoredSegment { chunks: Vec::from_iter(self.chunks.last().copied()), ..self.clone() }
     }
 
     /// Returns true if no object is missing or empty.
-    pub fn is_whole(&self) -> bool {
+    pub fn has_all_chunks(&self) -> bool {
         let is_complete =
             self.chunks.iter().enumerate().all(|(at, (number, _))| at == *number as usize);
         is_complete && self.is_finished() && !self.has_empty_chunk

@@ -18,10 +18,10 @@ pub struct SegmentWriter {
     entries: BytesMut,
     chunks: u32,
     /// Bytes of the chunks so far.
-    written: u64,
+    written_bytes: u64,
     /// The chunks that are in the destination.
     uploaded: Vec<String>,
-    waiting: Option<SpooledChunks>,
+    spool: Option<SpooledChunks>,
 }
 
 /// Chunks that wait in a file for their upload.
@@ -31,8 +31,8 @@ struct SpooledChunks {
 }
 
 impl SegmentWriter {
-    /// Begins a segment of a history. With a `file`, an empty one, the chunks wait there until
-    /// [`finish`](SegmentWriter::finish). So a slow destination does not hold up the caller who reads the
+    /// Starts a segment. If an empty `file` is given, chunks are spooled there until
+    /// [`finish`](SegmentWriter::finish), so that a slow destination does not delay the caller's read of the
     /// store.
     pub fn new(
         repository: &Repository,
@@ -46,9 +46,9 @@ impl SegmentWriter {
             segment,
             entries: BytesMut::new(),
             chunks: 0,
-            written: 0,
+            written_bytes: 0,
             uploaded: Vec::new(),
-            waiting: file.map(|file| SpooledChunks { file, chunks: Vec::new() }),
+            spool: file.map(|file| SpooledChunks { file, chunks: Vec::new() }),
         }
     }
 
@@ -63,20 +63,20 @@ impl SegmentWriter {
         self.put(false).await
     }
 
-    /// Ends the upload, after which the segment counts. Returns the number of bytes in the store.
+    /// Completes the upload, which makes the segment visible to restores. Returns its stored size in bytes.
     ///
-    /// Fails with [`Error::Store`]. The segment may count even so.
+    /// Fails with [`Error::Store`], in which case the upload may nevertheless have completed.
     pub async fn finish(mut self) -> Result<u64> {
         self.put(true).await?;
-        if let Some(mut waiting) = self.waiting.take() {
-            waiting.file.rewind().map_err(unreadable)?;
-            for (name, length) in waiting.chunks {
+        if let Some(mut spool) = self.spool.take() {
+            spool.file.rewind().map_err(spool_error)?;
+            for (name, length) in spool.chunks {
                 let mut object = vec![0; length];
-                waiting.file.read_exact(&mut object).map_err(unreadable)?;
+                spool.file.read_exact(&mut object).map_err(spool_error)?;
                 self.upload(name, object.into()).await?;
             }
         }
-        Ok(self.written)
+        Ok(self.written_bytes)
     }
 
     async fn put(&mut self, is_last: bool) -> Result<()> {
@@ -84,12 +84,12 @@ impl SegmentWriter {
         let object = chunk::seal(&name, &self.entries, self.repository.keys())?;
         self.entries.clear();
         self.chunks += 1;
-        self.written += object.len() as u64;
-        let Some(waiting) = &mut self.waiting else {
+        self.written_bytes += object.len() as u64;
+        let Some(spool) = &mut self.spool else {
             return self.upload(name, object).await;
         };
-        waiting.file.write_all(&object).map_err(unreadable)?;
-        waiting.chunks.push((name, object.len()));
+        spool.file.write_all(&object).map_err(spool_error)?;
+        spool.chunks.push((name, object.len()));
         Ok(())
     }
 
@@ -100,18 +100,19 @@ impl SegmentWriter {
             self.uploaded.push(name);
             return Ok(());
         };
-        // The last chunk may arrive after all, and the segment must then be whole.
+        // A failed write of the last chunk may still take effect, and the segment then needs its earlier
+        // chunks.
         let is_last = name == self.segment.chunk(self.chunks - 1, true);
         let may_arrive = self.segment.kind == Kind::Delta || matches!(error, Error::Timeout { .. });
         if !(is_last && may_arrive) {
-            // The first error is the one to report, and a cleanup removes what stays.
+            // Report the upload's error rather than this one. A later cleanup removes any leftovers.
             let _ = self.repository.delete(&self.history, &self.uploaded).await;
         }
         Err(error)
     }
 }
 
-fn unreadable(error: io::Error) -> Error {
+fn spool_error(error: io::Error) -> Error {
     Error::Store {
         destination: "the temporary file of a full backup".to_owned(),
         action: "write or read it".to_owned(),

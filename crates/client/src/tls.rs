@@ -124,7 +124,7 @@ impl TlsOptions {
             .map_err(io::Error::other)?;
         let secured =
             TlsConnector::from(Arc::new(config)).connect(name, plain).await.map_err(explained)?;
-        Ok(Box::new(Explaining(secured)))
+        Ok(Box::new(ReadableTlsErrors(secured)))
     }
 
     /// Returns the name that the certificate of the server at `host` must have.
@@ -202,9 +202,9 @@ fn explained(err: io::Error) -> io::Error {
 }
 
 /// A stream that explains its errors. In TLS 1.3 a server refuses a certificate after the handshake.
-struct Explaining<S>(S);
+struct ReadableTlsErrors<S>(S);
 
-impl<S: Duplex> AsyncRead for Explaining<S> {
+impl<S: Duplex> AsyncRead for ReadableTlsErrors<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -214,7 +214,7 @@ impl<S: Duplex> AsyncRead for Explaining<S> {
     }
 }
 
-impl<S: Duplex> AsyncWrite for Explaining<S> {
+impl<S: Duplex> AsyncWrite for ReadableTlsErrors<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

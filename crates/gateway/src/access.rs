@@ -25,7 +25,7 @@ const TOKEN_HEADERS: [&str; 4] = [
     "sec-websocket-protocol",
 ];
 
-/// The settings and the member that requests are checked against.
+/// The settings against which each HTTP request is checked.
 pub(crate) struct Access {
     pub(crate) member: Arc<dyn Member>,
     /// Origins that web pages may call from. Empty, or with `*`, it allows all.
@@ -86,8 +86,9 @@ fn allows(list: &BTreeSet<String>, name: &str) -> bool {
     list.is_empty() || list.contains("*") || list.contains(name)
 }
 
-/// Passes a request on to `next`, or answers it.
-pub(crate) async fn control(
+/// Rejects a request that fails the host or certificate checks, answers CORS preflights, and passes the rest
+/// to `next`.
+pub(crate) async fn middleware(
     State(access): State<Arc<Access>>,
     request: Request,
     next: Next,
@@ -98,17 +99,17 @@ pub(crate) async fn control(
         return error::misdirected(&explain_host(&host));
     }
     if access.ignores_cert_name(&request) {
-        return error::refused(
+        return error::bad_request(
             "CommonName of client sending a request against gateway will be ignored and not used \
              as expected: send a token from /v3/auth/authenticate, or use /v1/kv",
         );
     }
     if request.uri().path().starts_with(KV_PATH) {
-        // It has stricter rules for other origins.
+        // `/v1/kv` applies its own, stricter CORS rules.
         return next.run(request).await;
     }
     if access.trusts_certificate(&request)
-        && let Some(refusal) = rest::browser::refuse_other_site(&request, &access.cors)
+        && let Some(refusal) = rest::browser::reject_cross_site(&request, &access.cors)
     {
         return refusal;
     }

@@ -1,7 +1,7 @@
 //! Reports each HTTP request on the client port to the member's audit log.
 //!
-//! A request of the JSON gateway that reaches its RPC is left out, because the RPC has a line. Handlers add
-//! what they know through a task-local, which exists only while the audit log is on.
+//! A JSON gateway request that reaches its RPC is omitted, because the RPC is audited itself. Handlers add
+//! details through a task-local, which exists only while the audit log is on.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -20,26 +20,27 @@ use crate::paths::KV_PATH;
 use crate::{form, metadata};
 
 tokio::task_local! {
-    static REPORT: Report;
+    static AUDIT_ENTRY: PendingAuditEntry;
 }
 
-/// Notes that the client has logged in as root.
-pub(crate) fn note_root() {
-    let _off = REPORT.try_with(|report| report.is_root.set(true));
+/// Records that the client has logged in as root.
+pub(crate) fn record_root_login() {
+    let _audit_disabled = AUDIT_ENTRY.try_with(|report| report.is_root.set(true));
 }
 
-/// Notes the headers with the token that has replaced a password.
-pub(crate) fn note_login(headers: &HeaderMap) {
-    let _off = REPORT.try_with(|report| report.metadata.set(metadata::from_headers(headers)));
+/// Records the token that was issued for the request's password, so that the audit log can identify the user.
+pub(crate) fn record_login_token(headers: &HeaderMap) {
+    let _audit_disabled =
+        AUDIT_ENTRY.try_with(|report| report.metadata.set(metadata::from_headers(headers)));
 }
 
-/// Notes that the request has reached an RPC.
-pub(crate) fn note_call() {
-    let _off = REPORT.try_with(|report| report.has_called.set(true));
+/// Records that the request has reached an RPC.
+pub(crate) fn record_rpc_call() {
+    let _audit_disabled = AUDIT_ENTRY.try_with(|report| report.has_called_rpc.set(true));
 }
 
-/// Reports a request when it is dropped, so also if the client leaves.
-struct Report {
+/// Writes a request's audit entry when dropped, so that it is written even if the client disconnects.
+struct PendingAuditEntry {
     member: Arc<dyn Member>,
     route: String,
     began: Instant,
@@ -49,15 +50,16 @@ struct Report {
     outcome: Cell<Option<(StatusCode, Code)>>,
     peer: PeerInfo,
     is_root: Cell<bool>,
-    has_called: Cell<bool>,
+    has_called_rpc: Cell<bool>,
 }
 
-impl Drop for Report {
+impl Drop for PendingAuditEntry {
     fn drop(&mut self) {
         let outcome = self.outcome.get();
-        // The gateway drops the RPC at the deadline, so the line of the RPC has no code.
-        let is_late = matches!(outcome, Some((_, Code::DeadlineExceeded)));
-        if self.is_gateway && self.has_called.get() && !is_late {
+        // Report a timeout here too: the gateway drops the RPC at the deadline, so the RPC's own entry has no
+        // status code.
+        let has_timed_out = matches!(outcome, Some((_, Code::DeadlineExceeded)));
+        if self.is_gateway && self.has_called_rpc.get() && !has_timed_out {
             return;
         }
         self.member.audit(HttpCall {
@@ -81,7 +83,7 @@ pub(crate) async fn record(
     let method = request.method();
     let path = request.uri().path();
     let is_gateway = path.starts_with("/v3") || path.starts_with(KV_PATH);
-    let report = Report {
+    let report = PendingAuditEntry {
         member,
         route: format!("{method} {path}"),
         began: Instant::now(),
@@ -91,12 +93,13 @@ pub(crate) async fn record(
         outcome: Cell::new(None),
         peer: request.extensions().get().cloned().unwrap_or_default(),
         is_root: Cell::new(false),
-        has_called: Cell::new(false),
+        has_called_rpc: Cell::new(false),
     };
-    REPORT
+    AUDIT_ENTRY
         .scope(report, async {
             let response = next.run(request).await;
-            REPORT.with(|report| report.outcome.set(Some((response.status(), code(&response)))));
+            AUDIT_ENTRY
+                .with(|report| report.outcome.set(Some((response.status(), grpc_code(&response)))));
             response
         })
         .await
@@ -114,7 +117,7 @@ fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
 }
 
 /// Returns gRPC's code in a response, or else the one that is closest to its status.
-fn code(response: &Response) -> Code {
+fn grpc_code(response: &Response) -> Code {
     if let Some(code) = response.extensions().get::<Code>() {
         return *code;
     }

@@ -1,5 +1,5 @@
-//! `/v1/autopilot`, the requests of members that look for a cluster over the peer port, and the
-//! responses of a process that is not a member yet.
+//! Autopilot's HTTP endpoints: `/v1/autopilot`, discovery and joining on the peer port, and the responses of
+//! a process that is not a member yet.
 
 use std::sync::Arc;
 
@@ -15,11 +15,12 @@ use http::{Method, StatusCode, header};
 use kvd_api::error::WireError;
 
 use crate::error::{self, JSON, ok};
-use crate::login::{Logins, Summary};
+use crate::login::{AutopilotSummary, LoginChecker};
+use crate::member::MemberError;
 use crate::paths::with_not_found;
 use crate::rest;
 
-/// Maximum size of a request to be added. axum's own limit is far higher.
+/// The size limit of a join request. axum's own limit is far higher.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
 
 /// Answers the questions of processes that look for a cluster or want to be added to one. Requests and
@@ -28,10 +29,10 @@ pub trait AutopilotPeer: Send + Sync + 'static {
     /// The identity of this process.
     fn identity(&self) -> String;
 
-    /// Handles a request to be added. The error is the reason why the request cannot be read.
-    fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, String>>;
+    /// Handles a request to join the cluster. Fails if the request cannot be parsed.
+    fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, MemberError>>;
 
-    /// The status as this member alone knows it.
+    /// Returns this member's local view of the autopilot status, without asking the leader.
     fn status(&self) -> String;
 }
 
@@ -73,11 +74,11 @@ pub fn waiting_router(process: Arc<dyn Waiting>) -> Router {
         .route("/livez/serializable_read", any(alive))
         .route("/health", any(waiting_health))
         .route("/metrics", any(waiting_metrics))
-        .fallback(not_yet)
+        .fallback(not_ready)
         .with_state(process)
 }
 
-/// Creates the router for the peer port of such a process.
+/// Creates the router for the peer port of a process that is not a member yet.
 pub fn waiting_peer_router(peer: Arc<dyn AutopilotPeer>) -> Router {
     with_not_found(autopilot_peer_router(peer))
 }
@@ -91,28 +92,32 @@ fn json(body: String) -> Response {
 }
 
 /// Answers `/v1/autopilot` of a member.
-pub(crate) async fn status(State(logins): State<Logins>, head: Parts) -> Response {
+pub(crate) async fn status(State(login_checker): State<LoginChecker>, head: Parts) -> Response {
     if head.method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
-    let status = logins.member.autopilot().await;
-    let summary = Summary::of(&status);
-    // The leader may know of users that this member has not received.
-    let is_private = logins.member.requires_login() || summary.auth_enabled;
-    if is_private && !logins.is_user(&head).await { json(summary.public()) } else { json(status) }
+    let status = login_checker.member.autopilot().await;
+    let summary = AutopilotSummary::of(&status);
+    // Also check the leader's status, because this member may not have learned that authentication is on.
+    let is_private = login_checker.member.requires_login() || summary.auth_enabled;
+    if is_private && !login_checker.is_user(&head).await {
+        json(summary.public())
+    } else {
+        json(status)
+    }
 }
 
 async fn identity(State(peer): State<Arc<dyn AutopilotPeer>>, method: Method) -> Response {
     match method {
         Method::GET => json(peer.identity()),
-        _ => error::only_get(),
+        _ => error::method_not_get(),
     }
 }
 
 async fn local_status(State(peer): State<Arc<dyn AutopilotPeer>>, method: Method) -> Response {
     match method {
         Method::GET => json(peer.status()),
-        _ => error::only_get(),
+        _ => error::method_not_get(),
     }
 }
 
@@ -122,52 +127,53 @@ async fn join(
     request: Bytes,
 ) -> Response {
     if method != Method::POST {
-        return error::page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+        return error::text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
     if request.len() > JOIN_BYTES_MAX {
-        return error::page_text(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large");
+        return error::text_response(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large");
     }
     match peer.join(request).await {
         Ok(reply) => json(reply),
-        Err(why) => error::page_text(StatusCode::BAD_REQUEST, &why),
+        Err(why) => error::text_response(StatusCode::BAD_REQUEST, &why.to_string()),
     }
 }
 
 async fn waiting_status(State(process): State<Arc<dyn Waiting>>, method: Method) -> Response {
     let status = process.status();
-    let summary = Summary::of(&status);
+    let summary = AutopilotSummary::of(&status);
     match method {
         Method::GET if summary.auth_enabled => json(summary.public()),
         Method::GET => json(status),
-        _ => error::only_get(),
+        _ => error::method_not_get(),
     }
 }
 
 async fn alive(method: Method) -> Response {
     match method {
-        Method::GET => error::page_text(StatusCode::OK, "ok"),
-        _ => error::only_get(),
+        Method::GET => error::text_response(StatusCode::OK, "ok"),
+        _ => error::method_not_get(),
     }
 }
 
-/// The manifests of etcd 3.5 probe liveness with `serializable=true`.
+/// Answers `/health`. It succeeds for `serializable=true`, which manifests written for etcd 3.5 use as a
+/// liveness probe.
 async fn waiting_health(process: State<Arc<dyn Waiting>>, head: Parts) -> Response {
     let query = head.uri.query().unwrap_or_default();
     if head.method == Method::GET && query.split('&').any(|it| it == "serializable=true") {
         return crate::monitoring::probes::healthy();
     }
-    not_yet(process, head).await
+    not_ready(process, head).await
 }
 
 async fn waiting_metrics(process: State<Arc<dyn Waiting>>, head: Parts) -> Response {
     match process.metrics() {
         Some(text) => crate::monitoring::metrics::page(text),
-        None => not_yet(process, head).await,
+        None => not_ready(process, head).await,
     }
 }
 
 /// Answers all other requests.
-async fn not_yet(State(process): State<Arc<dyn Waiting>>, head: Parts) -> Response {
+async fn not_ready(State(process): State<Arc<dyn Waiting>>, head: Parts) -> Response {
     let kind = head.headers.get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         return process.refusal().into_http::<Body>();

@@ -22,9 +22,9 @@ pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The member's RPCs.
 pub trait Rpcs: Send + Sync + 'static {
-    /// Calls the RPC at `path` for the client at `peer`. Each reply holds the memory that it and its JSON
-    /// take, so it is kept until that is sent. A long reply in a stream comes in pieces between two
-    /// [marks](kvd_api::call::PIECES_MARK).
+    /// Calls the RPC at `path` for the client at `peer`. Each reply carries a memory reservation that also
+    /// covers its JSON, so keep the reply until the JSON is sent. In a stream, a large reply arrives in
+    /// pieces between two [marks](kvd_api::call::PIECES_MARK).
     ///
     /// Fails if the RPC fails before its first reply.
     fn call(
@@ -50,10 +50,11 @@ pub trait Rpcs: Send + Sync + 'static {
     /// Returns a long `text` as a stream whose memory the member may reclaim. The stream then ends with an
     /// error. That happens only if the client stops reading while memory is short.
     fn reclaimable(&self, peer: &PeerInfo, text: Bytes) -> Messages {
-        self.reclaimable_pieces(peer, text.len(), one(text))
+        self.reclaimable_pieces(peer, text.len(), single_message(text))
     }
 
-    /// Does the same for a text that is written on demand, and holds `memory` bytes until its end.
+    /// Like [`Rpcs::reclaimable`], for a response that is generated on demand and holds `memory` bytes until
+    /// it ends.
     fn reclaimable_pieces(&self, _peer: &PeerInfo, _memory: usize, pieces: Messages) -> Messages {
         pieces
     }
@@ -64,7 +65,7 @@ pub trait Rpcs: Send + Sync + 'static {
         Box::pin(std::future::pending())
     }
 
-    /// Refuses a request that cannot wait for memory.
+    /// Returns the error for a request that needs memory but cannot wait for it.
     fn refuse(&self) -> Status {
         WireError::NoMemory.into()
     }
@@ -90,11 +91,11 @@ pub type Reserved = Box<dyn Send + Sync>;
 /// The step of a request that needs memory.
 #[derive(Clone, Copy, Debug)]
 pub enum Stage {
-    /// Its JSON arrives.
+    /// The request's JSON body is being received.
     Reading,
-    /// Its JSON is decoded.
+    /// The request's JSON is being converted to protobuf.
     Decoding,
-    /// Its response is written as JSON, and sent.
+    /// The response is being converted to JSON and sent.
     Responding,
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn peer_of(head: &Parts) -> PeerInfo {
 }
 
 /// Returns a stream with one message.
-pub(crate) fn one(message: Bytes) -> Messages {
+pub(crate) fn single_message(message: Bytes) -> Messages {
     stream::iter([Ok(message)]).boxed()
 }
 
@@ -120,7 +121,7 @@ pub(crate) async fn call(
     deadline: Option<Instant>,
 ) -> Result<Replies> {
     let peer = peer_of(head);
-    audit::note_call();
+    audit::record_rpc_call();
     let call = rpcs.call(path, metadata::from_headers(&head.headers), peer, messages);
     Ok(Replies { messages: before(deadline, call).await?, deadline })
 }
@@ -128,14 +129,14 @@ pub(crate) async fn call(
 /// Calls an RPC with one message each way for the client at `peer`.
 ///
 /// Fails if the RPC fails.
-pub(crate) async fn ask<M: Message + Default>(
+pub(crate) async fn call_unary<M: Message + Default>(
     rpcs: &Arc<dyn Rpcs>,
     path: &str,
     peer: PeerInfo,
     metadata: HeaderMap,
     request: &impl Message,
 ) -> Result<M, Status> {
-    let messages = one(request.encode_to_vec().into());
+    let messages = single_message(request.encode_to_vec().into());
     let mut replies = rpcs.call(path, metadata, peer, messages).await?;
     let reply = replies
         .next()

@@ -1,4 +1,4 @@
-//! Holds back a refusal until the short body of its request has arrived.
+//! Delays an error response until the request's body has arrived, if the body is small.
 //!
 //! HTTP/2 resets a stream whose response ends before its request. curl 7 then reports an error of the framing
 //! layer in place of the response.
@@ -18,8 +18,8 @@ use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
 /// Length of the longest body that is waited for.
-const LENGTH_MAX: u64 = 64 << 10;
-/// Longest wait for it.
+const BODY_BYTES_MAX: u64 = 64 << 10;
+/// How long to wait for the body.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
@@ -27,27 +27,27 @@ pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
         .headers()
         .get(header::CONTENT_LENGTH)
         .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-    if request.version() != Version::HTTP_2 || length.is_none_or(|it| it > LENGTH_MAX) {
+    if request.version() != Version::HTTP_2 || length.is_none_or(|it| it > BODY_BYTES_MAX) {
         return next.run(request).await;
     }
     let (sender, mut unread) = oneshot::channel();
-    let unread_to = Some(sender);
+    let return_to = Some(sender);
     let response =
-        next.run(request.map(|body| Body::new(RecoverableBody { body, unread_to }))).await;
+        next.run(request.map(|body| Body::new(RecoverableBody { body, return_to }))).await;
     if !response.status().is_success()
         && let Ok(mut body) = unread.try_recv()
     {
         let discard = async { while let Some(Ok(_)) = body.frame().await {} };
-        // The refusal holds, whether the body comes or not.
+        // Send the error response even if the body never arrives.
         let _ = tokio::time::timeout(WAIT_MAX, discard).await;
     }
     response
 }
 
-/// A body that is given back if it is dropped unread.
+/// A request body that is handed back to the middleware if the handler drops it unread.
 struct RecoverableBody {
     body: Body,
-    unread_to: Option<oneshot::Sender<Body>>,
+    return_to: Option<oneshot::Sender<Body>>,
 }
 
 impl HttpBody for RecoverableBody {
@@ -58,7 +58,7 @@ impl HttpBody for RecoverableBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.unread_to = None;
+        self.return_to = None;
         Pin::new(&mut self.body).poll_frame(context)
     }
 
@@ -73,8 +73,8 @@ impl HttpBody for RecoverableBody {
 
 impl Drop for RecoverableBody {
     fn drop(&mut self) {
-        if let Some(sender) = self.unread_to.take() {
-            // This fails if the response has begun.
+        if let Some(sender) = self.return_to.take() {
+            // The receiver is gone if the handler has already responded.
             let _ = sender.send(std::mem::take(&mut self.body));
         }
     }

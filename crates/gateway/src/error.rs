@@ -64,7 +64,7 @@ impl From<Status> for Error {
 }
 
 /// Returns the error for a wrong argument of a request.
-pub(crate) fn refuse_argument(message: String) -> Error {
+pub(crate) fn invalid_argument(message: String) -> Error {
     Error::Rpc { code: Code::InvalidArgument, message }
 }
 
@@ -110,10 +110,10 @@ pub(crate) const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let mut response = with_body(http_status(self.code()), JSON, self.to_json());
-        // For the audit log.
+        // Attach the gRPC code for the audit log.
         response.extensions_mut().insert(self.code());
         if self.code() == Code::Unauthenticated {
-            // A text that no header can carry is left out. The body has the whole text.
+            // Skip the header if the message is not a valid header value. The body contains it anyway.
             if let Ok(value) = HeaderValue::from_str(&self.to_string()) {
                 response.headers_mut().insert(header::WWW_AUTHENTICATE, value);
             }
@@ -172,7 +172,7 @@ pub(crate) fn uncached(content_type: HeaderValue, body: String) -> Response {
 }
 
 /// An error status with one line of text, in the format of Go's `http.Error`.
-pub(crate) fn page_text(status: StatusCode, line: &str) -> Response {
+pub(crate) fn text_response(status: StatusCode, line: &str) -> Response {
     let mut response = with_body(status, TEXT, format!("{line}\n"));
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
@@ -180,53 +180,52 @@ pub(crate) fn page_text(status: StatusCode, line: &str) -> Response {
 
 /// The response for an unknown path.
 pub(crate) fn page_not_found() -> Response {
-    page_text(StatusCode::NOT_FOUND, "404 page not found")
+    text_response(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// The response for a path that is not clean. It redirects the client to `location`, with method and
-/// body.
-pub(crate) fn elsewhere(location: HeaderValue) -> Response {
+/// Redirects the client to `location`, preserving the method and body.
+pub(crate) fn temporary_redirect(location: HeaderValue) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     response.headers_mut().insert(header::LOCATION, location);
     response
 }
 
-/// The response for another method than GET.
-pub(crate) fn only_get() -> Response {
-    let mut response = page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+/// The 405 response of an endpoint that supports only GET.
+pub(crate) fn method_not_get() -> Response {
+    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
 /// The response of an unhealthy member, with the reason.
 pub(crate) fn unhealthy(reason: &str) -> Response {
-    page_text(StatusCode::SERVICE_UNAVAILABLE, reason)
+    text_response(StatusCode::SERVICE_UNAVAILABLE, reason)
 }
 
 /// The response for a host name that is not allowed.
 pub(crate) fn misdirected(explanation: &str) -> Response {
-    page_text(StatusCode::MISDIRECTED_REQUEST, explanation)
+    text_response(StatusCode::MISDIRECTED_REQUEST, explanation)
 }
 
 /// The response for a request that is meant for another cluster.
-pub(crate) fn other_cluster() -> Response {
-    page_text(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
+pub(crate) fn cluster_id_mismatch() -> Response {
+    text_response(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
 }
 
 /// The response for a member that was removed from the cluster.
 pub(crate) fn removed() -> Response {
-    page_text(StatusCode::GONE, "the member has been permanently removed from the cluster")
+    text_response(StatusCode::GONE, "the member has been permanently removed from the cluster")
 }
 
 /// The response if the member failed, with the reason.
 pub(crate) fn failed(reason: &str) -> Response {
-    page_text(StatusCode::INTERNAL_SERVER_ERROR, reason)
+    text_response(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }
 
 /// The response for an invalid request, with the reason.
-pub(crate) fn refused(reason: &str) -> Response {
-    page_text(StatusCode::BAD_REQUEST, reason)
+pub(crate) fn bad_request(reason: &str) -> Response {
+    text_response(StatusCode::BAD_REQUEST, reason)
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ pub fn protobuf_body(data: &[u8]) {
     };
     let descriptor = &MESSAGES[usize::from(*kind) % MESSAGES.len()];
     let mut written = Vec::new();
-    // Bytes that are not a message are refused.
+    // Invalid input may return an error. Only a panic is a failure.
     let _refused = json::encode(descriptor, Bytes::copy_from_slice(data), &mut written);
 }
 

@@ -260,7 +260,7 @@ impl SingularSeed<'_> {
     }
 
     /// Reads a number in a string.
-    fn number_in(&self, text: &str) -> Option<Value> {
+    fn parse_quoted_number(&self, text: &str) -> Option<Value> {
         match (self.0.kind(), text) {
             (Kind::Float, "NaN") => return Some(Value::F32(f32::NAN)),
             (Kind::Float, "Infinity") => return Some(Value::F32(f32::INFINITY)),
@@ -325,7 +325,7 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
                 return Ok(number.map(Value::EnumNumber));
             }
             Kind::Bool | Kind::Message(_) => None,
-            _ => self.number_in(text),
+            _ => self.parse_quoted_number(text),
         };
         value.map(Some).ok_or_else(|| self.invalid(format_args!("{text:?}")))
     }

@@ -52,7 +52,7 @@ pub use autopilot::{
 };
 pub use call::{Messages, Reserved, Rpcs, Stage};
 pub use error::http_status;
-pub use member::{Check, HttpCall, Member, Probe, ProcessStats, Versions};
+pub use member::{Check, HttpCall, Member, MemberError, Probe, ProcessStats, Versions};
 pub use peer::{FROM_MEMBER, KVD_VERSION};
 pub use router::{Options, client_router, metrics_router, peer_router};
 pub use v2::{V2, V2Watching};

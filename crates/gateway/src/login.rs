@@ -27,14 +27,14 @@ pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// An RPC that any user may call, and that needs no leader.
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-/// The member, and its services for checking a token.
+/// Checks whether an HTTP request comes from an authenticated user.
 #[derive(Clone)]
-pub(crate) struct Logins {
+pub(crate) struct LoginChecker {
     pub(crate) rpcs: Arc<dyn Rpcs>,
     pub(crate) member: Arc<dyn Member>,
 }
 
-impl Logins {
+impl LoginChecker {
     /// Reports whether the request comes from a user.
     ///
     /// A certificate counts only over HTTP/2, which kvctl uses. There it also counts for gRPC, while a proxy
@@ -46,15 +46,15 @@ impl Logins {
                 && peer.is_some_and(|peer| self.member.is_certified_user(peer));
         }
         let deadline = Instant::now() + self.member.request_timeout();
-        let message = call::one(StatusRequest {}.encode_to_vec().into());
+        let message = call::single_message(StatusRequest {}.encode_to_vec().into());
         match call::call(&self.rpcs, STATUS, head, message, Some(deadline)).await {
             Ok(mut replies) => replies.next().await.is_ok(),
             Err(_) => false,
         }
     }
 
-    /// Reports whether the caller may see the command line, which lists the first members. A member that
-    /// does not serve clients may not know of the users, so it shows nothing.
+    /// Reports whether the caller may see the command line, which lists the initial members. It is hidden
+    /// until the member serves clients, because only then does the member know whether authentication is on.
     pub(crate) async fn may_see_command_line(&self, head: &Parts) -> bool {
         self.member.opened().now_or_never().is_some()
             && (!self.member.requires_login() || self.is_user(head).await)
@@ -76,15 +76,16 @@ pub(crate) fn basic_credentials(headers: &HeaderMap) -> Option<(String, String)>
 /// The fields of autopilot's status that decide what a caller without a login gets.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Summary {
+pub(crate) struct AutopilotSummary {
     pub(crate) auth_enabled: bool,
     healthy: bool,
 }
 
-impl Summary {
-    /// Reads the JSON of a status. One that cannot be read is private and not healthy.
-    pub(crate) fn of(status: &str) -> Summary {
-        serde_json::from_str(status).unwrap_or(Summary { auth_enabled: true, healthy: false })
+impl AutopilotSummary {
+    /// Parses the status JSON. Invalid JSON is treated as unhealthy and as requiring a login.
+    pub(crate) fn of(status: &str) -> AutopilotSummary {
+        serde_json::from_str(status)
+            .unwrap_or(AutopilotSummary { auth_enabled: true, healthy: false })
     }
 
     /// Returns the JSON for a caller without a login.

@@ -1,4 +1,4 @@
-//! The interface of the member for the HTTP endpoints, besides its gRPC services.
+//! What the HTTP endpoints need from the member, apart from its gRPC services.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +11,18 @@ use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_base::ids::MemberId;
 use tonic::Code;
+
+/// Why the member could not answer an HTTP request. The endpoints show the message to the client.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct MemberError(String);
+
+impl MemberError {
+    /// Creates an error with the message of `cause`.
+    pub fn new(cause: impl std::fmt::Display) -> MemberError {
+        MemberError(cause.to_string())
+    }
+}
 
 /// The versions that `/version` reports, each as `major.minor.patch`.
 #[derive(Clone, Debug, Default)]
@@ -117,10 +129,10 @@ pub trait Member: Send + Sync + 'static {
     fn is_learner(&self) -> bool;
 
     /// Reads one key as root, confirmed by a quorum. The probe prints the error.
-    fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn linearizable_read(&self) -> BoxFuture<'_, Result<(), MemberError>>;
 
     /// Reads one key of local state as root. The probe prints the error.
-    fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn serializable_read(&self) -> BoxFuture<'_, Result<(), MemberError>>;
 
     /// Every metric in Prometheus' text format.
     fn metrics_text(&self) -> String;
@@ -134,19 +146,18 @@ pub trait Member: Send + Sync + 'static {
     /// The members of the cluster, ordered by ID.
     fn members(&self) -> Vec<etcdserverpb::Member>;
 
-    /// Asks every member for its status. Returns the responses, ordered by ID. The error is a text
-    /// for the client.
-    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, String>>;
+    /// Asks every member for its status. Returns the responses, ordered by ID.
+    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, MemberError>>;
 
-    /// Returns the time since another member has last answered, or `None` if it has not since this one
-    /// started.
+    /// Returns the time since the member `id` last responded, or `None` if it has not responded since this
+    /// member started.
     fn silence(&self, id: MemberId) -> Option<Duration>;
 
     /// Returns this member's metrics of the last hour.
     fn history(&self) -> serde_json::Value;
 
-    /// Asks every member for its metrics of the last hour. The error is a text for the client.
-    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, String>>;
+    /// Asks every member for its metrics of the last hour.
+    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, MemberError>>;
 
     /// The cluster's ID.
     fn cluster_id(&self) -> u64;
@@ -159,11 +170,10 @@ pub trait Member: Send + Sync + 'static {
 
     /// Returns the hash of this member's own data at `revision`, or at the current revision if it
     /// is 0. The error has etcd's text.
-    fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>>;
+    fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, MemberError>>;
 
-    /// Returns true if a downgrade is in progress, confirmed by a quorum. The error is a text for
-    /// the client.
-    fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, String>>;
+    /// Returns true if a downgrade is in progress, confirmed by a quorum.
+    fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, MemberError>>;
 
     /// The operating system's figures for this process.
     fn process_stats(&self) -> ProcessStats;
@@ -178,7 +188,7 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if authentication is on.
     fn auth_enabled(&self) -> bool;
 
-    /// Returns true if auth is enabled, or may turn out to be.
+    /// Returns true if authentication is on, or this member cannot yet rule that out.
     fn requires_login(&self) -> bool;
 
     /// Returns true if the certificate of `peer` stands for a user.

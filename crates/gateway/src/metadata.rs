@@ -22,7 +22,7 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> HeaderMap {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
             continue;
         };
-        if is_reserved(&name) || !is_value(&name, value) {
+        if is_reserved(&name) || !is_valid_value(&name, value) {
             tracing::debug!(%name, "ignored an HTTP header that is not valid gRPC metadata");
             continue;
         }
@@ -46,7 +46,7 @@ fn is_reserved(name: &HeaderName) -> bool {
 }
 
 /// Returns true if gRPC allows this value for metadata with this name.
-fn is_value(name: &HeaderName, value: &HeaderValue) -> bool {
+fn is_valid_value(name: &HeaderName, value: &HeaderValue) -> bool {
     if name.as_str().ends_with("-bin") {
         let standard = base64::engine::general_purpose::STANDARD;
         let unpadded = base64::engine::general_purpose::STANDARD_NO_PAD;

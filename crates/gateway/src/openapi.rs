@@ -20,7 +20,7 @@ static DOCUMENT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document(
 pub(crate) async fn serve(method: Method) -> Response {
     match method {
         Method::GET => ([(header::CONTENT_TYPE, JSON)], DOCUMENT.as_str()).into_response(),
-        _ => error::only_get(),
+        _ => error::method_not_get(),
     }
 }
 

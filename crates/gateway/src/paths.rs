@@ -9,12 +9,11 @@ use crate::error;
 /// The path of the key-value API, without the slash and the key that follow it.
 pub(crate) const KV_PATH: &str = "/v1/kv";
 
-/// Answers all other paths: with a redirect if the path is not clean, otherwise with 404 and a line
-/// of text.
+/// Adds a fallback that redirects non-canonical paths such as `//health`, and answers all others with 404.
 pub(crate) fn with_not_found(router: Router) -> Router {
     router.fallback(|request: Request| async move {
-        match cleaned(request.uri()) {
-            Some(location) => error::elsewhere(location),
+        match canonical_location(request.uri()) {
+            Some(location) => error::temporary_redirect(location),
             None => error::page_not_found(),
         }
     })
@@ -25,11 +24,11 @@ pub(crate) fn with_not_found(router: Router) -> Router {
 ///
 /// A base URL that ends with a slash results in paths such as `//health`. Go's servers redirect
 /// them. Source: Go's `net/http`, `cleanPath`.
-pub(crate) fn cleaned(uri: &Uri) -> Option<HeaderValue> {
+pub(crate) fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
     let path = uri.path();
-    // For almost all paths this check is enough.
-    let is_odd = path.contains("//") || path.contains("/.");
-    if !is_odd || !path.starts_with('/') {
+    // Fast path: almost all paths are already canonical.
+    let may_need_cleaning = path.contains("//") || path.contains("/.");
+    if !may_need_cleaning || !path.starts_with('/') {
         return None;
     }
     let mut elements = Vec::new();
@@ -76,7 +75,7 @@ mod tests {
             ("/../..//evil.example/", Some("/evil.example/")),
         ] {
             let uri: Uri = path.parse().expect("a path");
-            let got = cleaned(&uri);
+            let got = canonical_location(&uri);
             assert_eq!(got.as_ref().map(HeaderValue::as_bytes), want.map(str::as_bytes), "{path}");
         }
     }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::error::{self, Error, JSON, ok};
 use crate::member::Member;
 
-/// Header with the cluster's ID. A joining member notices by it that it has asked the wrong
+/// The header with the cluster's ID, from which a joining member can tell that it has reached the wrong
 /// cluster.
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 
@@ -44,7 +44,7 @@ struct MemberInfo {
     client_urls: Vec<String>,
 }
 
-fn infos(members: Vec<etcdserverpb::Member>) -> Vec<MemberInfo> {
+fn to_member_infos(members: Vec<etcdserverpb::Member>) -> Vec<MemberInfo> {
     members
         .into_iter()
         .map(|member| MemberInfo {
@@ -64,19 +64,20 @@ pub(crate) async fn members(
     headers: HeaderMap,
 ) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
-    let is_own = id_in(&headers, &CLUSTER_ID).is_none_or(|id| id == member.cluster_id());
-    let mut response = match id_in(&headers, &FROM_MEMBER) {
-        Some(id) if is_own && member.is_removed(MemberId(id)) => error::removed(),
-        _ => match serde_json::to_string(&infos(member.members())) {
+    let is_same_cluster =
+        parse_id_header(&headers, &CLUSTER_ID).is_none_or(|id| id == member.cluster_id());
+    let mut response = match parse_id_header(&headers, &FROM_MEMBER) {
+        Some(id) if is_same_cluster && member.is_removed(MemberId(id)) => error::removed(),
+        _ => match serde_json::to_string(&to_member_infos(member.members())) {
             Ok(body) => ok(JSON, body + "\n"),
             Err(error) => return Error::BadReply(error.to_string()).into_response(),
         },
     };
     let headers = response.headers_mut();
     headers.insert(KVD_VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
-    name_cluster(&mut response, member.as_ref());
+    add_cluster_id_header(&mut response, member.as_ref());
     response
 }
 
@@ -89,18 +90,18 @@ pub(crate) async fn hash_kv(
     body: Bytes,
 ) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let cluster_id = headers.get(&CLUSTER_ID).filter(|id| !id.is_empty());
-    if cluster_id.is_some() && id_in(&headers, &CLUSTER_ID) != Some(member.cluster_id()) {
-        return error::other_cluster();
+    if cluster_id.is_some() && parse_id_header(&headers, &CLUSTER_ID) != Some(member.cluster_id()) {
+        return error::cluster_id_mismatch();
     }
-    let Some(revision) = revision(&body) else {
-        return error::refused("error unmarshalling request");
+    let Some(revision) = parse_revision(&body) else {
+        return error::bad_request("error unmarshalling request");
     };
     let hash = match timeout(member.request_timeout(), member.hash_kv(revision)).await {
         Ok(Ok(hash)) => hash,
-        Ok(Err(reason)) => return error::refused(&reason),
+        Ok(Err(reason)) => return error::bad_request(&reason.to_string()),
         Err(_) => return error::failed("timed out while computing the hash"),
     };
     let mut fields = json!({"header": {"revision": hash.header.unwrap_or_default().revision}});
@@ -115,7 +116,7 @@ pub(crate) async fn hash_kv(
         }
     }
     let mut response = ok(JSON, fields.to_string());
-    name_cluster(&mut response, member.as_ref());
+    add_cluster_id_header(&mut response, member.as_ref());
     response
 }
 
@@ -125,19 +126,19 @@ pub(crate) async fn downgrade_enabled(
     method: Method,
 ) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let mut response = match timeout(member.request_timeout(), member.downgrade_enabled()).await {
         Ok(Ok(enabled)) => ok(HeaderValue::from_static("text/plain"), enabled.to_string()),
         Ok(Err(reason)) => error::failed(&format!("failed linearized read: {reason}")),
         Err(_) => error::failed("failed linearized read: context deadline exceeded"),
     };
-    name_cluster(&mut response, member.as_ref());
+    add_cluster_id_header(&mut response, member.as_ref());
     response
 }
 
 /// Reads the revision from a request's body. Returns `None` if the body is invalid.
-fn revision(body: &[u8]) -> Option<i64> {
+fn parse_revision(body: &[u8]) -> Option<i64> {
     let request: Value = serde_json::from_slice(body).ok()?;
     match request.as_object()?.get("revision") {
         None | Some(Value::Null) => Some(0),
@@ -146,12 +147,12 @@ fn revision(body: &[u8]) -> Option<i64> {
 }
 
 /// Reads an ID from a header.
-fn id_in(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+fn parse_id_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let text = headers.get(name)?.to_str().ok()?;
     u64::from_str_radix(text, 16).ok()
 }
 
-fn name_cluster(response: &mut Response, member: &dyn Member) {
+fn add_cluster_id_header(response: &mut Response, member: &dyn Member) {
     let id = HeaderValue::from_str(&format!("{:x}", member.cluster_id()))
         .expect("hexadecimal digits are a header value");
     response.headers_mut().insert(CLUSTER_ID, id);

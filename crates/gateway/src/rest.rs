@@ -46,12 +46,12 @@ use crate::v3::Gateway;
 use crate::v3::stream::Requests;
 use crate::v3::transcoder::Transcoder;
 use problem::{Problem, Result};
-pub(crate) use query::waits;
+pub(crate) use query::may_wait;
 use query::{Operation, Query};
 use session::Session;
 use wait::Outcome;
 
-struct Rest {
+struct RestApi {
     gateway: Arc<Gateway>,
     member: Arc<dyn Member>,
     /// The value of `--cors`.
@@ -59,7 +59,7 @@ struct Rest {
     tokens: Arc<TokenCache>,
 }
 
-impl Rest {
+impl RestApi {
     async fn open_session(&self, head: Parts, transcoder: Transcoder) -> Result<Session> {
         // The RPCs would wait indefinitely for a new cluster to form, and HTTP clients send no deadline.
         timeout(self.member.request_timeout(), self.member.opened())
@@ -69,14 +69,15 @@ impl Rest {
     }
 }
 
-/// Adds the routes to `others`, and lets all under `/v1` take a password. The pages of `origins` may call.
+/// Adds the `/v1/kv` routes to `others`, and enables Basic authentication for everything under `/v1`.
+/// `origins` lists the allowed CORS origins.
 pub(crate) fn add_to(
     others: Router,
     gateway: Arc<Gateway>,
     member: Arc<dyn Member>,
     origins: BTreeSet<String>,
 ) -> Router {
-    let rest = Arc::new(Rest { gateway, member, origins, tokens: Arc::default() });
+    let rest = Arc::new(RestApi { gateway, member, origins, tokens: Arc::default() });
     let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
     Router::new()
         .route("/v1/kv", any(serve))
@@ -88,7 +89,7 @@ pub(crate) fn add_to(
 
 /// Replaces the password of a request under `/v1` with a token.
 async fn accept_password(
-    State(rest): State<Arc<Rest>>,
+    State(rest): State<Arc<RestApi>>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -102,28 +103,29 @@ async fn accept_password(
         let (mut head, body) = request.into_parts();
         match log_in(&rest, head.clone()).await {
             Ok(headers) => head.headers = headers,
-            // The route refuses the caller in its own format, or shows what is public.
+            // Continue without a login. The handler then rejects the caller in its own format, or shows only
+            // public data.
             Err(problem) if problem.status == StatusCode::UNAUTHORIZED => {}
             Err(problem) => return problem.into_response(),
         }
-        audit::note_login(&head.headers);
+        audit::record_login_token(&head.headers);
         request = Request::from_parts(head, body);
     }
     next.run(request).await
 }
 
 /// Returns the headers of a request with a token that the member has just accepted.
-async fn log_in(rest: &Rest, head: Parts) -> Result<HeaderMap> {
+async fn log_in(rest: &RestApi, head: Parts) -> Result<HeaderMap> {
     let (head, transcoder, _) = rest.gateway.open(Request::from_parts(head, Body::empty()));
     let mut session = rest.open_session(head, transcoder).await?;
     session.renew_token().await?;
     Ok(session.head.headers)
 }
 
-async fn serve(State(rest): State<Arc<Rest>>, request: Request) -> Response {
+async fn serve(State(rest): State<Arc<RestApi>>, request: Request) -> Response {
     match browser::admit(&request, &rest.origins) {
-        Ok(origin) => browser::protect(respond(&rest, request).await, origin),
-        Err(problem) => browser::protect(problem.into_response(), None),
+        Ok(origin) => browser::add_security_headers(respond(&rest, request).await, origin),
+        Err(problem) => browser::add_security_headers(problem.into_response(), None),
     }
 }
 
@@ -135,10 +137,10 @@ pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
         return None;
     }
     let response = watch::refuse_event_source(head, Problem::not_ready());
-    Some(browser::protect(response, Some(HeaderValue::from_static("*"))))
+    Some(browser::add_security_headers(response, Some(HeaderValue::from_static("*"))))
 }
 
-async fn respond(rest: &Rest, request: Request) -> Response {
+async fn respond(rest: &RestApi, request: Request) -> Response {
     if request.method() == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
@@ -151,13 +153,14 @@ async fn respond(rest: &Rest, request: Request) -> Response {
 }
 
 async fn execute(
-    rest: &Rest,
+    rest: &RestApi,
     head: Parts,
     transcoder: Transcoder,
     body: Requests,
 ) -> Result<Response> {
-    // First, because a client that is sending may miss an early response.
-    let value = body.whole_or_discarded().await?;
+    // Read the body before validating, because a client that is still sending may miss an early error
+    // response.
+    let value = body.read_all_or_discard().await?;
     let query = Query::read(&head)?;
     let mut session = rest.open_session(head, transcoder).await?;
     if let Some(wait) = query.wait

@@ -11,10 +11,10 @@ use http::{HeaderMap, HeaderValue, header};
 
 use crate::access::{self, Access};
 use crate::call::Rpcs;
-use crate::login::Logins;
+use crate::login::LoginChecker;
 use crate::member::Member;
 use crate::monitoring::{info, metrics, pprof, probes};
-use crate::paths::{cleaned, with_not_found};
+use crate::paths::{canonical_location, with_not_found};
 use crate::v2::{self, V2};
 use crate::v3::{self, Gateway};
 use crate::v3::{hangup, websocket};
@@ -65,25 +65,25 @@ pub fn client_router(
     v2: Option<Arc<dyn V2>>,
     options: Options,
 ) -> Router {
-    let logins = Logins { rpcs: rpcs.clone(), member: member.clone() };
+    let login_checker = LoginChecker { rpcs: rpcs.clone(), member: member.clone() };
     let mut router = Router::new()
         .route("/version", any(info::version))
-        .route("/debug/vars", any(info::vars).with_state(logins.clone()))
+        .route("/debug/vars", any(info::vars).with_state(login_checker.clone()))
         .with_state(member.clone())
-        .merge(monitoring(&logins));
+        .merge(monitoring(&login_checker));
     router = router.merge(v1::router(rpcs.clone(), member.clone(), options.gateway_enabled));
     if options.ui_enabled {
         router = router.merge(kvd_ui::router(&kvd_ui::Port {
             gateway: options.gateway_enabled,
             autopilot: true,
         }));
-        router = router.route("/", any(front_door));
+        router = router.route("/", any(redirect_to_ui));
     }
     if let Some(tree) = v2 {
         router = router.merge(v2::router(tree, member.clone(), rpcs.clone()));
     }
     if options.pprof {
-        router = router.merge(pprof::router(&logins));
+        router = router.merge(pprof::router(&login_checker));
     }
     if options.gateway_enabled {
         let gateway = Arc::new(Gateway::new(rpcs, options.max_request_bytes));
@@ -102,8 +102,8 @@ pub fn client_router(
         gateway_enabled: options.gateway_enabled,
     };
     let router = with_not_found(router)
-        .layer(axum::middleware::from_fn(hangup::control))
-        .layer(axum::middleware::from_fn_with_state(Arc::new(access), access::control))
+        .layer(axum::middleware::from_fn(hangup::middleware))
+        .layer(axum::middleware::from_fn_with_state(Arc::new(access), access::middleware))
         .layer(axum::middleware::from_fn(early_refusal::wait_for_body));
     if member.is_audited() {
         router.layer(axum::middleware::from_fn_with_state(member, audit::record))
@@ -112,11 +112,11 @@ pub fn client_router(
     }
 }
 
-/// Leads browsers to the page. Other clients find nothing at `/`, as in etcd.
-async fn front_door(headers: HeaderMap) -> Response {
+/// Redirects browsers from `/` to the web UI. Other clients get a 404, as in etcd.
+async fn redirect_to_ui(headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|accepted| accepted.contains("text/html")) {
-        error::elsewhere(HeaderValue::from_static("ui/"))
+        error::temporary_redirect(HeaderValue::from_static("ui/"))
     } else {
         error::page_not_found()
     }
@@ -124,10 +124,10 @@ async fn front_door(headers: HeaderMap) -> Response {
 
 /// Answers any request under `/v3/` and `/v3beta/`.
 async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
-    if let Some(location) = cleaned(request.uri()) {
-        return error::elsewhere(location);
+    if let Some(location) = canonical_location(request.uri()) {
+        return error::temporary_redirect(location);
     }
-    if websocket::is_wanted(&request) {
+    if websocket::is_upgrade_request(&request) {
         return websocket::serve(gateway, request).await;
     }
     v3::respond(gateway, request).await
@@ -139,13 +139,13 @@ async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Resp
 ///
 /// `rpcs` decide if a caller may see the state of the members.
 pub fn metrics_router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, ui_enabled: bool) -> Router {
-    let mut router = monitoring(&Logins { rpcs: rpcs.clone(), member: member.clone() });
+    let mut router = monitoring(&LoginChecker { rpcs: rpcs.clone(), member: member.clone() });
     if ui_enabled {
         let port = kvd_ui::Port { gateway: false, autopilot: true };
         router = router
             .merge(v1::router(rpcs, member, false))
             .merge(kvd_ui::router(&port))
-            .route("/", any(front_door));
+            .route("/", any(redirect_to_ui));
     }
     with_not_found(router)
 }
@@ -163,11 +163,11 @@ pub fn peer_router(member: Arc<dyn Member>) -> Router {
 }
 
 /// Metrics, the state of autopilot, and probes.
-fn monitoring(logins: &Logins) -> Router {
-    let member = &logins.member;
+fn monitoring(login_checker: &LoginChecker) -> Router {
+    let member = &login_checker.member;
     Router::new()
         .route("/metrics", any(metrics::metrics))
-        .route("/v1/autopilot", any(autopilot::status).with_state(logins.clone()))
+        .route("/v1/autopilot", any(autopilot::status).with_state(login_checker.clone()))
         .with_state(member.clone())
         .merge(probes::router(member))
 }

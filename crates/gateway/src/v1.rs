@@ -37,7 +37,8 @@ use self::context::V1;
 use crate::call::Rpcs;
 use crate::member::Member;
 
-/// Creates the routes under `/v1`. Without `with_keys` they tell nothing about keys.
+/// Creates the routes under `/v1`. Unless `with_keys` is set, routes that reveal keys or change the cluster
+/// are left out.
 pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bool) -> Router {
     let mut router = Router::new()
         .route("/v1/members", any(members::members))

@@ -41,7 +41,7 @@ pub(crate) struct Gateway {
     max_message_bytes: usize,
 }
 
-/// An RPC as its route needs it.
+/// What the gateway needs to know to call one RPC.
 pub(crate) struct Rpc {
     /// `/pkg.Service/Method`.
     path: String,
@@ -99,7 +99,7 @@ impl Gateway {
     }
 
     /// Returns the RPC for `path`.
-    fn at(&self, path: &str) -> Option<&Rpc> {
+    fn find_rpc(&self, path: &str) -> Option<&Rpc> {
         // The beta paths lead to the current ones, as in etcd.
         match path.strip_prefix("/v3beta/") {
             Some(rest) => self.routes.get(format!("/v3/{rest}").as_str()),
@@ -109,12 +109,12 @@ impl Gateway {
 
     /// Returns true if the RPC for `path` takes a stream of requests.
     pub(crate) fn takes_stream(&self, path: &str) -> bool {
-        self.at(path).is_some_and(|rpc| rpc.client_streams)
+        self.find_rpc(path).is_some_and(|rpc| rpc.client_streams)
     }
 
     /// Returns the RPC for a request, if the request uses POST.
     fn rpc(&self, request: &Request) -> Result<&Rpc> {
-        let rpc = self.at(request.uri().path()).ok_or(Error::NotFound)?;
+        let rpc = self.find_rpc(request.uri().path()).ok_or(Error::NotFound)?;
         if request.method() != Method::POST {
             return Err(Error::MethodNotAllowed);
         }
@@ -124,8 +124,8 @@ impl Gateway {
     /// Handles an RPC with one request and one reply.
     async fn unary(&self, rpc: &Rpc, request: Request) -> Result<Response> {
         let (parts, transcoder, body) = self.open(request);
-        let message = transcoder.decode(&rpc.input, body.whole().await?).await?;
-        let mut replies = self.call(rpc, &parts, call::one(message)).await?;
+        let message = transcoder.decode(&rpc.input, body.read_all().await?).await?;
+        let mut replies = self.call(rpc, &parts, call::single_message(message)).await?;
         let Some(message) = replies.next().await? else {
             return Err(Error::BadReply("the gRPC call ended without a reply".into()));
         };
@@ -138,8 +138,8 @@ impl Gateway {
     /// Handles an RPC with one request and a stream of replies.
     async fn server_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
         let (parts, transcoder, body) = self.open(request);
-        let message = transcoder.decode(&rpc.input, body.whole().await?).await?;
-        let replies = self.call(rpc, &parts, call::one(message)).await;
+        let message = transcoder.decode(&rpc.input, body.read_all().await?).await?;
+        let replies = self.call(rpc, &parts, call::single_message(message)).await;
         Ok(stream::respond(transcoder, rpc.output.clone(), replies).await)
     }
 
@@ -181,7 +181,8 @@ pub(crate) async fn respond(gateway: Arc<Gateway>, request: Request) -> Response
     })
 }
 
-/// Adds the way to log in if the member has taken a password for a token. Other errors keep etcd's text.
+/// Appends login instructions if the client sent a password where `/v3` expects a token. Other errors keep
+/// etcd's text.
 fn explain_password(mut error: Error, headers: &HeaderMap) -> Error {
     if let Error::Rpc { message, .. } = &mut error
         && message == WireError::InvalidAuthToken.message()
@@ -206,6 +207,6 @@ fn deadline(headers: &HeaderMap) -> Result<Option<Instant>> {
     let value = value.as_bytes();
     let timeout = parse_timeout(value)
         .ok_or_else(|| Error::BadTimeout(String::from_utf8_lossy(value).into_owned()))?;
-    // A time outside of the clock's range never comes.
+    // A timeout that overflows the clock means no deadline.
     Ok(Instant::now().checked_add(timeout))
 }

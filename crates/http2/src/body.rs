@@ -174,7 +174,7 @@ impl Inlet {
     }
 
     /// Returns true if a reader waits for data.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn has_waiting_reader(&self) -> bool {
         self.state.lock().reader.is_some()
     }
 

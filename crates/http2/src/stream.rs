@@ -169,7 +169,8 @@ impl<H: Handler> Stream<H> {
 
     /// Asks the client for the body if its reader waits for it.
     fn invite(&mut self, wire: &mut Wire) {
-        let is_read = matches!(&self.request, Request::Arriving(inlet) if inlet.is_awaited());
+        let is_read =
+            matches!(&self.request, Request::Arriving(inlet) if inlet.has_waiting_reader());
         if is_read && !matches!(self.reply, Reply::Sending(_)) {
             self.expects_continue = false;
             let none = HeaderMap::new();

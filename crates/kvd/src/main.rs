@@ -7,11 +7,11 @@ use kvd::logging;
 use kvd::run;
 use kvd::version;
 use kvd_setup::command::{Command, Failure, prepare};
+use kvd_setup::deferred_log::DeferredLog;
 use kvd_setup::error::{EXIT_FAILURE, EXIT_USAGE, Error};
 use kvd_setup::flags::env::Environment;
 use kvd_setup::flags::{help, secrets};
 use kvd_setup::memory;
-use kvd_setup::notes::Note;
 use kvd_setup::repair;
 use kvd_setup::settings::{LogLevel, LogSettings, Settings};
 use tracing::{error, info, warn};
@@ -39,8 +39,8 @@ fn main() -> ExitCode {
         Ok(Command::ShortHelp) => print(help::SHORT),
         Ok(Command::Help) => print(&help::help()),
         Ok(Command::Version) => print(&version::lines()),
-        Ok(Command::Run(settings, notes)) => start(&settings, &notes),
-        Ok(Command::Check(settings, notes)) => check(&settings, &notes),
+        Ok(Command::Run(settings, deferred_logs)) => start(&settings, &deferred_logs),
+        Ok(Command::Check(settings, deferred_logs)) => check(&settings, &deferred_logs),
         Err(failure) => fail(&failure),
     }
 }
@@ -57,7 +57,7 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
+fn start(settings: &Settings, deferred_logs: &[DeferredLog]) -> ExitCode {
     let guard = match logging::init(&settings.log) {
         Ok(guard) => guard,
         Err(error) => {
@@ -65,7 +65,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
             return EXIT_FAILURE.into();
         }
     };
-    log_notes(settings, notes);
+    emit_deferred_logs(settings, deferred_logs);
     info!(args = ?secrets::own_command_line(), "Running: ");
     match run::run(settings) {
         Ok(run::Exit::Stop) => ExitCode::SUCCESS,
@@ -87,7 +87,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
 }
 
 /// Runs `--check-config`. It logs to standard error, because the log files belong to the running member.
-fn check(settings: &Settings, notes: &[Note]) -> ExitCode {
+fn check(settings: &Settings, deferred_logs: &[DeferredLog]) -> ExitCode {
     let log = LogSettings {
         level: LogLevel::Warn,
         format: settings.log.format,
@@ -100,7 +100,7 @@ fn check(settings: &Settings, notes: &[Note]) -> ExitCode {
             return EXIT_FAILURE.into();
         }
     };
-    log_notes(settings, notes);
+    emit_deferred_logs(settings, deferred_logs);
     match kvd_setup::check::run(settings) {
         Ok(verdict) => {
             // The warnings come first.
@@ -114,8 +114,8 @@ fn check(settings: &Settings, notes: &[Note]) -> ExitCode {
     }
 }
 
-fn log_notes(settings: &Settings, notes: &[Note]) {
-    notes.iter().for_each(Note::emit);
+fn emit_deferred_logs(settings: &Settings, deferred_logs: &[DeferredLog]) {
+    deferred_logs.iter().for_each(DeferredLog::emit);
     if let Ok(quota @ 1..) = u64::try_from(settings.member.quota())
         && !settings.quota_is_auto
     {
@@ -166,7 +166,7 @@ fn fail(failure: &Failure) -> ExitCode {
             return code.into();
         }
     };
-    failure.notes.iter().for_each(Note::emit);
+    failure.deferred_logs.iter().for_each(DeferredLog::emit);
     info!(args = ?secrets::own_command_line(), "Running: ");
     let error = failure.error.to_string();
     if let Error::Shadowed { variable } = &failure.error {

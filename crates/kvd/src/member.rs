@@ -13,7 +13,9 @@ use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_base::ids::{LogIndex, MemberId, Term};
-use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
+use kvd_gateway::{
+    Check, HttpCall, Member, MemberError, Probe, ProcessStats, V2, V2Watching, Versions,
+};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::passwords::PasswordCheck;
 use kvd_member::cluster::members;
@@ -55,16 +57,16 @@ impl ServedMember {
     }
 
     /// Comes before each request for keys of API version 2.
-    async fn admit_v2(&self) -> Result<(), String> {
+    async fn admit_v2(&self) -> Result<(), MemberError> {
         self.opening.opened().await;
-        self.v2.admit().map_err(text)
+        self.v2.admit().map_err(client_error)
     }
 
-    fn read(&self) -> Result<(), String> {
+    fn read(&self) -> Result<(), MemberError> {
         let options = RangeOptions { limit: 1, keys_only: true, ..RangeOptions::default() };
         match self.member.store.range(PROBED_KEY, &[], &options) {
             Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(MemberError::new(error)),
         }
     }
 }
@@ -95,19 +97,19 @@ impl Member for ServedMember {
         self.member.raft.is_learner()
     }
 
-    fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn linearizable_read(&self) -> BoxFuture<'_, Result<(), MemberError>> {
         Box::pin(async {
             if let Some(reason) = self.member.unready_reason() {
-                return Err(reason);
+                return Err(MemberError::new(reason));
             }
-            self.member.check_serves().await.map_err(|error| error.to_string())?;
+            self.member.check_serves().await.map_err(MemberError::new)?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
             self.opening.ready().await;
             self.read()
         })
     }
 
-    fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn serializable_read(&self) -> BoxFuture<'_, Result<(), MemberError>> {
         Box::pin(async { self.read() })
     }
 
@@ -133,8 +135,8 @@ impl Member for ServedMember {
         })
     }
 
-    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, String>> {
-        Box::pin(async { members::statuses(&self.member).await.map_err(text) })
+    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, MemberError>> {
+        Box::pin(async { members::statuses(&self.member).await.map_err(client_error) })
     }
 
     fn silence(&self, id: MemberId) -> Option<Duration> {
@@ -145,8 +147,8 @@ impl Member for ServedMember {
         self.member.metrics_history()
     }
 
-    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, String>> {
-        Box::pin(async { members::histories(&self.member).await.map_err(text) })
+    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, MemberError>> {
+        Box::pin(async { members::histories(&self.member).await.map_err(client_error) })
     }
 
     fn cluster_id(&self) -> u64 {
@@ -161,14 +163,16 @@ impl Member for ServedMember {
         Box::pin(async move { Ok(self.member.lease_at(key, revision).await?) })
     }
 
-    fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
+    fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, MemberError>> {
         Box::pin(async move {
             let hashed = self.member.scan(move |store| Ok(store.hash_kv(revision))).await;
-            let hash = match hashed.map_err(text)? {
+            let hash = match hashed.map_err(client_error)? {
                 Ok(hash) => hash,
-                Err(kvd_mvcc::Error::Compacted { .. }) => return Err(COMPACTED.to_owned()),
-                Err(kvd_mvcc::Error::FutureRevision { .. }) => return Err(FUTURE.to_owned()),
-                Err(error) => return Err(error.to_string()),
+                Err(kvd_mvcc::Error::Compacted { .. }) => return Err(MemberError::new(COMPACTED)),
+                Err(kvd_mvcc::Error::FutureRevision { .. }) => {
+                    return Err(MemberError::new(FUTURE));
+                }
+                Err(error) => return Err(MemberError::new(error)),
             };
             Ok(HashKvResponse {
                 header: Some(self.member.header(hash.current_revision)),
@@ -190,10 +194,10 @@ impl Member for ServedMember {
         })
     }
 
-    fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, String>> {
+    fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, MemberError>> {
         Box::pin(async {
-            self.member.read_barrier().await.map_err(text)?;
-            let downgrade = apply::downgrade(&self.member.store).map_err(text)?;
+            self.member.read_barrier().await.map_err(client_error)?;
+            let downgrade = apply::downgrade(&self.member.store).map_err(client_error)?;
             Ok(downgrade.enabled)
         })
     }
@@ -297,11 +301,11 @@ impl V2 for ServedMember {
         peer: &PeerInfo,
         request: V2Request,
         as_root: bool,
-    ) -> BoxFuture<'_, Result<V2Reply, String>> {
+    ) -> BoxFuture<'_, Result<V2Reply, MemberError>> {
         let client = ClientId::new(None, peer);
         Box::pin(async move {
             self.admit_v2().await?;
-            self.v2.write(client, request, as_root).await.map_err(text)
+            self.v2.write(client, request, as_root).await.map_err(client_error)
         })
     }
 
@@ -311,11 +315,11 @@ impl V2 for ServedMember {
         path: Bytes,
         recursive: bool,
         quorum: bool,
-    ) -> BoxFuture<'_, Result<V2Reply, String>> {
+    ) -> BoxFuture<'_, Result<V2Reply, MemberError>> {
         let client = ClientId::new(None, peer);
         Box::pin(async move {
             self.admit_v2().await?;
-            self.v2.get(client, &path, recursive, quorum).await.map_err(text)
+            self.v2.get(client, &path, recursive, quorum).await.map_err(client_error)
         })
     }
 
@@ -325,11 +329,11 @@ impl V2 for ServedMember {
         recursive: bool,
         since: u64,
         as_root: bool,
-    ) -> BoxFuture<'_, Result<V2Watching, String>> {
+    ) -> BoxFuture<'_, Result<V2Watching, MemberError>> {
         let wish = WatchParams { path, recursive, since, as_root };
         Box::pin(async move {
             self.admit_v2().await?;
-            let (started, index) = self.v2.watch(wish).await.map_err(text)?;
+            let (started, index) = self.v2.watch(wish).await.map_err(client_error)?;
             let events = started.map(|watch| events(watch).boxed());
             Ok(V2Watching { index, events })
         })
@@ -340,14 +344,14 @@ impl V2 for ServedMember {
         peer: &PeerInfo,
         as_root: bool,
         bytes: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
+    ) -> BoxFuture<'_, Result<(), MemberError>> {
         let sender = v2_sender(peer, as_root);
         Box::pin(async move {
             self.member
                 .rate_limiter
                 .throttle(&sender, Cost::Request(bytes), None)
                 .await
-                .map_err(text)
+                .map_err(client_error)
         })
     }
 
@@ -356,14 +360,14 @@ impl V2 for ServedMember {
         peer: &PeerInfo,
         as_root: bool,
         bytes: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
+    ) -> BoxFuture<'_, Result<(), MemberError>> {
         let receiver = v2_sender(peer, as_root);
         Box::pin(async move {
             self.member
                 .rate_limiter
                 .throttle(&receiver, Cost::Response(bytes), None)
                 .await
-                .map_err(text)
+                .map_err(client_error)
         })
     }
 
@@ -405,9 +409,9 @@ fn events(watch: Watch) -> impl Stream<Item = V2Event> {
     })
 }
 
-/// Returns the error's text for clients of API version 3.
-fn text(error: kvd_server::Error) -> String {
-    tonic::Status::from(error).message().to_owned()
+/// Converts an error to the message that a gRPC client would get.
+fn client_error(error: kvd_server::Error) -> MemberError {
+    MemberError::new(tonic::Status::from(error).message())
 }
 
 /// Returns the names under which a client of the v2 API may have rate limits.

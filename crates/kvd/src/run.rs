@@ -170,7 +170,7 @@ impl Run<'_> {
         let early = tokio::select! {
             () = self.opening.prepare(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),
-            ending = start::excluded_early(&server, &self.security) => Some(ending),
+            ending = start::wait_for_early_exclusion(&server, &self.security) => Some(ending),
             never = self.opening.open_without_leader(server.member()) => match never {},
             never = self.notifier.track(server.member(), &self.opening) => match never {},
             signal = signals.next() => {
@@ -269,7 +269,7 @@ impl Run<'_> {
             // A peer that vanished during a snapshot must free its resources soon.
             keepalive_interval: Some(PEER_KEEPALIVE.0),
             keepalive_timeout: PEER_KEEPALIVE.1,
-            ..self.options(server, Protocols::Both, self.security.of_peers())
+            ..self.options(server, Protocols::Both, self.security.for_peers())
         };
         serve::start_routers(
             listeners,
@@ -314,7 +314,7 @@ impl Run<'_> {
                 server.member().config.memory_limit,
             ),
             opening: takes_grpc.then(|| Arc::clone(&self.opening)),
-            ..self.options(server, protocols, self.security.of_clients())
+            ..self.options(server, protocols, self.security.for_clients())
         };
         serve::start_clients(listeners, &services, options, &self.workers, &self.connections)
             .context("serving clients")
@@ -356,7 +356,7 @@ impl Run<'_> {
         let rpcs = self.through_gateway(&grpc);
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::alike(http);
-        let options = self.options(server, Protocols::HttpOnly, self.security.of_metrics());
+        let options = self.options(server, Protocols::HttpOnly, self.security.for_metrics());
         serve::start_routers(
             listeners,
             &services,

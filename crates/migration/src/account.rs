@@ -1,8 +1,8 @@
-//! This cluster's account at the source cluster, and changes of its password.
+//! The account with which this cluster logs in to the source cluster, and the rotation of its password.
 //!
-//! A cluster whose account is refused cannot learn about users, and refuses all clients. So the file may have
-//! the next password before the source cluster does, and a change through this cluster must not break the
-//! account.
+//! If the source rejects the account, this cluster cannot copy the users and must refuse all clients. So the
+//! password file may contain the new password before the source accepts it, and a user change that is
+//! forwarded through this cluster must not lock the account out.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,14 +21,14 @@ use crate::steps::failed;
 
 /// Pause before a client retries a refused password, because each attempt costs the source a password hash.
 /// A new password in the file is tried immediately.
-const REFUSED_PAUSE: Duration = Duration::from_secs(15);
+const LOGIN_RETRY_PAUSE: Duration = Duration::from_secs(15);
 
 /// A user of the source cluster, whose password is in a file.
 #[derive(Debug)]
 pub struct Account {
     user: Secret,
     password_file: PathBuf,
-    /// The password that the clients have.
+    /// The password that the connections to the source currently use.
     password: Mutex<Secret>,
 }
 
@@ -37,36 +37,36 @@ impl Account {
     ///
     /// Fails if the file cannot be read.
     pub fn read(user: Secret, password_file: PathBuf) -> io::Result<Account> {
-        let password = Mutex::new(password_in(&text_file::load(&password_file)?));
+        let password = Mutex::new(parse_password(&text_file::load(&password_file)?));
         Ok(Account { user, password_file, password })
     }
 
-    /// Makes the clients of `builder` log in.
+    /// Configures `builder` to log in with this account.
     pub(crate) fn log_in(&self, builder: Builder) -> Builder {
         builder
             .user(self.user.expose(), self.password.lock().expose())
-            .refused_login_pause(REFUSED_PAUSE)
+            .refused_login_pause(LOGIN_RETRY_PAUSE)
     }
 
     /// Returns the password in the file, or `None` if that cannot be read.
     fn stored_password(&self) -> Option<Secret> {
         kvd_raft::let_others_run(|| text_file::read(&self.password_file))
-            .map(|text| password_in(&text))
+            .map(|text| parse_password(&text))
             .inspect_err(|error| tracing::debug!(%error, "cannot read --follow-password-file"))
             .ok()
     }
 }
 
-fn password_in(text: &str) -> Secret {
+fn parse_password(text: &str) -> Secret {
     Secret::new(text.trim_end_matches(['\r', '\n']))
 }
 
-/// Gives the clients the password in the file, if it is another one and the source cluster refuses theirs.
+/// Switches to the password in the file, if it has changed and the source cluster rejects the current one.
 pub(crate) async fn reload_password(source: &SourceCluster, client: &Client) {
     let Some(account) = &source.account else {
         return;
     };
-    let Some(next) =
+    let Some(new_password) =
         account.stored_password().filter(|it| it.expose() != account.password.lock().expose())
     else {
         return;
@@ -74,15 +74,15 @@ pub(crate) async fn reload_password(source: &SourceCluster, client: &Client) {
     if is_refused(client).await {
         tracing::info!("--follow-password-file has changed: using the new password");
         for client in source.clients() {
-            client.set_user(account.user.expose(), next.expose());
+            client.set_user(account.user.expose(), new_password.expose());
         }
-        settings_file::adopt(&account.password_file, next.expose().as_bytes());
-        *account.password.lock() = next;
+        settings_file::adopt(&account.password_file, new_password.expose().as_bytes());
+        *account.password.lock() = new_password;
     }
 }
 
-/// Returns true if the source cluster says that this cluster is not root there, also with the password in
-/// the file.
+/// Returns true if the source cluster denies this cluster root access, even after reloading the password
+/// file.
 pub(crate) async fn is_locked_out(source: &SourceCluster) -> bool {
     is_refused(&source.client).await && {
         reload_password(source, &source.client).await;
@@ -92,7 +92,8 @@ pub(crate) async fn is_locked_out(source: &SourceCluster) -> bool {
 
 async fn is_refused(client: &Client) -> bool {
     let refusal = match client.user_list().await {
-        // etcd lists users for a JSON web token from before a password change, but lets it read no keys.
+        // With a JWT from before a password change, etcd allows listing users but not reading keys, so try
+        // both.
         Ok(_) => header_of(client).await.err(),
         Err(error) => Some(error),
     };
@@ -102,7 +103,7 @@ async fn is_refused(client: &Client) -> bool {
     )
 }
 
-/// Refuses a change of users after which the source cluster would refuse the account.
+/// Rejects a user change that would lock this cluster out of the source cluster.
 ///
 /// Fails with [`kvd_state::error::Error::Refused`], which contains the remedy.
 pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<()> {

@@ -1,4 +1,5 @@
-//! The preconditions of a cutover. `take-over` ends at the first that fails; `follow check` lists all.
+//! The preconditions of a cutover. `take-over` stops at the first failure, whereas `follow check` lists them
+//! all.
 //!
 //! | Name | Holds if | With `--force` |
 //! |---|---|---|
@@ -6,7 +7,7 @@
 //! | `room` | this cluster has no alarm, and is below its quota | checked |
 //! | `old_cluster` | the source cluster answers, and no divergence is known | checked |
 //! | `old_alarms` | it has no alarm, and is below its quota | checked |
-//! | `lag` | the copy is close | |
+//! | `lag` | the copy lags only slightly behind the source | |
 //! | `history` | both histories are equal | |
 //! | `direct_writes` | no client has written there directly for a while | |
 //! | `direct_leases` | no client has renewed a lease there directly for a while | |
@@ -29,20 +30,21 @@ use kvd_state::error::{Error, Result};
 use tokio::time::sleep;
 
 use crate::compare::compare;
-use crate::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster, refuses_account, revision_of};
 use crate::status::reaches_soon;
-use crate::steps::{failed, last_copied, source_error};
+use crate::steps::{failed, last_copied_revision, source_error};
 use crate::{Migration, direct_leases, direct_writes, divergence, fence};
 
-/// Part of a quota that may be used, in percent. An alarm for a full store would lift the fence in some
-/// releases of etcd.
-const QUOTA_PERCENT: i64 = 95;
-const MOVE_CLIENTS: &str = "first point the remaining clients at this cluster";
-/// The remedy of an endpoint that is skipped.
-pub(crate) const CORRECT_FOLLOW: &str = "list only members of the source cluster in --follow";
+/// Both clusters must stay below this share of their quota. In some etcd releases, a NOSPACE alarm would lift
+/// the fence.
+const QUOTA_USAGE_PERCENT_MAX: i64 = 95;
+const MOVE_CLIENTS_REMEDY: &str = "first point the remaining clients at this cluster";
+/// The advice for an endpoint of `--follow` that does not lead to the source cluster.
+pub(crate) const CORRECT_FOLLOW_REMEDY: &str =
+    "list only members of the source cluster in --follow";
 
-/// Takes the result of each check. Its error ends the checks.
-type Sink<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
+/// Receives the result of each check. Returning an error skips the remaining checks.
+type ResultHandler<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
 
 /// Returns the result of every check.
 ///
@@ -60,8 +62,9 @@ pub fn check(
                 Ok(())
             };
             let source = migration.source()?;
-            if let Some(first) = run_essential(migration, source, &mut collect).await? {
-                run_others(migration, source, first, quiet_for_ms, &mut collect).await?;
+            if let Some(start_revision) = run_essential(migration, source, &mut collect).await? {
+                run_skippable(migration, source, start_revision, quiet_for_ms, &mut collect)
+                    .await?;
             }
         }
         Ok(conditions)
@@ -77,29 +80,29 @@ pub(crate) async fn require(
     force: bool,
     quiet_for_ms: Option<u64>,
 ) -> Result<i64> {
-    let first = run_essential(migration, source, &mut refuse)
+    let start_revision = run_essential(migration, source, &mut require_good)
         .await?
         .ok_or_else(|| failed("the source cluster does not answer"))?;
     if !force {
-        run_others(migration, source, first, quiet_for_ms, &mut refuse).await?;
+        run_skippable(migration, source, start_revision, quiet_for_ms, &mut require_good).await?;
     }
-    Ok(first)
+    Ok(start_revision)
 }
 
-/// Repeats the checks that may have turned since the revision `first`.
+/// Repeats the checks whose result may have changed since `start_revision`.
 ///
 /// Fails like [`require`].
 pub(crate) async fn require_again(
     migration: &Migration,
     source: &SourceCluster,
-    first: i64,
+    start_revision: i64,
 ) -> Result<()> {
-    refuse(lag(migration, &source.client).await)?;
-    refuse(writers(migration, source, first, Duration::ZERO).await)
+    require_good(check_lag(migration, &source.client).await)?;
+    require_good(check_direct_writes(migration, source, start_revision, Duration::ZERO).await)
 }
 
 /// Returns an error unless a check has passed.
-fn refuse(condition: Condition) -> Result<()> {
+fn require_good(condition: Condition) -> Result<()> {
     match condition.state() {
         State::Good => Ok(()),
         State::Bad => Err(failed(format!("{}: {}", condition.cause, condition.remedy))),
@@ -107,84 +110,84 @@ fn refuse(condition: Condition) -> Result<()> {
     }
 }
 
-/// Runs the checks that `--force` keeps. Returns the source cluster's revision, or `None` if the others
-/// cannot run.
+/// Runs the checks that `--force` cannot skip. Returns the source cluster's revision, or `None` if the source
+/// is unusable.
 async fn run_essential(
     migration: &Migration,
     source: &SourceCluster,
-    sink: Sink<'_>,
+    on_result: ResultHandler<'_>,
 ) -> Result<Option<i64>> {
-    sink(room(migration))?;
+    on_result(check_capacity(migration))?;
     let mut is_refused = false;
-    let asking = async {
+    let probe = async {
         divergence::check(migration)?;
-        let floor = divergence::floor(migration);
-        let answer = source.nearest_member().await;
+        let revision_floor = divergence::revision_floor(migration);
+        let answer = source.first_responding_member().await;
         is_refused = answer.as_ref().is_err_and(refuses_account);
         let (client, header) = answer.map_err(source_error)?;
-        divergence::check_answer(migration, &header, floor).await?;
+        divergence::check_response_header(migration, &header, revision_floor).await?;
         Ok::<_, Error>((client, header.revision))
     };
-    let answer = asking.await;
+    let answer = probe.await;
     match answer {
         Ok((client, revision)) => {
-            sink(Condition::good("old_cluster"))?;
-            sink(old_alarms(migration, source, client).await)?;
+            on_result(Condition::good("old_cluster"))?;
+            on_result(check_source_alarms(migration, source, client).await)?;
             Ok(Some(revision))
         }
         Err(error) => {
             let remedy = if source.check_endpoints().is_err() {
-                CORRECT_FOLLOW
+                CORRECT_FOLLOW_REMEDY
             } else if is_refused {
                 "correct the credentials that this cluster uses for the source cluster"
             } else {
                 "make it reachable from this cluster, or use --old-cluster-lost if it is gone for good"
             };
             let causes = [vec![error.to_string()], source.identity.skipped_endpoints()].concat();
-            let condition = diverged(migration, "old_cluster")
+            let condition = divergence_condition(migration, "old_cluster")
                 .unwrap_or_else(|| Condition::bad("old_cluster", causes.join("; "), remedy));
-            sink(condition).map(|()| None)
+            on_result(condition).map(|()| None)
         }
     }
 }
 
-async fn run_others(
+async fn run_skippable(
     migration: &Migration,
     source: &SourceCluster,
-    first: i64,
+    start_revision: i64,
     quiet_for_ms: Option<u64>,
-    sink: Sink<'_>,
+    on_result: ResultHandler<'_>,
 ) -> Result<()> {
     let quiet_for = quiet_for_ms.map_or(QUIET_FOR, Duration::from_millis);
-    sink(lag(migration, &source.client).await)?;
+    on_result(check_lag(migration, &source.client).await)?;
     let writes = async {
-        sleep(direct_writes::OBSERVE_MIN).await;
-        writers(migration, source, first, quiet_for).await
+        sleep(direct_writes::OBSERVATION_TIME_MIN).await;
+        check_direct_writes(migration, source, start_revision, quiet_for).await
     };
-    let leases = direct_leases::wait_quiet(migration, &source.client, quiet_for)
-        .map(|cause| judge("direct_leases", cause, MOVE_CLIENTS));
-    let slow = [history(migration, source).boxed(), writes.boxed(), leases.boxed()];
-    let mut slow = FuturesUnordered::from_iter(slow);
-    while let Some(condition) = slow.next().await {
-        sink(condition)?;
+    let leases = direct_leases::wait_until_quiet(migration, &source.client, quiet_for)
+        .map(|cause| to_condition("direct_leases", cause, MOVE_CLIENTS_REMEDY));
+    let slow_checks = [check_history(migration, source).boxed(), writes.boxed(), leases.boxed()];
+    let mut slow_checks = FuturesUnordered::from_iter(slow_checks);
+    while let Some(condition) = slow_checks.next().await {
+        on_result(condition)?;
     }
     let skipped = source.identity.skipped_endpoints();
     let cause = (!skipped.is_empty()).then(|| skipped.join("; "));
-    sink(Condition::checked("endpoints", cause, CORRECT_FOLLOW))?;
-    // After the comparison, which reads all records.
-    sink(request_size(migration).await)
+    on_result(Condition::checked("endpoints", cause, CORRECT_FOLLOW_REMEDY))?;
+    // This must follow the history check, which finds the largest write while it reads all records.
+    on_result(check_request_size(migration).await)
 }
 
-/// Makes the result of a check that has found a `cause`, has found none, or could not run.
-fn judge(name: &str, cause: Result<Option<String>>, remedy: &str) -> Condition {
+/// Converts a check's result: `Ok(Some(cause))` is bad, `Ok(None)` is good, and an error is unknown.
+fn to_condition(name: &str, cause: Result<Option<String>>, remedy: &str) -> Condition {
     match cause {
         Ok(cause) => Condition::checked(name, cause, remedy),
         Err(error) => Condition::unknown(name, error.to_string()),
     }
 }
 
-fn diverged(migration: &Migration, name: &str) -> Option<Condition> {
-    let divergence = divergence::known(migration)?;
+fn divergence_condition(migration: &Migration, name: &str) -> Option<Condition> {
+    let divergence = divergence::detected(migration)?;
     let evidence = divergence.trim_end_matches(divergence::REMEDY).trim_end_matches("; ");
     Some(Condition::bad(name, evidence, divergence::REMEDY))
 }
@@ -204,7 +207,10 @@ pub(crate) fn phase(migration: &Migration) -> Condition {
             ("another cutover is under way".to_owned(), "wait for that cutover to finish")
         }
         Phase::Open => (
-            format!("this cluster has already taken over, at revision {}", last_copied(&state)),
+            format!(
+                "this cluster has already taken over, at revision {}",
+                last_copied_revision(&state)
+            ),
             if state.is_finished {
                 "the migration is finished, so --follow can be removed"
             } else {
@@ -215,8 +221,8 @@ pub(crate) fn phase(migration: &Migration) -> Condition {
     Condition::bad("phase", cause, remedy)
 }
 
-/// Fails if this cluster would take no writes afterwards.
-fn room(migration: &Migration) -> Condition {
+/// Checks that no alarm or quota would stop this cluster from accepting writes after the cutover.
+fn check_capacity(migration: &Migration) -> Condition {
     let member = &migration.member;
     if let Some(alarm) = member.alarms.active().first() {
         let cause = format!("this cluster has the alarm {}", alarm.alarm().as_str_name());
@@ -225,7 +231,7 @@ fn room(migration: &Migration) -> Condition {
     let size = member.store.size();
     let cause = u64::try_from(member.config.quota())
         .ok()
-        .filter(|quota| size / QUOTA_PERCENT.unsigned_abs() >= quota / 100)
+        .filter(|quota| size / QUOTA_USAGE_PERCENT_MAX.unsigned_abs() >= quota / 100)
         .map(|quota| {
             format!(
                 "the copied data takes {size} bytes, too close to this cluster's quota of {quota}"
@@ -234,12 +240,16 @@ fn room(migration: &Migration) -> Condition {
     Condition::checked("room", cause, "raise --quota-backend-bytes")
 }
 
-/// Fails if the source cluster could lose its fence.
-async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Client) -> Condition {
+/// Checks that the source cluster has no alarm and is not about to raise one, which could lift its fence.
+async fn check_source_alarms(
+    migration: &Migration,
+    source: &SourceCluster,
+    client: &Client,
+) -> Condition {
     const NAME: &str = "old_alarms";
     let alarms = match client.alarm_list().await {
         Ok(answer) => answer.alarms,
-        Err(error) => return judge(NAME, Err(source_error(error)), ""),
+        Err(error) => return to_condition(NAME, Err(source_error(error)), ""),
     };
     if let Some(alarm) = alarms.iter().find(|alarm| !fence::is_own(migration, alarm)) {
         let cause = format!("the source cluster has the alarm {}", alarm.alarm().as_str_name());
@@ -247,45 +257,46 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
             otherwise remove the cause and disarm the alarm";
         return Condition::bad(NAME, cause, remedy);
     }
-    let questions = source.members.iter().map(|member| async move {
-        let status = member.with_timeout(ANSWER_WAIT).any_status().await.ok()?;
+    let requests = source.members.iter().map(|member| async move {
+        let status = member.with_timeout(RESPONSE_TIMEOUT).any_status().await.ok()?;
         let quota = status.db_size_quota;
-        let is_full = quota > 0 && status.db_size / QUOTA_PERCENT > quota / 100;
+        let is_full = quota > 0 && status.db_size / QUOTA_USAGE_PERCENT_MAX > quota / 100;
         if is_full { member.endpoints().next() } else { None }
     });
-    let full = tasks::join_all(questions).await.into_iter().flatten().next();
-    let cause =
-        full.map(|endpoint| format!("the store of {endpoint} has nearly reached its quota"));
+    let full_endpoint = tasks::join_all(requests).await.into_iter().flatten().next();
+    let cause = full_endpoint
+        .map(|endpoint| format!("the store of {endpoint} has nearly reached its quota"));
     Condition::checked(NAME, cause, "compact and defragment the source cluster first")
 }
 
-/// Fails if the cutover would take long.
-async fn lag(migration: &Migration, client: &Client) -> Condition {
-    let measuring = async {
+/// Checks that the copy can catch up quickly, because writes pause until it has.
+async fn check_lag(migration: &Migration, client: &Client) -> Condition {
+    let measurement = async {
         let revision = revision_of(client).await.map_err(source_error)?;
         let is_close = reaches_soon(migration, revision).await;
         let behind = revision - migration.member.store.current_revision();
         Ok((!is_close).then(|| format!("the copy is {behind} revisions behind the source cluster")))
     };
-    judge("lag", measuring.await, "try again later")
+    to_condition("lag", measurement.await, "try again later")
 }
 
-async fn history(migration: &Migration, source: &SourceCluster) -> Condition {
+async fn check_history(migration: &Migration, source: &SourceCluster) -> Condition {
     let result = compare(migration, source).await.map(|()| None);
-    diverged(migration, "history").unwrap_or_else(|| judge("history", result, ""))
+    divergence_condition(migration, "history")
+        .unwrap_or_else(|| to_condition("history", result, ""))
 }
 
-async fn writers(
+async fn check_direct_writes(
     migration: &Migration,
     source: &SourceCluster,
-    first: i64,
+    start_revision: i64,
     quiet_for: Duration,
 ) -> Condition {
-    let cause = direct_writes::wait_quiet(migration, source, first, quiet_for).await;
-    judge("direct_writes", cause, MOVE_CLIENTS)
+    let cause = direct_writes::wait_until_quiet(migration, source, start_revision, quiet_for).await;
+    to_condition("direct_writes", cause, MOVE_CLIENTS_REMEDY)
 }
 
-async fn request_size(migration: &Migration) -> Condition {
+async fn check_request_size(migration: &Migration) -> Condition {
     let statuses = members::ask_all(&migration.member, StandingRequest::default()).await;
     let cause = statuses.map(|statuses| {
         statuses
@@ -296,5 +307,5 @@ async fn request_size(migration: &Migration) -> Condition {
             .cloned()
     });
     let remedy = "give all members the --max-request-bytes and --max-txn-ops of the source cluster";
-    judge("request_size", cause, remedy)
+    to_condition("request_size", cause, remedy)
 }

@@ -1,7 +1,7 @@
 //! Compares the copy with a snapshot of the source cluster, record by record.
 //!
-//! `HashKV` would need no download. But a member of etcd applies no write while it hashes, which takes
-//! seconds for a million keys, so requests would fail. A snapshot holds up nothing.
+//! `HashKV` would avoid the download, but an etcd member applies no writes while it hashes. That takes
+//! seconds for a million keys, so requests would fail. A snapshot blocks nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,22 +20,22 @@ use tokio::time::sleep;
 use crate::Migration;
 use crate::copy::{download, snapshot};
 use crate::divergence;
-use crate::forwarding::notes::Notes;
+use crate::forwarding::local_state::LocalState;
 use crate::histories::{self, History, HistoryMatch};
 use crate::source::{SourceCluster, header_of, revision_of};
 use crate::steps::{failed, source_error};
 
-/// Most tries, if a compaction comes in between.
-const TRIES: usize = 3;
-/// Time until the first comparison, and the shortest time between two.
-const FIRST: Duration = Duration::from_secs(60);
+/// A comparison is attempted this many times if compactions interfere with it.
+const ATTEMPTS_MAX: usize = 3;
+/// The delay before the first comparison.
+const INITIAL_DELAY: Duration = Duration::from_secs(60);
 const INTERVAL_MIN: Duration = Duration::from_secs(600);
-/// Bytes a second that comparisons download on average. The source cluster may be in another region.
-const RATE: u64 = 100_000;
+/// Comparisons are spaced to average this download rate, because the source cluster may be in another region.
+const DOWNLOAD_BYTES_PER_SECOND: u64 = 100_000;
 
-/// Compares again and again while this cluster follows. Never returns.
+/// Compares periodically while this cluster follows the source. Never returns.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
-    let mut pause = FIRST;
+    let mut pause = INITIAL_DELAY;
     loop {
         sleep(pause).await;
         if migration.following.state().phase() != Phase::Following {
@@ -48,22 +48,29 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
             }
             Ok(()) => tracing::info!("the copy matches the source cluster"),
         }
-        pause = INTERVAL_MIN.max(Duration::from_secs(migration.member.store.size() / RATE));
+        pause = INTERVAL_MIN
+            .max(Duration::from_secs(migration.member.store.size() / DOWNLOAD_BYTES_PER_SECOND));
     }
 }
 
-/// Compares the whole history with that of the source cluster. A difference stays.
+/// Compares the whole history with the source cluster's. A difference is recorded permanently as a
+/// divergence.
 ///
 /// Fails with the revisions that differ, or the reason why nothing can be compared.
 pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
-    let client = follower(source).await?;
-    // A snapshot of another cluster would differ, but prove nothing.
-    divergence::check_answer(migration, &header_of(client).await.map_err(source_error)?, 0).await?;
-    for _ in 0..TRIES {
+    let client = pick_source_member(source).await?;
+    // Check the cluster ID first, so that another cluster's snapshot is not recorded as a divergence.
+    divergence::check_response_header(
+        migration,
+        &header_of(client).await.map_err(source_error)?,
+        0,
+    )
+    .await?;
+    for _ in 0..ATTEMPTS_MAX {
         let store = migration.member.store.clone();
-        let notes = Arc::clone(&migration.notes);
+        let local_state = Arc::clone(&migration.local_state);
         let verdict =
-            download::read(migration, client, move |file| compare_with(file, &store, &notes))
+            download::read(migration, client, move |file| compare_with(file, &store, &local_state))
                 .await?;
         forget_nested_txn(migration, client).await;
         match verdict {
@@ -83,10 +90,10 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     ))
 }
 
-/// Forgets the largest transaction if the source cluster's limit is not above this member's. It was nested
-/// then, and passes here too.
+/// Clears the record of an oversized transaction if a probe shows that the source's `--max-txn-ops` is no
+/// higher than this member's. The transaction must then have been nested, and would be accepted here too.
 async fn forget_nested_txn(migration: &Migration, client: &Client) {
-    let largest = &migration.notes.largest_txn;
+    let largest = &migration.local_state.largest_txn;
     let limit = migration.member.config.txn_ops_max;
     if largest.lock().0 <= limit {
         return;
@@ -101,23 +108,25 @@ async fn forget_nested_txn(migration: &Migration, client: &Client) {
     }
 }
 
-/// Compares, and notes the largest record and the largest transaction.
-fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMatch> {
+/// Compares the snapshot with the store, and records the largest write and transaction that it sees.
+fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Result<HistoryMatch> {
     let mut pairs = snapshot::records(file)?;
     let mut revision = 0;
     let mut puts = 0;
     let original = History {
-        compacted: snapshot::compacted(file)?,
+        compacted: snapshot::compacted_revision(file)?,
         next_record: &mut || match pairs.next_pair()? {
             Some((key, pair)) => {
-                // A damaged record differs from the copy.
+                // Ignore a decoding error here, because the comparison reports a damaged record as a
+                // difference.
                 let put = KeyValue::decode(pair.clone()).unwrap_or_default();
-                notes.add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
-                // A deletion has no version. One operation can make any number of them.
+                local_state
+                    .add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
+                // Count only puts. Tombstones, which have version 0, can all come from a single range delete.
                 if put.version > 0 {
                     puts = if put.mod_revision == revision { puts + 1 } else { 1 };
                     revision = put.mod_revision;
-                    notes.add_txn_size(puts, || key_prefix(&put.key));
+                    local_state.add_txn_size(puts, || key_prefix(&put.key));
                 }
                 Ok(Some((RevKey::decode(&key)?, pair)))
             }
@@ -127,7 +136,7 @@ fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMa
     let mut content = store.content()?;
     let mut page = Vec::new().into_iter();
     let copy = History {
-        // A later compaction removes nothing from the content.
+        // `content` is a fixed view, which a later compaction does not affect.
         compacted: store.compacted_revision().min(content.revision()),
         next_record: &mut || {
             if page.len() == 0 {
@@ -140,13 +149,13 @@ fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMa
 }
 
 /// Returns a member of the source cluster that answers, if possible not the leader.
-async fn follower(source: &SourceCluster) -> Result<&Client> {
-    let questions = source.members.iter().map(|client| async move {
+async fn pick_source_member(source: &SourceCluster) -> Result<&Client> {
+    let requests = source.members.iter().map(|client| async move {
         revision_of(client).await.ok()?;
         let status = client.any_status().await.ok()?;
         Some((status.header?.member_id == status.leader, client))
     });
-    let best = tasks::join_all(questions)
+    let best = tasks::join_all(requests)
         .await
         .into_iter()
         .flatten()

@@ -1,16 +1,16 @@
-//! The leader's part: fills the copy and keeps it up to date.
+//! Copies the source cluster's data and keeps the copy up to date. This runs on the leader.
 //!
-//! A new leader continues at the revision that this cluster's log has. Two leaders do no harm, because each
-//! step names the revision before it and is ignored if the copy has another one.
+//! A new leader resumes from this cluster's current revision. Overlapping leaders are harmless, because each
+//! batch specifies the revision that it follows, and is ignored if the copy is at a different one.
 
 pub(crate) mod batches;
 pub(crate) mod compaction;
 pub(crate) mod continuity;
 pub(crate) mod download;
 pub(crate) mod lease_copy;
+mod placeholders;
 mod runs;
 pub(crate) mod snapshot;
-mod stand_ins;
 pub(crate) mod users;
 
 use std::pin::{Pin, pin};
@@ -34,25 +34,26 @@ use tokio::time::{sleep, timeout};
 use self::batches::Batches;
 use self::compaction::{follow_compaction, is_compacted};
 use crate::Migration;
-use crate::divergence::Outcomes;
+use crate::divergence::RevisionEffects;
 use crate::source::{SourceCluster, header_of};
-use crate::steps::{advance_phase, failed, give_up, propose_copy, source_error};
+use crate::steps::{abort_cutover, advance_phase, failed, propose_copy, source_error};
 use crate::{account, compare, direct_writes, divergence, fence, guard, held_leases, identity};
 
 /// Pause after a failure.
-const RETRY: Duration = Duration::from_millis(500);
-/// Number of full batches that wait for the log. Above it, the watch is not read.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Reading from the watch pauses while this many full batches are waiting to be proposed.
 const BATCHES_MAX: usize = 4;
-/// Time between two checks for a compaction of the source cluster.
+/// The interval between checks for a compaction of the source cluster.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two checks for changed users.
+/// The interval between checks for changed users.
 const USERS_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two questions to the member whose changes are copied.
+/// How often the watched source member is polled to check that it is healthy.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of the state in which a new cluster follows for the first time. There was no fence before.
-const FIRST_FOLLOWING: u64 = 2;
+/// The `FollowState::number` at which a new cluster first reaches the following phase. No fence can exist
+/// until later.
+const FIRST_FOLLOWING_STATE: u64 = 2;
 
-type Proposing<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
+type PendingProposal<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
 
 /// Copies whenever this member leads, until the task is aborted. Does nothing without `--follow`.
 pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
@@ -86,12 +87,13 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
         } else if !state.is_finished {
             account::reload_password(source, &source.client).await;
         }
-        if state.phase() == Phase::Following && divergence::known(migration).is_none() {
-            let looking = async {
-                fence::check_source_alarms(migration, source.nearest_member().await?.0).await
+        if state.phase() == Phase::Following && divergence::detected(migration).is_none() {
+            let alarm_check = async {
+                fence::check_source_alarms(migration, source.first_responding_member().await?.0)
+                    .await
             };
-            if let Err(error) = looking.await {
-                migration.notes.is_source_full.store(false, Ordering::Relaxed);
+            if let Err(error) = alarm_check.await {
+                migration.local_state.is_source_full.store(false, Ordering::Relaxed);
                 tracing::debug!(%error, "cannot check the alarms of the source cluster; trying again");
             }
         }
@@ -101,36 +103,36 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
 async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
     let mut status = migration.member.raft.subscribe();
     loop {
-        let leads = status.wait_for(|status| status.role == Role::Leader).await;
-        let Ok(term) = leads.map(|status| status.term) else {
+        let leadership = status.wait_for(|status| status.role == Role::Leader).await;
+        let Ok(term) = leadership.map(|status| status.term) else {
             return;
         };
         tokio::select! {
             () = lead(migration, source) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
-        migration.notes.obstacle.lock().clear();
+        migration.local_state.blocker.lock().clear();
         migration.member.metrics.follow_behind.set(0);
     }
 }
 
-/// Never returns by itself; [`run`] drops it when another member leads.
+/// Runs the leader's tasks. Never returns, but is dropped when this member loses leadership.
 async fn lead(migration: &Migration, source: &SourceCluster) {
-    let ending = async {
+    let abort_stalled = async {
         while let Err(error) = abort_stalled_cutovers(migration, source).await {
             tracing::debug!(%error, "cannot abort a stalled cutover; trying again");
-            sleep(RETRY).await;
+            sleep(RETRY_PAUSE).await;
         }
     };
-    tokio::join!(ending, copy_unless_diverged(migration, source));
+    tokio::join!(abort_stalled, copy_unless_diverged(migration, source));
 }
 
-/// Runs the tasks of the copy, and ends them all at a divergence. Never returns.
+/// Runs the copy tasks, and suspends them while the clusters have diverged. Never returns.
 async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
     loop {
         let diverged = async {
-            while divergence::known(migration).is_none() {
-                sleep(RETRY).await;
+            while divergence::detected(migration).is_none() {
+                sleep(RETRY_PAUSE).await;
             }
         };
         tokio::select! {
@@ -138,14 +140,14 @@ async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
             () = diverged => {}
             () = run_tasks(migration, source) => {}
         }
-        migration.notes.obstacle.lock().clear();
+        migration.local_state.blocker.lock().clear();
         // Only a cutover ends a divergence.
-        while divergence::known(migration).is_some() {
+        while divergence::detected(migration).is_some() {
             if let Err(error) = divergence::replicate(migration).await {
                 tracing::debug!(%error, "cannot record in the Raft log that this cluster differs from \
                     the source cluster; trying again");
             }
-            sleep(RETRY).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 }
@@ -158,13 +160,14 @@ async fn run_tasks(migration: &Migration, source: &SourceCluster) {
                 continue;
             };
             let reason = error.to_string();
-            let before = std::mem::replace(&mut *migration.notes.obstacle.lock(), reason.clone());
-            if reason != before {
+            let previous_reason =
+                std::mem::replace(&mut *migration.local_state.blocker.lock(), reason.clone());
+            if reason != previous_reason {
                 tracing::warn!(reason, "cannot follow the source cluster; trying again");
             }
-            // After the first failure, another member of the source cluster probably answers.
-            if !before.is_empty() {
-                sleep(RETRY).await;
+            // Retry the first failure immediately, because another source member will probably answer.
+            if !previous_reason.is_empty() {
+                sleep(RETRY_PAUSE).await;
             }
         }
     };
@@ -176,19 +179,20 @@ async fn run_tasks(migration: &Migration, source: &SourceCluster) {
     );
 }
 
-/// Gives up cutovers whose member is silent, and lifts the fences of those that were given up. Writes wait
-/// for this, so it does not depend on the copy. Returns only with an error.
+/// Aborts cutovers that do not finish in time, and lifts the fences of aborted ones. Client writes are
+/// blocked until then, so this runs independently of the copy. Returns only with an error.
 async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let mut states = migration.following.subscribe();
     migration.member.read_barrier().await?;
-    // A cutover that a new leader finds has already waited for an election.
-    let mut patience = Duration::ZERO;
+    // A new leader aborts an unfinished cutover immediately, because writes have already waited through an
+    // election.
+    let mut wait_limit = Duration::ZERO;
     loop {
         let state = states.borrow_and_update().clone();
         match state.phase() {
             Phase::Fencing => {
-                if timeout(patience, states.changed()).await.is_err() {
-                    give_up(
+                if timeout(wait_limit, states.changed()).await.is_err() {
+                    abort_cutover(
                         migration,
                         state,
                         "the member that ran the cutover did not finish in time",
@@ -197,14 +201,14 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
                 }
             }
             Phase::Lifting => {
-                let (client, _) = source.nearest_member().await.map_err(source_error)?;
+                let (client, _) = source.first_responding_member().await.map_err(source_error)?;
                 fence::lift(migration, client, state.number).await?;
                 advance_phase(migration, state, Phase::Following).await?;
             }
             // `migration` has the sender, so this cannot fail.
             _ => drop(states.changed().await),
         }
-        patience = fence::FENCED_MAX;
+        wait_limit = fence::CUTOVER_TIMEOUT;
     }
 }
 
@@ -212,7 +216,7 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
 async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> {
     migration.member.read_barrier().await?;
     let state = migration.following.state();
-    let floor = divergence::floor(migration);
+    let revision_floor = divergence::revision_floor(migration);
     if state.phase() == Phase::Open {
         guard::run(migration, source).await;
         return Ok(());
@@ -221,16 +225,16 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
     if state.phase() == Phase::None {
         return begin(migration, source, state).await;
     }
-    let (client, header) = source.nearest_member().await.map_err(source_error)?;
-    divergence::check_answer(migration, &header, floor).await?;
+    let (client, header) = source.first_responding_member().await.map_err(source_error)?;
+    divergence::check_response_header(migration, &header, revision_floor).await?;
     if state.phase() == Phase::Copying {
         snapshot::copy(migration, client, false).await?;
-        // The users in the snapshot are as old as the copy took.
+        // Users may have changed while the snapshot was being copied.
         users::sync(migration, source).await?;
         lease_copy::sync(migration, client).await?;
         let revision = migration.member.store.current_revision();
         tracing::info!(revision, "copied the source cluster; following its changes");
-        migration.notes.obstacle.lock().clear();
+        migration.local_state.blocker.lock().clear();
         return advance_phase(migration, state, Phase::Following).await.map(drop);
     }
     tokio::select! {
@@ -239,14 +243,14 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
     }
 }
 
-/// Begins to follow, once every member can apply the steps.
+/// Starts the migration, after checking that every member supports its log entries.
 async fn begin(
     migration: &Migration,
     source: &SourceCluster,
     mut state: FollowState,
 ) -> Result<()> {
     state.cluster_id = identity::choose_cluster(&source.unverified).await?;
-    let mut level = lease_copy::LEVEL;
+    let mut level = lease_copy::PROTOCOL_LEVEL;
     for peer in members::statuses(&migration.member).await?.iter() {
         let name = &peer.member.name;
         match &peer.answer {
@@ -258,8 +262,9 @@ async fn begin(
             Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
         }
     }
-    // An older member would raise a fence without the ID, which the others would not lift.
-    if level == lease_copy::LEVEL {
+    // Assign a migration ID only if all members support it. An older member would raise a fence without the
+    // ID, which the others would never lift.
+    if level == lease_copy::PROTOCOL_LEVEL {
         migration.member.require_level("a migration", level).await?;
         let random =
             datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
@@ -272,63 +277,71 @@ async fn begin(
     }
 }
 
-/// Copies each revision as it comes. Returns if the watch must begin again.
+/// Watches the source and copies each new revision. Returns when the watch must be restarted.
 async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
-    let copied = migration.member.store.current_revision();
+    let copied_revision = migration.member.store.current_revision();
     // A watch could begin at the compacted revision, but old releases of etcd leave out its deletions.
-    if is_compacted(client, copied).await? {
+    if is_compacted(client, copied_revision).await? {
         return copy_snapshot(migration, client).await;
     }
-    // The last copied revision comes again, and shows if the history is the same.
-    let options = WatchOptions::new().from_key().revision(copied);
-    let mut monitoring = pin!(monitor(migration, client));
+    // Start at the last copied revision, so that its events show whether the source has the same history.
+    let options = WatchOptions::new().from_key().revision(copied_revision);
+    let mut monitoring = pin!(monitor_source_member(migration, client));
     let mut watch = tokio::select! {
         watch = client.watch_fragments("", options) => match watch {
             Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
             watch => watch.map_err(source_error)?,
         },
-        silent = &mut monitoring => return silent,
+        failure = &mut monitoring => return failure,
     };
     let store = &migration.member.store;
-    let mut waiting = Batches::after(copied);
-    let mut repeated = Outcomes::default();
+    let mut batches = Batches::after(copied_revision);
+    let mut repeated_events = RevisionEffects::default();
     // False while the rest of the last revision may still come.
-    let mut is_whole = true;
-    let mut proposing: Option<Proposing<'_>> = None;
+    let mut is_revision_complete = true;
+    let mut proposing: Option<PendingProposal<'_>> = None;
     loop {
+        // Only one proposal is in flight. Events that arrive meanwhile accumulate into the next batch.
         if proposing.is_none() {
-            if waiting.full() == 0 && waiting.needs_folding(store) {
-                kvd_raft::let_others_run(|| waiting.fold(store))?;
+            if batches.full_count() == 0 && batches.needs_folding(store) {
+                kvd_raft::let_others_run(|| batches.fold(store))?;
             }
-            if let Some(copy) = if is_whole { waiting.take() } else { waiting.take_full() } {
+            if let Some(copy) =
+                if is_revision_complete { batches.take() } else { batches.take_full() }
+            {
                 proposing = Some(Box::pin(async move {
                     lease_copy::copy_attached(migration, client, &copy).await?;
                     propose_copy(migration, &copy).await
                 }));
             }
         }
-        let should_read =
-            proposing.is_none() || waiting.full() < BATCHES_MAX && !waiting.needs_folding(store);
+        // Apply backpressure. Folding reads the store, so it must also wait until the earlier batches are
+        // applied.
+        let should_read = proposing.is_none()
+            || batches.full_count() < BATCHES_MAX && !batches.needs_folding(store);
         tokio::select! {
-            silent = &mut monitoring => return silent,
+            failure = &mut monitoring => return failure,
             fragment = watch.next(), if should_read => match fragment {
                 Ok(mut fragment) => {
-                    let is_copied = |it: &Event| it.kv.as_ref().is_some_and(|it| it.mod_revision <= copied);
+                    let is_copied =
+                        |it: &Event| it.kv.as_ref().is_some_and(|it| it.mod_revision <= copied_revision);
                     let copied_count = fragment.events.partition_point(is_copied);
-                    fragment.events.drain(..copied_count).for_each(|event| repeated.add(event));
-                    is_whole = fragment.is_last;
-                    if is_whole || !fragment.events.is_empty() {
-                        divergence::check_events(migration, copied, std::mem::take(&mut repeated)).await?;
+                    fragment.events.drain(..copied_count).for_each(|event| repeated_events.add(event));
+                    is_revision_complete = fragment.is_last;
+                    if is_revision_complete || !fragment.events.is_empty() {
+                        let effects = std::mem::take(&mut repeated_events);
+                        divergence::check_events(migration, copied_revision, effects).await?;
                     }
-                    add(&mut waiting, fragment.events)?;
+                    add_events(&mut batches, fragment.events)?;
                 }
                 Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
-                // The next connection could lead to another cluster, so it begins with the checks.
+                // Do not reconnect here. A new connection could lead to another cluster, so the caller must
+                // repeat its checks.
                 Err(error) => return Err(source_error(error)),
             },
-            Some(is_next) = OptionFuture::from(proposing.as_mut()) => {
+            Some(accepted) = OptionFuture::from(proposing.as_mut()) => {
                 proposing = None;
-                if !is_next? {
+                if !accepted? {
                     return Ok(());
                 }
             }
@@ -336,22 +349,22 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
     }
 }
 
-/// Asks a member for its revision again and again. Returns an error when it is silent or has lost its
-/// majority, because its watch would then be silent, too.
-async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
+/// Polls the watched member's revision. Fails if the member is unreachable or has lost its quorum, because
+/// its watch would then stall without an error.
+async fn monitor_source_member(migration: &Migration, client: &Client) -> Result<()> {
     loop {
         sleep(MONITOR_INTERVAL).await;
-        let floor = divergence::floor(migration);
+        let revision_floor = divergence::revision_floor(migration);
         let header = header_of(client).await.map_err(source_error)?;
-        divergence::check_answer(migration, &header, floor).await?;
+        divergence::check_response_header(migration, &header, revision_floor).await?;
         let behind = header.revision - migration.member.store.current_revision();
         migration.member.metrics.follow_behind.set(behind.max(0));
-        migration.notes.obstacle.lock().clear();
+        migration.local_state.blocker.lock().clear();
     }
 }
 
-/// Copies a snapshot, because revisions were compacted before they were copied. If too much has changed, the
-/// copy begins again, and clients wait.
+/// Catches up from a snapshot, because the source has compacted revisions that were not copied. If too much
+/// has changed, the cluster returns to the copying phase, and clients must wait.
 async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     let revision = migration.member.store.current_revision();
@@ -367,41 +380,42 @@ async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
     }
 }
 
-/// Adds the next events.
+/// Converts watch events to records, and appends them to the batches.
 ///
 /// Fails if a revision is missing.
-fn add(waiting: &mut Batches, events: Vec<Event>) -> Result<()> {
+fn add_events(batches: &mut Batches, events: Vec<Event>) -> Result<()> {
     for event in events {
         let is_deletion = event.r#type == EventType::Delete as i32;
         let pair = event.kv.unwrap_or_default();
-        let last = waiting.last();
+        let last = batches.last();
         let next = pair.mod_revision;
         let revision = match next - last.main {
-            // A revision that is copied already has no events here.
+            // Another event of the same revision. The caller has removed the events that were already copied.
             0 => Revision::new(next, last.sub + 1),
             1 => Revision::new(next, 0),
             _ => {
-                let what =
+                let hint =
                     "the gap suggests a write to keys of the v2 API, which cannot be migrated";
                 let last = last.main;
                 return Err(failed(format!(
-                    "the source cluster sent revision {next} after {last}: {what}"
+                    "the source cluster sent revision {next} after {last}: {hint}"
                 )));
             }
         };
         let pair =
             if is_deletion { runs::tombstone(pair.key) } else { pair.encode_to_vec().into() };
-        waiting.add(RevKey::new(revision, is_deletion), pair);
+        batches.add(RevKey::new(revision, is_deletion), pair);
     }
     Ok(())
 }
 
-/// Keeps users and roles up to date. It does not depend on the copy, which fails without an account.
+/// Keeps users and roles up to date. It runs separately from the key copy, so that it can lock this cluster
+/// when the source rejects the account.
 async fn sync_users(migration: &Migration, source: &SourceCluster) {
     loop {
         sleep(USERS_INTERVAL).await;
         let state = migration.following.state();
-        let has_users = state.number >= FIRST_FOLLOWING;
+        let has_users = state.number >= FIRST_FOLLOWING_STATE;
         if has_users
             && matches!(state.phase(), Phase::Copying | Phase::Following)
             && let Err(error) = users::sync(migration, source).await
@@ -411,7 +425,8 @@ async fn sync_users(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-/// Follows compactions, and lifts late fences. Returns when there is nothing to follow.
+/// Copies the source's compactions, and lifts the fences of aborted cutovers. Returns after a cutover, or
+/// when the copy restarts.
 async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()> {
     let mut states = migration.following.subscribe();
     loop {
@@ -424,8 +439,8 @@ async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()
             continue;
         }
         follow_compaction(migration, client).await?;
-        if state.number > FIRST_FOLLOWING {
-            // A member of the source cluster may have been slow to raise the alarm.
+        if state.number > FIRST_FOLLOWING_STATE {
+            // An aborted cutover's alarm may have taken effect only after it was supposed to be lifted.
             fence::lift(migration, client, state.number).await?;
         }
     }

@@ -5,8 +5,9 @@
 //!                                    └── any failure ─► LIFTING in this log ─► fence lifted ─► FOLLOWING
 //! ```
 //!
-//! The member that was asked does this. If it dies, the leader lifts the fence later ([`super::copy`]).
-//! OPEN and LIFTING are the next state of the same one, so only one of them can come true.
+//! The member that received the request runs these steps. If it dies, the leader lifts the fence later
+//! ([`super::copy`]). OPEN and LIFTING are proposed as successors of the same state, so the log accepts only
+//! one of them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,25 +29,29 @@ use kvd_state::error::{Error, Result};
 use tokio::time::timeout;
 
 use crate::Migration;
-use crate::copy::lease_copy::{self, LEASES_AT_ONCE};
+use crate::copy::lease_copy::{self, CONCURRENT_LEASE_REQUESTS};
 use crate::copy::users;
 use crate::forwarding::reads::wait_for_revision;
-use crate::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
-use crate::steps::{advance_phase, failed, give_up, propose_copy, propose_whole, source_error};
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster, refuses_account, revision_of};
+use crate::steps::{
+    abort_cutover, advance_phase, failed, propose_copy, propose_follow, source_error,
+};
 use crate::{checks, direct_leases, divergence, fence};
 
-/// Time for which writes wait until a change of users or roles is copied.
-const USERS_WAIT: Duration = Duration::from_millis(500);
-/// TTL of leases that only their keys tell about, in seconds. Only a copy below protocol level 2 has such.
-const UNKNOWN_TTL: i64 = 60;
+/// How long a cutover, with writes paused, waits for a recent user or role change to be copied.
+const USER_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
+/// The TTL in seconds for leases that keys refer to but that were never copied. They occur only below
+/// protocol level 2.
+const UNKNOWN_LEASE_TTL: i64 = 60;
 /// Number of revisions by which a lost source cluster may have been ahead of the copy. Each restore or
 /// forced start of the source usually adds a billion, and this clears hundreds of them. Revisions stay far
 /// below 2^53, up to which JavaScript's numbers are exact.
 const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
 
-/// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
+/// Performs the cutover, after which this cluster accepts the writes. Returns the source cluster's last
+/// revision.
 ///
-/// Fails with the reason why the source cluster continues.
+/// Fails with the reason why the cutover did not happen.
 pub fn take_over(
     migration: Arc<Migration>,
     request: TakeOverRequest,
@@ -56,8 +61,11 @@ pub fn take_over(
         let state = migration.following.state();
         match state.phase() {
             Phase::Following | Phase::Lifting if request.is_old_lost => {
-                check_is_lost(&migration, request.force).await?;
-                return uninterrupted(async move { open_alone(&migration, state).await }).await;
+                check_source_is_lost(&migration, request.force).await?;
+                return run_to_completion(
+                    async move { open_without_source(&migration, state).await },
+                )
+                .await;
             }
             Phase::None | Phase::Copying => migration.check_has_copy()?,
             _ => {}
@@ -67,9 +75,10 @@ pub fn take_over(
         if !cause.is_empty() {
             return Err(failed(cause));
         }
-        // A caller that goes away during the checks has changed its mind.
+        // Disconnecting during the checks cancels the cutover. Once fencing starts, it must run to
+        // completion.
         let ttls = prepare(&migration, request).await?;
-        uninterrupted(async move {
+        run_to_completion(async move {
             let revision = fence_and_open(&migration, state, &ttls).await?;
             wait_for_members(&migration).await?;
             Ok(revision)
@@ -78,8 +87,10 @@ pub fn take_over(
     })
 }
 
-/// Runs `work` to its end, also if the caller goes away.
-async fn uninterrupted(work: impl Future<Output = Result<i64>> + Send + 'static) -> Result<i64> {
+/// Runs `work` in its own task, so that it finishes even if the caller disconnects.
+async fn run_to_completion(
+    work: impl Future<Output = Result<i64>> + Send + 'static,
+) -> Result<i64> {
     tasks::spawn(work).await.map_err(|error| Error::Internal(error.to_string()))?
 }
 
@@ -100,19 +111,20 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
     Ok(())
 }
 
-/// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.
+/// Checks both clusters, and does as much as possible before writes are paused. Returns each lease's TTL.
 async fn prepare(migration: &Migration, request: TakeOverRequest) -> Result<HashMap<i64, i64>> {
     let source = migration.source()?;
-    let first = checks::require(migration, source, request.force, request.quiet_for_ms).await?;
-    // The checks may have taken minutes.
-    let (client, _) = source.nearest_member().await.map_err(source_error)?;
+    let start_revision =
+        checks::require(migration, source, request.force, request.quiet_for_ms).await?;
+    // Choose a member again, because the checks may have taken minutes.
+    let (client, _) = source.first_responding_member().await.map_err(source_error)?;
     fence::lift_stale(migration, client).await?;
     if users::are_current(migration, client).await? != Some(true) {
         users::copy(migration, client).await?;
     }
-    let leases = leases(client, &HashMap::new()).await?;
+    let leases = fetch_leases(client, &HashMap::new()).await?;
     if !request.force {
-        checks::require_again(migration, source, first).await?;
+        checks::require_again(migration, source, start_revision).await?;
     }
     Ok(leases.iter().map(|lease| (lease.id, lease.ttl)).collect())
 }
@@ -122,24 +134,24 @@ async fn fence_and_open(
     state: FollowState,
     ttls: &HashMap<i64, i64>,
 ) -> Result<i64> {
-    let (client, _) = migration.source()?.nearest_member().await.map_err(source_error)?;
+    let (client, _) = migration.source()?.first_responding_member().await.map_err(source_error)?;
     let state = FollowState { failure: String::new(), ..state };
     if !advance_phase(migration, state.clone(), Phase::Fencing).await? {
         return Err(failed("another cutover is under way"));
     }
     let fencing = FollowState { number: state.number + 1, keeps_fence: true, ..state };
-    let outcome = timeout(fence::FENCED_MAX, open(migration, client, &fencing, ttls)).await;
+    let outcome = timeout(fence::CUTOVER_TIMEOUT, open(migration, client, &fencing, ttls)).await;
     let Err(error) = outcome.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
         return Ok(migration.following.state().revision);
     };
     let failure = error.to_string();
     // If this fails, the leader does it later.
-    if let Err(error) = give_up(migration, fencing, &failure).await {
+    if let Err(error) = abort_cutover(migration, fencing, &failure).await {
         tracing::warn!(%error, "the failed cutover could not be aborted; the leader will abort it later");
     }
     migration.member.read_barrier().await?;
     match migration.following.state() {
-        // The answer to the opening was lost, and it came first.
+        // The proposal to open was committed before the abort, although its response was lost.
         state if state.phase() == Phase::Open => Ok(state.revision),
         state if state.phase() == Phase::Fencing => Err(failed(format!(
             "{failure}. The outcome of the cutover is not known yet: see kvctl follow status"
@@ -161,8 +173,8 @@ async fn open(
         let revision = revision_of(client).await.map_err(source_error)?;
         wait_for_revision(migration, revision).await.map(|()| revision)
     };
-    // Of two clusters that raise their fences at once, at least one sees that of the other.
-    let alone = async {
+    // If two clusters fence the same source at once, at least one of them sees the other's fence here.
+    let check_sole_fence = async {
         if fence::has_foreign(migration, client).await.map_err(source_error)? {
             Err(failed(
                 "the source cluster has a second alarm CORRUPT, which is not this cluster's fence: \
@@ -173,10 +185,10 @@ async fn open(
         }
     };
     let ((), revision, leases, users_are_current) = tokio::try_join!(
-        alone,
+        check_sole_fence,
         copying,
-        leases(client, ttls),
-        users::wait_until_current(migration, client, USERS_WAIT)
+        fetch_leases(client, ttls),
+        users::wait_until_current(migration, client, USER_SYNC_TIMEOUT)
     )?;
     if users_are_current == Some(false) {
         return Err(failed("the source cluster's users or roles have just changed: try again"));
@@ -202,23 +214,24 @@ async fn open_at(
         changed: false,
         ..state.clone()
     };
-    let follow = Follow { step: Some(Step::State(next)), leases, unknown_ttl: UNKNOWN_TTL };
-    propose_whole(migration, follow).await
+    let follow = Follow { step: Some(Step::State(next)), leases, unknown_ttl: UNKNOWN_LEASE_TTL };
+    propose_follow(migration, follow).await
 }
 
-/// Refuses a source cluster that answers with the copy's history. Without `force`, also refuses one that has
-/// diverged, or may live on elsewhere.
-async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
+/// Checks the claim of `--old-cluster-lost`. Fails if the source is reachable and matches the copy. Without
+/// `force`, it also fails if the source has diverged or may be running elsewhere.
+async fn check_source_is_lost(migration: &Migration, force: bool) -> Result<()> {
     let source = migration.source()?;
-    let floor = divergence::floor(migration);
-    let answer = source.nearest_member().await;
+    let revision_floor = divergence::revision_floor(migration);
+    let answer = source.first_responding_member().await;
     if let Ok((_, header)) = &answer
-        && let Err(error) = divergence::check_answer(migration, header, floor).await
+        && let Err(error) =
+            divergence::check_response_header(migration, header, revision_floor).await
     {
         return if force { Ok(()) } else { Err(error) };
     }
-    let doubt = match answer {
-        Ok(_) if force && divergence::known(migration).is_some() => return Ok(()),
+    let objection = match answer {
+        Ok(_) if force && divergence::detected(migration).is_some() => return Ok(()),
         Ok(_) => {
             divergence::check(migration)?;
             return Err(failed(
@@ -233,7 +246,7 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
         Err(_) if source.check_endpoints().is_err() => format!(
             "the source cluster may still run, but no endpoint leads to it ({}): {}",
             source.identity.skipped_endpoints().join("; "),
-            checks::CORRECT_FOLLOW
+            checks::CORRECT_FOLLOW_REMEDY
         ),
         Err(_) if fence::check_no_foreign(migration).is_err() => {
             "the source cluster was fenced by another cluster's cutover when it last responded, so this \
@@ -242,13 +255,14 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
         }
         Err(_) => return Ok(()),
     };
-    Err(failed(format!("{doubt}, or add --force to take over anyway")))
+    Err(failed(format!("{objection}, or add --force to take over anyway")))
 }
 
 /// Opens this cluster without the source cluster. Returns the last copied revision.
-async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
+async fn open_without_source(migration: &Migration, state: FollowState) -> Result<i64> {
     let revision = migration.member.store.current_revision();
-    // Clients may have seen later revisions. Their watches must end as compacted, and not miss new writes.
+    // Clients may have seen later revisions at the source. Skip far ahead and compact, so that their watches
+    // fail instead of silently missing new writes.
     let bump = FollowCopy {
         after: revision,
         compacted: revision + LOST_REVISIONS_MAX,
@@ -266,22 +280,22 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
 }
 
 /// Returns the leases with their TTLs. Asks only for those that are not in `ttls`.
-async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
+async fn fetch_leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
     let mut records = Vec::new();
-    let mut unknown = Vec::new();
+    let mut unknown_ids = Vec::new();
     for id in lease_copy::list_ids(client).await? {
         match ttls.get(&id) {
             Some(ttl) => records.push(lease_copy::record(id, *ttl)),
-            None => unknown.push(id),
+            None => unknown_ids.push(id),
         }
     }
-    records.extend(lease_copy::records(client, unknown).await?);
+    records.extend(lease_copy::records(client, unknown_ids).await?);
     Ok(records)
 }
 
-/// Lets the source cluster continue, while this one has changed nothing.
+/// Undoes the cutover, provided that this cluster has accepted no changes since.
 ///
-/// Fails with the reason why it cannot.
+/// Fails with the reason why the source cluster cannot resume.
 pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         migration.member.read_barrier().await?;
@@ -296,12 +310,12 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
             ));
         };
         if state.changed {
-            return Err(refuse_after_changes());
+            return Err(changed_since_cutover_error());
         }
         check_can_continue(migration, source, &state).await?;
         let state = FollowState { keeps_fence: false, ..state };
         if !advance_phase(migration, state, Phase::Lifting).await? {
-            return Err(refuse_after_changes());
+            return Err(changed_since_cutover_error());
         }
         let mut states = migration.following.subscribe();
         let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
@@ -314,26 +328,27 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
     })
 }
 
-fn refuse_after_changes() -> Error {
+fn changed_since_cutover_error() -> Error {
     failed("this cluster has accepted changes since it took over, which the source cluster lacks")
 }
 
-/// Refuses a source cluster that could not continue where this one is. Renews all leases there, because the
-/// cutover has promised each its whole TTL.
+/// Checks that the source cluster can resume from this cluster's state. Also renews every lease there,
+/// because the cutover gave each lease its full TTL.
 async fn check_can_continue(
     migration: &Migration,
     source: &SourceCluster,
     state: &FollowState,
 ) -> Result<()> {
-    let (client, header) = source.nearest_member().await.map_err(|error| {
-        refuse_give_back(format!("the source cluster does not answer: {error}"))
-    })?;
+    let (client, header) = source
+        .first_responding_member()
+        .await
+        .map_err(|error| give_back_error(format!("the source cluster does not answer: {error}")))?;
     if header.cluster_id != state.cluster_id || header.revision < state.revision {
-        return Err(refuse_give_back(
+        return Err(give_back_error(
             "the source cluster lacks revisions that this cluster has".to_owned(),
         ));
     }
-    let client = &client.with_timeout(ANSWER_WAIT);
+    let client = &client.with_timeout(RESPONSE_TIMEOUT);
     let renewals = stream::iter(migration.member.leases.ids()).map(|id| async move {
         // A fenced cluster cannot revoke a lease that has run out, and would not answer its renewal.
         match client.lease_time_to_live(id, false).await?.ttl {
@@ -341,13 +356,15 @@ async fn check_can_continue(
             _ => Ok(Some(id)),
         }
     });
-    let ended: Vec<Option<i64>> =
-        renewals.buffer_unordered(LEASES_AT_ONCE).try_collect().await.map_err(|error| {
-            refuse_give_back(format!("the source cluster could not renew the leases: {error}"))
-        })?;
-    let ended = ended.into_iter().flatten().collect();
-    match direct_leases::find_promised(migration, ended).await? {
-        Some(id) => Err(refuse_give_back(format!(
+    let expired_ids: Vec<Option<i64>> =
+        renewals.buffer_unordered(CONCURRENT_LEASE_REQUESTS).try_collect().await.map_err(
+            |error| {
+                give_back_error(format!("the source cluster could not renew the leases: {error}"))
+            },
+        )?;
+    let expired_ids = expired_ids.into_iter().flatten().collect();
+    match direct_leases::find_recently_renewed(migration, expired_ids).await? {
+        Some(id) => Err(give_back_error(format!(
             "the lease {id:016x} was renewed on this cluster, but has expired at the source cluster, \
              which would delete its keys"
         ))),
@@ -355,6 +372,6 @@ async fn check_can_continue(
     }
 }
 
-fn refuse_give_back(reason: String) -> Error {
+fn give_back_error(reason: String) -> Error {
     failed(format!("{reason}. This cluster continues"))
 }

@@ -1,9 +1,9 @@
 //! Finds the writes that reach the source cluster directly. A cutover would shut their clients out.
 //!
-//! Each member knows the revisions of the writes that it has forwarded. Once a second, every member asks all
-//! for them. A copied revision is *direct* if it ends no lease, no member names it, and no member still waits
-//! for a response that could. The result is not replicated: a member that has missed revisions begins again,
-//! and assumes that one of them was direct.
+//! Each member remembers the revisions of the writes that it forwarded, and collects the other members' lists
+//! once a second. A copied revision is *direct* if it is not a lease expiry, no member forwarded it, and no
+//! forwarded write that could explain it is in flight. The result is not replicated: a member that has missed
+//! revisions starts over, and assumes that one of them was direct.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -23,40 +23,41 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::Migration;
-use crate::copy::lease_copy::sample;
-use crate::forwarding::notes::FORWARDED_AGE_MAX;
-use crate::source::{ANSWER_WAIT, SourceCluster, revision_of};
+use crate::copy::lease_copy::sample_leases;
+use crate::forwarding::local_state::FORWARDED_AGE_MAX;
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster, revision_of};
 use crate::steps::{failed, source_error};
 
-/// Time between two rounds.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Time for the response to a forwarded write on a member that does not tell its unanswered ones.
-const ANSWER_GRACE: Duration = Duration::from_millis(500);
-/// Time for which a caller waits until a revision is classified.
-const CLASSIFY_WAIT: Duration = Duration::from_secs(6);
+/// How often new revisions are classified.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Extra time allowed for the response to a forwarded write, because older members do not report writes in
+/// flight.
+const RESPONSE_GRACE: Duration = Duration::from_millis(500);
+/// How long a caller waits until a revision is classified.
+const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Number of direct revisions, and of expiries, that are remembered.
 const REMEMBERED_MAX: usize = 1 << 16;
 /// Shortest time for which a cutover looks for direct writes.
-pub(crate) const OBSERVE_MIN: Duration = Duration::from_secs(2);
-/// The owner while revisions are copied one by one.
-const FOLLOWED: Owner = Owner::Source { has_copy: true };
+pub(crate) const OBSERVATION_TIME_MIN: Duration = Duration::from_secs(2);
+/// The data's owner once the initial copy is complete and revisions arrive through the watch.
+const FOLLOWING_OWNER: Owner = Owner::Source { has_copy: true };
 
-/// The classified revisions.
+/// What this member knows about writes that bypassed this cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct DirectWriteLog {
     /// All revisions up to this one are classified or were missed.
     classified: i64,
     /// The time of the last revision that is direct or was missed. `None` if there is none.
     quiet_since: Option<Instant>,
-    /// The last direct write: its revision, the time of its copy, and its prefix.
+    /// The last direct write: its revision, when it was copied, and its key prefix.
     last: Option<(i64, Instant, String)>,
-    /// The last direct revisions.
+    /// The most recent revisions that were written directly to the source.
     direct: VecDeque<i64>,
-    /// The last revisions that ended a lease.
+    /// The most recent revisions caused by an expired or revoked lease.
     expiries: VecDeque<i64>,
 }
 
-impl Ledger {
+impl DirectWriteLog {
     pub(crate) fn last(&self) -> Option<DirectWrite> {
         self.last.as_ref().map(|(revision, time, prefix)| DirectWrite {
             revision: *revision,
@@ -70,7 +71,8 @@ impl Ledger {
         self.quiet_since.map(|since| since.elapsed())
     }
 
-    /// Counts the writes after the revision `first` up to `last`, and the direct ones among them.
+    /// Returns the total number of writes and the number of direct writes in the revisions
+    /// `first + 1..=last`.
     pub(crate) fn count(&self, first: i64, last: i64) -> (i64, i64) {
         (
             (last - first - count_between(&self.expiries, first, last)).max(0),
@@ -83,7 +85,7 @@ fn count_between(revisions: &VecDeque<i64>, first: i64, last: i64) -> i64 {
     revisions.iter().map(|it| i64::from((first + 1..=last).contains(it))).sum()
 }
 
-fn remember(revisions: &mut VecDeque<i64>, revision: i64) {
+fn push_bounded(revisions: &mut VecDeque<i64>, revision: i64) {
     if revisions.len() == REMEMBERED_MAX {
         revisions.pop_front();
     }
@@ -93,7 +95,7 @@ fn remember(revisions: &mut VecDeque<i64>, revision: i64) {
 /// Classifies the copied revisions whenever this cluster follows. Never returns.
 pub(crate) async fn run(migration: &Migration) {
     loop {
-        migration.following.wait_for_owner(|owner| owner == FOLLOWED).await;
+        migration.following.wait_for_owner(|owner| owner == FOLLOWING_OWNER).await;
         if let Err(error) = classify(migration).await {
             tracing::debug!(%error, "lost track of which writes went directly to the source cluster; \
                 starting over");
@@ -105,23 +107,23 @@ pub(crate) async fn run(migration: &Migration) {
 /// Classifies revisions until this member has missed one, or the copy has ended.
 async fn classify(migration: &Migration) -> Result<()> {
     let member = &migration.member;
-    let ledger = &migration.notes.ledger;
+    let direct_write_log = &migration.local_state.direct_write_log;
     member.read_barrier().await?;
-    let mut pending = Pending::after(member.store.current_revision());
-    ledger.send_modify(|ledger| {
-        ledger.classified = pending.newest;
-        // The first revision is that of an empty store.
-        ledger.quiet_since = (pending.newest > 1).then(Instant::now);
+    let mut pending = UnclassifiedRevisions::after(member.store.current_revision());
+    direct_write_log.send_modify(|direct_write_log| {
+        direct_write_log.classified = pending.newest;
+        // Assume that the revisions so far include a direct write, unless the store is empty (revision 1).
+        direct_write_log.quiet_since = (pending.newest > 1).then(Instant::now);
     });
     let mut last_round = Instant::now();
-    while migration.following.owner() == FOLLOWED {
+    while migration.following.owner() == FOLLOWING_OWNER {
         if !pending.collect(migration) {
             return Ok(());
         }
-        pending.sort_deletions(migration).await;
+        pending.classify_deletions(migration).await;
         let asked_at = Instant::now();
-        // The first answer of an older member is the base of its count.
-        if !pending.revisions.is_empty() || pending.counted.is_none() {
+        // Always poll in the first round, to get a baseline for older members, which report only a count.
+        if !pending.revisions.is_empty() || pending.legacy_forwarded_count.is_none() {
             let statuses = members::ask_all(member, StandingRequest::default()).await?;
             if last_round.elapsed() > FORWARDED_AGE_MAX / 2 {
                 return Err(failed(
@@ -131,15 +133,17 @@ async fn classify(migration: &Migration) -> Result<()> {
             }
             pending.remove_forwarded(&statuses);
             let waited = longest_wait(&statuses);
-            ledger.send_modify(|ledger| pending.settle(ledger, asked_at, waited));
+            direct_write_log.send_modify(|direct_write_log| {
+                pending.record_direct_writes(direct_write_log, asked_at, waited)
+            });
         }
         let oldest = pending.revisions.keys().next();
         let classified = oldest.map_or(pending.newest, |revision| revision - 1);
-        ledger.send_modify(|ledger| ledger.classified = classified);
-        migration.notes.sweep_renewals();
+        direct_write_log.send_modify(|direct_write_log| direct_write_log.classified = classified);
+        migration.local_state.sweep_renewals();
         last_round = asked_at;
-        sleep(INTERVAL).await;
-        // A member that is cut off gets its revisions late.
+        sleep(ROUND_INTERVAL).await;
+        // Fail if this member is partitioned, because it would then see revisions too late to classify them.
         member.read_barrier().await?;
     }
     Ok(())
@@ -151,7 +155,7 @@ fn longest_wait(statuses: &[PolledMember]) -> Duration {
         Ok(answer) => Duration::from_millis(answer.unanswered_ms),
         Err(_) => limits::MEMBER_STATUS_TIMEOUT,
     });
-    waits.max().unwrap_or_default().saturating_add(ANSWER_GRACE)
+    waits.max().unwrap_or_default().saturating_add(RESPONSE_GRACE)
 }
 
 /// Returns the lease of a key at `revision`, or `None` if that is compacted.
@@ -162,33 +166,34 @@ fn lease_at(store: &Store, key: &[u8], revision: i64) -> Option<i64> {
 }
 
 /// The copied revisions that are not classified.
-struct Pending {
-    /// Each with the time when it was collected, and its prefix.
+struct UnclassifiedRevisions {
+    /// Maps each revision to the time when it was collected, and its key prefix.
     revisions: BTreeMap<i64, (Instant, String)>,
     /// The revisions that only deleted keys of one lease, each with the first key and its prefix.
     deletions: Vec<(i64, Bytes, String)>,
     /// The last collected revision.
     newest: i64,
-    /// The number of forwarded writes that are accounted for, of members that tell only a number.
-    counted: Option<u64>,
+    /// Older members report only how many writes they forwarded. This many of those have been matched to
+    /// revisions.
+    legacy_forwarded_count: Option<u64>,
 }
 
-impl Pending {
-    fn after(revision: i64) -> Pending {
-        Pending {
+impl UnclassifiedRevisions {
+    fn after(revision: i64) -> UnclassifiedRevisions {
+        UnclassifiedRevisions {
             revisions: BTreeMap::new(),
             deletions: Vec::new(),
             newest: revision,
-            counted: None,
+            legacy_forwarded_count: None,
         }
     }
 
     /// Takes the new revisions. Returns false if some are missing, because they came with a snapshot.
     fn collect(&mut self, migration: &Migration) -> bool {
         let now = Instant::now();
-        let known = self.newest;
+        let previous_newest = self.newest;
         let (arrivals, copied) = migration.following.take_arrivals(&migration.member.store);
-        for arrival in arrivals.into_iter().filter(|it| it.revision > known) {
+        for arrival in arrivals.into_iter().filter(|it| it.revision > previous_newest) {
             if arrival.revision != self.newest + 1 {
                 break;
             }
@@ -201,8 +206,9 @@ impl Pending {
         self.newest >= copied
     }
 
-    /// Takes each deletion for a write if its lease lives on at the source cluster, or else for an expiry.
-    async fn sort_deletions(&mut self, migration: &Migration) {
+    /// Classifies each deletion of leased keys: it is a client's write if the lease still exists at the
+    /// source, and otherwise an expiry.
+    async fn classify_deletions(&mut self, migration: &Migration) {
         let now = Instant::now();
         let deletions = std::mem::take(&mut self.deletions);
         if deletions.is_empty() {
@@ -213,21 +219,22 @@ impl Pending {
             deletions.iter().map(|(revision, key, _)| lease_at(store, key, revision - 1)).collect()
         });
         let ids: HashSet<i64> = leases.iter().flatten().copied().collect();
-        let asking = async { sample(&migration.source()?.client, Vec::from_iter(ids)).await };
-        // Without an answer, an expiry is the likely cause.
-        let samples = timeout(ANSWER_WAIT, asking).await.ok().and_then(Result::ok);
-        let living: HashSet<i64> = samples
+        let request =
+            async { sample_leases(&migration.source()?.client, Vec::from_iter(ids)).await };
+        // If the source does not answer, treat the deletions as lease expiries, the likelier cause.
+        let samples = timeout(RESPONSE_TIMEOUT, request).await.ok().and_then(Result::ok);
+        let live_leases: HashSet<i64> = samples
             .into_iter()
             .flatten()
             .filter(|it| it.answer.ttl > 0)
             .map(|it| it.answer.id)
             .collect();
-        migration.notes.ledger.send_modify(|ledger| {
+        migration.local_state.direct_write_log.send_modify(|direct_write_log| {
             for ((revision, _, prefix), lease) in deletions.into_iter().zip(leases) {
-                if lease.is_some_and(|id| living.contains(&id)) {
+                if lease.is_some_and(|id| live_leases.contains(&id)) {
                     drop(self.revisions.insert(revision, (now, prefix)))
                 } else {
-                    remember(&mut ledger.expiries, revision)
+                    push_bounded(&mut direct_write_log.expiries, revision)
                 }
             }
         });
@@ -243,22 +250,32 @@ impl Pending {
                 total += answer.passed_on;
             }
         }
-        let mut counted = self.counted.map_or(total, |counted| counted.min(total));
-        while counted < total && self.revisions.pop_first().is_some() {
-            counted += 1;
+        // Attribute the oldest revisions to the members that report only a count. A restart can lower the
+        // total.
+        let mut legacy_forwarded_count = self
+            .legacy_forwarded_count
+            .map_or(total, |legacy_forwarded_count| legacy_forwarded_count.min(total));
+        while legacy_forwarded_count < total && self.revisions.pop_first().is_some() {
+            legacy_forwarded_count += 1;
         }
-        self.counted = Some(counted);
+        self.legacy_forwarded_count = Some(legacy_forwarded_count);
     }
 
-    /// Moves the revisions to `ledger` that were copied more than `waited` before the members were asked.
-    fn settle(&mut self, ledger: &mut Ledger, asked_at: Instant, waited: Duration) {
+    /// Records revisions as direct if they were copied at least `waited` before the poll, so that no write in
+    /// flight can explain them.
+    fn record_direct_writes(
+        &mut self,
+        direct_write_log: &mut DirectWriteLog,
+        asked_at: Instant,
+        waited: Duration,
+    ) {
         while let Some(oldest) = self.revisions.first_entry()
             && asked_at - oldest.get().0 >= waited
         {
             let (revision, (time, prefix)) = oldest.remove_entry();
-            remember(&mut ledger.direct, revision);
-            ledger.quiet_since = Some(time);
-            ledger.last = Some((revision, time, prefix));
+            push_bounded(&mut direct_write_log.direct, revision);
+            direct_write_log.quiet_since = Some(time);
+            direct_write_log.last = Some((revision, time, prefix));
         }
     }
 }
@@ -267,9 +284,10 @@ impl Pending {
 ///
 /// Fails if that takes too long.
 pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
-    let mut ledger = migration.notes.ledger.subscribe();
-    let classified = ledger.wait_for(|ledger| ledger.classified >= revision);
-    if timeout(CLASSIFY_WAIT, classified).await.is_ok() {
+    let mut direct_write_log = migration.local_state.direct_write_log.subscribe();
+    let classified =
+        direct_write_log.wait_for(|direct_write_log| direct_write_log.classified >= revision);
+    if timeout(CLASSIFY_TIMEOUT, classified).await.is_ok() {
         Ok(())
     } else {
         Err(failed(format!(
@@ -279,27 +297,27 @@ pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Res
     }
 }
 
-/// Waits until the last direct write is `quiet_for` old. Returns early, with its description, at a direct
-/// write after the revision `first`.
+/// Waits until there has been no direct write for `quiet_for`. If it sees one after revision `first`, it
+/// returns a description immediately.
 ///
 /// Fails if the source cluster does not answer, or the copy is behind.
-pub(crate) async fn wait_quiet(
+pub(crate) async fn wait_until_quiet(
     migration: &Migration,
     source: &SourceCluster,
     first: i64,
     quiet_for: Duration,
 ) -> Result<Option<String>> {
-    let ledger = &migration.notes.ledger;
-    let is_quiet = || ledger.borrow().quiet_time().is_none_or(|it| it >= quiet_for);
+    let direct_write_log = &migration.local_state.direct_write_log;
+    let is_quiet = || direct_write_log.borrow().quiet_time().is_none_or(|it| it >= quiet_for);
     loop {
         let was_quiet = is_quiet();
         if was_quiet {
             wait_classified(migration, revision_of(&source.client).await.map_err(source_error)?)
                 .await?
         } else {
-            sleep(INTERVAL / 4).await
+            sleep(ROUND_INTERVAL / 4).await
         }
-        let last = ledger.borrow().last();
+        let last = direct_write_log.borrow().last();
         if let Some(DirectWrite { revision, prefix, .. }) = last.filter(|it| it.revision > first) {
             let prefix = escape::line(&prefix);
             return Ok(Some(format!(

@@ -1,12 +1,13 @@
-//! Notices that the source cluster has another history than the copy, for example after a restore.
+//! Detects that the source cluster's history differs from the copy, for example after the source was
+//! restored.
 //!
-//! A revision never goes back. So a response of the source cluster's majority that is below a revision that
-//! this member knew before the question proves a divergence. The evidence goes into the log and stays: later
-//! writes would raise the revision again and hide it. From then on the cluster copies nothing and serves no
-//! keys. It may have what the source cluster has lost, so snapshots and a forced cutover work.
+//! Revisions never decrease. A linearizable response with a lower revision than this member had seen before
+//! the request therefore proves a divergence. The evidence is stored in the Raft log, because later writes
+//! would raise the revision again and hide it. From then on, the cluster copies nothing and serves no keys.
+//! It may hold data that the source has lost, so snapshots and a forced cutover remain available.
 //!
-//! The source cluster may pass the copy's revision before this member sees it again. So each watch begins
-//! with the last copied revision, whose events must fit the copy.
+//! The source may overtake the copy's revision before this member contacts it again. Each watch therefore
+//! starts at the last copied revision, whose events must match the copy.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -26,25 +27,26 @@ use crate::copy::compaction::is_compacted;
 use crate::source::header_of;
 use crate::steps::{failed, source_error};
 
-/// The end of the text of each divergence.
+/// The advice that is appended to every divergence message.
 pub(crate) const REMEDY: &str = "this copy may have writes that the source cluster has lost. To continue \
     with the copy, provided that it was complete, stop the source cluster and run `kvctl follow take-over \
     --old-cluster-lost --force`. To continue with the source cluster, keep those writes by running `kvctl \
     snapshot save FILE` on this cluster, and then restart its members with new data directories";
-/// The end of the text that older releases have logged.
+/// The advice that older releases stored in the Raft log. It is replaced when the message is shown.
 const OLDER_REMEDY: &str = "begin again with empty data directories";
-/// The causes of a divergence.
+/// The likely causes, for divergence messages.
 pub(crate) const CAUSES: &str = "it was restored or emptied, or an endpoint of --follow belongs to another cluster with the same ID";
-/// Most keys of a revision that are compared.
+/// The maximum number of keys of a revision that are compared.
 const COMPARED_KEYS_MAX: usize = 1000;
 
-/// Returns the divergence that the log or this member knows, while the source cluster owns the data.
-pub(crate) fn known(migration: &Migration) -> Option<String> {
+/// Returns the message of a divergence that any member has detected. Returns `None` if there is none, or
+/// after the cutover.
+pub(crate) fn detected(migration: &Migration) -> Option<String> {
     if !migration.following.owner().is_source() {
         return None;
     }
-    let logged = migration.following.state().divergence;
-    [logged, migration.notes.divergence.lock().clone()]
+    let replicated = migration.following.state().divergence;
+    [replicated, migration.local_state.divergence.lock().clone()]
         .into_iter()
         .find(|text| !text.is_empty())
         .map(|text| text.replace(OLDER_REMEDY, REMEDY))
@@ -54,43 +56,44 @@ pub(crate) fn known(migration: &Migration) -> Option<String> {
 ///
 /// Fails with [`Error::Refused`], which describes the divergence.
 pub(crate) fn check(migration: &Migration) -> Result<()> {
-    known(migration).map_or(Ok(()), |evidence| Err(failed(evidence)))
+    detected(migration).map_or(Ok(()), |evidence| Err(failed(evidence)))
 }
 
-/// Returns the revision that the source cluster must have in the response to a question that is sent now.
-pub(crate) fn floor(migration: &Migration) -> i64 {
-    let answered = migration.notes.revision.load(Ordering::Acquire);
-    migration.member.store.current_revision().max(answered)
+/// Returns the lowest revision that the source cluster may report for a request that is sent now.
+pub(crate) fn revision_floor(migration: &Migration) -> i64 {
+    let acknowledged_revision = migration.local_state.revision.load(Ordering::Acquire);
+    migration.member.store.current_revision().max(acknowledged_revision)
 }
 
-/// Checks the header of a linearizable response against the [`floor`] from before its question.
+/// Checks a linearizable response's header against the [`revision_floor`] from before the request was sent.
 ///
 /// Fails with [`Error::Refused`] if it is from another cluster, or proves a divergence.
-pub(crate) async fn check_answer(
+pub(crate) async fn check_response_header(
     migration: &Migration,
     header: &ResponseHeader,
-    floor: i64,
+    revision_floor: i64,
 ) -> Result<()> {
     if header.cluster_id != migration.following.state().cluster_id {
         return Err(failed("the endpoints of --follow now belong to a different cluster"));
     }
     let revision = header.revision;
-    if revision >= floor {
+    if revision >= revision_floor {
         return Ok(());
     }
-    let evidence =
-        format!("the source cluster went back from revision {floor} to {revision}: {CAUSES}");
+    let evidence = format!(
+        "the source cluster went back from revision {revision_floor} to {revision}: {CAUSES}"
+    );
     Err(record(migration, &evidence).await)
 }
 
 /// Checks a member of the source cluster before its users or leases replace those of the copy. Returns its
 /// revision.
 ///
-/// Fails with the errors of [`check_answer`], or if the copy is behind the source's last compaction.
+/// Fails with the errors of [`check_response_header`], or if the copy is behind the source's last compaction.
 pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
-    let floor = floor(migration);
+    let revision_floor = revision_floor(migration);
     let header = header_of(client).await.map_err(source_error)?;
-    check_answer(migration, &header, floor).await?;
+    check_response_header(migration, &header, revision_floor).await?;
     let copied = migration.member.store.current_revision();
     if migration.check_has_copy().is_ok()
         && copied < header.revision
@@ -106,14 +109,14 @@ pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
 
 /// The effect of one revision's events on its first [`COMPARED_KEYS_MAX`] keys.
 #[derive(Default)]
-pub(crate) struct Outcomes {
+pub(crate) struct RevisionEffects {
     /// The pair after each key's last event, or `None` if that deletes it.
     pairs: BTreeMap<Bytes, Option<KeyValue>>,
     /// True if one of these keys has several events.
     has_repeated_key: bool,
 }
 
-impl Outcomes {
+impl RevisionEffects {
     pub(crate) fn add(&mut self, event: Event) {
         let is_put = event.r#type != EventType::Delete as i32;
         if let Some(pair) = event.kv
@@ -125,16 +128,16 @@ impl Outcomes {
     }
 }
 
-/// Checks the `outcomes` of the source cluster's events in a `revision` that is copied already.
+/// Checks that the source's events for an already copied `revision` match the copy.
 ///
 /// Fails with [`Error::Refused`] if they prove a divergence, or if the store cannot be read.
 pub(crate) async fn check_events(
     migration: &Migration,
     revision: i64,
-    outcomes: Outcomes,
+    effects: RevisionEffects,
 ) -> Result<()> {
-    if outcomes.pairs.is_empty()
-        || kvd_raft::let_others_run(|| fit(&migration.member.store, revision, &outcomes))?
+    if effects.pairs.is_empty()
+        || kvd_raft::let_others_run(|| matches_store(&migration.member.store, revision, &effects))?
     {
         return Ok(());
     }
@@ -143,12 +146,12 @@ pub(crate) async fn check_events(
     Err(record(migration, &evidence).await)
 }
 
-/// Returns true if `outcomes` are the pairs that `store` has at `revision`.
-fn fit(store: &Store, revision: i64, outcomes: &Outcomes) -> Result<bool> {
-    let knows_before = !outcomes.has_repeated_key && store.compacted_revision() < revision;
-    for (key, pair) in &outcomes.pairs {
+/// Returns true if `effects` are the pairs that `store` has at `revision`.
+fn matches_store(store: &Store, revision: i64, effects: &RevisionEffects) -> Result<bool> {
+    let can_check_previous = !effects.has_repeated_key && store.compacted_revision() < revision;
+    for (key, pair) in &effects.pairs {
         let deletes_nothing =
-            pair.is_none() && knows_before && read_pair(store, key, revision - 1)?.is_none();
+            pair.is_none() && can_check_previous && read_pair(store, key, revision - 1)?.is_none();
         if deletes_nothing || read_pair(store, key, revision)? != *pair {
             return Ok(false);
         }
@@ -170,9 +173,9 @@ fn read_pair(store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue
 /// Records a divergence. Returns the error for the request that has found it.
 pub(crate) async fn record(migration: &Migration, evidence: &str) -> Error {
     let divergence = format!("{evidence}; {REMEDY}");
-    if known(migration).is_none() && migration.following.owner().is_source() {
+    if detected(migration).is_none() && migration.following.owner().is_source() {
         tracing::error!("{divergence}");
-        divergence.clone_into(&mut migration.notes.divergence.lock());
+        divergence.clone_into(&mut migration.local_state.divergence.lock());
         if let Err(error) = replicate(migration).await {
             tracing::warn!(%error, "cannot record in the Raft log that this cluster differs from the \
                 source cluster; only this member refuses clients");
@@ -181,11 +184,11 @@ pub(crate) async fn record(migration: &Migration, evidence: &str) -> Error {
     failed(divergence)
 }
 
-/// Puts the divergence that this member has found into the log, unless that has one.
+/// Records this member's divergence message in the Raft log, unless a divergence is already recorded there.
 pub(crate) async fn replicate(migration: &Migration) -> Result<()> {
     if migration.following.state().divergence.is_empty() {
         let amendment = AmendFollowState {
-            divergence: migration.notes.divergence.lock().clone(),
+            divergence: migration.local_state.divergence.lock().clone(),
             ..AmendFollowState::default()
         };
         migration.member.propose(Request::AmendFollowState(amendment)).await?;

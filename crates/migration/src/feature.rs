@@ -1,4 +1,5 @@
-//! The migration as the core sees it: an [`Upstream`] for requests, and a [`Reporter`].
+//! Connects the migration to the member: as an [`Upstream`] for requests, and as a [`Reporter`] for health
+//! and metrics.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,20 +27,20 @@ use kvd_state::leases::TimeToLive;
 use tokio::time::timeout;
 
 use crate::copy::users;
-use crate::forwarding::notes::Notes;
+use crate::forwarding::local_state::LocalState;
 use crate::forwarding::{leases, reads, tokens, user_changes, writes};
 use crate::source::SourceCluster;
 use crate::{checks, divergence, fence, guard, held_leases};
 
 /// Name of the health condition.
-const CONDITION: &str = "migration";
+const CONDITION_NAME: &str = "migration";
 /// Remedy of the health condition.
 const REMEDY: &str = "`kvctl follow status` shows the reason.";
-/// The trouble of a member that has lost `--follow` too early.
-const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
+/// Reported if `--follow` was removed from a member before the migration was finished.
+const GUARD_MISSING_MESSAGE: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
                              stop the old members, and run kvctl follow finish";
-/// The trouble of a whole copy whose endpoints all lead to other clusters.
-const REPLACED: &str =
+/// Reported if the copy is complete, but every endpoint of `--follow` leads to a different cluster.
+const SOURCE_REPLACED_ADVICE: &str =
     "If the source cluster still exists, correct --follow. If a new cluster has replaced it";
 
 /// A member's part in following a source cluster.
@@ -50,7 +51,7 @@ pub struct Migration {
     pub following: Arc<Following>,
     /// `None` without `--follow`.
     pub(crate) source: Option<SourceCluster>,
-    pub(crate) notes: Arc<Notes>,
+    pub(crate) local_state: Arc<LocalState>,
 }
 
 impl Migration {
@@ -63,7 +64,7 @@ impl Migration {
         if let Some(source) = &source {
             source.identity.bind(following.subscribe());
         }
-        Migration { member, following, source, notes: Arc::default() }
+        Migration { member, following, source, local_state: Arc::default() }
     }
 
     /// Returns the source cluster.
@@ -75,51 +76,53 @@ impl Migration {
 
     /// Returns the reason why the copy is wrong or stuck, or why writes are lost. It is empty if there is
     /// none.
-    fn trouble(&self) -> String {
-        // The leader may wait long for a lost source cluster before it drops its last obstacle.
+    fn describe_problem(&self) -> String {
+        // Ignore stale errors: a leader that is waiting for a stopped source may take a long time to clear
+        // its last one.
         if self.following.state().is_finished {
             return String::new();
         }
         let lost_writes = guard::lost_writes(self).unwrap_or_default();
-        let obstacle = self.notes.obstacle.lock().clone();
+        let blocker = self.local_state.blocker.lock().clone();
         let locked = (self.owns_data() && users::is_locked(self)).then(|| {
             format!(
                 "clients are refused until the users and roles are copied, which needs an account with \
                  the role root on the source cluster \
                  (--follow-user and --follow-password-file, or --follow-cert). If the source \
                  cluster is lost, {}",
-                users::rescue_steps(self)
+                users::recovery_advice(self)
             )
         });
-        let mut reasons = divergence::known(self)
-            .into_iter()
-            .chain(locked)
-            .chain(
-                self.is_source_replaced()
-                    .then(|| format!("{obstacle}. {REPLACED}, {}", divergence::REMEDY)),
-            )
-            .chain(fence::check_no_foreign(self).err().map(|error| error.to_string()))
-            .chain([lost_writes, obstacle])
-            .chain(self.is_guard_missing().then(|| GUARD_MISSING.to_owned()));
+        // Report only the most serious problem.
+        let mut reasons =
+            divergence::detected(self)
+                .into_iter()
+                .chain(locked)
+                .chain(self.is_source_replaced().then(|| {
+                    format!("{blocker}. {SOURCE_REPLACED_ADVICE}, {}", divergence::REMEDY)
+                }))
+                .chain(fence::check_no_foreign(self).err().map(|error| error.to_string()))
+                .chain([lost_writes, blocker])
+                .chain(self.is_guard_missing().then(|| GUARD_MISSING_MESSAGE.to_owned()));
         reasons.find(|reason| !reason.is_empty()).unwrap_or_default()
     }
 
     /// Returns true if this member leads, and all endpoints lead to other clusters.
     fn is_source_replaced(&self) -> bool {
         self.following.owner() == (Owner::Source { has_copy: true })
-            && !self.notes.obstacle.lock().is_empty()
+            && !self.local_state.blocker.lock().is_empty()
             && self.source.as_ref().is_some_and(|source| source.check_endpoints().is_err())
     }
 
     /// Returns the bad condition for an alarm of the source cluster, if it has one.
     pub(crate) fn source_alarm(&self) -> Option<Condition> {
-        if !self.owns_data() || divergence::known(self).is_some() {
+        if !self.owns_data() || divergence::detected(self).is_some() {
             return None;
         }
         let source = self.source.as_ref()?;
-        let alarm = if self.notes.has_foreign_fence.load(Ordering::Relaxed) {
+        let alarm = if self.local_state.has_foreign_fence.load(Ordering::Relaxed) {
             "CORRUPT"
-        } else if self.notes.is_source_full.load(Ordering::Relaxed) {
+        } else if self.local_state.is_source_full.load(Ordering::Relaxed) {
             "NOSPACE"
         } else {
             return None;
@@ -127,7 +130,7 @@ impl Migration {
         let endpoints = source.client.endpoints().map(kvd_base::secret::hide_credentials_in);
         let endpoints = escape::shell_word(Vec::from_iter(endpoints).join(","));
         Some(Condition::bad(
-            CONDITION,
+            CONDITION_NAME,
             format!("the source cluster has the alarm {alarm}, so puts fail"),
             format!(
                 "Alarm and defragmentation commands are not forwarded to the source cluster: run `kvctl \
@@ -149,13 +152,14 @@ impl Migration {
         }
     }
 
-    /// Describes the largest write at the source cluster if this member would refuse it, or is empty.
+    /// Describes the source's largest write if it exceeds this member's limits. Returns an empty string
+    /// otherwise.
     fn oversized_write(&self) -> String {
         let config = &self.member.config;
-        let notes = &self.notes;
+        let local_state = &self.local_state;
         let sizes = [
-            (&notes.largest_write, "bytes", config.request_bytes_max),
-            (&notes.largest_txn, "keys", config.txn_ops_max),
+            (&local_state.largest_write, "bytes", config.request_bytes_max),
+            (&local_state.largest_txn, "keys", config.txn_ops_max),
         ];
         let oversized = sizes.into_iter().find_map(|(largest, unit, limit)| {
             let (size, prefix) = &*largest.lock();
@@ -190,7 +194,7 @@ impl Upstream for Migration {
     }
 
     fn forwarded_renewals(&self) -> HashMap<i64, u64> {
-        self.notes.forwarded_renewals()
+        self.local_state.forwarded_renewals()
     }
 
     fn check_users_known(&self) -> Result<()> {
@@ -206,7 +210,7 @@ impl Upstream for Migration {
             });
         }
         Box::pin(async {
-            // The probe's own time limit would hide the cause.
+            // Time out before the health probe does, so that the response can state the cause.
             let limit = self.member.config.request_timeout() / 2;
             timeout(limit, reads::catch_up(self)).await.unwrap_or(Err(Error::Unavailable(
                 "kvd: the source cluster does not answer, or the copy is far behind: see kvctl follow status",
@@ -286,7 +290,7 @@ impl Upstream for Migration {
 impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
-        let condition = if !self.trouble().is_empty() {
+        let condition = if !self.describe_problem().is_empty() {
             let cause = if self.owns_data() || guard::lost_writes(self).is_some() {
                 format!(
                     "{name} cannot copy the source cluster (--follow) to this one, or the two differ"
@@ -294,7 +298,7 @@ impl Reporter for Migration {
             } else {
                 format!("{name} cannot make sure that only this cluster accepts writes")
             };
-            Condition::bad(CONDITION, cause, REMEDY)
+            Condition::bad(CONDITION_NAME, cause, REMEDY)
         } else if !self.owns_data() {
             return Vec::new();
         } else if let Some(alarm) = self.source_alarm() {
@@ -302,33 +306,33 @@ impl Reporter for Migration {
         } else if let Some(skipped) = self.skipped_endpoints().first() {
             let cause = format!("{name} skips an endpoint: {skipped}");
             Condition::bad(
-                CONDITION,
+                CONDITION_NAME,
                 cause,
-                format!("At the next restart, {}.", checks::CORRECT_FOLLOW),
+                format!("At the next restart, {}.", checks::CORRECT_FOLLOW_REMEDY),
             )
         } else if self.source.is_none() {
             let cause =
                 format!("{name} runs without --follow, but its cluster follows another one");
             Condition::bad(
-                CONDITION,
+                CONDITION_NAME,
                 cause,
                 "Start this member with the same --follow… flags as the other members.",
             )
         } else if self.check_has_copy().is_err() {
-            Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")
+            Condition::unknown(CONDITION_NAME, "the copy of the source cluster is incomplete")
         } else if !self.member.raft.is_leader() {
             Condition::unknown(
-                CONDITION,
+                CONDITION_NAME,
                 "only the leader copies the source cluster, so only it can tell whether copying works",
             )
         } else {
-            Condition::good(CONDITION)
+            Condition::good(CONDITION_NAME)
         };
         [condition].into_iter().chain(self.source_alarm()).collect()
     }
 
     fn collect_metrics(&self) {
-        let has_trouble = !self.trouble().is_empty()
+        let has_trouble = !self.describe_problem().is_empty()
             || !self.skipped_endpoints().is_empty()
             || self.source_alarm().is_some();
         self.member.metrics.follow_trouble.set(has_trouble.into());
@@ -336,18 +340,20 @@ impl Reporter for Migration {
 
     fn add_status(&self, reply: &mut StandingReply) {
         reply.can_follow = true;
-        // Read first, so that a write is unanswered or has its revision noted.
-        let unanswered = self.notes.oldest_in_flight();
+        // Read this before the forwarded revisions, so that a write that completes in between appears in at
+        // least one of them.
+        let unanswered = self.local_state.oldest_in_flight();
         reply.unanswered_ms = unanswered.map_or(0, millis);
         reply.oversized_write = self.oversized_write();
-        reply.passed_on = self.notes.writes.load(Ordering::Relaxed);
-        reply.forwarded_revisions = self.notes.forwarded_revisions();
-        reply.follow_trouble = self.trouble();
+        reply.passed_on = self.local_state.writes.load(Ordering::Relaxed);
+        reply.forwarded_revisions = self.local_state.forwarded_revisions();
+        reply.follow_trouble = self.describe_problem();
         reply.needs_old_cluster = self.owns_data() || unanswered.is_some();
     }
 }
 
-/// Reads the replicated state, and checks that `--follow` fits it. Logs if it has no effect.
+/// Loads the replicated migration state, and checks that it is consistent with `--follow`. Logs if the flag
+/// has no effect.
 ///
 /// Fails with [`StartError::Config`] if this member has data of its own.
 pub fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> {

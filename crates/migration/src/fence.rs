@@ -3,9 +3,9 @@
 //! It is the alarm CORRUPT, which goes through the source cluster's log. So every write before it is final,
 //! and it survives a restart. Reads, watches and renewals go on. Lifting the alarm undoes all of it.
 //!
-//! The alarm is that of a member that does not exist: the first half of its ID is that of the migration's ID,
-//! and the second half the number of the cutover. An alarm that arrives late can therefore be told from
-//! the one that is needed, and from that of another cluster that follows the same one.
+//! The alarm is raised for a member that does not exist. The upper half of that member ID comes from the
+//! migration's ID, and the lower half is the cutover's number. This distinguishes the current fence from a
+//! delayed earlier one, and from the fence of another cluster that follows the same source.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,29 +17,33 @@ use kvd_client::Client;
 use kvd_state::error::Result;
 
 use crate::Migration;
-use crate::source::ANSWER_WAIT;
+use crate::source::RESPONSE_TIMEOUT;
 use crate::steps::{failed, source_error};
 
-/// Time after which a cutover is given up. Writes wait that long, and most clients give them 5 s.
-pub(crate) const FENCED_MAX: Duration = Duration::from_secs(3);
-/// Bits of the number in the ID of the alarm.
-const NUMBER: u64 = 0xffff_ffff;
+/// A cutover is aborted after this time. Writes are paused meanwhile, and most clients time out after 5 s.
+pub(crate) const CUTOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The bits of the alarm's member ID that hold the cutover's number.
+const CUTOVER_NUMBER_MASK: u64 = 0xffff_ffff;
 
-/// Returns the first half of the IDs of this migration's alarms.
-fn mark(migration: &Migration) -> u64 {
+/// Returns the upper 32 bits of the member ID in this migration's alarms.
+fn alarm_id_prefix(migration: &Migration) -> u64 {
     match migration.following.state().id {
-        0 => migration.member.cluster_id & !NUMBER,
-        id => id & !NUMBER,
+        0 => migration.member.cluster_id & !CUTOVER_NUMBER_MASK,
+        id => id & !CUTOVER_NUMBER_MASK,
     }
 }
 
 fn alarm(migration: &Migration, number: u64) -> AlarmMember {
-    AlarmMember { member_id: mark(migration) | (number & NUMBER), alarm: AlarmType::Corrupt.into() }
+    AlarmMember {
+        member_id: alarm_id_prefix(migration) | (number & CUTOVER_NUMBER_MASK),
+        alarm: AlarmType::Corrupt.into(),
+    }
 }
 
 /// Returns true if this cluster has raised the alarm.
 pub(crate) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
-    alarm.alarm() == AlarmType::Corrupt && alarm.member_id & !NUMBER == mark(migration)
+    alarm.alarm() == AlarmType::Corrupt
+        && alarm.member_id & !CUTOVER_NUMBER_MASK == alarm_id_prefix(migration)
 }
 
 /// Returns true if `alarm` is an alarm CORRUPT that this cluster has not raised.
@@ -56,27 +60,28 @@ pub(crate) async fn has_foreign(
     Ok(alarms.iter().any(|alarm| is_foreign(migration, alarm)))
 }
 
-/// Notes if the member behind `client` has a foreign fence, or is full.
+/// Records whether the source cluster is fenced by another migration, or out of space.
 pub(crate) async fn check_source_alarms(
     migration: &Migration,
     client: &Client,
 ) -> kvd_client::Result<()> {
     // The status comes first, because listing the alarms adds an entry to the log of etcd.
-    let client = client.with_timeout(ANSWER_WAIT);
+    let client = client.with_timeout(RESPONSE_TIMEOUT);
     let errors = client.any_status().await?.errors;
     let is_full = errors.iter().any(|error| error.contains(AlarmType::Nospace.as_str_name()));
-    migration.notes.is_source_full.store(is_full, Ordering::Relaxed);
+    migration.local_state.is_source_full.store(is_full, Ordering::Relaxed);
     let is_fenced = errors.iter().any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
         && has_foreign(migration, &client).await?;
-    migration.notes.has_foreign_fence.store(is_fenced, Ordering::Relaxed);
+    migration.local_state.has_foreign_fence.store(is_fenced, Ordering::Relaxed);
     Ok(())
 }
 
-/// Refuses a request while the source cluster has a foreign fence, because its data may be the past.
+/// Rejects a request while another migration has fenced the source cluster, because the source's data may be
+/// stale.
 ///
 /// Fails with [`kvd_state::error::Error::Refused`], which clients show instead of trying again.
 pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
-    let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
+    let is_fenced = migration.local_state.has_foreign_fence.load(Ordering::Relaxed);
     if is_fenced && migration.following.owner().is_source() {
         Err(failed(
             "kvd: the source cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
@@ -91,10 +96,10 @@ pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
 /// Fences the source cluster for cutover `number`. Afterwards the member behind `client` has applied every
 /// earlier write.
 ///
-/// Fails if the member has not confirmed it. The fence may be there.
+/// Fails if the member does not confirm the fence, which may nevertheless have been raised.
 pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     client.alarm_raise(&alarm(migration, number)).await.map_err(source_error)?;
-    // Without a fence, revoking a lease that does not exist fails with another error.
+    // Test the fence with a harmless write: revoking a nonexistent lease must fail with the corruption error.
     let refused = client.lease_revoke(migration.member.new_lease_id()).await.err();
     match refused.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
@@ -108,7 +113,9 @@ pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -
 pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     let active = client.alarm_list().await.map_err(source_error)?;
     for alarm in &active.alarms {
-        if is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER {
+        if is_own(migration, alarm)
+            && alarm.member_id & CUTOVER_NUMBER_MASK < number & CUTOVER_NUMBER_MASK
+        {
             client.alarm_disarm(alarm).await.map_err(source_error)?;
         }
     }

@@ -1,7 +1,7 @@
 //! Serves this cluster's clients while the source cluster owns the data.
 
 pub(crate) mod leases;
-pub(crate) mod notes;
+pub(crate) mod local_state;
 pub(crate) mod reads;
 pub(crate) mod tokens;
 pub(crate) mod user_changes;

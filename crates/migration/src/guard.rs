@@ -17,28 +17,28 @@ use kvd_state::error::Result;
 use tokio::time::timeout;
 
 use crate::source::{SourceCluster, refuses_account};
-use crate::steps::{failed, last_copied};
+use crate::steps::{failed, last_copied_revision};
 use crate::{Migration, fence, held_leases};
 
-/// Time between two checks of the source cluster.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between checks of the source cluster.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Guards the source cluster on the leader. Returns when this cluster is given back.
+/// Keeps the source cluster fenced. Runs on the leader, and returns if the cutover is undone.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
-    let notes = &migration.notes;
-    notes.obstacle.lock().clear();
+    let local_state = &migration.local_state;
+    local_state.blocker.lock().clear();
     migration.member.metrics.follow_behind.set(0);
     let mut states = migration.following.subscribe();
     loop {
         let given_back = states.wait_for(|state| state.phase() != Phase::Open);
-        if timeout(INTERVAL, given_back).await.is_ok() {
-            notes.obstacle.lock().clear();
-            notes.slipped_revision.store(0, Ordering::Relaxed);
+        if timeout(CHECK_INTERVAL, given_back).await.is_ok() {
+            local_state.blocker.lock().clear();
+            local_state.slipped_revision.store(0, Ordering::Relaxed);
             return;
         }
         let state = migration.following.state();
         if state.is_finished {
-            notes.obstacle.lock().clear();
+            local_state.blocker.lock().clear();
             continue;
         }
         let reason = check(migration, source, &state)
@@ -46,8 +46,8 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
             .err()
             .map(|it| it.to_string())
             .unwrap_or_default();
-        let before = std::mem::replace(&mut *notes.obstacle.lock(), reason.clone());
-        if reason != before && !reason.is_empty() {
+        let previous_reason = std::mem::replace(&mut *local_state.blocker.lock(), reason.clone());
+        if reason != previous_reason && !reason.is_empty() {
             tracing::warn!(
                 reason,
                 "cannot make sure that the source cluster stays fenced, so it may \
@@ -61,10 +61,10 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 ///
 /// Fails with the reason why another cluster than this one may take writes.
 async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
-    let answer = source.nearest_member().await;
+    let answer = source.first_responding_member().await;
     let is_refused = answer.as_ref().is_err_and(refuses_account);
     let answer = answer.ok().filter(|(_, header)| header.cluster_id == state.cluster_id);
-    let is_silent = &migration.notes.is_source_silent;
+    let is_silent = &migration.local_state.is_source_unreachable;
     is_silent.store(answer.is_none(), Ordering::Relaxed);
     if is_refused {
         return Err(failed(
@@ -73,7 +73,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
              --follow-password-file",
         ));
     }
-    // A source cluster that does not answer was stopped, as it should be.
+    // An unreachable source has presumably been stopped, which is expected after a cutover.
     let Some((client, header)) = answer else {
         return Ok(());
     };
@@ -106,9 +106,9 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
 /// Describes the writes that the source cluster took after the cutover, until the migration is finished.
 pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     let state = migration.following.state();
-    let noted = migration.notes.slipped_revision.load(Ordering::Relaxed);
-    let first = last_copied(&state) + 1;
-    let last = state.slipped_revision.max(noted);
+    let local_revision = migration.local_state.slipped_revision.load(Ordering::Relaxed);
+    let first = last_copied_revision(&state) + 1;
+    let last = state.slipped_revision.max(local_revision);
     (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
         format!(
             "the source cluster took writes after the cutover, which this cluster lacks (its revisions \
@@ -119,12 +119,12 @@ pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
 
 /// Logs the source cluster's `revision` if it has grown since the cutover, and replicates it.
 async fn record_lost_writes(migration: &Migration, state: &FollowState, revision: i64) {
-    let taken_over = last_copied(state);
+    let taken_over = last_copied_revision(state);
     if revision <= taken_over.max(state.slipped_revision) {
         return;
     }
-    let noted = &migration.notes.slipped_revision;
-    if noted.fetch_max(revision, Ordering::Relaxed) < revision
+    let local_revision = &migration.local_state.slipped_revision;
+    if local_revision.fetch_max(revision, Ordering::Relaxed) < revision
         && let Some(loss) = lost_writes(migration)
     {
         tracing::error!(revision, taken_over, "{loss}");
@@ -142,8 +142,8 @@ async fn record_lost_writes(migration: &Migration, state: &FollowState, revision
 async fn raise_again(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     // The alarm may be gone because the migration was given back or finished a moment ago.
     migration.member.read_barrier().await?;
-    let now = migration.following.state();
-    if now.number == state.number && now.keeps_fence {
+    let current_state = migration.following.state();
+    if current_state.number == state.number && current_state.keeps_fence {
         tracing::warn!(
             "the fence of the source cluster was lifted: raising it again (alarm CORRUPT) to block writes \
              there. To end the migration, stop the old members and run `kvctl follow finish`"
@@ -153,9 +153,10 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
     Ok(())
 }
 
-/// Refuses if a lease holder may be left at the source cluster. A cluster that cannot be reached was stopped.
-async fn check_no_holder(migration: &Migration, source: &SourceCluster) -> Result<()> {
-    let obstacle = match source.nearest_member().await {
+/// Fails if a client may be renewing a lease at the source cluster. A source that refuses connections counts
+/// as stopped.
+async fn check_no_lease_holder(migration: &Migration, source: &SourceCluster) -> Result<()> {
+    let blocker = match source.first_responding_member().await {
         Ok((client, _)) => held_leases::describe(migration, client).await?,
         Err(kvd_client::Error::DeadlineExceeded) => Some(
             "the source cluster is connected but does not answer, so clients may still be renewing leases \
@@ -164,7 +165,7 @@ async fn check_no_holder(migration: &Migration, source: &SourceCluster) -> Resul
         ),
         Err(_) => None,
     };
-    obstacle.map_or(Ok(()), |obstacle| Err(failed(obstacle)))
+    blocker.map_or(Ok(()), |blocker| Err(failed(blocker)))
 }
 
 /// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
@@ -175,7 +176,7 @@ pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         if let Some(source) = &migration.source {
             migration.member.read_barrier().await?;
             if held_leases::guarded_since(migration).is_some() {
-                check_no_holder(migration, source).await?;
+                check_no_lease_holder(migration, source).await?;
             }
         }
         let amendment = AmendFollowState { finish: true, ..AmendFollowState::default() };

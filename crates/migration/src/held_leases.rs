@@ -12,46 +12,46 @@ use kvd_client::Client;
 use kvd_state::error::Result;
 use tokio::time::{Instant, sleep};
 
-use crate::source::{ANSWER_WAIT, SourceCluster};
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster};
 use crate::{Migration, direct_leases};
 
-/// Time between two searches for held leases, and what each lease adds to it.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The base interval between scans for held leases. It grows by `INTERVAL_PER_LEASE` for each lease.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
-/// Time that a held lease gets in addition, because the source cluster rounds down.
-const MARGIN: Duration = Duration::from_secs(1);
+/// Added to a held lease's remaining TTL, because the source cluster rounds it down.
+const ROUNDING_MARGIN: Duration = Duration::from_secs(1);
 
-/// Returns the time at which this member first saw the cutover, or `None` unless it guards the source
-/// cluster.
+/// Returns when this member first saw the cutover, or `None` if the cluster is not maintaining a fence.
 pub(crate) fn guarded_since(migration: &Migration) -> Option<Instant> {
     let state = migration.following.state();
     if state.phase() != Phase::Open || !state.keeps_fence {
         return None;
     }
-    let mut cutover = migration.notes.cutover.lock();
+    let mut cutover = migration.local_state.cutover.lock();
     if cutover.take_if(|(number, _)| *number != state.number).is_some() {
-        migration.notes.held_leases.lock().clear();
+        migration.local_state.held_leases.lock().clear();
     }
     Some(cutover.get_or_insert((state.number, Instant::now())).1)
 }
 
-/// Notes the held leases on every member, because each may lead next or be asked to finish. Never returns.
+/// Tracks the held leases. It runs on every member, because any of them may become the leader or be asked to
+/// finish the migration. Never returns.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let count = u32::try_from(migration.member.leases.len()).unwrap_or(u32::MAX);
-        let pause = INTERVAL + INTERVAL_PER_LEASE * count;
+        let pause = SCAN_INTERVAL + INTERVAL_PER_LEASE * count;
         if let Some(since) = guarded_since(migration)
             && count > 0
-            && let Ok((client, _)) = source.nearest_member().await
+            && let Ok((client, _)) = source.first_responding_member().await
         {
             match direct_leases::renewed_since(migration, client, since).await {
                 Ok(samples) => {
-                    // The holder may renew until the next search.
+                    // Add the pause, because the holder may renew again before the next scan.
                     let deadlines = samples.iter().map(|it| {
                         let ttl = Duration::from_secs(it.answer.granted_ttl.unsigned_abs());
                         (it.answer.id, it.answered_at + pause + ttl)
                     });
-                    *migration.notes.held_leases.lock() = deadlines.collect();
+                    *migration.local_state.held_leases.lock() = deadlines.collect();
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot check the leases at the source cluster; trying again")
@@ -66,20 +66,22 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 /// `None` if there is no such holder.
 pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration> {
     let source = migration.source.as_ref()?;
-    let notes = &migration.notes;
-    if guarded_since(migration).is_some() && !notes.is_source_silent.load(Ordering::Relaxed) {
-        let client = source.client.with_timeout(ANSWER_WAIT);
+    let local_state = &migration.local_state;
+    if guarded_since(migration).is_some()
+        && !local_state.is_source_unreachable.load(Ordering::Relaxed)
+    {
+        let client = source.client.with_timeout(RESPONSE_TIMEOUT);
         // The cutover gave the lease its whole TTL here, so any time that is left there is from a renewal.
         if let Ok(answer) = client.lease_time_to_live(id, false).await {
             return (answer.ttl > 0)
-                .then(|| Duration::from_secs(answer.ttl.unsigned_abs()) + MARGIN);
+                .then(|| Duration::from_secs(answer.ttl.unsigned_abs()) + ROUNDING_MARGIN);
         }
     }
-    let deadline = notes.held_leases.lock().get(&id).copied()?;
+    let deadline = local_state.held_leases.lock().get(&id).copied()?;
     deadline.checked_duration_since(Instant::now())
 }
 
-/// Describes a held lease with its remedy, if there is one.
+/// Returns a message with advice if a client is renewing a lease at the fenced source cluster.
 ///
 /// Fails if the source cluster does not answer.
 pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<Option<String>> {
@@ -93,6 +95,6 @@ pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<O
     Ok(Some(format!(
         "{} is renewed at the source cluster, or that cluster has restarted: stop the old members, so that \
          no lease holder stays connected to them",
-        direct_leases::name(client, id).await?
+        direct_leases::describe_lease(client, id).await?
     )))
 }

@@ -46,34 +46,34 @@ pub(crate) fn key_of((position, pair): &Record) -> Result<Bytes> {
 }
 
 impl History<'_> {
-    /// Reads up to `revision`. Returns a hash of the pairs that live there, and the record after them.
-    /// Returns `None` if the history ends before.
+    /// Reads up to `revision`. Returns a hash of the pairs that exist at that revision, and the next record.
+    /// Returns `None` if the history ends earlier.
     fn read_up_to(
         &mut self,
         revision: i64,
         hasher: &RandomState,
     ) -> Result<Option<(u64, Option<Record>)>> {
-        let mut living = HashMap::new();
-        let mut reached = self.compacted;
+        let mut live_pairs = HashMap::new();
+        let mut last_revision = self.compacted;
         let next = loop {
             let Some(record) = (self.next_record)()? else {
                 break None;
             };
             let (position, pair) = &record;
-            reached = reached.max(position.revision().main);
+            last_revision = last_revision.max(position.revision().main);
             if position.revision().main > revision {
                 break Some(record);
             }
             let key = hasher.hash_one(key_of(&record)?);
             if position.is_tombstone() {
-                living.remove(&key)
+                live_pairs.remove(&key)
             } else {
-                living.insert(key, hasher.hash_one((position.as_bytes(), pair)))
+                live_pairs.insert(key, hasher.hash_one((position.as_bytes(), pair)))
             };
         };
-        let hash = living.into_values().fold(0, u64::wrapping_add);
+        let hash = live_pairs.into_values().fold(0, u64::wrapping_add);
         // An empty store has revision 1 without a record.
-        Ok((reached.max(1) >= revision).then_some((hash, next)))
+        Ok((last_revision.max(1) >= revision).then_some((hash, next)))
     }
 }
 
@@ -81,8 +81,9 @@ impl History<'_> {
 pub(crate) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
     let compacted = one.compacted.max(other.compacted);
     let hasher = RandomState::new();
-    let beginnings = (one.read_up_to(compacted, &hasher)?, other.read_up_to(compacted, &hasher)?);
-    let (Some((one_hash, one_next)), Some((other_hash, other_next))) = beginnings else {
+    let initial_states =
+        (one.read_up_to(compacted, &hasher)?, other.read_up_to(compacted, &hasher)?);
+    let (Some((one_hash, one_next)), Some((other_hash, other_next))) = initial_states else {
         return Ok(HistoryMatch::Incomparable);
     };
     if one_hash != other_hash {

@@ -3,7 +3,7 @@
 //! An endpoint of `--follow` may belong to another cluster, or be a load balancer that leads back to this
 //! one. So each connection must tell its cluster's ID before it is used. Clusters with default flags have
 //! equal IDs, so each request also carries the random ID of the migration, which this cluster refuses.
-//! [`twins`] tells other clusters with the same ID apart.
+//! [`duplicate_ids`] tells other clusters with the same ID apart.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,46 +28,47 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::Migration;
-use crate::source::{ANSWER_WAIT, header_of};
+use crate::duplicate_ids::{self, EndpointCluster};
+use crate::source::{RESPONSE_TIMEOUT, header_of};
 use crate::steps::{failed, source_error};
-use crate::twins::{self, Kin};
 
-/// Name of the metadata with the ID of the migration.
-const ID: &str = "kvd-migration";
-/// The response to a request that this cluster has sent itself.
-const LOOP: &str =
+/// The gRPC metadata key that carries the migration's ID.
+const MIGRATION_ID_HEADER: &str = "kvd-migration";
+/// The error for a request that came from this cluster itself. Members of other releases match this exact
+/// text.
+const LOOP_MESSAGE: &str =
     "kvd: --follow leads back to this cluster: give it the addresses of the old members";
 
-/// The identity that connections must have, and the endpoints that have another one.
+/// Verifies that connections lead to the source cluster, and remembers the endpoints that do not.
 #[derive(Debug, Default)]
 pub(crate) struct Identity {
     /// `None` until the member is open.
     states: Mutex<Option<watch::Receiver<FollowState>>>,
-    /// The reasons, by endpoint.
+    /// Why each rejected endpoint is skipped.
     skipped: Mutex<BTreeMap<String, String>>,
 }
 
 impl Identity {
-    /// Takes the IDs from the replicated state.
+    /// Subscribes to the replicated state, which contains the source's cluster ID and the migration's ID.
     pub(crate) fn bind(&self, states: watch::Receiver<FollowState>) {
         *self.states.lock() = Some(states);
     }
 
-    /// Makes the clients of `builder` verify their connections and mark their requests. Without `witnesses`,
-    /// a client of each endpoint, they only compare the cluster's ID.
+    /// Configures `builder` to verify each connection, and to tag requests with the migration's ID. With
+    /// `revision_probes`, one client per endpoint, it compares revisions as well as cluster IDs.
     pub(crate) fn guard(
         self: &Arc<Self>,
         builder: Builder,
-        witnesses: Option<Arc<[Client]>>,
+        revision_probes: Option<Arc<[Client]>>,
     ) -> Builder {
-        let marking = Arc::clone(self);
-        let verifying = Arc::clone(self);
-        builder.metadata(move |metadata| marking.mark(metadata)).verify_connections(
-            move |endpoint, channel| {
+        let for_requests = Arc::clone(self);
+        let for_connections = Arc::clone(self);
+        builder
+            .metadata(move |metadata| for_requests.add_migration_id(metadata))
+            .verify_connections(move |endpoint, channel| {
                 let endpoint = endpoint.as_str().to_owned();
-                Arc::clone(&verifying).verify(endpoint, channel, witnesses.clone())
-            },
-        )
+                Arc::clone(&for_connections).verify(endpoint, channel, revision_probes.clone())
+            })
     }
 
     /// Returns a sentence about each endpoint that does not lead to the source cluster.
@@ -86,9 +87,9 @@ impl Identity {
         (state.phase() != Phase::None).then_some((state.cluster_id, state.id))
     }
 
-    fn mark(&self, metadata: &mut MetadataMap) {
+    fn add_migration_id(&self, metadata: &mut MetadataMap) {
         if let Some((_, id @ 1..)) = self.ids() {
-            metadata.insert(ID, id.into());
+            metadata.insert(MIGRATION_ID_HEADER, id.into());
         }
     }
 
@@ -96,46 +97,46 @@ impl Identity {
         self: Arc<Self>,
         endpoint: String,
         channel: Channel,
-        witnesses: Option<Arc<[Client]>>,
+        revision_probes: Option<Arc<[Client]>>,
     ) -> io::Result<()> {
         let Some((expected, _)) = self.ids() else {
             return Err(io::Error::other("the initial copy from the source has not started"));
         };
         let reason = match self.ask_cluster_id(channel).await {
-            // A proxy may hide the ID. Its answers are checked afterwards.
+            // A proxy may not reveal the ID. In that case, each response's header is checked later.
             Ok(id) if id == expected || id == 0 => {
-                let Some(witnesses) = witnesses else {
+                let Some(revision_probes) = revision_probes else {
                     return Ok(());
                 };
-                match twins::identify(&witnesses, &endpoint).await {
-                    Kin::Source => {
+                match duplicate_ids::identify(&revision_probes, &endpoint).await {
+                    EndpointCluster::Source => {
                         self.skipped.lock().remove(&endpoint);
                         return Ok(());
                     }
-                    Kin::Twin => {
+                    EndpointCluster::Other => {
                         "belongs to another cluster with the same ID: its revision differs"
                     }
-                    Kin::Undecided => {
+                    EndpointCluster::Undecided => {
                         "reports a different revision than another endpoint, and the others do not answer"
                     }
                 }
                 .to_owned()
             }
             Ok(id) => format!("belongs to another cluster, {id:x} instead of {expected:x}"),
-            Err(status) if status.message() == LOOP => {
+            Err(status) if status.message() == LOOP_MESSAGE => {
                 "leads back to this cluster, in a loop".to_owned()
             }
             Err(status) => return Err(io::Error::other(status.message())),
         };
-        let before = self.skipped.lock().insert(endpoint.clone(), reason.clone());
-        if before.as_ref() != Some(&reason) {
+        let previous_reason = self.skipped.lock().insert(endpoint.clone(), reason.clone());
+        if previous_reason.as_ref() != Some(&reason) {
             tracing::warn!(endpoint, reason, "skipping an endpoint of --follow");
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
     }
 
-    /// Asks without a login, so that another cluster does not get the password. Returns 0 if the server does
-    /// not tell.
+    /// Fetches the cluster ID anonymously, so that the password is never sent to the wrong cluster. Returns 0
+    /// if the server does not reveal it.
     async fn ask_cluster_id(&self, channel: Channel) -> Result<u64, Status> {
         let mut cluster = ClusterClient::new(channel.clone());
         match cluster.member_list(self.request(MemberListRequest::default())).await {
@@ -143,7 +144,8 @@ impl Identity {
             Err(status) if needs_login(status.code()) => {}
             Err(status) => return Err(status),
         }
-        // The refusal of a watch is a message, and has a header.
+        // Listing members requires a login. A watch is refused too, but with a response whose header contains
+        // the ID.
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::default())),
         };
@@ -159,32 +161,33 @@ impl Identity {
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        self.mark(request.metadata_mut());
+        self.add_migration_id(request.metadata_mut());
         request
     }
 }
 
-/// Returns true if a server refuses a request without a token in this way.
+/// Returns true for the status codes with which servers reject an anonymous request.
 pub(crate) fn needs_login(code: Code) -> bool {
     use Code::{InvalidArgument, PermissionDenied, Unauthenticated};
     matches!(code, InvalidArgument | PermissionDenied | Unauthenticated)
 }
 
 /// Returns the ID of the migration whose cluster has sent a request.
-pub fn id_in(headers: &HeaderMap) -> Option<u64> {
-    headers.get(ID)?.to_str().ok()?.parse().ok()
+pub fn migration_id_from(headers: &HeaderMap) -> Option<u64> {
+    headers.get(MIGRATION_ID_HEADER)?.to_str().ok()?.parse().ok()
 }
 
 impl Migration {
-    /// Refuses a request with the ID of this migration.
+    /// Rejects a request that this cluster has forwarded to itself, which is recognised by the migration's
+    /// ID.
     ///
     /// Fails with [`kvd_state::error::Error::Refused`].
     pub fn refuse_loop(&self, id: u64) -> Result<()> {
-        if id == self.following.state().id { Err(failed(LOOP)) } else { Ok(()) }
+        if id == self.following.state().id { Err(failed(LOOP_MESSAGE)) } else { Ok(()) }
     }
 }
 
-/// Returns the ID of the cluster to follow: the one that most endpoints belong to, or the first of them.
+/// Returns the ID of the cluster that most endpoints belong to. In a tie, the earliest endpoint wins.
 ///
 /// Fails if no endpoint answers.
 pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
@@ -202,7 +205,7 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
              the old members",
         ));
     }
-    // A refusal says more than an endpoint that is down.
+    // Prefer to report a permanent error, which is more informative than an unreachable endpoint.
     let error =
         answers.into_iter().filter_map(Result::err).min_by_key(kvd_client::Error::is_temporary);
     Err(source_error(error.unwrap_or(kvd_client::Error::NoEndpoints)))
@@ -210,7 +213,8 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
 
 /// Returns true if the server behind `client` is a kvd that waits for its own source cluster.
 async fn has_no_copy(client: &Client) -> bool {
-    // Unlike a read, a write is not repeated. No lease has the ID 0.
-    let answer = client.with_timeout(ANSWER_WAIT).with_token(None).lease_revoke(0).await;
+    // Probe with a write, because the client would keep retrying a read. It is harmless, because no lease has
+    // the ID 0.
+    let answer = client.with_timeout(RESPONSE_TIMEOUT).with_token(None).lease_revoke(0).await;
     answer.is_err_and(|error| error.wire() == Some(WireError::StillCopying))
 }

@@ -8,14 +8,14 @@
 //!                  └── records, with their revisions ◄──────────┘ snapshot, then a watch
 //! ```
 //!
-//! The leader copies ([`copy`], [`copy::snapshot`]): each record goes through this cluster's log, as it is.
-//! Every member forwards the writes of its clients ([`forwarding::writes`]) and answers [`forwarding::reads`]
-//! from the copy, once that has the revision of the source cluster at the time of the call. [`take_over()`]
-//! fences the source cluster and opens this one, if the [`checks`] pass.
+//! The leader copies each record, unchanged, through this cluster's log ([`copy`], [`copy::snapshot`]). Every
+//! member forwards its clients' writes ([`forwarding::writes`]). It serves [`forwarding::reads`] from the
+//! copy, after waiting for the revision that the source had when the read arrived. If the [`checks`] pass,
+//! [`take_over()`] fences the source cluster and opens this one for writes.
 //!
-//! The log decides who takes writes: see `state/apply/follow.rs`. A member that has missed the cutover
-//! cannot do harm, because the fence refuses its writes, and because it asks a majority of this cluster
-//! after each response about a read.
+//! The Raft log decides which cluster accepts writes: see `state/apply/follow.rs`. A member that has missed
+//! the cutover is harmless: the fence rejects the writes that it forwards, and it checks with this cluster's
+//! quorum before it answers a read.
 
 mod account;
 mod checks;
@@ -25,6 +25,7 @@ mod cutover;
 mod direct_leases;
 mod direct_writes;
 mod divergence;
+mod duplicate_ids;
 mod feature;
 mod fence;
 mod forwarding;
@@ -35,7 +36,6 @@ mod identity;
 mod source;
 mod status;
 mod steps;
-mod twins;
 
 pub use account::Account;
 pub use checks::check;
@@ -43,6 +43,6 @@ pub use copy::run;
 pub use cutover::{give_back, take_over};
 pub use feature::{Migration, restore_state};
 pub use guard::finish;
-pub use identity::id_in;
+pub use identity::migration_id_from;
 pub use source::SourceCluster;
 pub use status::status;

@@ -17,20 +17,22 @@ use crate::account::Account;
 use crate::identity::Identity;
 use crate::steps::failed;
 
-/// Time for a member of the source cluster to tell its revision. After it, another one is asked.
-pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// How long a source member has to answer a small request, such as one for its revision.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cluster that this one follows (`--follow`).
 #[derive(Clone, Debug)]
 pub struct SourceCluster {
-    /// A client of all its members, for the requests of clients.
+    /// A client for all source members, used to forward requests.
     pub(crate) client: Client,
-    /// A client of each member, with connections of its own. A large copy would delay the requests.
+    /// One client per source member. They have separate connections, so that bulk copying does not delay
+    /// forwarded requests.
     pub(crate) members: Vec<Client>,
-    /// A client of each endpoint that does not verify its connections. They choose the cluster to follow.
+    /// One client per endpoint, without connection checks. They are used to choose the cluster to follow.
     pub(crate) unverified: Vec<Client>,
-    /// A client of each endpoint that verifies only the cluster's ID. They find [twins](super::twins).
-    witnesses: Arc<[Client]>,
+    /// One client per endpoint that checks only the cluster ID. They are used to detect [clusters that share
+    /// an ID](super::duplicate_ids).
+    revision_probes: Arc<[Client]>,
     /// Refuses the writes of clients instead of forwarding them.
     pub(crate) is_read_only: bool,
     /// The account with a password, if there is one.
@@ -50,20 +52,21 @@ impl SourceCluster {
         if let Some(account) = &account {
             builder = account.log_in(builder);
         }
-        // A member without a leader then refuses at once and without effect, so another one can be asked.
+        // With `require_leader`, a leaderless member rejects a request immediately and without effect, so it
+        // is safe to try another.
         let builder = builder
             .require_leader(true)
             .request_timeout(limits::REQUEST_TIMEOUT_BASE)
             .send_bytes_max(usize::MAX);
         let identity = Arc::<Identity>::default();
-        let witnesses: Arc<[Client]> =
-            one_by_one(&identity.guard(builder.clone(), None).build()?)?.into();
-        let guarded = identity.guard(builder.clone(), Some(Arc::clone(&witnesses)));
+        let revision_probes: Arc<[Client]> =
+            client_per_endpoint(&identity.guard(builder.clone(), None).build()?)?.into();
+        let guarded = identity.guard(builder.clone(), Some(Arc::clone(&revision_probes)));
         let client = guarded.build()?;
         Ok(SourceCluster {
-            members: one_by_one(&client)?,
-            unverified: one_by_one(&builder.build()?)?,
-            witnesses,
+            members: client_per_endpoint(&client)?,
+            unverified: client_per_endpoint(&builder.build()?)?,
+            revision_probes,
             client,
             is_read_only,
             account: account.map(Arc::new),
@@ -73,7 +76,11 @@ impl SourceCluster {
 
     /// Returns all clients.
     pub(crate) fn clients(&self) -> impl Iterator<Item = &Client> {
-        self.members.iter().chain(&self.unverified).chain(&*self.witnesses).chain([&self.client])
+        self.members
+            .iter()
+            .chain(&self.unverified)
+            .chain(&*self.revision_probes)
+            .chain([&self.client])
     }
 
     /// Refuses a request if no endpoint leads to the source cluster, because trying again would not help.
@@ -91,16 +98,19 @@ impl SourceCluster {
         }
     }
 
-    /// Returns the first member that answers with the consent of a majority, and the header of its response.
+    /// Sends a linearizable read to every source member. Returns the first to succeed, and its response
+    /// header.
     ///
-    /// Fails with the refusal of this cluster's account if a member has sent one, or else the last failure.
-    pub(crate) async fn nearest_member(&self) -> kvd_client::Result<(&Client, ResponseHeader)> {
-        let mut questions = FuturesUnordered::new();
+    /// If all fail, returns an authentication error if there was one, and otherwise the last error.
+    pub(crate) async fn first_responding_member(
+        &self,
+    ) -> kvd_client::Result<(&Client, ResponseHeader)> {
+        let mut requests = FuturesUnordered::new();
         for client in &self.members {
-            questions.push(async move { header_of(client).await.map(|header| (client, header)) });
+            requests.push(async move { header_of(client).await.map(|header| (client, header)) });
         }
         let mut failure = kvd_client::Error::NoEndpoints;
-        while let Some(answer) = questions.next().await {
+        while let Some(answer) = requests.next().await {
             match answer {
                 Ok(answer) => return Ok(answer),
                 Err(_) if refuses_account(&failure) => {}
@@ -119,13 +129,14 @@ pub(crate) fn refuses_account(error: &kvd_client::Error) -> bool {
 }
 
 /// Returns a client for each endpoint of `client`.
-fn one_by_one(client: &Client) -> kvd_client::Result<Vec<Client>> {
+fn client_per_endpoint(client: &Client) -> kvd_client::Result<Vec<Client>> {
     client.endpoints().map(|endpoint| client.only(endpoint)).collect()
 }
 
 /// Returns the ID and the current revision of the cluster behind `client`, confirmed by its majority.
 pub(crate) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHeader> {
-    let answer = client.with_timeout(ANSWER_WAIT).get(b"\0", GetOptions::new().keys_only()).await?;
+    let answer =
+        client.with_timeout(RESPONSE_TIMEOUT).get(b"\0", GetOptions::new().keys_only()).await?;
     Ok(answer.header.unwrap_or_default())
 }
 
@@ -134,21 +145,21 @@ pub(crate) async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
     Ok(header_of(client).await?.revision)
 }
 
-/// Drops a response of the source cluster if this one has taken over since.
+/// Returns the source's response, or `Routed::Here` if this cluster has taken over meanwhile.
 pub(crate) async fn unless_cut_over<T>(
     migration: &Migration,
     answer: kvd_client::Result<T>,
 ) -> Result<Routed<T>> {
     migration.member.read_barrier().await?;
     if migration.following.owner().is_source() {
-        Ok(Routed::Answered(answer.map_err(refusal)?))
+        Ok(Routed::Answered(answer.map_err(to_client_error)?))
     } else {
         Ok(Routed::Here)
     }
 }
 
 /// Returns the error for a client whose request failed at the source cluster.
-pub(crate) fn refusal(error: kvd_client::Error) -> Error {
+pub(crate) fn to_client_error(error: kvd_client::Error) -> Error {
     if let Some(wire) = error.wire() {
         return wire.into();
     }

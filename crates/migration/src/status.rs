@@ -1,4 +1,4 @@
-//! Tells how far the copy is, and how many writes reach the source cluster directly.
+//! Reports the copy's progress, and how many writes reach the source cluster directly.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,15 +14,15 @@ use tokio::time::{sleep, timeout};
 use crate::copy::users;
 use crate::forwarding::reads::wait_for_revision;
 use crate::source::revision_of;
-use crate::steps::{last_copied, source_error};
+use crate::steps::{last_copied_revision, source_error};
 use crate::{Migration, direct_writes, divergence, held_leases};
 
-/// Time in which a copy that is close reaches a revision of the source cluster.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// Time for which writes are counted.
-const COUNTED_TIME: Duration = Duration::from_secs(2);
+/// The copy counts as up to date if it reaches the source's current revision within this time.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long writes are counted.
+const WRITE_SAMPLING_TIME: Duration = Duration::from_secs(2);
 
-/// Returns the state of following. It takes some seconds, because writes are counted.
+/// Returns the migration's status. It takes a few seconds, because it samples the source's writes.
 ///
 /// Fails if this cluster has no majority.
 pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
@@ -32,31 +32,33 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
         let is_open = state.phase() == Phase::Open;
         let mut status = Status {
             phase: state.phase().as_str_name().to_lowercase(),
-            taken_over_at: is_open.then_some(last_copied(&state)),
+            taken_over_at: is_open.then_some(last_copied_revision(&state)),
             can_give_back: is_open && !state.changed && state.skipped_revisions == 0,
             failure: state.failure.clone(),
-            // Read before that of the source cluster, so that it is never higher.
+            // Read this before the source's revision, so that the copy never appears to be ahead.
             revision: migration.member.store.current_revision(),
             ..Status::default()
         };
-        let mut troubles = BTreeSet::new();
+        let mut problems = BTreeSet::new();
         if let Some(source) = &migration.source {
             let started = Instant::now();
-            let floor = divergence::floor(migration);
+            let revision_floor = divergence::revision_floor(migration);
             if state.phase() != Phase::None
-                && let Ok((client, header)) = source.nearest_member().await
+                && let Ok((client, header)) = source.first_responding_member().await
             {
                 status.old_revision = Some(header.revision);
-                // The copy may not have seen this yet. The member statuses below report a divergence.
+                // Check for a divergence that the copy task has not noticed yet. The member statuses below
+                // then report it.
                 if state.phase() == Phase::Following
-                    && let Err(error) = divergence::check_answer(migration, &header, floor).await
+                    && let Err(error) =
+                        divergence::check_response_header(migration, &header, revision_floor).await
                 {
                     tracing::debug!(%error, "the source cluster's history does not match the copy");
                 }
                 let held = held_leases::describe(migration, client).await;
-                troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
+                problems.extend(held.unwrap_or_else(|error| Some(error.to_string())));
                 if migration.following.owner().is_source()
-                    && divergence::known(migration).is_none()
+                    && divergence::detected(migration).is_none()
                     && reaches_soon(migration, header.revision).await
                 {
                     status.behind_ms = Some(millis(started.elapsed()));
@@ -68,43 +70,44 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 if let Some(alarm) = migration.source_alarm() {
                     status.source_alarm = format!("{}. {}", alarm.cause, alarm.remedy);
                 }
-                let ledger = migration.notes.ledger.borrow();
-                status.quiet_ms = ledger.quiet_time().map(millis);
-                // While the users are unknown, the caller may be anybody.
+                let direct_write_log = migration.local_state.direct_write_log.borrow();
+                status.quiet_ms = direct_write_log.quiet_time().map(millis);
+                // While the users are unknown, callers are not authenticated and must not see key prefixes.
                 if users::check_known(migration).is_ok() {
-                    status.last_direct_write = ledger.last();
+                    status.last_direct_write = direct_write_log.last();
                 }
             }
         }
-        if is_open && !state.is_finished || !is_open && migration.source.is_some() {
+        let is_migrating = if is_open { !state.is_finished } else { migration.source.is_some() };
+        if is_migrating {
             let statuses = members::statuses(&migration.member).await?;
-            troubles.extend(
+            problems.extend(
                 statuses
                     .iter()
                     .filter_map(|it| it.answer.as_ref().ok())
                     .map(|answer| answer.follow_trouble.clone()),
             );
         }
-        troubles.remove("");
-        status.trouble = Vec::from_iter(troubles).join("; ");
+        problems.remove("");
+        status.trouble = Vec::from_iter(problems).join("; ");
         Ok(status)
     })
 }
 
 /// Returns true if the copy reaches `revision` soon enough for a cutover.
 pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
-    matches!(timeout(CLOSE_WAIT, wait_for_revision(migration, revision)).await, Ok(Ok(())))
+    matches!(timeout(CATCH_UP_TIMEOUT, wait_for_revision(migration, revision)).await, Ok(Ok(())))
 }
 
 /// Counts the new revisions of the source cluster, and those that did not come through this one.
 async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i64)> {
     let first = revision_of(client).await.map_err(source_error)?;
-    sleep(COUNTED_TIME).await;
+    sleep(WRITE_SAMPLING_TIME).await;
     let last = revision_of(client).await.map_err(source_error)?;
-    // A copy that has stopped has its reason in the status.
+    // If the copy has stalled, the status reports the reason separately.
     if let Err(error) = direct_writes::wait_classified(migration, last).await {
         tracing::debug!(%error, "the count of writes that bypassed this cluster and went to the source \
             cluster is incomplete");
     }
-    Ok(migration.notes.ledger.borrow().count(first, last))
+    Ok(migration.local_state.direct_write_log.borrow().count(first, last))
 }

@@ -1,4 +1,4 @@
-//! Steps of following in the log of this cluster, and the errors of an attempt.
+//! Proposes the migration's steps to this cluster's log, and builds its errors.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use tokio::time::sleep;
 
 use crate::Migration;
 
-/// Number of times that a batch of the copy is proposed again, and the pause before.
-const TRIES: usize = 10;
-const PAUSE: Duration = Duration::from_millis(200);
+/// How often a failed proposal of a copied batch is retried.
+const ATTEMPTS_MAX: usize = 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Makes the error of an attempt to follow.
+/// Builds an error whose `reason` is shown to the client or operator.
 pub(crate) fn failed(reason: impl Into<String>) -> Error {
     Error::Refused(reason.into())
 }
 
-/// Converts the error of a request to the source cluster.
+/// Describes a failed request to the source cluster for the operator.
 pub(crate) fn source_error(error: kvd_client::Error) -> Error {
     if error.is_permission_denied() {
         return failed(
@@ -33,19 +33,19 @@ pub(crate) fn source_error(error: kvd_client::Error) -> Error {
     failed(format!("the source cluster: {error}"))
 }
 
-/// Returns the last revision of the source cluster in a cluster that has taken over.
-pub(crate) fn last_copied(state: &FollowState) -> i64 {
+/// Returns the last revision that was copied from the source. Valid only after the cutover.
+pub(crate) fn last_copied_revision(state: &FollowState) -> i64 {
     state.revision - state.skipped_revisions
 }
 
-/// Proposes a step. Returns false if it came too late.
+/// Proposes a step. Returns false if it was rejected because the migration's state had moved on.
 pub(crate) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
     let step = Some(step);
-    propose_whole(migration, Follow { step, ..Follow::default() }).await
+    propose_follow(migration, Follow { step, ..Follow::default() }).await
 }
 
-/// Proposes a batch of the copy until it is there. This may repeat it, because it names the revision before
-/// it. Returns false if the copy has another revision, because another member copies, too.
+/// Proposes a copied batch, with retries. Retrying is safe, because the batch specifies the revision that it
+/// follows. Returns false if the copy is at a different revision, because another member is copying too.
 pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Result<bool> {
     let last = match copy.records.last() {
         Some(record) => RevKey::decode(&record.key)?.revision().main,
@@ -58,15 +58,15 @@ pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Re
             Ok(accepted) => {
                 return Ok(accepted || migration.member.store.current_revision() == last);
             }
-            Err(error) if tries >= TRIES => return Err(error),
+            Err(error) if tries >= ATTEMPTS_MAX => return Err(error),
             Err(_) => tries += 1,
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_PAUSE).await;
     }
 }
 
-/// As [`propose_step`], with leases.
-pub(crate) async fn propose_whole(migration: &Migration, follow: Follow) -> Result<bool> {
+/// Like [`propose_step`], but takes the whole command, which can also carry leases.
+pub(crate) async fn propose_follow(migration: &Migration, follow: Follow) -> Result<bool> {
     let reply = migration.member.propose_as(None, Request::Follow(follow)).await?;
     match reply.applied {
         Applied::Followed { accepted } => Ok(accepted),
@@ -86,14 +86,14 @@ pub(crate) async fn advance_phase(
     propose_step(migration, Step::State(next)).await
 }
 
-/// Compacts the copy as the source cluster was.
+/// Compacts the copy at the source cluster's compacted revision.
 pub(crate) async fn compact(migration: &Migration, compacted: i64) -> Result<()> {
     let copy = FollowCopy { compacted, ..FollowCopy::default() };
     propose_step(migration, Step::Copy(copy)).await.map(drop)
 }
 
 /// Gives up the cutover that `state` belongs to, unless it has ended.
-pub(crate) async fn give_up(
+pub(crate) async fn abort_cutover(
     migration: &Migration,
     state: FollowState,
     failure: &str,

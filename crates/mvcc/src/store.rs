@@ -418,7 +418,7 @@ impl Store {
 
     /// Returns true if a compaction is waiting for the continuous backup to upload the records that it will
     /// remove.
-    pub fn backup_is_awaited(&self) -> bool {
+    pub fn is_compaction_waiting_for_backup(&self) -> bool {
         let parts = self.parts();
         parts.edits.needs(parts.index.compacted()) && !parts.queue.is_idle()
     }

@@ -291,7 +291,7 @@ impl LogStore {
 
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let locations = self.wal.find(range, bytes_max);
-        let on_disk = locations.iter().any(|location| matches!(location, EntrySource::In(..)));
+        let on_disk = locations.iter().any(|location| matches!(location, EntrySource::OnDisk(..)));
         let entries = if on_disk {
             tasks::spawn_blocking(move || wal::load(locations)).await.map_err(io::Error::other)?
         } else {

@@ -11,11 +11,11 @@
 //!
 //! Until then, [`early`] serves the ports: other members ask for this one's identity, and
 //! `/v1/autopilot` shows the reason why it waits ([`board`]). [`desired`] and [`kubernetes`] read
-//! the wanted number of members. [`find`] locates members, and [`report`] gets the status of the
+//! the desired member count. [`find`] locates members, and [`report`] gets the status of the
 //! cluster from its leader.
 
-pub mod begin;
 pub mod board;
+pub mod bootstrapper;
 pub mod desired;
 pub mod disk;
 pub mod early;

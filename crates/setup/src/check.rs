@@ -52,7 +52,7 @@ pub fn run(settings: &Settings) -> Result<String> {
         })?;
     }
     Listeners::check(settings)?;
-    Listeners::warn_if_foreign(settings);
+    Listeners::warn_if_unbindable(settings);
     Security::check(settings)?;
     config.auth.check_keys()?;
     let has_data = check_data_dir(settings, config)?;
@@ -85,7 +85,7 @@ fn check_data_dir(settings: &Settings, config: &mut Config) -> Result<bool> {
     } else if has_identity && !is_repairable {
         let has_peers = spare::saved_peers(config).is_none_or(|peers| !peers.is_empty());
         log_location::check(config, None, has_peers)?;
-        // A start repairs a store whose engine cannot be read.
+        // Ignore an unreadable engine marker, because startup would repair that store.
         if let Ok(Some(stored)) = kvd_mvcc::engine_of(&config.member_dir().join("store"))
             && stored != config.store.engine
         {

@@ -23,13 +23,13 @@ use kvd_base::secret::HIDDEN;
 use serde_yaml_ng::{Mapping, Value};
 use tracing::info;
 
-use crate::error::{Error, Result, excerpt, unusable};
+use crate::error::{Error, Result, excerpt, invalid_settings};
 use crate::flags::parse::{Assignments, Source};
 use crate::flags::table::{Flag, Group, Kind, find};
 use crate::flags::{secrets, value};
 
-/// Names of flags that are not keys of a file.
-const NOT_IN_FILE: [&str; 6] = [
+/// The flags that cannot be set in a config file.
+const COMMAND_LINE_ONLY: [&str; 6] = [
     "check-config",
     "config-file",
     "version",
@@ -42,16 +42,16 @@ const NOT_IN_FILE: [&str; 6] = [
 const BYTES_MAX: u64 = 1024 * 1024;
 
 /// The maps with the settings of TLS.
-const TRANSPORT: [&str; 2] = ["client-transport-security", "peer-transport-security"];
+const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
 
 /// Reads the file at `path` and checks the value of each key.
 pub fn read(path: &Path) -> Result<Assignments> {
-    let text = read_short(path).and_then(decode).map_err(|error| {
-        unusable(format!("open {}: {error}; check --config-file", path.display()))
+    let text = read_limited(path).and_then(decode).map_err(|error| {
+        invalid_settings(format!("open {}: {error}; check --config-file", path.display()))
     })?;
     let mut assignments = parse(path, &text)?;
     let path = path.to_owned();
-    assignments.note(move || {
+    assignments.defer_log(move || {
         info!(
             path = %path.display(),
             "loaded server configuration, other configuration command line flags and \
@@ -62,7 +62,7 @@ pub fn read(path: &Path) -> Result<Assignments> {
 }
 
 /// Reads the file. Refuses one that is too long for a config file.
-fn read_short(path: &Path) -> io::Result<Vec<u8>> {
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = kvd_base::settings_file::load_at_most(path, BYTES_MAX + 1)?;
     if bytes.len() as u64 > BYTES_MAX {
         return Err(io::Error::other("the file is larger than 1 MiB"));
@@ -90,7 +90,7 @@ fn parse(path: &Path, text: &str) -> Result<Assignments> {
     let unreadable = |error: serde_yaml_ng::Error| {
         let path = path.display();
         let error = without_value(&error.to_string());
-        unusable(format!("error converting YAML to JSON: {path}: {error}"))
+        invalid_settings(format!("error converting YAML to JSON: {path}: {error}"))
     };
     let mut document = plain::read(text).map_err(unreadable)?;
     // The merged maps may have merge keys themselves.
@@ -103,7 +103,7 @@ fn parse(path: &Path, text: &str) -> Result<Assignments> {
     }
     let mut unknown_keys = Vec::new();
     for entry in entries(as_map("the document", &document)?)? {
-        match find(&entry.flag).filter(|flag| is_key(flag)) {
+        match find(&entry.flag).filter(|flag| is_file_key(flag)) {
             Some(flag) => set(&mut assignments, &entry.key, flag, entry.value)?,
             None => unknown_keys.push(entry),
         }
@@ -124,7 +124,7 @@ struct Entry<'a> {
     value: &'a Value,
 }
 
-/// Lists the keys of the document, and those inside its four maps.
+/// Flattens the document into its top-level keys and the keys of its four nested sections.
 fn entries(document: &Mapping) -> Result<Vec<Entry<'_>>> {
     let mut entries = Vec::new();
     for (key, value) in document {
@@ -191,33 +191,36 @@ fn add_discovery<'a>(entries: &mut Vec<Entry<'a>>, path: &str, map: &'a Mapping)
 }
 
 fn set(assignments: &mut Assignments, key: &str, flag: &'static Flag, value: &Value) -> Result<()> {
-    let Some(mut text) = text_of(key, flag, value)? else {
+    let Some(mut text) = to_flag_text(key, flag, value)? else {
         return Ok(());
     };
-    if let Some(number) = whole(value).filter(|number| units::is_forgotten(flag, number)) {
+    if let Some(number) = number_text(value).filter(|number| units::is_unit_forgotten(flag, number))
+    {
         text = units::replace(assignments, flag, &number).to_owned();
     }
     assignments.set(flag, &text, Source::File).map_err(|complaint| {
-        unusable(format!(
+        invalid_settings(format!(
             "config file: invalid value {:?} for {}: {}",
-            excerpt(&secrets::shown(flag.kind, &text)),
+            excerpt(&secrets::redact(flag.kind, &text)),
             excerpt(key),
             excerpt(&complaint)
         ))
     })
 }
 
-fn is_key(flag: &Flag) -> bool {
-    flag.group != Group::Legacy && !NOT_IN_FILE.contains(&flag.name)
+fn is_file_key(flag: &Flag) -> bool {
+    flag.group != Group::Legacy && !COMMAND_LINE_ONLY.contains(&flag.name)
 }
 
 /// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the
 /// default.
-fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
+fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
     let mismatch = || wrong_type(key, value::expected(flag), value);
     let text = match (flag.kind, value) {
         (_, Value::Null) => return Ok(None),
-        (Kind::Bool | Kind::Bare, value) => truth(value).ok_or_else(mismatch)?.to_string(),
+        (Kind::Bool | Kind::Bare, value) => {
+            parse_yaml_bool(value).ok_or_else(mismatch)?.to_string()
+        }
         (Kind::SizeOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
         (Kind::Size | Kind::SizeOrAuto, Value::String(text))
             if value::without_unit(flag.kind, text) != *text =>
@@ -225,9 +228,9 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
             text.clone()
         }
         (Kind::SizeOrAuto | Kind::Size | Kind::Int | Kind::Uint | Kind::Uint32, value) => {
-            whole(value).ok_or_else(mismatch)?
+            number_text(value).ok_or_else(mismatch)?
         }
-        (Kind::Duration, value) => match (whole(value), value) {
+        (Kind::Duration, value) => match (number_text(value), value) {
             (Some(nanoseconds), _) => format!("{nanoseconds}ns"),
             (None, Value::String(text)) => text.clone(),
             _ => return Err(mismatch()),
@@ -236,7 +239,7 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
             let items: Option<Vec<String>> = items.iter().map(scalar).collect();
             items
                 .ok_or_else(|| {
-                    unusable(format!("config file: each item of {key} must be a string"))
+                    invalid_settings(format!("config file: each item of {key} must be a string"))
                 })?
                 .join(",")
         }
@@ -248,7 +251,7 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
 }
 
 /// Reads a boolean. YAML 1.1 has words for them that are texts in YAML 1.2.
-fn truth(value: &Value) -> Option<bool> {
+fn parse_yaml_bool(value: &Value) -> Option<bool> {
     match plain::typed(value) {
         Value::Bool(on) => Some(on),
         Value::String(word) => value::yes_or_no(&word),
@@ -258,7 +261,7 @@ fn truth(value: &Value) -> Option<bool> {
 
 /// Returns the digits of a number. YAML 1.1 has underscores, and octal numbers with a leading zero.
 /// Templates write large numbers as `8.589934592e+09`, which etcd accepts as a whole number.
-fn whole(value: &Value) -> Option<String> {
+fn number_text(value: &Value) -> Option<String> {
     let digits = value.as_str()?.replace('_', "");
     if let Ok(number) = value::int(&digits) {
         return Some(number.to_string());
@@ -289,7 +292,7 @@ fn describe(value: &Value) -> &'static str {
 /// Returns the text of a key in lower case, because etcd's reader ignores the case.
 fn key_text(key: &Value) -> String {
     let text = scalar(key).unwrap_or_else(|| describe(key).to_owned());
-    // Messages quote the key. After `password:x` or `password=x` it includes the value.
+    // Messages quote the key, so hide the value in a mistyped line such as `password:x` or `password=x`.
     let text = match text.split_once([':', '=']) {
         Some((key, _)) => format!("{key}:{HIDDEN}"),
         None => text,
@@ -307,7 +310,7 @@ fn as_map<'a>(key: &str, value: &'a Value) -> Result<&'a Mapping> {
 }
 
 fn wrong_type(key: &str, expected: &str, value: &Value) -> Error {
-    unusable(format!("config file: {key} must be {expected}, not {}", describe(value)))
+    invalid_settings(format!("config file: {key} must be {expected}, not {}", describe(value)))
 }
 
 #[cfg(test)]
@@ -360,7 +363,7 @@ mod tests {
             assert_eq!(read.get("auto-compaction-retention"), "1");
             assert_eq!(read.get("socket-reuse-port"), "true");
             assert_eq!(read.get("listen-peer-urls"), "http://localhost:2380");
-            read.check_built().expect("nothing refused");
+            read.check_supported().expect("nothing refused");
         }
     }
 
@@ -371,7 +374,7 @@ mod tests {
         assert_eq!(read.get("discovery-user"), "u");
         assert_eq!(read.secret("discovery-token"), Some(&Secret::new("t")));
         let defaults = "client-transport-security: {cert-file: '', client-cert-auth: false}";
-        parsed(defaults).expect("parse").check_built().expect("defaults are no refusal");
+        parsed(defaults).expect("parse").check_supported().expect("defaults are no refusal");
     }
 
     #[test]
@@ -399,13 +402,13 @@ mod tests {
         ] {
             assert_eq!(read.get(flag), value, "{flag}");
         }
-        read.check_built().expect("nothing refused");
+        read.check_supported().expect("nothing refused");
     }
 
     #[test]
     fn passes_over_unknown_keys_but_names_them() {
         let mut read = parsed("nonsense: 4\nraft-read-timeout: 1").expect("parse");
-        assert_eq!(read.take_notes().len(), 2);
+        assert_eq!(read.take_deferred_logs().len(), 2);
     }
 
     #[test]
@@ -577,7 +580,7 @@ mod tests {
             let read = parsed(&format!("{key}: x")).expect(key);
             assert_eq!(read.misspelled()[0].correct, correct);
         }
-        let legacy = crate::flags::table::all().filter(|flag| !is_key(flag));
+        let legacy = crate::flags::table::all().filter(|flag| !is_file_key(flag));
         let others = ["ca-file", "enable-v3", "max-snapshot", "peers", "addr", "log_output"];
         for key in legacy.map(|flag| flag.name).chain(others) {
             let read = parsed(&format!("{key}: x")).expect(key);

@@ -21,7 +21,7 @@ pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
     if end == text.len() { Cow::Borrowed(text) } else { Cow::Owned(format!("{}…", &text[..end])) }
 }
 
-/// The reason why the settings cannot be used. Texts are etcd's where etcd has one.
+/// The reason why the settings cannot be used. Error messages match etcd's where possible.
 #[derive(Debug, Error)]
 pub enum Error {
     /// The form of the command line is wrong.
@@ -33,7 +33,7 @@ pub enum Error {
          flag (either unset environment variable or disable flag)"
     )]
     Shadowed {
-        /// With its prefix, such as `ETCD_NAME`.
+        /// The variable's full name, such as `ETCD_NAME`.
         variable: String,
     },
     /// Clients would not know the member's address.
@@ -44,8 +44,8 @@ pub enum Error {
     Unusable(String),
 }
 
-/// Returns [`Error::Unusable`] with this sentence, without the credentials of addresses in it.
-pub(crate) fn unusable(sentence: impl Into<String>) -> Error {
+/// Builds an [`Error::Unusable`], hiding the credentials of any URL in the message.
+pub(crate) fn invalid_settings(sentence: impl Into<String>) -> Error {
     Error::Unusable(hide_credentials_in(&sentence.into()))
 }
 

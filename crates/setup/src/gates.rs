@@ -6,7 +6,7 @@ use kvd_base::go::parse_bool;
 use strsim::levenshtein;
 
 /// Name, default and stage of each gate.
-const KNOWN: &[(&str, bool, &str)] = &[
+const KNOWN_GATES: &[(&str, bool, &str)] = &[
     ("CompactHashCheck", false, "ALPHA"),
     ("FastLeaseKeepAlive", true, "BETA"),
     ("InitialCorruptCheck", false, "ALPHA"),
@@ -19,7 +19,7 @@ const KNOWN: &[(&str, bool, &str)] = &[
 ];
 
 /// Gates that have an effect in kvd.
-const BUILT: &[&str] = &["CompactHashCheck", "InitialCorruptCheck"];
+const IMPLEMENTED_GATES: &[&str] = &["CompactHashCheck", "InitialCorruptCheck"];
 
 /// The gates that were set, with their values.
 ///
@@ -59,9 +59,9 @@ impl FeatureGates {
             "AllAlpha" => "ALPHA",
             "AllBeta" => "BETA",
             _ => {
-                if let Some(gate) = KNOWN.iter().find(|gate| gate.0 == name) {
+                if let Some(gate) = KNOWN_GATES.iter().find(|gate| gate.0 == name) {
                     self.set.insert(gate.0, on);
-                } else if is_gate(name) {
+                } else if is_plausible_gate(name) {
                     self.unknown.insert(name.to_owned());
                 } else {
                     return Err(format!("unrecognized feature gate: {name}"));
@@ -69,7 +69,7 @@ impl FeatureGates {
                 return Ok(());
             }
         };
-        for gate in KNOWN.iter().filter(|gate| gate.2 == stage) {
+        for gate in KNOWN_GATES.iter().filter(|gate| gate.2 == stage) {
             self.set.entry(gate.0).or_insert(on);
         }
         Ok(())
@@ -79,7 +79,7 @@ impl FeatureGates {
     pub fn is_enabled(&self, name: &str) -> bool {
         match self.set.get(name) {
             Some(on) => *on,
-            None => KNOWN.iter().any(|gate| gate.0 == name && gate.1),
+            None => KNOWN_GATES.iter().any(|gate| gate.0 == name && gate.1),
         }
     }
 
@@ -88,15 +88,17 @@ impl FeatureGates {
         let stages = [("AllAlpha", "ALPHA"), ("AllBeta", "BETA")];
         // The gates `AllAlpha` and `AllBeta` only set others, so their own value is always off.
         let stages = stages.map(|(name, stage)| (name, stage, false));
-        let gates = KNOWN.iter();
+        let gates = KNOWN_GATES.iter();
         stages.into_iter().chain(gates.map(|gate| (gate.0, gate.2, self.is_enabled(gate.0))))
     }
 
     /// Returns the gates without effect that differ from their default, and unknown ones.
     pub fn changed(&self) -> Vec<String> {
-        KNOWN
+        KNOWN_GATES
             .iter()
-            .filter(|gate| self.is_enabled(gate.0) != gate.1 && !BUILT.contains(&gate.0))
+            .filter(|gate| {
+                self.is_enabled(gate.0) != gate.1 && !IMPLEMENTED_GATES.contains(&gate.0)
+            })
             .map(|gate| gate.0.to_owned())
             .chain(self.unknown.iter().cloned())
             .collect()
@@ -105,12 +107,12 @@ impl FeatureGates {
 
 /// Reports whether an unknown name may be a gate of another release: it has two words or more in
 /// etcd's spelling, and is not close to a known gate.
-fn is_gate(name: &str) -> bool {
+fn is_plausible_gate(name: &str) -> bool {
     let capitals = name.chars().filter(char::is_ascii_uppercase).count();
     capitals > 1
         && name.starts_with(|first: char| first.is_ascii_uppercase())
         && name.chars().all(|letter| letter.is_ascii_alphanumeric())
-        && KNOWN.iter().all(|gate| levenshtein(gate.0, name) > 3)
+        && KNOWN_GATES.iter().all(|gate| levenshtein(gate.0, name) > 3)
 }
 
 /// Returns the lines of the help that list the gates.
@@ -120,7 +122,9 @@ pub fn known() -> Vec<String> {
         "AllBeta=true|false (BETA - default=false)".to_owned(),
     ];
     lines.extend(
-        KNOWN.iter().map(|gate| format!("{}=true|false ({} - default={})", gate.0, gate.2, gate.1)),
+        KNOWN_GATES
+            .iter()
+            .map(|gate| format!("{}=true|false ({} - default={})", gate.0, gate.2, gate.1)),
     );
     lines
 }

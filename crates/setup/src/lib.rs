@@ -1,4 +1,4 @@
-//! The steps before a member runs: its settings, and the way into its cluster.
+//! Everything that happens before a member runs: reading its settings, and finding or founding its cluster.
 //!
 //! ```text
 //!   arguments ─┐
@@ -23,6 +23,7 @@ pub mod auto;
 pub mod check;
 pub mod command;
 pub mod config_file;
+pub mod deferred_log;
 pub mod discovery;
 pub mod error;
 pub mod flags;
@@ -30,7 +31,6 @@ pub mod gates;
 pub mod join;
 pub mod memory;
 pub mod misspelled;
-pub mod notes;
 mod peer_certificate;
 pub mod ports;
 mod quota;

@@ -1,9 +1,8 @@
-//! The memory of the process: its usual limit, what a full store needs, and how it stays out of swap
-//! (`--memory-mlock`).
+//! The process's memory: its default limit, how much a full store needs, and `--memory-mlock`.
 //!
-//! A page is locked when it is first used, also if it is mapped later. The kernel counts mapped
-//! memory, so a limit would end the process in the middle of its work. Therefore the limit is
-//! checked first.
+//! With that flag, each page is locked when it is first used, including pages mapped later. The kernel counts
+//! all mapped memory against the lock limit, so a finite limit could kill the process at any time. It is
+//! therefore rejected at startup.
 
 use std::fs;
 use std::path::Path;
@@ -12,23 +11,23 @@ use anyhow::{Context, Result, bail};
 use kvd_member::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
 use tracing::warn;
 
-/// Part of the memory that is for applied writes which wait for the disk.
-const WRITE_BACK_PART: u64 = 16;
+/// Applied writes that await the disk may use `memory limit / WRITE_BACK_DIVISOR`.
+const WRITE_BACK_DIVISOR: u64 = 16;
 const WRITE_BACK_MIN: usize = 4 << 20;
 /// Size of a store relative to its index, if a pair has 1 KiB on average. An index entry with a 44-byte key
 /// takes about 128 bytes. Deleting every key adds a fifth, which fits into the memory above `--memory-limit`.
 pub(crate) const STORE_TO_INDEX: u64 = 8;
 
-/// Part of the memory that is for events which wait for their watchers.
-const EVENTS_PART: u64 = 8;
+/// Events that await their watchers may use `memory limit / WATCH_EVENTS_DIVISOR`.
+const WATCH_EVENTS_DIVISOR: u64 = 8;
 
 /// Returns how many bytes of events may wait for their watchers, in a process with `limit` bytes.
 pub fn watch_bytes(limit: u64) -> usize {
-    usize::try_from(limit / EVENTS_PART).unwrap_or(usize::MAX)
+    usize::try_from(limit / WATCH_EVENTS_DIVISOR).unwrap_or(usize::MAX)
 }
 
 /// Returns the default of `--memory-limit`, in bytes.
-pub fn usual_limit() -> u64 {
+pub fn default_limit() -> u64 {
     available() / 100 * MEMORY_PERCENT
 }
 
@@ -38,20 +37,22 @@ pub fn available() -> u64 {
         return u64::MAX;
     };
     let groups = fs::read_to_string(procfs.join("self/cgroup")).unwrap_or_default();
-    let machine = fs::read_to_string(procfs.join("meminfo")).unwrap_or_default();
-    group_limit(&groups, Path::new("/sys/fs/cgroup")).min(total(&machine).unwrap_or(u64::MAX))
+    let meminfo = fs::read_to_string(procfs.join("meminfo")).unwrap_or_default();
+    cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
+        .min(parse_mem_total(&meminfo).unwrap_or(u64::MAX))
 }
 
 /// Returns how many bytes of applied writes may wait for the disk, in a process with `limit` bytes. After
 /// a kill the next start reads them again from the log.
 pub fn write_back_bytes(limit: u64) -> usize {
-    let usual = kvd_mvcc::Options::default().unflushed_bytes_max;
-    usize::try_from(limit / WRITE_BACK_PART).map_or(usual, |part| part.clamp(WRITE_BACK_MIN, usual))
+    let default_bytes = kvd_mvcc::Options::default().unflushed_bytes_max;
+    usize::try_from(limit / WRITE_BACK_DIVISOR)
+        .map_or(default_bytes, |part| part.clamp(WRITE_BACK_MIN, default_bytes))
 }
 
 /// Warns if the memory is too small for the index of a store as large as its quota.
 pub fn check_quota(quota: u64) {
-    let needed = needed(quota);
+    let needed = memory_needed(quota);
     let available = available();
     if needed > available {
         warn!(
@@ -65,19 +66,19 @@ pub fn check_quota(quota: u64) {
 }
 
 /// Returns the bytes of memory that a member with a full store takes.
-fn needed(quota: u64) -> u64 {
+fn memory_needed(quota: u64) -> u64 {
     MEMORY_WITHOUT_INDEX.saturating_add(quota / STORE_TO_INDEX)
 }
 
 /// Reads the line `MemTotal:  1234 kB`.
-fn total(machine: &str) -> Option<u64> {
-    let line = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+fn parse_mem_total(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
 
 /// Returns the lowest limit of the control groups that hold the process, below `root`. `u64::MAX` means
 /// none. Source: Linux `cgroups(7)`, versions 1 and 2.
-fn group_limit(groups: &str, root: &Path) -> u64 {
+fn cgroup_limit(groups: &str, root: &Path) -> u64 {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
         let (folder, files): (_, &[&str]) = match fields.next()? {
@@ -87,7 +88,7 @@ fn group_limit(groups: &str, root: &Path) -> u64 {
             }
             _ => return None,
         };
-        // In a container the path may be that of the host. Then only the topmost folder is there.
+        // Check the ancestors too. In a container, the path may be the host's, and then only the root exists.
         let group = fields.next()?.trim_start_matches('/').to_owned();
         let paths = Path::new(&group)
             .ancestors()
@@ -121,8 +122,8 @@ mod tests {
 
     #[test]
     fn a_full_store_needs_memory_for_its_index() {
-        assert_eq!(needed(2 << 30), 384 << 20);
-        assert_eq!(needed(u64::MAX), MEMORY_WITHOUT_INDEX + u64::MAX / 8);
+        assert_eq!(memory_needed(2 << 30), 384 << 20);
+        assert_eq!(memory_needed(u64::MAX), MEMORY_WITHOUT_INDEX + u64::MAX / 8);
     }
 
     #[test]
@@ -133,7 +134,7 @@ mod tests {
             fs::create_dir_all(path.parent().expect("a parent")).expect("created");
             fs::write(path, limit).expect("written");
         };
-        let limit = |groups| group_limit(groups, root.path());
+        let limit = |groups| cgroup_limit(groups, root.path());
         assert_eq!(limit("0::/a.slice/kvd.service"), u64::MAX);
         write("a.slice/kvd.service/memory.max", "max\n");
         write("a.slice/memory.max", "3000\n");
@@ -144,6 +145,6 @@ mod tests {
         assert_eq!(limit("0::/of/the/host"), 2000);
         write("memory/b/memory.limit_in_bytes", "1000\n");
         assert_eq!(limit("5:cpu,memory:/b\n3:pids:/b\n0::/"), 1000);
-        assert_eq!(total("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16384));
+        assert_eq!(parse_mem_total("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16384));
     }
 }

@@ -12,9 +12,9 @@ use std::fmt;
 
 use crate::flags::table::strip_separators;
 
-/// Number of letters from which a name may have one typo, and two.
-const SHORT_NAME: usize = 4;
-const LONG_NAME: usize = 10;
+/// The name lengths from which one typo, and then two, still count as a near miss.
+const ONE_TYPO_LENGTH: usize = 4;
+const TWO_TYPOS_LENGTH: usize = 10;
 
 /// An ignored setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,15 +48,16 @@ pub(crate) fn nearest<'a>(
         if !digits(&letters).eq(digits(&typed)) {
             return None;
         }
-        let edits = if letters.strip_suffix("file") == Some(&typed) && typed.len() >= LONG_NAME - 1
+        let edits = if letters.strip_suffix("file") == Some(&typed)
+            && typed.len() >= TWO_TYPOS_LENGTH - 1
         {
             1
         } else {
             strsim::osa_distance(&letters, &typed)
         };
         let allowed = match letters.len() {
-            ..SHORT_NAME => 0,
-            SHORT_NAME..LONG_NAME => 1,
+            ..ONE_TYPO_LENGTH => 0,
+            ONE_TYPO_LENGTH..TWO_TYPOS_LENGTH => 1,
             _ => 2,
         };
         (edits <= allowed.min(edits_max)).then_some((edits, name))

@@ -17,7 +17,7 @@ use crate::auto::find::Finder;
 use crate::peer_certificate;
 use crate::settings::Settings;
 
-/// The sockets by the flag that lists their URLs.
+/// The listening sockets, grouped by the flag that configures them.
 pub struct Listeners {
     /// `--listen-peer-urls`.
     pub peer: Vec<Listener>,
@@ -77,7 +77,7 @@ impl Listeners {
 
     /// Warns of each URL that this machine cannot listen on, whichever ports are free. That is no error,
     /// because the settings may be meant for another machine.
-    pub(crate) fn warn_if_foreign(settings: &Settings) {
+    pub(crate) fn warn_if_unbindable(settings: &Settings) {
         for (flag, urls) in listen_flags(settings) {
             for error in urls.iter().filter_map(|url| Listener::probe(url, flag).err()) {
                 tracing::warn!("the member would not start on this machine: {error}");
@@ -137,7 +137,7 @@ fn try_clone(listeners: &[Listener]) -> io::Result<Vec<Listener>> {
     listeners.iter().map(Listener::try_clone).filter_map(Result::transpose).collect()
 }
 
-/// TLS of both ports. Certificates are reloaded for as long as this exists.
+/// The TLS state of the client and peer ports. Certificates are reloaded for as long as this exists.
 pub struct Security {
     client: Arc<Live>,
     peer: Arc<Live>,
@@ -182,7 +182,8 @@ impl Security {
         for (port, flags) in
             [(Port::Client, &settings.client_tls), (Port::Peer, &settings.peer_tls)]
         {
-            // A validity of 0 is refused before anything is generated.
+            // Skip a port whose certificate would be generated, unless its validity is 0, which fails before
+            // any file is written.
             if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
                 let live = Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
                 if port == Port::Peer {
@@ -210,21 +211,20 @@ impl Security {
     }
 
     /// TLS for `--listen-client-urls` and `--listen-client-http-urls`.
-    pub fn of_clients(&self) -> Secure {
+    pub fn for_clients(&self) -> Secure {
         Secure { live: Arc::clone(&self.client), check_client_san: false }
     }
 
-    /// TLS for `--listen-metrics-urls`. As in etcd, a client's certificate must fit its address
-    /// there.
-    pub fn of_metrics(&self) -> Secure {
+    /// TLS for `--listen-metrics-urls`. As in etcd, a client's certificate must list its address as a SAN.
+    pub fn for_metrics(&self) -> Secure {
         Secure {
             check_client_san: !self.client.options().skip_client_san_verification,
-            ..self.of_clients()
+            ..self.for_clients()
         }
     }
 
     /// TLS for `--listen-peer-urls`.
-    pub fn of_peers(&self) -> Secure {
+    pub fn for_peers(&self) -> Secure {
         Secure {
             live: Arc::clone(&self.peer),
             check_client_san: !self.peer.options().skip_client_san_verification,

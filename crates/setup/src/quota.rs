@@ -1,6 +1,6 @@
 //! `--quota-backend-bytes=auto`: takes the quota from the sizes of the disk and the memory.
 //!
-//! Free space does not count, because it changes while the member runs. The reserve guards it.
+//! It uses the disk's total size, because the free space changes while the member runs.
 
 use std::io;
 use std::path::Path;
@@ -10,12 +10,12 @@ use kvd_server::Config;
 
 use crate::memory::STORE_TO_INDEX;
 
-/// Room on the disk, in stores. A member that receives a snapshot or repairs itself has the old store and the
-/// new one. The third is a margin, because the log grows during a transfer.
-const COPIES: u64 = 3;
-/// Room for the log, and its largest part of a small disk.
+/// The disk must hold this many copies of the store. A member that receives a snapshot or repairs itself has
+/// both the old and the new store. The third is a margin, because the log grows during a transfer.
+const STORE_COPIES: u64 = 3;
+/// The space set aside for the log: `min(LOG_BYTES, disk size / LOG_SHARE_DIVISOR)`.
 const LOG_BYTES: u64 = 256 << 20;
-const LOG_PART: u64 = 4;
+const LOG_SHARE_DIVISOR: u64 = 4;
 const MIB: u64 = 1 << 20;
 
 /// Sets the quota of `config`. It stays the default if the disk cannot be measured.
@@ -40,7 +40,7 @@ pub fn choose(config: &mut Config) {
 }
 
 fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
-    let by_disk = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_PART)) / COPIES;
+    let by_disk = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
     let by_memory = index_bytes_max.saturating_mul(STORE_TO_INDEX);
     // Never 0, which means the default.
     (by_disk.min(by_memory) / MIB).max(1) * MIB

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 
 use crate::auto::early::Ports;
 
-/// Time for a peer to connect, beyond the two election timeouts in which it calls.
-const CONNECT: Duration = Duration::from_secs(1);
+/// A running cluster contacts its members within two election timeouts. This adds time for connecting.
+const CONNECT_MARGIN: Duration = Duration::from_secs(1);
 
 /// Restores a member without autopilot, unless a running cluster counts it as a member.
 ///
@@ -26,14 +26,15 @@ pub async fn restore_alone(
 ) -> anyhow::Result<()> {
     check_alone(config.initial_cluster.len())?;
     ensure!(
-        !is_called(ports, 2 * config.election_timeout + CONNECT).await?,
+        !is_contacted_by_peer(ports, 2 * config.election_timeout + CONNECT_MARGIN).await?,
         "--restore-from: a running cluster is contacting this member, so only this member's data is lost, \
          and no restore is needed. Run {}, and start this member without --restore-from and with the flags \
          that the command prints. To restore anyway and lose the writes since the backup, stop the other \
          members first",
         kvd_api::health::replace_command(&config.name, 0)
     );
-    // With the same IDs as after an earlier restore, members of that cluster could take this one for theirs.
+    // Randomise the token to get new IDs. Otherwise members left from an earlier restore could mistake this
+    // cluster for their own.
     let nonce = u128::from_be_bytes(identity::random()?);
     config.initial_cluster_token = format!("{}#{nonce:032x}", config.initial_cluster_token);
     restore(recovery, config).await
@@ -56,7 +57,7 @@ pub(crate) async fn check_folder(recovery: &Recovery) -> anyhow::Result<()> {
         return Ok(());
     }
     let flag = if recovery.owner.is_some() { "--restore-own-backup" } else { "--restore-from" };
-    // The new cluster's destination may be a bucket.
+    // Do not check `--backup-to`, which may be a bucket and need the network.
     let recovery = Recovery { backup_to: None, ..recovery.clone() };
     if recovery.is_needed().await.context(flag)? {
         recovery.open().await.context(flag)?;
@@ -72,11 +73,11 @@ pub fn rehearse(recovery: Option<&Recovery>) -> anyhow::Result<()> {
 }
 
 /// Serves the peer port for `time`. Returns true as soon as a member of a cluster calls.
-async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
+async fn is_contacted_by_peer(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
     let (sender, mut calls) = mpsc::channel(1);
     let options = Options {
         protocols: Protocols::Both,
-        tls: Some(ports.security.of_peers()),
+        tls: Some(ports.security.for_peers()),
         ..Options::default()
     };
     let serving = serve::start_routers(
@@ -95,7 +96,7 @@ async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
 /// Refuses all requests, and reports those of peers.
 async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<tonic::body::Body> {
     if headers.contains_key(kvd_raft::SENDER_HEADER) {
-        // A full queue has the news already.
+        // If the channel is full, a peer's call has already been reported.
         let _ = calls.try_send(());
     }
     let mut response = kvd_api::error::peer_unavailable("this member has no data").into_http();
@@ -110,7 +111,7 @@ pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()>
     let recovery = recovery.clone();
     let config = config.clone();
     let (sender, restored) = tokio::sync::oneshot::channel();
-    // A thread of its own, so that a signal does not wait for it.
+    // Use a detached thread, so that a shutdown signal does not have to wait for the restore.
     let thread = std::thread::Builder::new().name("restore".to_owned());
     thread.spawn(move || sender.send(recovery.run(&config)).is_ok())?;
     restored

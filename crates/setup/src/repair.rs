@@ -1,7 +1,8 @@
 //! Starts the process again after it has found damage, and answers probes during the repair.
 //!
-//! The process replaces itself and keeps its ID, so it needs no supervisor. It does not only open the member
-//! again, because an engine that has met damage may hold locks, threads and memory for ever.
+//! The process re-executes itself and keeps its PID, so it needs no supervisor. Reopening the member would
+//! not be enough, because a storage engine that has hit damage may never release its locks, threads and
+//! memory.
 //!
 //! The new process gets the [files of the settings](settings_file) as its standard input. On Linux that is a
 //! file in memory, so keys reach neither a disk nor the environment.
@@ -24,9 +25,10 @@ use kvd_telemetry::metrics::Metrics;
 use crate::auto::early::{BootstrapServer, Ports};
 
 /// The variable that tells a process that it has replaced another one.
-const RESTARTED: &str = "_KVD_RESTARTED";
-/// The variable with the name of that process. The system names the new one after the file that it runs.
-const NAME: &str = "_KVD_PROCESS_NAME";
+const RESTARTED_VARIABLE: &str = "_KVD_RESTARTED";
+/// Carries the process name across the restart. The system would otherwise name the process after the file
+/// that it executes.
+const PROCESS_NAME_VARIABLE: &str = "_KVD_PROCESS_NAME";
 
 struct Repairing {
     progress: repair::Progress,
@@ -66,15 +68,15 @@ pub(crate) async fn run(
         Arc::new(Repairing { progress: repair::Progress::default(), metrics: Arc::clone(metrics) });
     let clients = kvd_gateway::waiting_router(process.clone());
     let peers = repair::peer_routes(config)?.into_axum_router().fallback_service(clients.clone());
-    let early = BootstrapServer::start(peers, clients, ports)?;
+    let bootstrap_server = BootstrapServer::start(peers, clients, ports)?;
     let repaired = repair::repair(config, metrics, &process.progress).await;
-    early.stop().await;
+    bootstrap_server.stop().await;
     Ok(repaired?)
 }
 
 /// Runs the program again with the same settings, in place of this process. Returns only if that fails.
 pub fn restart() -> io::Error {
-    // The second path also leads to a program whose file an update has replaced.
+    // `/proc/self/exe` works even if an upgrade has replaced the program's file.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
     let mut arguments = std::env::args_os();
@@ -82,10 +84,10 @@ pub fn restart() -> io::Error {
         command.arg0(name);
     }
     if let Some(name) = kvd_os::thread_name() {
-        command.env(NAME, OsStr::from_bytes(name.as_bytes()));
+        command.env(PROCESS_NAME_VARIABLE, OsStr::from_bytes(name.as_bytes()));
     }
     match export_settings() {
-        Ok(settings) => command.args(arguments).env(RESTARTED, "1").stdin(settings).exec(),
+        Ok(settings) => command.args(arguments).env(RESTARTED_VARIABLE, "1").stdin(settings).exec(),
         Err(error) => error,
     }
 }
@@ -101,10 +103,10 @@ fn export_settings() -> io::Result<File> {
 ///
 /// Fails if they cannot be read.
 pub fn import_settings() -> io::Result<()> {
-    if std::env::var_os(RESTARTED).is_none() {
+    if std::env::var_os(RESTARTED_VARIABLE).is_none() {
         return Ok(());
     }
-    if let Some(name) = std::env::var_os(NAME) {
+    if let Some(name) = std::env::var_os(PROCESS_NAME_VARIABLE) {
         kvd_os::set_thread_name(&CString::new(name.into_vec())?)?;
     }
     let mut exported = Vec::new();

@@ -26,16 +26,16 @@ pub struct Request<'a> {
 /// A response of any status.
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
-    /// Of the response line.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// Such as `X-Etcd-Cluster-ID`.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// Up to 16 MiB.
+    /// The complete body, at most 16 MiB.
     pub body: Bytes,
 }
 
 impl<'a> Request<'a> {
-    /// Makes a GET of `path`. `url` is the server's URL, or its `HOST:PORT`.
+    /// Creates a GET of `path`. `url` is the server's URL, or its `HOST:PORT`.
     pub fn get(url: &'a str, path: &'a str) -> Request<'a> {
         Request {
             host: url.split_once("://").map_or(url, |(_, host)| host),
@@ -45,7 +45,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Makes a POST of the text `json` to `path`; see [`Request::get`].
+    /// Creates a POST of the text `json` to `path`; see [`Request::get`].
     pub fn post(url: &'a str, path: &'a str, json: String) -> Request<'a> {
         Request { json: Some(json), ..Request::get(url, path) }
     }

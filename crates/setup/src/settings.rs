@@ -24,7 +24,7 @@ pub(crate) mod telemetry;
 mod types;
 
 pub use autopilot::{Autopilot, DesiredFrom};
-pub(crate) use bootstrap::same_places;
+pub(crate) use bootstrap::check_same_addresses;
 pub use bootstrap::{Resolve, SystemResolver};
 pub use discovery::{Discovery, Registry, SrvDomain};
 pub use resolve::resolve;

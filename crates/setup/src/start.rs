@@ -50,8 +50,8 @@ async fn complete(
         return auto::start::resolve_identity(settings, auto, ports, config).await;
     }
     let is_new = !config.member_dir().join("identity").exists();
-    if is_new || was_cut_short(settings, config) {
-        let First { join, cluster } = first_start(settings, ports.security).await?;
+    if is_new || was_first_start_interrupted(settings, config) {
+        let FirstStart { join, cluster } = first_start(settings, ports.security).await?;
         config.join = join;
         config.initial_cluster = members(&cluster);
     }
@@ -61,7 +61,7 @@ async fn complete(
     {
         recovery::restore_alone(recovery, ports, config).await?;
     }
-    Ok(auto::start::watching(settings))
+    Ok(auto::start::passive_settings(settings))
 }
 
 /// Checks what the data directory records about the member's place in its cluster. It changes nothing,
@@ -98,15 +98,15 @@ pub(crate) fn check_membership(
     Ok(())
 }
 
-/// The results of a first start's questions to other members.
-struct First {
+/// What a member without data has learned from discovery and from its peers.
+struct FirstStart {
     join: Option<Join>,
     cluster: Members,
 }
 
 /// Checks a member without data: it must fit into the running cluster, or the new cluster must
 /// be valid.
-async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<First> {
+async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<FirstStart> {
     let mut settings = given.clone();
     let shared = security.dialer();
     let dialer = shared.as_ref();
@@ -134,12 +134,12 @@ async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<Fi
         }
     };
     let cluster = settings.initial_cluster;
-    Ok(First { join, cluster })
+    Ok(FirstStart { join, cluster })
 }
 
-/// Reports whether a first start ended after the identity was written and before the log began.
-/// Such a member needs the first members again. One that joined gets its log from the others.
-fn was_cut_short(settings: &Settings, config: &Config) -> bool {
+/// Returns true if a founder's first start was interrupted between writing its identity and creating its log,
+/// so that discovery must run again. A member that joined gets its log from the others.
+fn was_first_start_interrupted(settings: &Settings, config: &Config) -> bool {
     let identity = identity::load(&config.data_dir);
     // An error is reported when the member starts.
     let has_joined = matches!(identity, Ok(Some(identity)) if !identity.peers.is_empty());
@@ -157,7 +157,7 @@ fn is_log(file: std::fs::DirEntry) -> bool {
 
 /// Returns if, before any leader has contacted this member, a peer shows that it was removed or has lost its
 /// data directory.
-pub fn excluded_early<'a>(
+pub fn wait_for_early_exclusion<'a>(
     server: &'a Server,
     security: &'a Security,
 ) -> LocalBoxFuture<'a, Ending> {
@@ -199,7 +199,7 @@ pub fn excluded_early<'a>(
 /// Adds the values that are known only at the start to the member's configuration.
 pub fn config(settings: &Settings, security: &Security) -> Config {
     let memory_limit = match settings.member.memory_limit {
-        0 => memory::usual_limit(),
+        0 => memory::default_limit(),
         limit => limit,
     };
     let mut config = Config {

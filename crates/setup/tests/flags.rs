@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvd_setup::command::{Command, prepare};
+use kvd_setup::deferred_log::DeferredLog;
 use kvd_setup::error::Error;
 use kvd_setup::flags::env::Environment;
 use kvd_setup::flags::table::{Kind, Status, all, find};
 use kvd_setup::flags::value;
-use kvd_setup::notes::Note;
 use kvd_setup::settings::{LogFormat, LogLevel, LogOutput, Settings};
 use kvd_state::config::AutoCompaction;
 use tracing::field::{Field, Visit};
@@ -78,17 +78,19 @@ impl Visit for Log {
 }
 
 /// Returns the log of the notes: in each line the message, then the fields as `name=value`.
-fn log(notes: &[Note]) -> String {
+fn log(deferred_logs: &[DeferredLog]) -> String {
     let log = Log::default();
     let subscriber = tracing_subscriber::registry().with(log.clone());
-    tracing::subscriber::with_default(subscriber, || notes.iter().for_each(Note::emit));
+    tracing::subscriber::with_default(subscriber, || {
+        deferred_logs.iter().for_each(DeferredLog::emit)
+    });
     log.0.lock().expect("a log").clone()
 }
 
 /// Returns the settings, and the log of the start.
 fn run_with(line: &str, pairs: &[(&str, &str)]) -> Result<(Settings, String), Error> {
     match prepare(&words(line), &environment(pairs)) {
-        Ok(Command::Run(settings, notes)) => Ok((*settings, log(&notes))),
+        Ok(Command::Run(settings, deferred_logs)) => Ok((*settings, log(&deferred_logs))),
         Ok(other) => panic!("{line}: {other:?}"),
         Err(failure) => Err(failure.error),
     }
@@ -126,7 +128,7 @@ fn defaults_and_aliases_are_well_formed() {
             assert_eq!(target.default, flag.default, "{}", flag.name);
             assert!(!matches!(target.status, Status::Alias(_)), "{}", flag.name);
         }
-        if let Status::NotYet(sentence) = flag.status {
+        if let Status::Unsupported(sentence) = flag.status {
             assert!(sentence.ends_with('.'), "{}", flag.name);
         }
     }
@@ -675,12 +677,12 @@ fn sizes_take_units_also_in_a_config_file() {
 
 #[test]
 fn the_defaults_cause_no_warning() {
-    let Ok(Command::Run(_, notes)) = prepare(&[], &Environment::new()) else {
+    let Ok(Command::Run(_, deferred_logs)) = prepare(&[], &Environment::new()) else {
         panic!("the defaults are refused");
     };
     let file = tempfile::NamedTempFile::new().expect("a file");
     let logger = tracing_subscriber::fmt().with_writer(file.reopen().expect("opened")).finish();
-    tracing::subscriber::with_default(logger, || notes.iter().for_each(|note| note.emit()));
+    tracing::subscriber::with_default(logger, || deferred_logs.iter().for_each(|note| note.emit()));
     let log = std::fs::read_to_string(&file).expect("the log");
     assert!(log.contains("default.etcd") && !log.contains("WARN"), "{log}");
 }

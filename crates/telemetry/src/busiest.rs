@@ -251,7 +251,7 @@ pub struct Client {
 
 /// A call that is counted when it is answered.
 #[derive(Debug)]
-pub struct Visit {
+pub struct TrackedRequest {
     busiest: Arc<Busiest>,
     client: Client,
     key: Bytes,
@@ -259,7 +259,7 @@ pub struct Visit {
     began: Instant,
 }
 
-impl Visit {
+impl TrackedRequest {
     /// Begins a call for `key` with a request of `bytes`.
     pub fn new(
         busiest: &Arc<Busiest>,
@@ -267,8 +267,8 @@ impl Visit {
         key: Bytes,
         writes: bool,
         bytes: usize,
-    ) -> Visit {
-        Visit {
+    ) -> TrackedRequest {
+        TrackedRequest {
             busiest: Arc::clone(busiest),
             client,
             key,

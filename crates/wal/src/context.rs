@@ -14,20 +14,21 @@ use crate::options::Options;
 /// The state that the handles, the writer and the watchdog share.
 pub(crate) struct LogContext {
     pub(crate) options: Options,
-    /// The damage that the start has found and repaired.
+    /// The damage that recovery found and repaired when the log was opened.
     pub(crate) findings: Vec<Finding>,
-    /// The handles write positions and entries, the writer locations and segments.
+    /// The in-memory log. Handles update its positions and entries, and the writer adds locations and
+    /// segments.
     pub(crate) log: Mutex<Log>,
     /// The first failure. The writer sets it once.
     pub(crate) failed: OnceLock<String>,
-    /// The first damage that was met after the start.
+    /// The first damage encountered since the log was opened.
     pub(crate) damaged: OnceLock<String>,
-    /// The handles increase it, the writer decreases it.
+    /// The bytes waiting to be written. Handles add to it, and the writer subtracts.
     pub(crate) queued_bytes: AtomicUsize,
-    /// The writer signals it after each batch.
+    /// Signalled by the writer after each batch, to wake callers that wait for room in the queue.
     pub(crate) drained: Notify,
-    /// The writer writes it, the watchdog reads it.
-    pub(crate) busy: Busy,
+    /// Updated by the writer, and read by the watchdog to detect a stalled disk.
+    pub(crate) batch_timer: BatchTimer,
 }
 
 impl LogContext {
@@ -40,7 +41,7 @@ impl LogContext {
             failed: OnceLock::new(),
             queued_bytes: AtomicUsize::new(0),
             drained: Notify::new(),
-            busy: Busy::new(),
+            batch_timer: BatchTimer::new(),
         }
     }
 
@@ -52,17 +53,17 @@ impl LogContext {
     }
 }
 
-/// The time at which the disk began with the current batch.
+/// Measures how long the disk has been working on the current batch.
 #[derive(Debug)]
-pub(crate) struct Busy {
+pub(crate) struct BatchTimer {
     start: Instant,
-    /// Milliseconds after `start` plus one, or 0 while the disk is idle. Written by the writer.
+    /// When the batch began, in milliseconds after `start`, plus one. 0 means that the disk is idle.
     since: AtomicU64,
 }
 
-impl Busy {
-    fn new() -> Busy {
-        Busy { start: Instant::now(), since: AtomicU64::new(0) }
+impl BatchTimer {
+    fn new() -> BatchTimer {
+        BatchTimer { start: Instant::now(), since: AtomicU64::new(0) }
     }
 
     pub(crate) fn begin(&self) {

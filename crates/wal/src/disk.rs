@@ -27,7 +27,7 @@ pub(crate) use real::read_up_to;
 pub use sim::{Fault, FaultPoint, SimDisk};
 pub(crate) use timed::TimedDisk;
 
-/// Directories and their files.
+/// The file system operations that the log needs.
 pub trait Disk: Debug + Send + Sync + 'static {
     /// Creates a directory and its parents. Succeeds if it exists.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;

@@ -22,8 +22,8 @@ pub enum Error {
         /// Advice for the operator.
         advice: &'static str,
     },
-    /// The log of a single voter ends cleanly before the mark in its vote file, as in a copy of its files
-    /// that was made while it ran.
+    /// A single voter's log ends cleanly, but earlier than its vote file says. This is typical of files
+    /// copied from a running member.
     #[error("{finding}; {ADVICE_LOST}")]
     EndsEarly {
         /// Where the log ends.
@@ -123,7 +123,7 @@ pub enum Error {
     },
 }
 
-/// Advice for damage that is found while the member runs, or that a start cannot read past.
+/// Advice for damage that is found at runtime, or that recovery cannot read past.
 pub(crate) const ADVICE_DAMAGED: &str = "at startup, kvd repairs a damaged log from the store \
     and the other members, or explains what to do if it cannot";
 
@@ -141,7 +141,7 @@ pub struct Finding {
     pub offset: u64,
     /// The kind of damage.
     pub what: String,
-    /// True if the start has found it, and no interrupted write explains it.
+    /// True if recovery found it, and it cannot be explained by a torn write.
     pub is_damage: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The extent: the first bytes after a frame's header, which name the frame's last entry.
+//! The *extent*: the bytes after a frame's header that record the ID of the frame's last entry.
 //!
 //! ```text
 //!  04 01 │ not(term) u64 │ not(index) u64 │ 04 01 │ not(crc) u64 │ ff…ff u64
@@ -15,7 +15,7 @@ pub(crate) const EXTENT_BYTES: usize = 36;
 
 /// The frame that an extent belongs to. The extent's checksum covers it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Owner {
+pub(crate) struct FrameIdentity {
     pub(crate) seed: u32,
     pub(crate) sequence: u64,
     /// Number of bytes after the frame's header.
@@ -23,7 +23,7 @@ pub(crate) struct Owner {
 }
 
 /// Returns the extent of a frame that has no entry above `last`.
-pub(crate) fn encode(last: LogId, owner: Owner) -> [u8; EXTENT_BYTES] {
+pub(crate) fn encode(last: LogId, owner: FrameIdentity) -> [u8; EXTENT_BYTES] {
     let fields = [owner.sequence, owner.length as u64, last.term, last.index];
     let crc = crc32c::crc32c_append(owner.seed, fields.map(u64::to_le_bytes).as_flattened());
     let mut bytes = [0; EXTENT_BYTES];
@@ -37,7 +37,7 @@ pub(crate) fn encode(last: LogId, owner: Owner) -> [u8; EXTENT_BYTES] {
 }
 
 /// Reads the extent at the front of `bytes`. Returns `None` if there is no intact one.
-pub(crate) fn decode(bytes: &[u8], owner: Owner) -> Option<LogId> {
+pub(crate) fn decode(bytes: &[u8], owner: FrameIdentity) -> Option<LogId> {
     let mut fields = bytes.get(2..EXTENT_BYTES)?;
     let last = LogId { term: !fields.get_u64_le(), index: !fields.get_u64_le() };
     bytes.starts_with(&encode(last, owner)).then_some(last)
@@ -45,6 +45,6 @@ pub(crate) fn decode(bytes: &[u8], owner: Owner) -> Option<LogId> {
 
 /// Returns the length of the extent at the front of a frame's `payload`, or 0 if it has none.
 pub(crate) fn length(payload: &[u8], seed: u32, sequence: u64) -> usize {
-    let owner = Owner { seed, sequence, length: payload.len() };
+    let owner = FrameIdentity { seed, sequence, length: payload.len() };
     decode(payload, owner).map_or(0, |_| EXTENT_BYTES)
 }

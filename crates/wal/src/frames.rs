@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::disk::DiskFile;
 use crate::error::{Error, Result};
-use crate::extent::{self, EXTENT_BYTES, Owner};
+use crate::extent::{self, EXTENT_BYTES, FrameIdentity};
 use crate::log::Log;
 use crate::mark::{MARK_BYTES, Mark};
 use crate::record::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, LogId, Record};
@@ -35,11 +35,11 @@ impl Frame {
         self.offset + (FRAME_HEADER_BYTES + self.payload.len()) as u64
     }
 
-    /// Appends records with the same effect as this frame: together with the log before the frame,
-    /// they result in `log`.
-    pub(crate) fn encode_again(&self, log: &Log, out: &mut Vec<u8>) {
-        // The frame itself may have removed entries, its own and those before it. The log may also
-        // still have the frame. So the entries that the frame left are appended to those that it kept.
+    /// Encodes the records that repeat this frame. Replaying them yields `log`, whether or not the original
+    /// frame survives.
+    pub(crate) fn encode_repeat(&self, log: &Log, out: &mut Vec<u8>) {
+        // First truncate to the last earlier entry that the frame kept, then append the frame's surviving
+        // entries. That has the same result with and without the original frame.
         let mut last_kept = self.before;
         let mut entries = Vec::new();
         let mut vote = None;
@@ -52,7 +52,7 @@ impl Frame {
                     entries.retain(|entry| Some(entry.id) <= last);
                 }
                 Record::Vote(last) => vote = Some(last),
-                // The log has the newest of these.
+                // The newest purge and commit positions are taken from `log` below.
                 Record::Purge(_) | Record::Committed(_) | Record::Repeat(_) => {}
             }
         }
@@ -66,7 +66,7 @@ impl Frame {
         let vote = vote.map(Record::Vote);
         let records = entries.into_iter().map(Record::Entry).chain(vote);
         records.for_each(|record| record.encode(out));
-        // Older versions read the first record as a commit position. This is the right one.
+        // Older releases misread the `Repeat` record as a commit position, so follow it with the real one.
         if let Some(committed) = log.committed {
             Record::Committed(committed).encode(out);
         }
@@ -75,8 +75,8 @@ impl Frame {
 
 /// The content of a file at an offset where a frame is expected.
 #[derive(Debug)]
-pub(crate) enum Next {
-    /// The frame, or its repeat.
+pub(crate) enum NextFrame {
+    /// The expected frame, or the copy of it that recovery wrote.
     Frame(Frame),
     /// The frame is invalid, and a frame with a higher `sequence` begins at `offset`.
     Gap { offset: u64, sequence: u64 },
@@ -105,8 +105,8 @@ impl<'a> FrameReader<'a> {
             return Ok(None);
         };
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            let window = length.max(WINDOW_BYTES).min(self.size - offset);
-            let mut buffer = vec![0; window as usize];
+            let reader = length.max(WINDOW_BYTES).min(self.size - offset);
+            let mut buffer = vec![0; reader as usize];
             let read = self
                 .file
                 .read_at(&mut buffer, offset)
@@ -138,23 +138,30 @@ impl<'a> FrameReader<'a> {
     }
 
     /// Returns the frame with `sequence` at `offset`, or what follows instead.
-    pub(crate) fn next(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<Next> {
+    pub(crate) fn next(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<NextFrame> {
         if let Some(frame) = self.frame(offset, sequence, seed)? {
-            return Ok(Next::Frame(frame));
+            return Ok(NextFrame::Frame(frame));
         }
         let next = self.search(offset, sequence, seed)?;
-        if let Next::Gap { offset, sequence: later } = next
+        // A lost frame is no gap if the next frame repeats it. See `recovery`.
+        if let NextFrame::Gap { offset, sequence: later } = next
             && later == sequence + 1
             && let Some(frame) = self.frame(offset, later, seed)?
             && frame.repeats(sequence)
         {
-            return Ok(Next::Frame(frame));
+            return Ok(NextFrame::Frame(frame));
         }
         Ok(next)
     }
 
-    /// Returns true if the bytes at `offset` are a header of the frame `sequence`, even with a flipped bit.
-    pub(crate) fn has_begun(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<bool> {
+    /// Returns true if a write of frame `sequence` started at `offset`. Tolerates a damaged checksum or
+    /// sequence number in its header.
+    pub(crate) fn has_frame_header(
+        &mut self,
+        offset: u64,
+        sequence: u64,
+        seed: u32,
+    ) -> Result<bool> {
         let Some(head) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
             return Ok(false);
         };
@@ -179,12 +186,13 @@ impl<'a> FrameReader<'a> {
         };
         let length = header.length as usize;
         let end = offset + (FRAME_HEADER_BYTES + length + MARK_BYTES) as u64;
-        let last = extent::decode(&head[FRAME_HEADER_BYTES..], Owner { seed, sequence, length });
+        let last =
+            extent::decode(&head[FRAME_HEADER_BYTES..], FrameIdentity { seed, sequence, length });
         Ok(if self.size >= end.max(size_min) { last } else { None })
     }
 
-    /// Searches the file from `from` on for a frame header whose sequence is above `bad`.
-    fn search(&mut self, from: u64, bad: u64, seed: u32) -> Result<Next> {
+    /// Searches the file from `from` on for a frame header whose sequence is above `invalid_sequence`.
+    fn search(&mut self, from: u64, invalid_sequence: u64, seed: u32) -> Result<NextFrame> {
         let mut at = from;
         let mut marks = Vec::new();
         while at + FRAME_HEADER_BYTES as u64 <= self.size {
@@ -192,11 +200,11 @@ impl<'a> FrameReader<'a> {
             let Some(bytes) = self.get(at, length)? else {
                 break;
             };
-            for position in magics(&bytes) {
+            for position in find_magic_offsets(&bytes) {
                 let offset = at + position as u64;
                 match FrameHeader::decode(&bytes[position..], seed) {
-                    Some(FrameHeader { sequence, .. }) if sequence > bad => {
-                        return Ok(Next::Gap { offset, sequence });
+                    Some(FrameHeader { sequence, .. }) if sequence > invalid_sequence => {
+                        return Ok(NextFrame::Gap { offset, sequence });
                     }
                     _ => {
                         marks.extend(Mark::decode(&bytes[position..], seed).map(|it| (offset, it)))
@@ -206,22 +214,22 @@ impl<'a> FrameReader<'a> {
             if at + length == self.size {
                 break;
             }
-            // The windows overlap, so that no header or mark lies across a border.
+            // Overlap the windows, so that a header or mark on a boundary is not missed.
             at += length - (MARK_BYTES as u64 - 1);
         }
-        Ok(Next::End(marks))
+        Ok(NextFrame::End(marks))
     }
 }
 
 /// Returns the offsets where frames and marks may begin in `bytes`. Skips blocks of zeros, which are most of
 /// a new segment.
-fn magics(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
-    const PIECE: usize = 4096;
-    static ZEROS: [u8; PIECE] = [0; PIECE];
+fn find_magic_offsets(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
+    const BLOCK_BYTES: usize = 4096;
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let pieces =
-        bytes.chunks(PIECE).enumerate().filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
+        bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
     pieces.flat_map(move |(number, piece)| {
-        let start = number * PIECE;
+        let start = number * BLOCK_BYTES;
         (start..start + piece.len())
             .filter(|position| bytes[*position..].starts_with(&FRAME_MAGIC[..3]))
     })

@@ -31,9 +31,9 @@ const READ_BYTES: u64 = 1 << 20;
 /// spare.
 const APPEND_BYTES_MAX: usize = 1 << 30;
 
-/// The thread that writes a change.
+/// Selects which thread writes a change to the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Thread {
+enum WritingThread {
     Writer,
     Caller,
 }
@@ -54,7 +54,7 @@ struct WriterHandle {
     writer: Arc<Mutex<Option<Writer>>>,
     ops: Mutex<Option<mpsc::Sender<Op>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// The memberships that the start has found.
+    /// The encoded memberships that were found when the log was opened.
     memberships: Bytes,
 }
 
@@ -100,13 +100,13 @@ impl Wal {
         watchdog::spawn(&context, context.options.stall, context.options.stalled.clone())?;
         let (ops, inbox) = mpsc::channel();
         let writer = Arc::new(Mutex::new(Some(writer)));
-        let served = writer.clone();
-        let failing = context.clone();
+        let thread_writer = writer.clone();
+        let thread_context = context.clone();
         let thread = std::thread::Builder::new()
             .name("wal".into())
             .spawn(move || {
-                if catch_unwind(AssertUnwindSafe(|| writer::run(&served, &inbox))).is_err() {
-                    failing.fail("its thread panicked");
+                if catch_unwind(AssertUnwindSafe(|| writer::run(&thread_writer, &inbox))).is_err() {
+                    thread_context.fail("its thread panicked");
                 }
             })
             .map_err(|error| Error::io("start a thread for", &dir, error))?;
@@ -120,16 +120,16 @@ impl Wal {
     ///
     /// Fails with [`Error::Hole`], [`Error::Failed`] or [`Error::Closed`].
     pub fn append(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
-        self.append_by(Thread::Writer, entries, done)
+        self.append_by(WritingThread::Writer, entries, done)
     }
 
-    /// Appends like [`Wal::append`]. If the log is idle and its disk quick, this thread writes and syncs
-    /// the entries, and calls `done` before this returns. That saves two wake-ups.
+    /// Like [`Wal::append`], but if the log is idle and the disk is fast, the calling thread writes and syncs
+    /// the entries and calls `done` itself. That saves two thread wake-ups.
     pub fn append_here(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
-        self.append_by(Thread::Caller, entries, done)
+        self.append_by(WritingThread::Caller, entries, done)
     }
 
-    fn append_by(&self, thread: Thread, entries: Vec<Entry>, done: Done) -> Result<()> {
+    fn append_by(&self, thread: WritingThread, entries: Vec<Entry>, done: Done) -> Result<()> {
         if entries.iter().map(|entry| entry.data.len() + 32).sum::<usize>() > APPEND_BYTES_MAX {
             let source = io::Error::from(io::ErrorKind::FileTooLarge);
             return Err(Error::io(
@@ -158,17 +158,17 @@ impl Wal {
         })
     }
 
-    /// Replaces the memberships beside the vote. They are durable when any later change is.
+    /// Replaces the memberships stored in the vote copy. They are durable once any later change is.
     pub fn save_memberships(&self, memberships: Bytes) -> Result<()> {
         self.change(|_| Ok(Op::Memberships(memberships)))
     }
 
-    /// Returns the memberships that the start has found, or no bytes if they are lost or void.
+    /// Returns the encoded memberships found when the log was opened. Empty if they were lost or outdated.
     pub fn memberships(&self) -> Bytes {
         self.writer.memberships.clone()
     }
 
-    /// Notes that everything up to `id` is committed. The position is stored with the next batch.
+    /// Records that everything up to `id` is committed. The position is stored with the next batch.
     /// After a crash an older position may come back, but never a newer one.
     pub fn save_committed(&self, id: Option<LogId>) {
         self.writer.context.log.lock().committed = id;
@@ -191,7 +191,7 @@ impl Wal {
         })
     }
 
-    /// Notes that no lost entry above `bound` matters. `None` ends the doubt. `done` is called when that is
+    /// Narrows the [`Doubt`] to entries up to `bound`, or clears it for `None`. `done` is called when that is
     /// durable.
     pub fn limit_doubt(&self, bound: Option<LogId>, done: Done) -> Result<()> {
         self.change(|_| Ok(Op::LimitDoubt(bound, done)))
@@ -200,10 +200,14 @@ impl Wal {
     /// Changes the log in memory and queues the change for the file, in one step. So the file has
     /// the same order as the memory.
     fn change(&self, make: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
-        self.change_by(Thread::Writer, make)
+        self.change_by(WritingThread::Writer, make)
     }
 
-    fn change_by(&self, thread: Thread, make: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
+    fn change_by(
+        &self,
+        thread: WritingThread,
+        make: impl FnOnce(&mut Log) -> Result<Op>,
+    ) -> Result<()> {
         let context = &self.writer.context;
         if let Some(why) = context.failed.get() {
             return Err(Error::Failed { why: why.clone() });
@@ -215,13 +219,14 @@ impl Wal {
         drop(log); // the writer needs it as soon as it wakes up
         let bytes = op.bytes();
         let queued = context.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if thread == Thread::Caller
+        // Writing on this thread preserves the order only if nothing is queued and the writer is idle.
+        if thread == WritingThread::Caller
             && queued == 0
             && let Some(mut writer) = self.writer.writer.try_lock()
-            && let Some(writer) = writer.as_mut().filter(|writer| writer.is_quick())
+            && let Some(writer) = writer.as_mut().filter(|writer| writer.is_disk_fast())
         {
             drop(ops); // later changes wait for the writer, not for the queue
-            writer.serve(&mut vec![op], bytes, LogState::Open);
+            writer.write_and_report(&mut vec![op], bytes, LogState::Open);
             return Ok(());
         }
         // The thread ends only after a close, which takes the sender away first.
@@ -230,7 +235,7 @@ impl Wal {
 
     /// Waits while more than [`Options::queue_bytes_max`] bytes are queued for the file.
     pub async fn room(&self) {
-        self.room_below(self.writer.context.options.queue_bytes_max).await;
+        self.wait_for_queue_below(self.writer.context.options.queue_bytes_max).await;
     }
 
     /// Returns true if at most half of [`Options::queue_bytes_max`] is queued for the file. A
@@ -242,10 +247,10 @@ impl Wal {
 
     /// Waits until [`Wal::has_room`] returns true.
     pub async fn wait_for_half_room(&self) {
-        self.room_below(self.writer.context.options.queue_bytes_max / 2).await;
+        self.wait_for_queue_below(self.writer.context.options.queue_bytes_max / 2).await;
     }
 
-    async fn room_below(&self, bytes: usize) {
+    async fn wait_for_queue_below(&self, bytes: usize) {
         let context = &self.writer.context;
         loop {
             let drained = context.drained.notified();
@@ -291,12 +296,12 @@ impl Wal {
         self.writer.context.log.lock().doubt
     }
 
-    /// The damage that [`Wal::open`] has found and repaired, with a torn tail.
+    /// The damage, including any torn tail, that [`Wal::open`] found and repaired.
     pub fn findings(&self) -> &[Finding] {
         &self.writer.context.findings
     }
 
-    /// The first damage that a read or a write has met since the start, if any.
+    /// The first damage that a read or write has encountered since the log was opened, if any.
     pub fn damage(&self) -> Option<String> {
         self.writer.context.damaged.get().cloned()
     }
@@ -323,7 +328,7 @@ impl Wal {
 
     /// Returns the time that the disk has spent on the current batch, or 0 while it is idle.
     pub fn busy_for(&self) -> Duration {
-        self.writer.context.busy.age()
+        self.writer.context.batch_timer.age()
     }
 
     /// The options that the log was opened with.
@@ -386,75 +391,78 @@ impl Wal {
 /// Reads the entries that were not in memory. Reads neighbours together and checks each record.
 pub fn load(locations: Vec<EntrySource>) -> Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(locations.len());
-    let mut piece: Option<Piece> = None;
-    let mut left = locations.into_iter().peekable();
-    while let Some(next) = left.next() {
-        let (id, at, segment) = match next {
-            EntrySource::Here(entry) => {
+    let mut read_buffer: Option<ReadBuffer> = None;
+    let mut sources = locations.into_iter().peekable();
+    while let Some(next) = sources.next() {
+        let (id, location, segment) = match next {
+            EntrySource::Cached(entry) => {
                 entries.push(entry);
                 continue;
             }
-            EntrySource::In(id, at, segment) => (id, at, segment),
+            EntrySource::OnDisk(id, location, segment) => (id, location, segment),
         };
-        let entry = match piece.as_ref().and_then(|piece| piece.get(at)) {
-            Some(record) => decode(record, id, at, &segment),
+        let entry = match read_buffer.as_ref().and_then(|read_buffer| read_buffer.get(location)) {
+            Some(record) => decode(record, id, location, &segment),
             None => {
-                let fresh = Piece::read(at, &segment)?;
-                let record = fresh.get(at).unwrap_or_default();
-                let entry = decode(record, id, at, &segment);
-                piece = matches!(left.peek(), Some(EntrySource::In(..))).then_some(fresh);
+                let new_buffer = ReadBuffer::read(location, &segment)?;
+                let record = new_buffer.get(location).unwrap_or_default();
+                let entry = decode(record, id, location, &segment);
+                read_buffer =
+                    matches!(sources.peek(), Some(EntrySource::OnDisk(..))).then_some(new_buffer);
                 entry
             }
         };
+        // Before reporting damage, read once more from the disk, in case only the cached page is bad.
         entries.push(entry.or_else(|_| {
             segment.file.drop_cache();
-            let record = piece.insert(Piece::read(at, &segment)?).get(at);
-            decode(record.unwrap_or_default(), id, at, &segment)
+            let record = read_buffer.insert(ReadBuffer::read(location, &segment)?).get(location);
+            decode(record.unwrap_or_default(), id, location, &segment)
         })?);
     }
     Ok(entries)
 }
 
 /// A part of a segment that was read at once.
-struct Piece {
+struct ReadBuffer {
     segment: u64,
     start: u64,
     bytes: Bytes,
 }
 
-impl Piece {
-    /// Reads from `at` on. Reads more than the entry, because the next one is usually needed, too.
-    fn read(at: Location, segment: &Segment) -> Result<Piece> {
-        let fail = |error| Error::io("read", &segment.path, error);
-        let size = segment.file.size().map_err(fail)?;
-        let length = READ_BYTES.max(u64::from(at.length)).min(size.saturating_sub(at.offset));
+impl ReadBuffer {
+    /// Reads from `location` on. Reads more than the entry, because the next one is usually needed, too.
+    fn read(location: Location, segment: &Segment) -> Result<ReadBuffer> {
+        let read_error = |error| Error::io("read", &segment.path, error);
+        let size = segment.file.size().map_err(read_error)?;
+        let length =
+            READ_BYTES.max(u64::from(location.length)).min(size.saturating_sub(location.offset));
         let mut buffer = vec![0; length as usize];
-        let read = segment.file.read_at(&mut buffer, at.offset).map_err(fail)?;
+        let read = segment.file.read_at(&mut buffer, location.offset).map_err(read_error)?;
         buffer.truncate(read);
-        Ok(Piece { segment: at.segment, start: at.offset, bytes: buffer.into() })
+        Ok(ReadBuffer { segment: location.segment, start: location.offset, bytes: buffer.into() })
     }
 
-    fn get(&self, at: Location) -> Option<Bytes> {
-        if self.segment != at.segment {
+    fn get(&self, location: Location) -> Option<Bytes> {
+        if self.segment != location.segment {
             return None;
         }
-        let from = usize::try_from(at.offset.checked_sub(self.start)?).ok()?;
-        let end = from.checked_add(at.length as usize)?;
+        let from = usize::try_from(location.offset.checked_sub(self.start)?).ok()?;
+        let end = from.checked_add(location.length as usize)?;
         (end <= self.bytes.len()).then(|| self.bytes.slice(from..end))
     }
 }
 
-fn decode(record: Bytes, id: LogId, at: Location, segment: &Segment) -> Result<Entry> {
+fn decode(record: Bytes, id: LogId, location: Location, segment: &Segment) -> Result<Entry> {
     let mut rest = record.clone();
     match Record::decode(&mut rest) {
         Some(Record::Entry(entry))
-            if entry.id == id && crc32c::crc32c(&record) == at.crc && rest.is_empty() =>
+            if entry.id == id && crc32c::crc32c(&record) == location.crc && rest.is_empty() =>
         {
             Ok(entry)
         }
         _ => {
             let what = format!("entry {} on the disk differs from what was written", id.index);
-            Err(Error::corrupt(&segment.path, at.offset, what))
+            Err(Error::corrupt(&segment.path, location.offset, what))
         }
     }
 }

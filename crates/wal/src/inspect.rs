@@ -34,7 +34,7 @@ pub struct Inspection {
     pub damaged_votes: Vec<Finding>,
     /// The last write, if it is incomplete and nothing shows that it was synced.
     pub torn: Option<Finding>,
-    /// The doubt that an earlier start has saved.
+    /// The [`Doubt`] about lost entries that an earlier recovery saved.
     pub doubt: Option<Doubt>,
 }
 
@@ -71,7 +71,7 @@ pub fn examine(
     mut options: Options,
     visit: &mut dyn FnMut(&Path, u64, &Record),
 ) -> Result<Inspection> {
-    options.disk = Arc::new(ReadOnly);
+    options.disk = Arc::new(ReadOnlyDisk);
     let _lock = lock(&options.dir)?;
     let saved = SavedVotes::read(&options)?;
     let scan = Scan::read(&options, saved.record, visit)?;
@@ -109,22 +109,22 @@ fn lock(dir: &Path) -> Result<Option<File>> {
 
 /// The real disk, without permission to change anything.
 #[derive(Debug)]
-struct ReadOnly;
+struct ReadOnlyDisk;
 
 #[derive(Debug)]
 struct ReadOnlyFile(File);
 
-fn refuse<T>() -> io::Result<T> {
+fn read_only_error<T>() -> io::Result<T> {
     Err(io::ErrorKind::ReadOnlyFilesystem.into())
 }
 
-impl Disk for ReadOnly {
+impl Disk for ReadOnlyDisk {
     fn create_dir_all(&self, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn create(&self, _: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        refuse()
+        read_only_error()
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -132,15 +132,15 @@ impl Disk for ReadOnly {
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn remove(&self, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -148,13 +148,13 @@ impl Disk for ReadOnly {
     }
 
     fn lock(&self, _: &Path) -> io::Result<Box<dyn DiskLock>> {
-        refuse()
+        read_only_error()
     }
 }
 
 impl DiskFile for ReadOnlyFile {
     fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
@@ -162,7 +162,7 @@ impl DiskFile for ReadOnlyFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn size(&self) -> io::Result<u64> {
@@ -170,10 +170,10 @@ impl DiskFile for ReadOnlyFile {
     }
 
     fn truncate(&self, _: u64) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn preallocate(&self, _: u64) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 }

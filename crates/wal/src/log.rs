@@ -31,9 +31,9 @@ struct Slot {
 #[derive(Debug)]
 pub enum EntrySource {
     /// The entry is in memory.
-    Here(Entry),
+    Cached(Entry),
     /// The entry must be read from the segment. Holding the segment keeps its file.
-    In(LogId, Location, Arc<Segment>),
+    OnDisk(LogId, Location, Arc<Segment>),
 }
 
 /// The log's content. Indexes are dense: slot `i` is entry `first + i`.
@@ -42,15 +42,16 @@ pub(crate) struct Log {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
-    /// The writer changes it once the change is durable.
+    /// Set if acknowledged entries may have been lost. The writer updates it only after the vote files are
+    /// synced.
     pub(crate) doubt: Option<Doubt>,
-    /// The sequence after that of the last durable frame.
+    /// The sequence number of the next frame. All earlier frames are durable.
     pub(crate) sequence: u64,
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     slots: VecDeque<Slot>,
     first: u64,
     /// Number of slots at the front without an entry in memory.
-    cold: usize,
+    evicted_count: usize,
     cached_bytes: usize,
 }
 
@@ -79,23 +80,25 @@ impl Log {
         Some(LogId { term: slot.term, index })
     }
 
-    /// Returns the first of `ids` whose index is committed here with another term, and the entry here. `ids`
-    /// ascend.
+    /// Finds the first of the ascending `ids` that conflicts with a committed entry in this log. Returns it
+    /// with the local entry's ID.
     pub(crate) fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
         let committed = self.committed.max(self.purged)?;
         ids.take_while(|id| id.index <= committed.index).find_map(|id| {
-            let own = match self.id_at(id.index) {
-                Some(own) => Some(own).filter(|own| *own != id),
+            let local_id = match self.id_at(id.index) {
+                Some(local_id) => Some(local_id).filter(|local_id| *local_id != id),
                 None => {
+                    // The entry is purged, but terms never decrease, so it cannot have had a higher term than
+                    // the last purged one.
                     self.purged.filter(|purged| id.index < purged.index && id.term > purged.term)
                 }
             };
-            own.map(|own| (id, own))
+            local_id.map(|local_id| (id, local_id))
         })
     }
 
     /// Checks that an entry may be appended at `index`.
-    pub(crate) fn follows(&self, index: u64) -> Result<()> {
+    pub(crate) fn check_is_next(&self, index: u64) -> Result<()> {
         match self.last() {
             Some(last) if Some(index) != last.index.checked_add(1) => {
                 Err(Error::Hole { index, last: last.index })
@@ -106,7 +109,7 @@ impl Log {
 
     /// Appends an entry that is in memory and not written.
     pub(crate) fn push(&mut self, entry: Entry) -> Result<()> {
-        self.follows(entry.id.index)?;
+        self.check_is_next(entry.id.index)?;
         self.start_at(entry.id.index);
         self.cached_bytes += entry.data.len();
         self.slots.push_back(Slot { term: entry.id.term, entry: Some(entry), location: None });
@@ -118,27 +121,29 @@ impl Log {
     /// purged position: a purge has dropped the segments in between, and its record follows later.
     pub(crate) fn push_written(&mut self, id: LogId, location: Location) -> Result<()> {
         if !self.slots.is_empty() || self.purged.is_some_and(|purged| purged.index >= id.index) {
-            self.follows(id.index)?;
+            self.check_is_next(id.index)?;
         }
         self.start_at(id.index);
-        debug_assert_eq!(self.cold, self.slots.len(), "a start caches no entry");
-        self.cold += 1;
+        debug_assert_eq!(self.evicted_count, self.slots.len(), "a start caches no entry");
+        self.evicted_count += 1;
         self.slots.push_back(Slot { term: id.term, entry: None, location: Some(location) });
         Ok(())
     }
 
-    /// Checks the edges of the slots and of their cached part, in debug builds.
+    /// In debug builds, checks the boundaries between the purged, evicted and cached entries.
     fn assert_invariants(&self) {
         debug_assert!(
             self.slots.is_empty() || self.purged.is_none_or(|it| it.index < self.first),
             "purged entries are gone"
         );
         debug_assert!(
-            self.cold == 0 || self.slots[self.cold - 1].location.is_some(),
+            self.evicted_count == 0 || self.slots[self.evicted_count - 1].location.is_some(),
             "an entry must be written to disk before it is evicted from the cache"
         );
         debug_assert!(
-            self.slots.get(self.cold).map_or(self.cached_bytes == 0, |it| it.entry.is_some()),
+            self.slots
+                .get(self.evicted_count)
+                .map_or(self.cached_bytes == 0, |it| it.entry.is_some()),
             "the cache must hold the newest entries of the log"
         );
     }
@@ -149,8 +154,8 @@ impl Log {
         }
     }
 
-    /// Notes the location of a written entry. Does nothing if the entry has been replaced or
-    /// removed since. The same position always has the same content.
+    /// Records where an entry was written, unless it has since been replaced or removed. Comparing IDs is
+    /// enough, because equal IDs imply equal content.
     pub(crate) fn set_location(&mut self, id: LogId, location: Location) {
         let Some(offset) = id.index.checked_sub(self.first) else {
             return;
@@ -169,7 +174,7 @@ impl Log {
         for slot in self.slots.drain(kept_count..) {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
-        self.cold = self.cold.min(kept_count);
+        self.evicted_count = self.evicted_count.min(kept_count);
         self.assert_invariants();
     }
 
@@ -180,27 +185,28 @@ impl Log {
         }
         self.purged = Some(upto);
         let end = upto.index.saturating_add(1).max(self.first);
-        let gone = usize::try_from(end - self.first).unwrap_or(usize::MAX).min(self.slots.len());
-        for slot in self.slots.drain(..gone) {
+        let purged_count =
+            usize::try_from(end - self.first).unwrap_or(usize::MAX).min(self.slots.len());
+        for slot in self.slots.drain(..purged_count) {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
         self.first = end;
-        self.cold = self.cold.saturating_sub(gone);
+        self.evicted_count = self.evicted_count.saturating_sub(purged_count);
         self.assert_invariants();
     }
 
     /// Drops the oldest entries from memory while there are more than `entries` or `bytes` of them.
     /// Entries that are not in a file stay.
     pub(crate) fn evict(&mut self, entries: usize, bytes: usize) {
-        while self.slots.len() - self.cold > entries || self.cached_bytes > bytes {
-            let Some(slot) = self.slots.get_mut(self.cold) else {
+        while self.slots.len() - self.evicted_count > entries || self.cached_bytes > bytes {
+            let Some(slot) = self.slots.get_mut(self.evicted_count) else {
                 return;
             };
             if slot.location.is_none() {
                 return;
             }
             self.cached_bytes -= slot.entry.take().map_or(0, |entry| entry.data.len());
-            self.cold += 1;
+            self.evicted_count += 1;
             self.assert_invariants();
         }
     }
@@ -225,13 +231,13 @@ impl Log {
         for index in start..end {
             let slot = &self.slots[(index - self.first) as usize];
             let (length, next) = match (&slot.entry, slot.location) {
-                (Some(entry), _) => (entry.data.len(), EntrySource::Here(entry.clone())),
+                (Some(entry), _) => (entry.data.len(), EntrySource::Cached(entry.clone())),
                 (None, Some(at)) => {
                     let Some(segment) = self.segments.get(&at.segment) else {
                         break;
                     };
                     let id = LogId { term: slot.term, index };
-                    (at.length as usize, EntrySource::In(id, at, segment.clone()))
+                    (at.length as usize, EntrySource::OnDisk(id, at, segment.clone()))
                 }
                 (None, None) => break,
             };
@@ -279,8 +285,8 @@ mod tests {
 
     fn indexes(locations: &[EntrySource]) -> Vec<u64> {
         let index = |location: &EntrySource| match location {
-            EntrySource::Here(entry) => entry.id.index,
-            EntrySource::In(id, ..) => id.index,
+            EntrySource::Cached(entry) => entry.id.index,
+            EntrySource::OnDisk(id, ..) => id.index,
         };
         locations.iter().map(index).collect()
     }
@@ -298,14 +304,14 @@ mod tests {
     fn unwritten_entries_are_never_evicted() {
         let mut log = log(0..6);
         log.evict(0, 0);
-        assert_eq!(log.cold, 0);
+        assert_eq!(log.evicted_count, 0);
         log.set_location(LogId { term: 1, index: 0 }, at(1));
         log.set_location(LogId { term: 1, index: 1 }, at(1));
         log.set_location(LogId { term: 9, index: 2 }, at(1));
         log.evict(5, usize::MAX);
-        assert_eq!(log.cold, 1);
+        assert_eq!(log.evicted_count, 1);
         log.evict(0, 0);
-        assert_eq!((log.cold, log.cached_bytes), (2, 40));
+        assert_eq!((log.evicted_count, log.cached_bytes), (2, 40));
     }
 
     #[test]

@@ -18,10 +18,10 @@ use bytes::{Buf, Bytes};
 
 use crate::record::{LogId, decode_optional_id};
 
-/// First bytes of a mark. They differ from those of a frame in the last one.
+/// The first bytes of a mark. Only the last byte differs from a frame's magic, so one search finds both.
 pub(crate) const MARK_MAGIC: [u8; 4] = *b"KVDe";
 
-/// Length of a mark. The shortest frame is longer.
+/// A mark is shorter than any frame, so the next frame overwrites it completely.
 pub(crate) const MARK_BYTES: usize = 33;
 
 /// The end of a log.

@@ -30,7 +30,7 @@ pub struct Options {
     pub is_only_copy: bool,
     /// Length of a segment file.
     pub segment_bytes: u64,
-    /// Size at which a batch takes no further changes.
+    /// A batch is closed once it reaches this size.
     pub batch_bytes_max: usize,
     /// Maximum number of written entries kept in memory.
     pub cache_entries_max: usize,
@@ -49,12 +49,12 @@ pub struct Options {
     pub stall: StallLimits,
     /// Set to true while the disk stalls.
     pub stalled: Arc<watch::Sender<bool>>,
-    /// True while the disk is getting full. No segment is kept ready then.
+    /// True while the disk is nearly full. No spare segment is preallocated then.
     pub space_is_tight: Arc<AtomicBool>,
 }
 
 impl Options {
-    /// The usual sizes, on the real disk, without a receiver of events.
+    /// Returns the default options: the real disk, and no metrics hooks.
     pub fn new(dir: impl Into<PathBuf>, cluster_id: u64, member_id: u64) -> Options {
         Options {
             dir: dir.into(),

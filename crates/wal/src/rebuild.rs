@@ -1,4 +1,4 @@
-//! Replaces a damaged log by one segment that holds what is still of use.
+//! Replaces a damaged log with a single segment that holds the entries which can be salvaged.
 //!
 //! The state machine has the entries up to [`Options::stored`], so the new log begins after them. Its entries
 //! come from the newest [run](super::scan) that continues there.
@@ -18,47 +18,49 @@ use crate::scan::Scan;
 use crate::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, activate, segment_name, spare_name};
 use crate::writer::reserve;
 
-/// Distance between the old and the new sequences. If a log comes back that was only out of reach, the mark
-/// in the vote's copy is then beyond its end.
+/// The new log's frame numbers start this far above the old log's. If the old log was only unmounted and
+/// reappears, the vote copy's mark then exposes it as outdated.
 const SEQUENCE_GAP: u64 = 1 << 40;
 
-/// The entries of a damaged log that follow the stored one.
-pub(crate) struct Salvage<'a> {
+/// The intact entries of a damaged log that follow the state machine's last durable entry.
+pub(crate) struct SalvagedEntries<'a> {
     run: &'a Log,
     indexes: Range<u64>,
-    /// The last of them, or the stored entry if there is none.
+    /// The last salvaged entry, or the state machine's last entry if none was salvaged.
     pub(crate) last: Option<LogId>,
 }
 
-impl<'a> Salvage<'a> {
-    pub(crate) fn of(scan: &'a Scan, stored: Option<LogId>) -> Salvage<'a> {
+impl<'a> SalvagedEntries<'a> {
+    pub(crate) fn of(scan: &'a Scan, stored: Option<LogId>) -> SalvagedEntries<'a> {
         let next = stored.map_or(0, |id| id.index + 1);
         let mut runs = scan.earlier_runs.iter().chain([&scan.log]);
-        match runs.rfind(|run| run.range().contains(&next) && follows(run, stored)) {
-            Some(run) => Salvage { run, indexes: next..run.range().end, last: run.last() },
-            None => Salvage { run: &scan.log, indexes: next..next, last: stored },
+        match runs.rfind(|run| run.range().contains(&next) && continues_from(run, stored)) {
+            Some(run) => SalvagedEntries { run, indexes: next..run.range().end, last: run.last() },
+            None => SalvagedEntries { run: &scan.log, indexes: next..next, last: stored },
         }
     }
 }
 
-/// Returns true if the entry after `stored` in `run` was appended to `stored`, and not to an entry that
-/// `stored` has replaced.
-fn follows(run: &Log, stored: Option<LogId>) -> bool {
+/// Returns true if `run` provably continues from the entry `stored`, rather than from a conflicting entry at
+/// the same index.
+fn continues_from(run: &Log, stored: Option<LogId>) -> bool {
     let Some(stored) = stored else { return true };
     if let Some(held) = run.id_at(stored.index) {
         return held == stored;
     }
+    // The run starts right after `stored`. It is trusted if the same leader wrote its first entry, or if it
+    // contains a committed entry.
     run.id_at(stored.index + 1).is_some_and(|next| next.term == stored.term)
         || run
             .committed
             .is_some_and(|id| id.index > stored.index && run.id_at(id.index) == Some(id))
 }
 
-/// Writes the new log and removes the old one. `sequence` is above those of all frames that are known.
+/// Writes the new log and removes the old one. `sequence` must exceed every known frame number.
 pub(crate) fn rebuild(
     options: &Options,
     scan: &Scan,
-    salvage: &Salvage<'_>,
+    salvage: &SalvagedEntries<'_>,
     vote: Option<Vote>,
     sequence: u64,
 ) -> Result<()> {
@@ -66,7 +68,7 @@ pub(crate) fn rebuild(
     let dir = &options.dir;
     let header = SegmentHeader {
         identity: options.identity(),
-        // The missing number keeps the old segments apart from the new one.
+        // Skip a number, so that after a crash the old segments and the new one are read as separate runs.
         number: scan.numbers.last().map_or(1, |last| last + 2),
         segment_id: rand::random(),
         sequence: sequence + SEQUENCE_GAP,

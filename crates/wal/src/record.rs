@@ -59,7 +59,8 @@ impl Vote {
         Vote { term, node: 0, committed: false }
     }
 
-    /// Returns the one of `votes` that was saved last. Of equal ones it returns the last.
+    /// Returns the most recent of `votes`, by term and then by whether it is committed. In a tie, the last
+    /// one wins.
     pub(crate) fn newest(votes: impl IntoIterator<Item = Option<Vote>>) -> Option<Vote> {
         votes.into_iter().flatten().max_by_key(|vote| (vote.term, vote.committed))
     }

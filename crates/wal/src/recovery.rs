@@ -1,4 +1,5 @@
-//! Makes a log usable at the start: cuts a torn tail, replaces a damaged log, and remembers what may be lost.
+//! Recovers a log at startup: cuts a torn tail, replaces a damaged log, and records which entries may be
+//! lost.
 //!
 //! [`scan`](super::scan) finds what is there. If the log may have had more, the [`Doubt`] is saved in the
 //! vote files before any segment changes. Then a torn tail is cut, and a damaged log is
@@ -28,7 +29,7 @@ use crate::frames::Frame;
 use crate::log::Log;
 use crate::mark::{MARK_BYTES, Mark};
 use crate::options::Options;
-use crate::rebuild::{Salvage, rebuild};
+use crate::rebuild::{SalvagedEntries, rebuild};
 use crate::record::{FRAME_HEADER_BYTES, LogId, Vote, seal_frame};
 use crate::scan::Scan;
 use crate::segment::{Segment, is_spare, segment_name};
@@ -50,7 +51,8 @@ pub(crate) struct Recovered {
     pub(crate) lacks_vote: bool,
 }
 
-/// Reads the votes and the segments. A repair drops entries, so a read past the cache must confirm a finding.
+/// Reads the vote files and the segments. A repair discards entries, so any damage is confirmed by a second
+/// read that bypasses the page cache.
 fn read_files(options: &Options) -> Result<(SavedVotes, Scan)> {
     let mut saved = SavedVotes::read(options)?;
     let mut scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
@@ -66,18 +68,19 @@ fn read_files(options: &Options) -> Result<(SavedVotes, Scan)> {
     Ok((saved, scan))
 }
 
-/// Reads and repairs the log, makes it durable, and removes left-over spares. Returns all that was wrong,
-/// too.
+/// Reads and repairs the log, makes it durable, and removes leftover spare files. Also returns the damage
+/// that it found.
 pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     let (mut saved, mut scan) = read_files(options)?;
-    if scan.has_outrun_votes {
+    // The memberships may have changed since the vote files were last written.
+    if scan.are_vote_files_stale {
         saved.memberships.clear();
     }
     check_vote(options, &saved, &mut scan);
     if options.is_only_copy {
         treat_as_torn(&saved, &mut scan);
     }
-    let salvage = (!scan.damage.is_empty()).then(|| Salvage::of(&scan, options.stored));
+    let salvage = (!scan.damage.is_empty()).then(|| SalvagedEntries::of(&scan, options.stored));
     let last = match &salvage {
         Some(salvage) => salvage.last,
         None => scan.log.last().max(options.stored),
@@ -88,18 +91,19 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
         && options.is_only_copy
         && loss.is_some_and(|loss| loss.synced > last)
     {
-        return Err(refusal(&saved, &scan, finding.clone(), last));
+        return Err(lost_entries_error(&saved, &scan, finding.clone(), last));
     }
     let saved_doubt = saved.record.and_then(|record| record.doubt);
     let doubts = loss.into_iter().chain(saved_doubt);
-    let doubt = doubts.reduce(widest).and_then(|doubt| doubt.after(last));
+    let doubt = doubts.reduce(merge_doubts).and_then(|doubt| doubt.after(last));
     let findings = list_findings(&scan, &saved);
 
-    // Only after reading, so that a log is refused without changes.
+    // This is the first change on disk, so a log that was rejected above stays untouched.
     remove_spares(options)?;
     let mut votes = VoteFiles::new(options, &saved);
     let known_sequence = saved.record.map_or(0, |record| record.mark.sequence);
     let sequence = scan.sequence.max(known_sequence);
+    // Save the doubt before the repair, which erases the evidence of the loss.
     if doubt.is_some() && doubt != saved_doubt {
         let mark = Mark { sequence: scan.sequence, last };
         votes.save(VoteRecord { vote, doubt, mark, is_closed: false })?;
@@ -123,9 +127,14 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
 }
 
 /// Returns the error about a log that ends with `last`, and has lost entries that no other member has.
-fn refusal(saved: &SavedVotes, scan: &Scan, finding: Finding, last: Option<LogId>) -> Error {
+fn lost_entries_error(
+    saved: &SavedVotes,
+    scan: &Scan,
+    finding: Finding,
+    last: Option<LogId>,
+) -> Error {
     let was_running = saved.record.is_some_and(|record| !record.is_closed);
-    let ends_cleanly = scan.has_lost_end && scan.own_end_mark().is_some();
+    let ends_cleanly = scan.has_lost_end && scan.adjacent_end_mark().is_some();
     if was_running && ends_cleanly && scan.damage.len() == 1 {
         let last_index = last.map_or(0, |id| id.index);
         return Error::EndsEarly { finding, last_index };
@@ -142,8 +151,9 @@ fn list_findings(scan: &Scan, saved: &SavedVotes) -> Vec<Finding> {
     damage.chain(scan.torn.iter().cloned()).collect()
 }
 
-/// Notes damage if a log without vote files is older than the state machine. A vote is durable before
-/// anything of its term. With vote files, the state machine has come from another member.
+/// Records damage if there are no vote files and the log's vote is older than the state machine's last entry.
+/// Votes are synced before any entry of their term, so the log must have lost its end. With vote files, the
+/// same state means that the store came from another member.
 fn check_vote(options: &Options, saved: &SavedVotes, scan: &mut Scan) {
     if let Some((vote, stored)) = scan.log.vote.zip(options.stored)
         && vote.term < stored.term
@@ -159,8 +169,8 @@ fn check_vote(options: &Options, saved: &SavedVotes, scan: &mut Scan) {
     }
 }
 
-/// Treats the last frame as torn if it looks so, although it had been synced. A disk that acknowledges syncs
-/// too early leaves such a frame, and a member that is alone cuts it.
+/// Reclassifies a damaged last frame as torn, even though it was reported as synced. Disks that acknowledge
+/// syncs too early leave such frames, and a single member has no peer to repair it from.
 fn treat_as_torn(saved: &SavedVotes, scan: &mut Scan) {
     let lacks_one_frame = saved.record.is_some_and(|it| it.mark.sequence == scan.sequence + 1);
     let is_in_last_segment = scan.segments.last().is_some_and(|(segment, _)| {
@@ -171,35 +181,38 @@ fn treat_as_torn(saved: &SavedVotes, scan: &mut Scan) {
     }
 }
 
-/// Returns the newest vote in any file, or a spent one if the entry `last` is of a later term.
+/// Returns the newest vote in any file. If the entry `last` has a later term, the member may have voted in
+/// that term, so the result is a [spent](Vote::spent) vote.
 fn newest_vote(saved: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<Vote> {
-    let of_runs = scan.earlier_runs.iter().chain([&scan.log]).map(|run| run.vote);
-    let vote = Vote::newest(of_runs.chain([saved.record.and_then(|record| record.vote)]));
-    let is_foreign = !scan.damage.is_empty() || last != scan.log.last();
-    last.filter(|id| is_foreign && id.term > vote.map_or(0, |vote| vote.term))
+    let run_votes = scan.earlier_runs.iter().chain([&scan.log]).map(|run| run.vote);
+    let vote = Vote::newest(run_votes.chain([saved.record.and_then(|record| record.vote)]));
+    let may_lack_vote = !scan.damage.is_empty() || last != scan.log.last();
+    last.filter(|id| may_lack_vote && id.term > vote.map_or(0, |vote| vote.term))
         .map(|id| Vote::spent(id.term))
         .or(vote)
 }
 
-/// Returns what the log may have had before the damage or the torn write, or `None` if it is whole.
+/// Estimates which entries the damage or torn write may have destroyed. Returns `None` if none can be
+/// missing.
 fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Doubt> {
     let is_damaged = !scan.damage.is_empty();
     if !is_damaged && !scan.has_lost_end {
         return None;
     }
-    let record = if scan.has_outrun_votes { None } else { saved.record };
+    let record = if scan.are_vote_files_stale { None } else { saved.record };
     let synced_sequence = record.map_or(0, |record| record.mark.sequence);
-    // The last entry that the log ever had, if a mark tells it.
+    // Determine the last entry that the log ever had. The outer `None` means that it is unknown.
     let exact_last = if !scan.has_lost_end {
-        scan.own_end_mark()
+        scan.adjacent_end_mark()
             .map(|mark| mark.last)
             .or_else(|| (!scan.log.range().is_empty()).then(|| scan.log.last()))
     } else {
         let marks = scan.end_marks.iter().map(|(_, mark)| *mark);
-        let later = marks.filter(|mark| mark.sequence > scan.sequence);
-        let closing = record.filter(|record| record.is_closed).map(|record| record.mark);
-        let newest = later.chain(closing).max_by_key(|mark| mark.sequence);
-        // The sync mark would have shown that the frame was synced, and no frame follows an unsynced one.
+        let later_marks = marks.filter(|mark| mark.sequence > scan.sequence);
+        let shutdown_mark = record.filter(|record| record.is_closed).map(|record| record.mark);
+        let newest = later_marks.chain(shutdown_mark).max_by_key(|mark| mark.sequence);
+        // With intact vote files and no damage, the incomplete frame was the last one written, so its extent
+        // gives the last entry.
         let is_torn = !is_damaged && record.is_some() && saved.findings.is_empty();
         let extent = if is_torn { scan.next_extent } else { None };
         newest
@@ -208,11 +221,13 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
             .or(extent.map(Some))
     };
     let has_vote = record.is_some() || (!scan.has_lost_end && scan.log.vote.is_some());
+    // Without an exact end, the vote's term bounds the lost entries. Without a vote, nothing does.
     let bound = match exact_last {
         _ if !has_vote => Doubt::ANY_TERM,
         Some(last) => last?,
         None => Doubt::any_entry_of(vote.map_or(0, |vote| vote.term)),
     };
+    // Determine how far the log had been synced. A torn write may never have been acknowledged.
     let synced = match (record, exact_last) {
         _ if !is_damaged => None,
         (_, Some(last)) if !scan.has_lost_end => last,
@@ -224,7 +239,7 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
     Some(Doubt { bound, synced })
 }
 
-fn widest(one: Doubt, other: Doubt) -> Doubt {
+fn merge_doubts(one: Doubt, other: Doubt) -> Doubt {
     Doubt { bound: one.bound.max(other.bound), synced: one.synced.max(other.synced) }
 }
 
@@ -249,13 +264,13 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
         write(&segment, &[0; MARK_BYTES], *offset)?;
     }
     let (mut bytes, offset) = match scan.newest.take() {
-        Some(newest) => repeat(scan, &segment, &newest)?,
+        Some(newest) => build_repeat_frame(scan, &segment, &newest)?,
         None => (Vec::new(), scan.offset),
     };
     let end_mark = Mark { sequence: scan.sequence, last: scan.log.last() };
     bytes.extend_from_slice(&end_mark.encode(segment.seed));
     write(&segment, &bytes, offset)?;
-    // Older frames need a sync only if the member ran without syncs.
+    // Older segments have unsynced data only if the member ran with `--unsafe-no-fsync`.
     for (segment, _) in &scan.segments {
         segment.file.sync_data().map_err(|error| Error::io("sync", &segment.path, error))?;
     }
@@ -267,11 +282,15 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
 
 /// Returns a frame with the same effect as `newest`, and its offset after it. If there is no room, or
 /// `newest` is itself a repeat, it returns `newest` and its own offset.
-fn repeat(scan: &mut Scan, segment: &Segment, newest: &Frame) -> Result<(Vec<u8>, u64)> {
+fn build_repeat_frame(
+    scan: &mut Scan,
+    segment: &Segment,
+    newest: &Frame,
+) -> Result<(Vec<u8>, u64)> {
     let offset = scan.offset;
     let sequence = scan.sequence;
     let mut bytes = vec![0; FRAME_HEADER_BYTES];
-    newest.encode_again(&scan.log, &mut bytes);
+    newest.encode_repeat(&scan.log, &mut bytes);
     let size = segment.file.size().map_err(|error| Error::io("measure", &segment.path, error))?;
     if newest.repeats(newest.sequence - 1) || offset + (bytes.len() + MARK_BYTES) as u64 > size {
         return Ok(([&newest.header[..], &newest.payload].concat(), newest.offset));
@@ -280,7 +299,7 @@ fn repeat(scan: &mut Scan, segment: &Segment, newest: &Frame) -> Result<(Vec<u8>
     let mut header = Bytes::copy_from_slice(&bytes);
     let payload = header.split_off(FRAME_HEADER_BYTES);
     let frame = Frame { offset, sequence, header, payload, before: None };
-    scan.take_frame(frame, segment, &mut |_, _, _| {})?;
+    scan.apply_frame(frame, segment, &mut |_, _, _| {})?;
     Ok((bytes, offset))
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Finding, Result};
 use crate::extent;
-use crate::frames::{Frame, FrameReader, Next};
+use crate::frames::{Frame, FrameReader, NextFrame};
 use crate::log::{Location, Log};
 use crate::mark::Mark;
 use crate::options::Options;
@@ -29,14 +29,14 @@ use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader, segment_name,
 use crate::votes::VoteRecord;
 
 /// Receives each record with its file and its offset, before the record takes effect.
-pub(crate) type Visit<'a> = &'a mut dyn FnMut(&Path, u64, &Record);
+pub(crate) type RecordVisitor<'a> = &'a mut dyn FnMut(&Path, u64, &Record);
 
 /// The content of a log's segments.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
-    /// The last run. Without damage it is the whole log.
+    /// The last run of intact frames. Without damage, it is the whole log.
     pub(crate) log: Log,
-    /// The runs before it, oldest first.
+    /// The runs of intact frames that precede damage, oldest first.
     pub(crate) earlier_runs: Vec<Log>,
     /// The numbers of all segment files, ascending.
     pub(crate) numbers: Vec<u64>,
@@ -48,28 +48,29 @@ pub(crate) struct Scan {
     pub(crate) sequence: u64,
     /// The newest frame of the last segment.
     pub(crate) newest: Option<Frame>,
-    /// The end marks after that frame, with their offsets.
+    /// The end marks found after the newest frame, with their offsets.
     pub(crate) end_marks: Vec<(u64, Mark)>,
     pub(crate) damage: Vec<Finding>,
     pub(crate) torn: Option<Finding>,
-    /// The last entry of the frame after the last valid one, if its [`extent`] tells it.
+    /// The last entry of the incomplete frame at the end of the log, if its [`extent`] is intact.
     pub(crate) next_extent: Option<LogId>,
     /// True if frames may be missing after the last valid one.
     pub(crate) has_lost_end: bool,
-    /// True if the vote files are missing, or an older version has written the log after them.
-    pub(crate) has_outrun_votes: bool,
-    /// The sequence of the newest repeat. Each start writes one.
-    last_start: Option<u64>,
-    /// True if the next frame's header was begun.
-    has_begun: bool,
+    /// True if the vote files are missing, or an older release, which ignores them, has written to the log
+    /// since.
+    pub(crate) are_vote_files_stale: bool,
+    /// The sequence number of the newest repeat frame. Recovery writes one at each startup.
+    last_repeat_sequence: Option<u64>,
+    /// True if a frame header follows the last valid frame, which shows that another write had started.
+    has_partial_frame: bool,
 }
 
 impl Scan {
-    /// Reads the log in `options.dir`. `record` is that of its vote files.
+    /// Reads the log in `options.dir`. `record` is the newest record in its vote files.
     pub(crate) fn read(
         options: &Options,
         record: Option<VoteRecord>,
-        visit: Visit<'_>,
+        visit: RecordVisitor<'_>,
     ) -> Result<Scan> {
         let dir = &options.dir;
         let names = match options.disk.list(dir) {
@@ -85,9 +86,11 @@ impl Scan {
         for number in scan.numbers.clone() {
             scan.read_segment(options, number, visit)?;
         }
+        // This release updates the vote files after each startup and each new segment. If they predate
+        // either, an older release has run.
         let oldest = scan.segments.first().map(|(segment, _)| segment.sequence);
-        scan.has_outrun_votes = record.is_none_or(|VoteRecord { mark, .. }| {
-            scan.last_start >= Some(mark.sequence) || oldest > Some(mark.sequence)
+        scan.are_vote_files_stale = record.is_none_or(|VoteRecord { mark, .. }| {
+            scan.last_repeat_sequence >= Some(mark.sequence) || oldest > Some(mark.sequence)
         });
         scan.check_beginning(dir);
         scan.check_end(options, record.map(|record| record.mark));
@@ -101,53 +104,60 @@ impl Scan {
         Ok(scan)
     }
 
-    /// Returns the end mark that follows the last valid frame at once.
-    pub(crate) fn own_end_mark(&self) -> Option<Mark> {
+    /// Returns the end mark directly after the last valid frame, if there is one.
+    pub(crate) fn adjacent_end_mark(&self) -> Option<Mark> {
         let (offset, mark) = *self.end_marks.first()?;
         (offset == self.offset && mark.sequence == self.sequence).then_some(mark)
     }
 
-    /// Notes damage, and begins a new run.
-    fn split(&mut self, finding: Finding) {
+    /// Records damage, and starts a new run for the frames after it.
+    fn start_new_run(&mut self, finding: Finding) {
         self.damage.push(finding);
         let segments = self.log.segments.clone();
         self.earlier_runs.push(std::mem::take(&mut self.log));
         self.log.segments = segments;
     }
 
-    fn read_segment(&mut self, options: &Options, number: u64, visit: Visit<'_>) -> Result<()> {
+    fn read_segment(
+        &mut self,
+        options: &Options,
+        number: u64,
+        visit: RecordVisitor<'_>,
+    ) -> Result<()> {
+        // Assume that the end is lost until this segment has been read to its last frame.
         (self.newest, self.has_lost_end) = (None, true);
         self.end_marks.clear();
         let segment = match open_segment(options, number) {
             Ok(segment) => Arc::new(segment),
             Err(Error::Corrupt { file, offset, what, .. }) => {
-                self.split(Finding::new(&file, offset, what));
+                self.start_new_run(Finding::new(&file, offset, what));
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         if let Some(finding) = self.gap_before(&segment, &options.dir) {
-            self.split(finding);
+            self.start_new_run(finding);
         }
         self.log.segments.insert(number, segment.clone());
         self.segments.push((segment.clone(), None));
         (self.offset, self.sequence) = (SEGMENT_HEADER_BYTES, segment.sequence);
-        let mut window = FrameReader::new(&segment.path, segment.file.as_ref())?;
+        let mut reader = FrameReader::new(&segment.path, segment.file.as_ref())?;
         loop {
-            match window.next(self.offset, self.sequence, segment.seed)? {
-                Next::Frame(frame) => self.take_frame(frame, &segment, visit)?,
-                Next::Gap { offset, sequence } => {
+            match reader.next(self.offset, self.sequence, segment.seed)? {
+                NextFrame::Frame(frame) => self.apply_frame(frame, &segment, visit)?,
+                NextFrame::Gap { offset, sequence } => {
                     let what = format!(
                         "frame {} is damaged: the later frame {sequence} at byte {offset} is \
                          intact, so this is not a torn write but corruption",
                         self.sequence
                     );
-                    self.split(Finding::new(&segment.path, self.offset, what));
+                    self.start_new_run(Finding::new(&segment.path, self.offset, what));
                     (self.offset, self.sequence) = (offset, sequence);
                 }
-                Next::End(end_marks) => {
-                    self.has_begun = window.has_begun(self.offset, self.sequence, segment.seed)?;
-                    self.next_extent = window.extent(
+                NextFrame::End(end_marks) => {
+                    self.has_partial_frame =
+                        reader.has_frame_header(self.offset, self.sequence, segment.seed)?;
+                    self.next_extent = reader.extent(
                         self.offset,
                         self.sequence,
                         segment.seed,
@@ -160,14 +170,14 @@ impl Scan {
         }
     }
 
-    /// Returns the damage between `segment` and the one before, unless it has been noted.
+    /// Returns the damage between `segment` and its predecessor, unless it is already recorded.
     fn gap_before(&self, segment: &Segment, dir: &Path) -> Option<Finding> {
-        let (before, _) = self.segments.last()?;
-        if segment.number != before.number + 1 {
-            let missing = dir.join(segment_name(before.number + 1));
-            let is_noted = self.numbers.contains(&(before.number + 1));
+        let (previous, _) = self.segments.last()?;
+        if segment.number != previous.number + 1 {
+            let missing = dir.join(segment_name(previous.number + 1));
+            let is_reported = self.numbers.contains(&(previous.number + 1));
             let finding = Finding::new(&missing, 0, "this segment of the log is missing");
-            return (!is_noted).then_some(finding);
+            return (!is_reported).then_some(finding);
         }
         (segment.sequence != self.sequence).then(|| {
             let what = format!(
@@ -176,16 +186,16 @@ impl Scan {
                 segment.path.display(),
                 segment.sequence
             );
-            Finding::new(&before.path, self.offset, what)
+            Finding::new(&previous.path, self.offset, what)
         })
     }
 
-    /// Lets the records of the next frame take effect.
-    pub(crate) fn take_frame(
+    /// Replays a frame's records into the in-memory log.
+    pub(crate) fn apply_frame(
         &mut self,
         mut frame: Frame,
         segment: &Segment,
-        visit: Visit<'_>,
+        visit: RecordVisitor<'_>,
     ) -> Result<()> {
         frame.before = self.log.last();
         let path = &segment.path;
@@ -203,7 +213,7 @@ impl Scan {
                 Record::Committed(id) => self.log.committed = Some(id),
                 Record::Truncate(last) => self.log.truncate_after(last),
                 Record::Purge(upto) => self.log.purge(upto),
-                Record::Repeat(_) => self.last_start = Some(frame.sequence),
+                Record::Repeat(_) => self.last_repeat_sequence = Some(frame.sequence),
                 Record::Entry(entry) => {
                     let bytes = &frame.payload[from..frame.payload.len() - rest.len()];
                     let location = Location {
@@ -232,7 +242,7 @@ impl Scan {
         let range = self.log.range();
         let after_purged = self.log.purged.map(|purged| purged.index + 1);
         let expected = after_purged.unwrap_or(range.start.min(1));
-        let what = match self.own_end_mark().and_then(|mark| mark.last) {
+        let what = match self.adjacent_end_mark().and_then(|mark| mark.last) {
             _ if !self.damage.is_empty() => return,
             _ if !range.is_empty() && range.start != expected => {
                 format!("begins at entry {} instead of {expected}", range.start)
@@ -249,7 +259,8 @@ impl Scan {
         self.damage.push(Finding::new(&dir.join(segment_name(missing)), 0, what));
     }
 
-    /// Checks that nothing is missing after the last valid frame. `mark` is that of the vote files.
+    /// Checks that nothing is missing after the last valid frame. `mark` is the log's end according to the
+    /// vote files.
     fn check_end(&mut self, options: &Options, mark: Option<Mark>) {
         let Some((last, _)) = self.segments.last() else {
             let has_begun = options.has_begun || mark.is_some() || options.stored.is_some();
@@ -271,7 +282,9 @@ impl Scan {
             );
             self.damage.push(Finding::new(path, self.offset, what));
             self.has_lost_end = true;
-        } else if self.own_end_mark().is_none() && (self.has_begun || !self.has_outrun_votes) {
+        } else if self.adjacent_end_mark().is_none()
+            && (self.has_partial_frame || !self.are_vote_files_stale)
+        {
             let what = format!("frame {sequence} is incomplete");
             self.torn = Some(Finding::new(path, self.offset, what));
             self.has_lost_end = true;

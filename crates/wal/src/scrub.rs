@@ -2,36 +2,37 @@
 
 use crate::context::LogContext;
 use crate::error::{ADVICE_DAMAGED, Error, Result};
-use crate::frames::{FrameReader, Next};
+use crate::frames::{FrameReader, NextFrame};
 use crate::scan::open_segment;
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment};
 use crate::votes::SavedVotes;
 
-/// Number of bytes between two calls of the caller's function.
-const PIECE_BYTES: u64 = 1 << 20;
+/// The number of bytes between two calls of the progress callback.
+const PROGRESS_BYTES: u64 = 1 << 20;
 
 /// See [`Wal::scrub`](super::Wal::scrub).
 pub(crate) fn scrub(
     context: &LogContext,
     on_progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<bool> {
-    // A read during a write may see a part of it, so damage must show twice.
+    // A read may see half of a concurrent write, so report damage only if it appears twice.
     check_votes(context).or_else(|_| check_votes(context))?;
-    let (numbers, durable) = {
+    let (numbers, durable_sequence) = {
         let log = context.log.lock();
         (Vec::from_iter(log.segments.keys().copied()), log.sequence)
     };
     for number in numbers {
-        // A segment that is held is not recycled. One that is gone has been purged.
+        // Holding the `Arc` keeps the segment from being recycled. A segment that is no longer listed was
+        // purged.
         let (segment, next) = {
             let log = context.log.lock();
             let next = log.segments.get(&(number + 1)).map(|next| next.sequence);
             (log.segments.get(&number).cloned(), next)
         };
         let Some(segment) = segment else { continue };
-        let end = next.unwrap_or(durable);
-        let checked = check_segment(context, &segment, end, on_progress);
-        match checked.or_else(|_| check_segment(context, &segment, end, on_progress)) {
+        let end = next.unwrap_or(durable_sequence);
+        let first_attempt = check_segment(context, &segment, end, on_progress);
+        match first_attempt.or_else(|_| check_segment(context, &segment, end, on_progress)) {
             Ok(true) => {}
             Err(_) if !context.log.lock().segments.contains_key(&number) => {}
             other => return other,
@@ -49,7 +50,8 @@ fn check_votes(context: &LogContext) -> Result<()> {
     }
 }
 
-/// Checks the frames before the sequence `end`. Opens the file by its name, as a start would.
+/// Checks the frames before sequence `end`. It reopens the file by name, to notice if it was deleted or
+/// replaced.
 fn check_segment(
     context: &LogContext,
     segment: &Segment,
@@ -58,26 +60,26 @@ fn check_segment(
 ) -> Result<bool> {
     let path = &segment.path;
     segment.file.drop_cache();
-    let named = match open_segment(&context.options, segment.number) {
+    let reopened = match open_segment(&context.options, segment.number) {
         Err(error) if error.is_missing_file() => {
             return Err(Error::corrupt(path, 0, "this segment of the log is missing"));
         }
-        named => named?,
+        reopened => reopened?,
     };
-    let mut window = FrameReader::new(path, named.file.as_ref())?;
+    let mut reader = FrameReader::new(path, reopened.file.as_ref())?;
     let mut offset = SEGMENT_HEADER_BYTES;
     let mut sequence = segment.sequence;
-    let mut reported = 0;
+    let mut reported_offset = 0;
     while sequence < end {
-        let Next::Frame(frame) = window.next(offset, sequence, segment.seed)? else {
+        let NextFrame::Frame(frame) = reader.next(offset, sequence, segment.seed)? else {
             return Err(Error::corrupt(path, offset, format!("frame {sequence} is damaged")));
         };
         (offset, sequence) = (frame.end(), frame.sequence + 1);
-        if offset - reported >= PIECE_BYTES || sequence >= end {
-            if !on_progress(offset - reported) {
+        if offset - reported_offset >= PROGRESS_BYTES || sequence >= end {
+            if !on_progress(offset - reported_offset) {
                 return Ok(false);
             }
-            reported = offset;
+            reported_offset = offset;
         }
     }
     Ok(true)

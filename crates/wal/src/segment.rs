@@ -30,12 +30,12 @@ use crate::error::{Error, Result};
 pub(crate) const SEGMENT_HEADER_BYTES: u64 = 64;
 
 /// The format that this version writes, and the newest that it reads.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 
 const MAGIC: [u8; 8] = *b"KVDWAL\r\n";
 const CRC_OFFSET: usize = 56;
 
-/// The owner of a log.
+/// The cluster and member that a log belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) cluster_id: u64,
@@ -57,7 +57,7 @@ impl SegmentHeader {
     pub(crate) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES as usize] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES as usize];
         bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&FORMAT.to_le_bytes());
+        bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.identity.cluster_id.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.identity.member_id.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.number.to_le_bytes());
@@ -70,7 +70,11 @@ impl SegmentHeader {
 
     /// Reads the header of `file`. Refuses a damaged or newer header, and one of another cluster or
     /// member.
-    pub(crate) fn decode(bytes: &[u8], file: &Path, ours: Identity) -> Result<SegmentHeader> {
+    pub(crate) fn decode(
+        bytes: &[u8],
+        file: &Path,
+        own_identity: Identity,
+    ) -> Result<SegmentHeader> {
         let bytes = bytes
             .get(..SEGMENT_HEADER_BYTES as usize)
             .ok_or_else(|| Error::corrupt(file, 0, "the header is truncated"))?;
@@ -95,25 +99,25 @@ impl SegmentHeader {
         if crc32c::crc32c(&bytes[..CRC_OFFSET]) != rest.get_u32_le() || format == 0 {
             return Err(Error::corrupt(file, 0, "the header's checksum does not match"));
         }
-        if format > FORMAT {
+        if format > FORMAT_VERSION {
             return Err(Error::NewerFormat {
                 file: file.to_owned(),
                 found: format,
-                supported: FORMAT,
+                supported: FORMAT_VERSION,
             });
         }
-        if identity.cluster_id != ours.cluster_id {
+        if identity.cluster_id != own_identity.cluster_id {
             return Err(Error::WrongCluster {
                 file: file.to_owned(),
                 found: identity.cluster_id,
-                expected: ours.cluster_id,
+                expected: own_identity.cluster_id,
             });
         }
-        if identity.member_id != ours.member_id {
+        if identity.member_id != own_identity.member_id {
             return Err(Error::WrongMember {
                 file: file.to_owned(),
                 found: identity.member_id,
-                expected: ours.member_id,
+                expected: own_identity.member_id,
             });
         }
         Ok(header)
@@ -139,7 +143,7 @@ pub struct Segment {
     pub(crate) file: Arc<dyn DiskFile>,
 }
 
-/// A file that waits to become a segment. It has the full length, and its content has no meaning.
+/// A preallocated file that will become a segment. Its current content is meaningless.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(crate) path: PathBuf,
@@ -171,7 +175,7 @@ pub(crate) fn is_spare(name: &str) -> bool {
 pub(crate) fn reserve_spare(disk: &dyn Disk, path: PathBuf, bytes: u64) -> Result<Spare> {
     let file = disk.create(&path).map_err(|error| Error::io("create a segment", &path, error))?;
     if let Err(error) = file.preallocate(bytes) {
-        // The file would keep the missing space. If removing it fails, the next start removes it.
+        // Remove the file to release its partial allocation. If that fails, the next startup removes it.
         let _ = disk.remove(&path);
         return Err(Error::io("reserve space for a segment", &path, error));
     }

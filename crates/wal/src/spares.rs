@@ -22,13 +22,13 @@ use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::segment::{Segment, Spare, is_spare, reserve_spare, segment_number, spare_name};
 
-/// Bytes of zeros that are written and synced at once. A sync of the writer waits behind them.
-const ZERO_BYTES: u64 = 256 << 10;
-/// Length of the pause after each piece, relative to the time that the piece took.
+/// Zeros are written and synced in steps of this size, because the writer's syncs queue behind them.
+const ZERO_FILL_STEP_BYTES: u64 = 256 << 10;
+/// After each step of zero-filling, the thread pauses this many times as long as the step took.
 const PAUSE_FACTOR: u32 = 5;
 
 /// Bytes of a removed segment that are freed at once, and the pause after each step.
-const FREE_BYTES: u64 = 1 << 20;
+const FREE_STEP_BYTES: u64 = 1 << 20;
 const FREE_PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum number of spares. Further purged segments are removed.
@@ -48,7 +48,7 @@ pub fn remove_spares(dir: &Path) -> Result<()> {
     if spares.peek().is_none() {
         return Ok(());
     }
-    // If the lock is taken, opening the log reports the reason.
+    // If another process holds the lock, leave it to `Wal::open` to report that.
     let Ok(_lock) = disk.lock(&dir.join("LOCK")) else {
         return Ok(());
     };
@@ -60,7 +60,7 @@ pub fn remove_spares(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The bytes that a log gives back when space is tight.
+/// The disk space, in bytes, that a log can release when the disk is nearly full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Surplus {
     /// Spare files, which the next write removes.
@@ -94,13 +94,13 @@ impl Surplus {
 enum Request {
     /// Creates a spare if there is none.
     Prepare,
-    /// These segments are purged, oldest first.
+    /// Recycles or deletes these purged segments, oldest first.
     Retire(Vec<Arc<Segment>>),
     /// Removes the spares, because the disk is getting full.
     Remove,
 }
 
-/// Handle of the thread. Dropping it ends the thread and waits for it.
+/// The handle of the thread that manages spare segments. Dropping it stops and joins the thread.
 #[derive(Debug)]
 pub(crate) struct Spares {
     requests: Option<mpsc::Sender<Request>>,
@@ -150,7 +150,7 @@ impl Spares {
     }
 
     /// Requests the removal of all spares if the disk is getting full.
-    pub(crate) fn save_space(&self) {
+    pub(crate) fn release_if_space_is_tight(&self) {
         if self.pool.space_is_tight.load(Ordering::Relaxed) && !self.pool.ready.lock().is_empty() {
             self.send(Request::Remove);
         }
@@ -169,8 +169,7 @@ impl Spares {
     }
 
     fn send(&self, request: Request) {
-        // The thread lives longer than this handle, unless it has panicked. The writer then creates
-        // its own segments.
+        // Sending fails only if the thread has panicked. The writer then creates its own segments.
         if let Some(requests) = &self.requests {
             let _ = requests.send(request);
         }
@@ -193,14 +192,14 @@ struct Worker {
     /// A request that has arrived during a pause.
     next_request: Option<Request>,
     next_name: u64,
-    /// Purged segments that still have their names, oldest first.
+    /// Purged segments that are waiting to be recycled or deleted, oldest first.
     retired: VecDeque<Arc<Segment>>,
 }
 
 impl Worker {
     fn run(mut self) {
         while let Some(request) = self.next_request.take().or_else(|| self.inbox.recv().ok()) {
-            let done = match request {
+            let result = match request {
                 Request::Prepare => self.prepare(),
                 Request::Retire(segments) => {
                     self.retired.extend(segments);
@@ -209,7 +208,7 @@ impl Worker {
                 Request::Remove => self.remove(),
             };
             // Not fatal: the writer creates its own segment, or fails for the same reason.
-            if let Err(error) = done {
+            if let Err(error) = result {
                 tracing::warn!(
                     %error,
                     "cannot prepare the next log segment in advance: kvd will try again when it \
@@ -250,9 +249,8 @@ impl Worker {
         }
         let path = self.next_path();
         let spare = reserve_spare(self.pool.disk.as_ref(), path, self.pool.segment_bytes)?;
-        if let Err(error) = self.zero(&spare) {
-            // The file would keep the missing space. If removing it fails, the next start removes
-            // it.
+        if let Err(error) = self.fill_with_zeros(&spare) {
+            // Remove the file to release its space. If that fails, the next startup removes it.
             let _ = self.pool.disk.remove(&spare.path);
             return Err(error);
         }
@@ -261,12 +259,12 @@ impl Worker {
     }
 
     /// Fills a spare with zeros. The zeros only make later syncs quicker, so it may end early.
-    fn zero(&mut self, spare: &Spare) -> Result<()> {
+    fn fill_with_zeros(&mut self, spare: &Spare) -> Result<()> {
         let bytes = self.pool.segment_bytes;
-        let zeros = vec![0; ZERO_BYTES.min(bytes) as usize];
-        for at in (0..bytes).step_by(ZERO_BYTES as usize) {
+        let zeros = vec![0; ZERO_FILL_STEP_BYTES.min(bytes) as usize];
+        for at in (0..bytes).step_by(ZERO_FILL_STEP_BYTES as usize) {
             let started = Instant::now();
-            let end = bytes.min(at + ZERO_BYTES);
+            let end = bytes.min(at + ZERO_FILL_STEP_BYTES);
             spare
                 .file
                 .write_at(&zeros[..(end - at) as usize], at)
@@ -295,8 +293,8 @@ impl Worker {
     /// (`discard`), and the writer's syncs then wait behind them. Closing the file frees the rest.
     fn free_gradually(&mut self, segment: &Segment) -> io::Result<()> {
         let mut bytes = segment.file.size()?;
-        while bytes > FREE_BYTES && segment.file.is_unlinked() && !self.must_hurry() {
-            bytes -= FREE_BYTES;
+        while bytes > FREE_STEP_BYTES && segment.file.is_unlinked() && !self.must_hurry() {
+            bytes -= FREE_STEP_BYTES;
             segment.file.truncate(bytes)?;
             self.next_request = self.inbox.recv_timeout(FREE_PAUSE).ok();
         }
@@ -332,7 +330,7 @@ impl Worker {
                 (Some(segment), Some(path)) => {
                     self.pool.ready.lock().push(Spare { path, file: segment.file.clone() })
                 }
-                // A segment that a reader holds must stay whole.
+                // Shrink the file only if no reader is using it.
                 (Some(segment), None) if Arc::strong_count(&segment) == 1 => self
                     .free_gradually(&segment)
                     .map_err(|error| Error::io("free a segment", &from, error))?,
@@ -342,7 +340,7 @@ impl Worker {
         Ok(())
     }
 
-    fn is_whole(&self, segment: &Segment) -> bool {
+    fn has_full_length(&self, segment: &Segment) -> bool {
         let size = segment.file.size();
         size.is_ok_and(|size| size >= self.pool.segment_bytes)
     }
@@ -353,9 +351,8 @@ impl Worker {
         self.pool.ready.lock().len() < SPARES_MAX
             && !self.stopping()
             && !self.space_is_tight()
-            && self
-                .retired
-                .front()
-                .is_some_and(|segment| Arc::strong_count(segment) == 1 && self.is_whole(segment))
+            && self.retired.front().is_some_and(|segment| {
+                Arc::strong_count(segment) == 1 && self.has_full_length(segment)
+            })
     }
 }

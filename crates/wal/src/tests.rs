@@ -107,7 +107,7 @@ fn path(number: u64) -> PathBuf {
     Path::new(DIR).join(super::segment::segment_name(number))
 }
 
-/// `term.index`, or `none`.
+/// Parses a log ID written as `term.index`, or `none`.
 fn id(text: &str) -> std::result::Result<Option<LogId>, Box<dyn Error>> {
     if text == "none" {
         return Ok(None);
@@ -136,7 +136,7 @@ impl Runner {
         self.state()
     }
 
-    /// `append 1.5 1.6=text size=100`: one batch.
+    /// Runs a script command such as `append 1.5 1.6=text size=100`, as one batch.
     fn append(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome {
         let size: usize = args.lookup_parse("size")?.unwrap_or(0);
         let mut entries = Vec::new();

@@ -11,7 +11,8 @@
 //! all three. The log and the copy are synced at the same time, so that an election takes no longer.
 //!
 //! The memberships are `crc u32 │ crc of the record u32 │ length u32 │ bytes │ zeros to the end of a page`.
-//! An older version overwrites the record alone. They then name another record, and are void.
+//! An older release overwrites only the record. The record's CRC then differs, so the memberships are
+//! ignored.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,17 +30,17 @@ use crate::segment::Identity;
 /// Name of the vote file in the log's directory.
 pub const VOTE_FILE: &str = "vote";
 
-const DAMAGED: &str = "the vote file is damaged";
+const DAMAGED_MESSAGE: &str = "the vote file is damaged";
 const MAGIC: [u8; 8] = *b"KVDVOTE1";
 const RECORD_BYTES: usize = 115;
 /// The sync mark has a page of its own, so that writing it cannot tear the record.
 const SYNC_MARK_OFFSET: usize = 4096;
-/// The copy has whole pages, so that its length hardly ever changes.
+/// The vote copy is padded to whole pages, so that its length rarely changes.
 const PAGE_BYTES: usize = 4096;
 /// Maximum number of bytes that are read of a vote file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// A log's doubt about its end: it may have acknowledged entries that it lacks.
+/// Records that the log may have lost entries which this member had acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Doubt {
     /// No lost entry is above this one. The doubt ends when the log reaches it. An index of `u64::MAX` stands
@@ -50,7 +51,7 @@ pub struct Doubt {
 }
 
 impl Doubt {
-    /// The bound of a log that has lost its vote, too.
+    /// The bound to use if the vote was lost too, so that the lost entries may be of any term.
     pub const ANY_TERM: LogId = Doubt::any_entry_of(u64::MAX);
 
     /// Returns the bound above all entries of `term`.
@@ -101,19 +102,19 @@ pub(crate) struct VoteRecord {
     pub(crate) doubt: Option<Doubt>,
     /// The durable end of the log.
     pub(crate) mark: Mark,
-    /// True if nothing was written after the mark.
+    /// True after a clean shutdown, when nothing can have been written after `mark`.
     pub(crate) is_closed: bool,
 }
 
-/// A record with the fields that only the files need.
+/// A vote record together with the bookkeeping that is stored next to it.
 #[derive(Debug, Clone, Copy)]
-struct Stored {
+struct StoredRecord {
     record: VoteRecord,
     generation: u64,
     has_copy: bool,
 }
 
-impl Stored {
+impl StoredRecord {
     fn encode(&self, identity: Identity) -> Vec<u8> {
         let VoteRecord { vote, doubt, mark, is_closed } = self.record;
         let mut out = MAGIC.to_vec();
@@ -134,7 +135,7 @@ impl Stored {
     }
 
     /// Returns `None` if the bytes are damaged or belong to another member.
-    fn decode(bytes: &[u8], identity: Identity) -> Option<Stored> {
+    fn decode(bytes: &[u8], identity: Identity) -> Option<StoredRecord> {
         let (content, crc) = bytes.get(..RECORD_BYTES)?.split_last_chunk()?;
         let mut rest = Bytes::copy_from_slice(content.strip_prefix(&MAGIC)?);
         let [cluster_id, member_id, generation, sequence] = [(); 4].map(|()| rest.get_u64_le());
@@ -152,21 +153,21 @@ impl Stored {
             mark: Mark { sequence, last: last? },
             is_closed: is_closed?,
         };
-        Some(Stored { record, generation, has_copy: has_copy? })
+        Some(StoredRecord { record, generation, has_copy: has_copy? })
     }
 }
 
-/// The content of both files, as a start finds it.
+/// The combined content of both vote files, as read at startup.
 #[derive(Debug, Default)]
 pub(crate) struct SavedVotes {
     /// The newest record, with the sync mark if there is one. `None` for a new log or one of an older
     /// version.
     pub(crate) record: Option<VoteRecord>,
-    /// True if the record's mark is the sync mark.
+    /// True if `record.mark` was updated from an intact sync mark.
     pub(crate) has_sync_mark: bool,
     /// The files that are damaged or missing.
     pub(crate) findings: Vec<Finding>,
-    /// The memberships in the copy. Empty if it has none that belong to its record.
+    /// The encoded memberships from the vote copy. Empty if they are missing or outdated.
     pub(crate) memberships: Bytes,
     generation: u64,
     has_copy: bool,
@@ -176,9 +177,10 @@ impl SavedVotes {
     /// Reads both files and changes nothing.
     pub(crate) fn read(options: &Options) -> Result<SavedVotes> {
         let mut files = Vec::new();
-        for path in paths(options) {
+        for path in vote_file_paths(options) {
             let bytes = read_file(options.disk.as_ref(), &path)?;
-            let stored = bytes.as_ref().and_then(|bytes| Stored::decode(bytes, options.identity()));
+            let stored =
+                bytes.as_ref().and_then(|bytes| StoredRecord::decode(bytes, options.identity()));
             files.push((path, bytes, stored));
         }
         let newest = files
@@ -188,22 +190,26 @@ impl SavedVotes {
         let mut saved = SavedVotes::default();
         for (path, bytes, stored) in &files {
             let what = match (bytes, stored) {
-                (Some(_), None) => DAMAGED,
+                (Some(_), None) => DAMAGED_MESSAGE,
                 (None, _) if newest.is_some_and(|it| it.has_copy) => "the vote file is missing",
                 _ => continue,
             };
             saved.findings.push(Finding::new(path, 0, what));
         }
-        let Some(Stored { mut record, generation, has_copy }) = newest else {
+        let Some(StoredRecord { mut record, generation, has_copy }) = newest else {
             return Ok(saved);
         };
-        let slot = files[0].1.as_ref().and_then(|bytes| bytes.get(SYNC_MARK_OFFSET..));
-        if let Some(mark) = slot.and_then(|bytes| Mark::decode(bytes, seed(generation))) {
+        let mark_bytes = files[0].1.as_ref().and_then(|bytes| bytes.get(SYNC_MARK_OFFSET..));
+        if let Some(mark) =
+            mark_bytes.and_then(|bytes| Mark::decode(bytes, sync_mark_seed(generation)))
+        {
             record.mark = mark;
             saved.has_sync_mark = true;
         }
-        // A power cut can keep the next record's mark without that record. The log is durable up to it.
-        if let Some(mark) = slot.and_then(|bytes| Mark::decode(bytes, seed(generation + 1)))
+        // A power cut can persist the next generation's mark without its record. That mark still shows how
+        // far the log is durable.
+        if let Some(mark) =
+            mark_bytes.and_then(|bytes| Mark::decode(bytes, sync_mark_seed(generation + 1)))
             && mark.sequence > record.mark.sequence
         {
             record.mark = mark;
@@ -214,7 +220,9 @@ impl SavedVotes {
         {
             match decode_memberships(bytes) {
                 Some(memberships) => saved.memberships = memberships,
-                None => saved.findings.push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
+                None => {
+                    saved.findings.push(Finding::new(path, RECORD_BYTES as u64, DAMAGED_MESSAGE))
+                }
             }
         }
         saved.has_copy = has_copy;
@@ -224,12 +232,12 @@ impl SavedVotes {
 }
 
 /// Returns the bytes of the last [`Wal::save_memberships`](super::Wal::save_memberships), or none if they are
-/// lost or void. Changes nothing.
+/// lost or outdated. Changes nothing.
 pub fn saved_memberships(options: &Options) -> Result<Bytes> {
     Ok(SavedVotes::read(options)?.memberships)
 }
 
-/// Returns the content of the copy.
+/// Encodes the vote copy: the record, followed by the checksummed memberships.
 fn encode_copy(record: &[u8], memberships: &[u8]) -> Vec<u8> {
     let length = (memberships.len() as u32).to_le_bytes();
     let record_crc = &record[RECORD_BYTES - 4..];
@@ -263,17 +271,17 @@ pub(crate) struct VoteFiles {
     disk: Arc<dyn Disk>,
     identity: Identity,
     generation: u64,
-    /// True once the copy has been durable. A crash before that must not look like its loss.
+    /// True once the vote copy has been synced. Until then, a missing copy is not reported as damage.
     has_copy: bool,
     /// Written to the copy with each record.
     pub(crate) memberships: Bytes,
 }
 
 impl VoteFiles {
-    /// Continues after the records in `saved`.
+    /// Creates a writer that continues from the generation in `saved`.
     pub(crate) fn new(options: &Options, saved: &SavedVotes) -> VoteFiles {
         VoteFiles {
-            files: paths(options).map(|path| (path, None)).collect(),
+            files: vote_file_paths(options).map(|path| (path, None)).collect(),
             disk: options.disk.clone(),
             identity: options.identity(),
             generation: saved.generation,
@@ -313,17 +321,18 @@ impl VoteFiles {
         Ok(move || file.sync_data().map_err(|error| Error::io("sync the vote", &path, error)))
     }
 
-    /// Returns the content of the first file for the next generation.
+    /// Advances the generation, and encodes `record` with its sync mark for the vote file in the log's
+    /// directory.
     fn encode(&mut self, record: VoteRecord) -> Vec<u8> {
         self.generation += 1;
-        let stored = Stored {
+        let stored = StoredRecord {
             record,
             generation: self.generation,
             has_copy: self.has_copy && self.files.len() > 1,
         };
         let mut bytes = stored.encode(self.identity);
         bytes.resize(SYNC_MARK_OFFSET, 0);
-        bytes.extend_from_slice(&record.mark.encode(seed(self.generation)));
+        bytes.extend_from_slice(&record.mark.encode(sync_mark_seed(self.generation)));
         bytes
     }
 
@@ -334,7 +343,7 @@ impl VoteFiles {
 
     /// Writes the sync mark. The frames before `mark` must be durable.
     pub(crate) fn write_mark(&self, mark: Mark, durability: Durability) -> Result<()> {
-        let bytes = mark.encode(seed(self.generation));
+        let bytes = mark.encode(sync_mark_seed(self.generation));
         let (path, file) = self.open_file(0);
         file.write_at(&bytes, SYNC_MARK_OFFSET as u64)
             .and_then(|()| match durability {
@@ -345,12 +354,12 @@ impl VoteFiles {
     }
 }
 
-fn paths(options: &Options) -> impl Iterator<Item = PathBuf> {
+fn vote_file_paths(options: &Options) -> impl Iterator<Item = PathBuf> {
     std::iter::once(options.dir.join(VOTE_FILE)).chain(options.vote_copy.clone())
 }
 
 /// Returns the seed of a sync mark. It ties the mark to its record.
-fn seed(generation: u64) -> u32 {
+fn sync_mark_seed(generation: u64) -> u32 {
     generation as u32
 }
 
@@ -379,9 +388,12 @@ fn write_file(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         file => return write_and_sync(file?, bytes),
     }
-    let part = path.with_extension("part");
-    let file = write_and_sync(disk.open(&part).or_else(|_| disk.create(&part))?, bytes)?;
-    disk.rename(&part, path)?;
+    let temporary_path = path.with_extension("part");
+    let file = write_and_sync(
+        disk.open(&temporary_path).or_else(|_| disk.create(&temporary_path))?,
+        bytes,
+    )?;
+    disk.rename(&temporary_path, path)?;
     disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
     Ok(file)
 }

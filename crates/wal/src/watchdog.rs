@@ -27,32 +27,33 @@ pub(crate) fn spawn(
     if limits.after.is_zero() {
         return Ok(());
     }
-    let watched = Arc::downgrade(context);
+    let weak_context = Arc::downgrade(context);
     std::thread::Builder::new()
         .name("wal-watchdog".into())
-        .spawn(move || run(&watched, limits, &stalled))
+        .spawn(move || run(&weak_context, limits, &stalled))
         .map(drop)
         .map_err(|error| Error::io("start a thread for", &context.options.dir, error))
 }
 
-fn run(watched: &Weak<LogContext>, limits: StallLimits, stalled: &watch::Sender<bool>) {
-    let most = Duration::from_millis(100);
-    let tick = (limits.after / 10).clamp(Duration::from_millis(1), most);
-    // A write that begins during a longer pause is not too slow yet at its end.
-    let idle = (limits.after / 2).max(tick);
+fn run(weak_context: &Weak<LogContext>, limits: StallLimits, stalled: &watch::Sender<bool>) {
+    let tick_max = Duration::from_millis(100);
+    let tick = (limits.after / 10).clamp(Duration::from_millis(1), tick_max);
+    // Poll less often while idle. A write that starts during this pause cannot exceed the limit before the
+    // pause ends.
+    let idle_pause = (limits.after / 2).max(tick);
     let mut detector = StallDetector::new(limits);
-    while let Some(context) = watched.upgrade() {
-        let age = context.busy.age();
+    while let Some(context) = weak_context.upgrade() {
+        let age = context.batch_timer.age();
         drop(context);
-        if let Some(verdict) = detector.check(age, Instant::now()) {
-            stalled.send_replace(verdict);
+        if let Some(is_stalled) = detector.check(age, Instant::now()) {
+            stalled.send_replace(is_stalled);
         }
         let is_idle = age.is_zero() && !detector.stalled;
-        std::thread::sleep(if is_idle { idle } else { tick });
+        std::thread::sleep(if is_idle { idle_pause } else { tick });
     }
 }
 
-/// Decides if the disk stalls, from one check to the next.
+/// Tracks whether the disk counts as stalled, across periodic checks.
 struct StallDetector {
     limits: StallLimits,
     stalled: bool,
@@ -65,18 +66,19 @@ impl StallDetector {
         StallDetector { limits, stalled: false, last_slow: None }
     }
 
-    /// Takes the time spent on the current batch. Returns the verdict if it has changed.
+    /// Updates the state from `age`, the time spent on the current batch. Returns whether the disk is
+    /// stalled, or `None` if that has not changed.
     fn check(&mut self, age: Duration, now: Instant) -> Option<bool> {
         if age > self.limits.after {
             self.last_slow = Some(now);
         }
-        let verdict = match self.last_slow {
+        let is_stalled = match self.last_slow {
             Some(at) => at == now || (self.stalled && !self.has_recovered(at, now)),
             None => false,
         };
-        let changed = verdict != self.stalled;
-        self.stalled = verdict;
-        changed.then_some(verdict)
+        let changed = is_stalled != self.stalled;
+        self.stalled = is_stalled;
+        changed.then_some(is_stalled)
     }
 
     fn has_recovered(&self, last_slow: Instant, now: Instant) -> bool {

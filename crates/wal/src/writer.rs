@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use crate::context::LogContext;
 use crate::disk::DiskLock;
 use crate::error::{Error, Result};
-use crate::extent::{self, EXTENT_BYTES, Owner};
+use crate::extent::{self, EXTENT_BYTES, FrameIdentity};
 use crate::log::Location;
 use crate::mark::{MARK_BYTES, Mark};
 use crate::options::Options;
@@ -39,14 +39,15 @@ use crate::segment::{
 use crate::spares::Spares;
 use crate::votes::{Doubt, Durability, VoteFiles, VoteRecord};
 
-/// Maximum size of a segment's first frame, which repeats the positions, and of an end mark.
+/// The most bytes that a segment's first frame, which repeats the vote and positions, and an end mark can
+/// take.
 const STATE_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;
 
 /// Bytes of a batch's frame before its records.
-const HEAD_BYTES: usize = FRAME_HEADER_BYTES + EXTENT_BYTES;
+const FRAME_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + EXTENT_BYTES;
 
-/// The disk is quick if a batch takes less time than this.
-const QUICK: Duration = Duration::from_millis(10);
+/// The disk counts as fast if writing and syncing a batch takes less than this.
+const FAST_BATCH_TIME: Duration = Duration::from_millis(10);
 
 /// Called once with the outcome of a change. After a success the change is durable.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -58,7 +59,7 @@ pub(crate) enum Op {
     Truncate(Option<LogId>),
     Purge(LogId),
     Memberships(Bytes),
-    /// No lost entry above this one matters.
+    /// Narrows the [`Doubt`] to entries up to this one, or clears it.
     LimitDoubt(Option<LogId>, Done),
     /// Writes the rest of the queue and ends.
     Close(Done),
@@ -84,19 +85,19 @@ impl Op {
     }
 }
 
-/// The positions that the frames so far result in. Each new segment begins with them, so that older
-/// segments can be removed.
+/// The vote and log positions after all frames written so far. Each new segment starts with them, so that
+/// older segments can be removed.
 #[derive(Debug, Clone, Copy, Default)]
-struct Written {
+struct WrittenPositions {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Only the vote files hold it.
+    /// Unlike the other fields, this is stored only in the vote files.
     doubt: Option<Doubt>,
 }
 
-impl Written {
+impl WrittenPositions {
     fn encode(&self, out: &mut Vec<u8>) {
         let vote = self.vote.map(Record::Vote);
         let purged = self.purged.map(Record::Purge);
@@ -106,7 +107,7 @@ impl Written {
 }
 
 /// A segment, and the highest index of any entry ever written to it.
-type Filled = (Arc<Segment>, Option<u64>);
+type SegmentWithLastIndex = (Arc<Segment>, Option<u64>);
 
 /// Specifies whether the log stays open after a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,26 +123,26 @@ pub(crate) struct Writer {
     spares: Spares,
     votes: VoteFiles,
     /// All segments, oldest first. The last one is being written.
-    segments: VecDeque<Filled>,
+    segments: VecDeque<SegmentWithLastIndex>,
     active: Arc<Segment>,
     /// Length of the active segment. It is shorter than others if the disk was full.
     capacity: u64,
     offset: u64,
     sequence: u64,
-    written: Written,
-    spare_asked: bool,
+    written: WrittenPositions,
+    has_requested_spare: bool,
     frame: Vec<u8>,
     /// Time that the last batch took.
-    took: Duration,
-    /// Held until the thread ends.
+    last_batch_time: Duration,
+    /// The lock on the log's directory, held until the writer is dropped.
     _lock: Box<dyn DiskLock>,
 }
 
 /// A frame before it is written.
 struct EncodedFrame {
-    written: Written,
+    written: WrittenPositions,
     entries: Vec<(LogId, Location)>,
-    purges: bool,
+    has_purge: bool,
 }
 
 impl Writer {
@@ -154,7 +155,7 @@ impl Writer {
         let options = &context.options;
         let spares = Spares::spawn(options)?;
         let Recovered { log, segments, offset, sequence, votes, lacks_vote } = recovered;
-        let written = Written {
+        let written = WrittenPositions {
             vote: log.vote,
             committed: log.committed,
             purged: log.purged,
@@ -183,12 +184,13 @@ impl Writer {
             offset,
             sequence,
             written,
-            spare_asked: false,
+            has_requested_spare: false,
             frame: Vec::new(),
-            took: Duration::MAX,
+            last_batch_time: Duration::MAX,
             _lock: lock,
         };
         writer.save_votes(LogState::Open)?;
+        // Copy a newer vote from the vote files into the log, where older releases read it.
         let vote = if lacks_vote { written.vote } else { None };
         let batch = Vec::from_iter(vote.map(|vote| Op::Vote(vote, Box::new(drop))));
         writer.write(&batch, LogState::Open)?;
@@ -201,26 +203,26 @@ impl Writer {
     }
 
     fn save_votes(&mut self, state: LogState) -> Result<()> {
-        let Written { vote, doubt, .. } = self.written;
+        let WrittenPositions { vote, doubt, .. } = self.written;
         let mark = self.mark();
         self.votes.save(VoteRecord { vote, doubt, mark, is_closed: state == LogState::Closing })
     }
 
-    /// Returns true if the last batch did not take long. Another thread than the log's own may then write.
-    pub(crate) fn is_quick(&self) -> bool {
-        self.took < QUICK
+    /// Returns true if the last batch was fast enough for callers to write on their own thread.
+    pub(crate) fn is_disk_fast(&self) -> bool {
+        self.last_batch_time < FAST_BATCH_TIME
     }
 
     /// Writes one batch and reports its outcome.
-    pub(crate) fn serve(&mut self, batch: &mut Vec<Op>, bytes: usize, state: LogState) {
+    pub(crate) fn write_and_report(&mut self, batch: &mut Vec<Op>, bytes: usize, state: LogState) {
         let outcome = match self.context.failed.get() {
             Some(why) => Err(why.clone()),
             None => {
-                self.context.busy.begin();
+                self.context.batch_timer.begin();
                 let start = Instant::now();
                 let written = self.write(batch, state);
-                self.took = start.elapsed();
-                self.context.busy.end();
+                self.last_batch_time = start.elapsed();
+                self.context.batch_timer.end();
                 written.map_err(|error| {
                     let why = error.to_string();
                     if error.is_missing_file() {
@@ -242,38 +244,47 @@ impl Writer {
     }
 
     fn write(&mut self, batch: &[Op], state: LogState) -> Result<()> {
-        let mut draft = self.draft(batch, state);
-        let has_records = self.frame.len() > HEAD_BYTES;
-        // A vote that only becomes committed grants nothing new.
-        let grant = |written: &Written| written.vote.map(|vote| (vote.term, vote.node));
+        let mut encoded = self.encode_batch(batch, state);
+        let has_records = self.frame.len() > FRAME_PREFIX_BYTES;
+        // The vote files need an update only if the term or candidate changes, not when a vote merely becomes
+        // committed.
+        let term_and_candidate =
+            |written: &WrittenPositions| written.vote.map(|vote| (vote.term, vote.node));
         let has_memberships = batch.iter().any(|op| matches!(op, Op::Memberships(_)));
-        if has_memberships || grant(&draft.written) != grant(&self.written) {
-            self.write_with_copy(has_records, &mut draft)?;
+        if has_memberships
+            || term_and_candidate(&encoded.written) != term_and_candidate(&self.written)
+        {
+            self.write_with_vote_copy(has_records, &mut encoded)?;
         } else if has_records {
-            self.write_and_sync(&mut draft)?;
+            self.write_and_sync(&mut encoded)?;
         }
-        let before = std::mem::replace(&mut self.written, draft.written);
+        let before = std::mem::replace(&mut self.written, encoded.written);
         if state == LogState::Closing || before.doubt != self.written.doubt {
             self.save_votes(state)?;
         } else if has_records {
             self.votes.write_mark(self.mark(), Durability::Buffered)?;
         }
-        self.publish(draft);
-        self.spares.save_space();
-        if self.offset > self.capacity / 2 && !self.spare_asked && state == LogState::Open {
-            self.spare_asked = true;
+        self.publish(encoded);
+        self.spares.release_if_space_is_tight();
+        // Request the next segment when this one is half full, so that it is ready in time.
+        if self.offset > self.capacity / 2 && !self.has_requested_spare && state == LogState::Open {
+            self.has_requested_spare = true;
             self.spares.prepare();
         }
-        let keep = 2 * self.context.options.batch_bytes_max;
+        let retained_capacity = 2 * self.context.options.batch_bytes_max;
         self.frame.clear();
-        self.frame.shrink_to(keep);
+        self.frame.shrink_to(retained_capacity);
         Ok(())
     }
 
-    /// Writes a frame with a new vote or new memberships. Another thread syncs their copy during that time.
-    fn write_with_copy(&mut self, has_records: bool, draft: &mut EncodedFrame) -> Result<()> {
+    /// Writes a frame with a new vote or new memberships, while another thread syncs the vote copy.
+    fn write_with_vote_copy(
+        &mut self,
+        has_records: bool,
+        encoded: &mut EncodedFrame,
+    ) -> Result<()> {
         let sync_copy = self.votes.write(VoteRecord {
-            vote: draft.written.vote,
+            vote: encoded.written.vote,
             doubt: self.written.doubt,
             mark: self.mark(),
             is_closed: false,
@@ -284,18 +295,18 @@ impl Writer {
         let syncing = std::thread::Builder::new().name("wal-vote".into()).spawn(sync_copy);
         let dir = &self.context.options.dir;
         let syncing = syncing.map_err(|error| Error::io("start a thread for", dir, error))?;
-        let written = self.write_and_sync(draft);
+        let written = self.write_and_sync(encoded);
         written.and(syncing.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// Encodes the batch. Entries' locations count from the start of the frame.
-    fn draft(&mut self, batch: &[Op], state: LogState) -> EncodedFrame {
+    fn encode_batch(&mut self, batch: &[Op], state: LogState) -> EncodedFrame {
         let frame = &mut self.frame;
         frame.clear();
-        frame.resize(HEAD_BYTES, 0);
+        frame.resize(FRAME_PREFIX_BYTES, 0);
         let mut written = self.written;
         let mut entries = Vec::new();
-        let mut purges = false;
+        let mut has_purge = false;
         for op in batch {
             match op {
                 Op::Append(appended, _) => {
@@ -325,7 +336,7 @@ impl Writer {
                     Record::Purge(*upto).encode(frame);
                     written.purged = written.purged.max(Some(*upto));
                     written.last = written.last.max(Some(*upto));
-                    purges = true;
+                    has_purge = true;
                 }
                 Op::LimitDoubt(bound, _) => {
                     written.doubt = written.doubt.and_then(|doubt| doubt.limited_to(*bound));
@@ -342,31 +353,32 @@ impl Writer {
         if let Some(id) = committed
             && committed > written.committed
             && committed <= written.last
-            && (state == LogState::Closing || frame.len() > HEAD_BYTES)
+            && (state == LogState::Closing || frame.len() > FRAME_PREFIX_BYTES)
         {
             Record::Committed(id).encode(frame);
             written.committed = Some(id);
         }
-        EncodedFrame { written, entries, purges }
+        EncodedFrame { written, entries, has_purge }
     }
 
-    fn write_and_sync(&mut self, draft: &mut EncodedFrame) -> Result<()> {
+    fn write_and_sync(&mut self, encoded: &mut EncodedFrame) -> Result<()> {
         let length = self.frame.len() as u64;
-        let is_fresh = self.segments.back().is_none_or(|(_, highest)| highest.is_none());
+        let is_segment_empty = self.segments.back().is_none_or(|(_, highest)| highest.is_none());
         // A frame larger than a segment gets a segment of its own, and extends it.
         let end = self.offset + length + MARK_BYTES as u64;
-        if end > self.capacity && !(is_fresh && length > self.capacity / 2) {
+        if end > self.capacity && !(is_segment_empty && length > self.capacity / 2) {
             self.next_segment(length)?;
         }
-        let owner = Owner {
+        let owner = FrameIdentity {
             seed: self.active.seed,
             sequence: self.sequence,
             length: self.frame.len() - FRAME_HEADER_BYTES,
         };
-        let last = draft.written.last.unwrap_or(LogId { term: 0, index: 0 });
-        self.frame[FRAME_HEADER_BYTES..HEAD_BYTES].copy_from_slice(&extent::encode(last, owner));
+        let last = encoded.written.last.unwrap_or(LogId { term: 0, index: 0 });
+        self.frame[FRAME_HEADER_BYTES..FRAME_PREFIX_BYTES]
+            .copy_from_slice(&extent::encode(last, owner));
         seal_frame(&mut self.frame, self.sequence, self.active.seed);
-        let end_mark = Mark { sequence: self.sequence + 1, last: draft.written.last };
+        let end_mark = Mark { sequence: self.sequence + 1, last: encoded.written.last };
         self.frame.extend_from_slice(&end_mark.encode(self.active.seed));
         pad_to_page(&mut self.frame, self.offset, self.capacity);
         let file = &self.active.file;
@@ -379,7 +391,7 @@ impl Writer {
         let start = Instant::now();
         file.sync_data().map_err(|error| Error::io("sync", path, error))?;
         events.wal_fsync(start.elapsed());
-        for (_, location) in &mut draft.entries {
+        for (_, location) in &mut encoded.entries {
             location.segment = self.active.number;
             location.offset += self.offset;
         }
@@ -401,32 +413,34 @@ impl Writer {
             length,
         )?;
         self.capacity = capacity(&segment, self.context.options.segment_bytes)?;
+        // The new segment's state frame, if it has one, used a sequence number.
         self.sequence += u64::from(offset > SEGMENT_HEADER_BYTES);
         self.offset = offset;
-        self.spare_asked = false;
+        self.has_requested_spare = false;
         self.active = segment.clone();
         self.context.log.lock().segments.insert(number, segment.clone());
         self.segments.push_back((segment, None));
-        // The segment before has an end mark, so only the sync mark shows the loss of this one.
+        // Sync the mark. The previous segment ends cleanly, so nothing else would reveal the loss of the new
+        // one.
         self.votes.write_mark(self.mark(), Durability::Synced)
     }
 
     /// Publishes the entries' locations and retires purged segments.
-    fn publish(&mut self, draft: EncodedFrame) {
+    fn publish(&mut self, encoded: EncodedFrame) {
         if let Some((_, highest)) = self.segments.back_mut() {
-            *highest = (*highest).max(draft.entries.iter().map(|(id, _)| id.index).max());
+            *highest = (*highest).max(encoded.entries.iter().map(|(id, _)| id.index).max());
         }
         let options = &self.context.options;
         let mut log = self.context.log.lock();
         (log.doubt, log.sequence) = (self.written.doubt, self.sequence);
-        for (id, location) in draft.entries {
+        for (id, location) in encoded.entries {
             log.set_location(id, location);
         }
         log.evict(options.cache_entries_max, options.cache_bytes_max);
         let mut retired = Vec::new();
         // Uses the durable purge position, because the log in memory may have purged more.
         let purged =
-            if draft.purges { self.written.purged.map(|purged| purged.index) } else { None };
+            if encoded.has_purge { self.written.purged.map(|purged| purged.index) } else { None };
         while let (Some(purged), Some((oldest, highest))) = (purged, self.segments.front()) {
             if oldest.number == self.active.number || highest.is_some_and(|index| index > purged) {
                 break;
@@ -458,7 +472,7 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
         } else {
             LogState::Open
         };
-        writer.serve(&mut batch, bytes, state);
+        writer.write_and_report(&mut batch, bytes, state);
         if state == LogState::Closing {
             *guard = None;
             return;
@@ -466,7 +480,7 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
     }
     // All handles were dropped without a close. The last commit position is still worth storing.
     if let Some(mut writer) = writer.lock().take() {
-        writer.serve(&mut batch, 0, LogState::Closing);
+        writer.write_and_report(&mut batch, 0, LogState::Closing);
     }
 }
 
@@ -480,15 +494,15 @@ fn capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
 /// shorter, but has room for a frame of `length`.
 pub(crate) fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spare> {
     let disk = options.disk.as_ref();
-    let least = SEGMENT_HEADER_BYTES + STATE_BYTES_MAX + length;
+    let bytes_min = SEGMENT_HEADER_BYTES + STATE_BYTES_MAX + length;
     let mut bytes = options.segment_bytes;
     if options.space_is_tight.load(Ordering::Relaxed) {
-        bytes = (bytes / 4).max(least);
+        bytes = (bytes / 4).max(bytes_min);
     }
     loop {
         match reserve_spare(disk, path.to_owned(), bytes) {
-            Err(Error::NoSpace { .. }) if bytes > least => {
-                bytes = (bytes / 4).max(least);
+            Err(Error::NoSpace { .. }) if bytes > bytes_min => {
+                bytes = (bytes / 4).max(bytes_min);
                 tracing::warn!(
                     bytes,
                     "the disk is nearly full: continuing the log in a smaller file"
@@ -506,14 +520,14 @@ fn make_segment(
     spares: &Spares,
     number: u64,
     sequence: u64,
-    state: Option<Written>,
+    state: Option<WrittenPositions>,
     length: u64,
 ) -> Result<(Arc<Segment>, u64)> {
     let options = &context.options;
     let spare = match spares.take() {
         Some(spare) => spare,
         None => {
-            // The spares' thread never uses this name.
+            // Count down from the top, to avoid the names that the spare thread uses.
             let path = options.dir.join(spare_name(u64::MAX - number));
             reserve(options, &path, length)?
         }

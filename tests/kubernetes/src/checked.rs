@@ -34,7 +34,7 @@ impl Checked {
             seed: 1,
             operations: 1_600,
             pause: Duration::from_millis(50),
-            patience: workload::SHORT_PATIENCE,
+            patience: workload::SHORT_TIMEOUT,
         };
         let mut checked =
             Checked { url, options, running: None, earlier: Histories::new(), runtime };

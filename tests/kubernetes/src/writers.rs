@@ -17,7 +17,7 @@ use crate::kube;
 /// Time between two writes of a client.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Most time for a connection, and for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pairs in one answer when all are read back.
 const PAGE: usize = 5_000;
 
@@ -128,8 +128,9 @@ fn put(service: &str, connection: &mut Option<BufReader<TcpStream>>, key: &str) 
         Some(stream) => stream,
         None => {
             let address: SocketAddr = service.parse()?;
-            let stream = TcpStream::connect_timeout(&address, PATIENCE).context("connecting")?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            let stream =
+                TcpStream::connect_timeout(&address, REQUEST_TIMEOUT).context("connecting")?;
+            stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
             stream.set_nodelay(true)?;
             BufReader::new(stream)
         }

@@ -24,7 +24,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tonic::codec::CompressionEncoding;
 use tonic::{Code, Request, Response, Status};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_is_answered_as_by_gos_server() -> Result<()> {
@@ -108,7 +108,7 @@ async fn health_follows_the_protocol(member: &Member) -> Result<()> {
 /// Sends a request, closes the sending half of the connection, and returns the answer.
 fn ask_and_hang_up(address: &str, path: &str, body: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     let length = body.len();
     let request =
         format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}");
@@ -152,7 +152,7 @@ async fn the_gateway_speaks_websocket() -> Result<()> {
     once.send(Message::text(put)).await?;
     let answer = next_line(&mut once).await?;
     assert_eq!(answer["header"]["revision"], "2", "{answer}");
-    let end = tokio::time::timeout(PATIENCE, once.next()).await?;
+    let end = tokio::time::timeout(TEST_TIMEOUT, once.next()).await?;
     ensure!(matches!(end, None | Some(Ok(Message::Close(_)))), "{end:?}");
 
     let event = next_line(&mut watch).await?;
@@ -225,7 +225,7 @@ async fn the_parts_of_a_call_are_told_to_a_collector() -> Result<()> {
     kv.range(request).await?;
     let mut names = std::collections::BTreeSet::new();
     while names.len() < 3 {
-        let span = tokio::time::timeout(PATIENCE, spans.recv())
+        let span = tokio::time::timeout(TEST_TIMEOUT, spans.recv())
             .await?
             .context("the collector has ended")?;
         assert_eq!(hex::encode(&span.trace_id), trace, "{span:?}");
@@ -241,7 +241,8 @@ type Socket =
     tokio_tungstenite::WebSocketStream<tokio_tungstenite::MaybeTlsStream<tokio::net::TcpStream>>;
 
 async fn next_line(socket: &mut Socket) -> Result<serde_json::Value> {
-    let message =
-        tokio::time::timeout(PATIENCE, socket.next()).await?.context("the socket is closed")??;
+    let message = tokio::time::timeout(TEST_TIMEOUT, socket.next())
+        .await?
+        .context("the socket is closed")??;
     Ok(serde_json::from_str(message.to_text()?)?)
 }

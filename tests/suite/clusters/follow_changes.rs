@@ -25,7 +25,7 @@ fn slow() -> Options {
     Options {
         clients: 3,
         pause: Duration::from_millis(20),
-        patience: workload::SHORT_PATIENCE,
+        patience: workload::SHORT_TIMEOUT,
         ..options(6)
     }
 }

@@ -133,7 +133,7 @@ async fn follow_through_faults(
     old: &mut Cluster,
     gate: &Gate,
 ) -> Result<Histories> {
-    let impatient = workload::Options { patience: workload::SHORT_PATIENCE, ..options(3) };
+    let impatient = workload::Options { patience: workload::SHORT_TIMEOUT, ..options(3) };
     let running = Workload::start(&cluster.client_urls(), &impatient)?;
     for index in 0..cluster.members.len() {
         running.progress(100).await?;

@@ -16,7 +16,7 @@ use kvd_tests::printed;
 use kvd_tests::relay::Network;
 use kvd_tests::requests::{self, put};
 use kvd_tests::wait;
-use kvd_tests::workload::{Histories, Options, SHORT_PATIENCE, Workload, read_back, verify};
+use kvd_tests::workload::{Histories, Options, SHORT_TIMEOUT, Workload, read_back, verify};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 
@@ -125,7 +125,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_
         seed: 5,
         operations: 1_000,
         pause: Duration::from_millis(5),
-        patience: SHORT_PATIENCE,
+        patience: SHORT_TIMEOUT,
     };
     let workload = Workload::start(&urls, &options)?;
     let writers = Writers::start(urls, 4, Duration::from_secs(10));
@@ -252,7 +252,7 @@ async fn a_member_whose_disk_is_gone_is_replaced_under_load() -> Result<()> {
             seed: 5,
             operations: 1_600,
             pause: Duration::from_millis(5),
-            patience: SHORT_PATIENCE,
+            patience: SHORT_TIMEOUT,
         },
     )?;
     let id = id_of(&cluster.members[place]).await?;

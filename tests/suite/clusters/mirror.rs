@@ -13,7 +13,7 @@ use kvd_tests::member::binary;
 use kvd_tests::mirror::{self, restore_etcd};
 use kvd_tests::process::Process;
 use kvd_tests::wait::LONG_DEADLINE;
-use kvd_tests::workload::{self, Histories, Options, SHORT_PATIENCE, Workload};
+use kvd_tests::workload::{self, Histories, Options, SHORT_TIMEOUT, Workload};
 use kvd_tests::{http, wait};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -169,7 +169,7 @@ async fn etcd_stays_equal_while_the_mirror_and_both_leaders_are_killed() -> Resu
         seed: seed(),
         operations: 100,
         pause: Duration::from_millis(50),
-        patience: SHORT_PATIENCE,
+        patience: SHORT_TIMEOUT,
     };
     let load = Workload::start(&kvd.client_urls(), &options)?;
     let stop = AtomicBool::new(false);

@@ -11,6 +11,7 @@ mod forced;
 mod handover;
 mod hangs;
 mod keys;
+mod mixed_releases;
 mod moments;
 mod outages;
 mod recovery;
@@ -19,7 +20,6 @@ mod released;
 mod restores;
 mod room;
 mod servers;
-mod turns;
 mod update;
 
 use std::path::Path;

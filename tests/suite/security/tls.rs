@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An authority, the member's files, and a folder for them.
 struct Setup {
@@ -79,7 +79,7 @@ impl Setup {
 async fn range(identity: &Identity, address: &str) -> Result<()> {
     let mut client = KvClient::new(identity.channel(address).await?);
     let request = requests::get("k");
-    tokio::time::timeout(PATIENCE, client.range(request)).await??;
+    tokio::time::timeout(TEST_TIMEOUT, client.range(request)).await??;
     Ok(())
 }
 
@@ -129,7 +129,7 @@ async fn only_certificates_that_fit_are_let_in() -> Result<()> {
     ] {
         // The log limits lines about refused connections. A client that retries gets one in the
         // end.
-        wait::until(reason, PATIENCE, || async {
+        wait::until(reason, TEST_TIMEOUT, || async {
             let let_in = range(&identity, &address).await;
             ensure!(let_in.is_err(), "let in");
             ensure!(member.log().contains(reason), "it is not logged");
@@ -161,7 +161,7 @@ async fn a_members_certificate_must_fit_its_address_and_name() -> Result<()> {
     let wrong_address = Leaf { names: vec!["10.255.255.1".into()], ..Leaf::new("member", 22) };
     let wrong = setup.identity(&wrong_address)?.get(&peer, "/version").await;
     ensure!(wrong.is_err() || !wrong?.contains("etcdserver"), "it has no allowed name");
-    cluster.members[0].wait_log("client certificate authentication failed", PATIENCE).await?;
+    cluster.members[0].wait_log("client certificate authentication failed", TEST_TIMEOUT).await?;
 
     // Without a list of names, the address decides.
     let cluster = setup.start(&["--peer-client-cert-auth"]).await?;
@@ -171,7 +171,7 @@ async fn a_members_certificate_must_fit_its_address_and_name() -> Result<()> {
     cluster.members[0]
         .wait_log(
             "certificate is valid for 10.255.255.1, not 127.0.0.1: add the caller's address",
-            PATIENCE,
+            TEST_TIMEOUT,
         )
         .await?;
     let skipping =
@@ -214,7 +214,7 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
     ensure!(answer.contains("Client sent an HTTP request to an HTTPS server."), "{answer}");
     // If the answer arrives before the request is sent, the client only reports a closed
     // connection.
-    wait::until("an answer that says why", PATIENCE, || async {
+    wait::until("an answer that says why", TEST_TIMEOUT, || async {
         let plain = Endpoint::from_shared(format!("http://{address}"))?.connect().await;
         let error = match plain {
             Err(error) => format!("{error:?}"),
@@ -227,14 +227,14 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
         Ok(())
     })
     .await?;
-    cluster.members[0].wait_log("the client speaks plain HTTP to a TLS port", PATIENCE).await?;
+    cluster.members[0].wait_log("the client speaks plain HTTP to a TLS port", TEST_TIMEOUT).await?;
 
     let plain = Cluster::start(1, &[]).await?;
     let address = plain.members[0].client_address();
     let leaf = Leaf::new("alice", 30);
     let error = setup.identity(&leaf)?.connect(&address).await.err().context("a handshake")?;
     ensure!(error.to_string().contains("InvalidContentType"), "{error}");
-    plain.members[0].wait_log("the client speaks TLS to a port without TLS", PATIENCE).await?;
+    plain.members[0].wait_log("the client speaks TLS to a port without TLS", TEST_TIMEOUT).await?;
 
     // These bytes are neither HTTP nor TLS.
     for noise in [
@@ -273,7 +273,7 @@ async fn one_socket_serves_http_and_https_when_both_urls_name_it() -> Result<()>
         &format!("https://{metrics}"),
     ]);
     cluster.start_all().await?;
-    cluster.members[0].wait_leader(PATIENCE).await?;
+    cluster.members[0].wait_leader(TEST_TIMEOUT).await?;
     let identity = setup.identity(&Leaf::new("alice", 40))?;
     range(&identity, &address).await?;
     ensure!(
@@ -317,7 +317,9 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
         setup.secret.swap(&files)
     };
     swap(&bad)?;
-    cluster.members[0].wait_log("the TLS files have changed and cannot be used", PATIENCE).await?;
+    cluster.members[0]
+        .wait_log("the TLS files have changed and cannot be used", TEST_TIMEOUT)
+        .await?;
     range(&alice, &address).await.context("the old files are in use")?;
     let metrics = alice.get(&address, "/metrics").await?;
     ensure!(metrics.contains("kvd_tls_reload_failing{port=\"client\"} 1"), "{metrics}");
@@ -328,7 +330,7 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
 
     swap(&good)?;
     cluster.members[0]
-        .wait_log("the TLS files have changed; new connections use them", PATIENCE)
+        .wait_log("the TLS files have changed; new connections use them", TEST_TIMEOUT)
         .await?;
     let stream = alice.connect(&address).await?;
     let chain = stream.get_ref().1.peer_certificates().context("a certificate")?;
@@ -337,9 +339,9 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
 
     swap(&revoking)?;
     cluster.members[0]
-        .wait_log("closing a connection: its certificate is no longer", PATIENCE)
+        .wait_log("closing a connection: its certificate is no longer", TEST_TIMEOUT)
         .await?;
-    wait::until("the end of the revoked client", PATIENCE, || {
+    wait::until("the end of the revoked client", TEST_TIMEOUT, || {
         let mut open = open.clone();
         async move {
             let answer = open.range(requests::get("k")).await;
@@ -375,9 +377,9 @@ async fn a_connection_is_closed_when_its_certificate_runs_out() -> Result<()> {
     ensure!(stream.read(&mut piece).await? > 0, "it is served while it is valid");
     let mut rest = Vec::new();
     // The connection may end in any way.
-    drop(tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await?);
+    drop(tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await?);
     cluster.members[0]
-        .wait_log("closing a connection: its certificate is no longer", PATIENCE)
+        .wait_log("closing a connection: its certificate is no longer", TEST_TIMEOUT)
         .await
 }
 

@@ -1,8 +1,8 @@
 //! Buckets of S3, Google Cloud Storage and Azure as the destination of a backup.
 //!
-//! Credentials come from where the tools of these clouds look: variables, files, and the identity of the
-//! workload. The response of a store may repeat a key ID or a signature, so errors have its code and message
-//! alone.
+//! Credentials come from the same places as for each cloud's own tools: environment variables, files and
+//! workload identity. A response may echo a key ID or a signature, so errors include only its code and
+//! message.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -23,10 +23,10 @@ use crate::destination::profile;
 use crate::destination::timeout::{self, Request};
 use crate::error::{Error, Result};
 
-const CONNECT: Duration = Duration::from_secs(10);
-/// Number of tries after the first, and the time for all of them. The caller tries again later anyway.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Retries are few and brief, because the caller tries again later anyway.
 const RETRIES: usize = 3;
-const RETRY_FOR: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A bucket, and the path of the backup in it.
 pub(crate) struct Cloud {
@@ -36,7 +36,7 @@ pub(crate) struct Cloud {
     url: String,
 }
 
-/// Shows the URL alone. The client has credentials.
+/// Prints only the URL, because the client contains credentials.
 impl fmt::Debug for Cloud {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.url)
@@ -51,30 +51,30 @@ impl Cloud {
         let root = Path::parse(path.trim_matches('/'));
         Ok(Cloud {
             client: Mutex::new(Some(Cloud::new_client(url)?)),
-            root: root.map_err(|error| unusable(url, describe(&error.into())))?,
+            root: root.map_err(|error| settings_error(url, describe_error(&error.into())))?,
             url: url.to_owned(),
         })
     }
 
     fn new_client(url: &str) -> Result<Arc<dyn ObjectStore>> {
-        let wrong = |error| unusable(url, describe(&error));
+        let to_error = |error| settings_error(url, describe_error(&error));
         let retry = RetryConfig {
             max_retries: RETRIES,
-            retry_timeout: RETRY_FOR,
+            retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
         let store: Box<dyn ObjectStore> = if url.starts_with("s3://") {
             let environment = std::env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
             let mut builder = profile::settings(&environment.collect())
-                .map_err(|error| unusable(url, error.to_string()))?;
+                .map_err(|error| settings_error(url, error.to_string()))?;
             let options = with_ca_bundle(client_options("AWS_", profile::endpoint(&builder)), url)?;
             // A bucket with Object Lock refuses puts without a checksum.
             if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
                 builder = builder.with_checksum_algorithm(Checksum::SHA256);
             }
             let builder = builder.with_client_options(options).with_retry(retry).with_url(url);
-            Box::new(builder.build().map_err(wrong)?)
+            Box::new(builder.build().map_err(to_error)?)
         } else if url.starts_with("gs://") {
             let builder = GoogleCloudStorageBuilder::from_env()
                 .with_client_options(client_options(
@@ -83,7 +83,7 @@ impl Cloud {
                 ))
                 .with_retry(retry)
                 .with_url(url);
-            Box::new(builder.build().map_err(wrong)?)
+            Box::new(builder.build().map_err(to_error)?)
         } else {
             let endpoint = std::env::var("AZURE_STORAGE_ENDPOINT")
                 .or_else(|_| std::env::var("AZURE_ENDPOINT"));
@@ -91,7 +91,7 @@ impl Cloud {
                 .with_client_options(client_options("AZURE_", endpoint.ok()))
                 .with_retry(retry)
                 .with_url(url);
-            Box::new(builder.build().map_err(wrong)?)
+            Box::new(builder.build().map_err(to_error)?)
         };
         Ok(store.into())
     }
@@ -112,7 +112,7 @@ impl Cloud {
             .fold(self.root.clone(), |path, part| path.join(part))
     }
 
-    /// Returns the name of an object below the URL.
+    /// Returns an object's name relative to the backup's URL.
     fn name(&self, location: &Path) -> String {
         location
             .as_ref()
@@ -148,9 +148,9 @@ impl Cloud {
         request: &Request,
         response: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T> {
-        request.wait(&self.url, caught(response)).await?.map_err(|error| {
+        request.wait(&self.url, catch_panic(response)).await?.map_err(|error| {
             *self.client_slot() = None;
-            request.error(&self.url, with_remedy(&self.url, describe(&error)))
+            request.error(&self.url, with_remedy(&self.url, describe_error(&error)))
         })
     }
 }
@@ -228,7 +228,7 @@ impl Objects for Cloud {
     }
 }
 
-fn unusable(url: &str, problem: String) -> Error {
+fn settings_error(url: &str, problem: String) -> Error {
     Error::Store {
         destination: url.to_owned(),
         action: "use the settings in the environment".to_owned(),
@@ -236,12 +236,13 @@ fn unusable(url: &str, problem: String) -> Error {
     }
 }
 
-/// Returns kvd's defaults with the library's own variables, such as `AWS_PROXY_URL`. A builder forgets those
-/// when it gets options. The scheme of `endpoint` may turn TLS off.
+/// Returns kvd's default options, overridden by the library's environment variables such as `AWS_PROXY_URL`.
+/// They must be reapplied here, because setting options on a builder discards them. An `http://` endpoint
+/// allows plain HTTP.
 fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
     let defaults = ClientOptions::new()
-        .with_timeout(timeout::READ)
-        .with_connect_timeout(CONNECT)
+        .with_timeout(timeout::READ_TIMEOUT)
+        .with_connect_timeout(CONNECT_TIMEOUT)
         // Otherwise the library refuses a system without CAs, even for HTTP.
         .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
         .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));
@@ -257,22 +258,24 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
     let Some(path) = std::env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else {
         return Ok(options);
     };
-    let wrong = |problem: String| Error::Store {
+    let to_error = |problem: String| Error::Store {
         destination: url.to_owned(),
         action: format!("use AWS_CA_BUNDLE {path:?}"),
         problem,
     };
-    let pem = kvd_base::text_file::load(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
-    let certificates =
-        Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| wrong(describe(&error)))?;
+    let pem =
+        kvd_base::text_file::load(path.as_ref()).map_err(|error| to_error(error.to_string()))?;
+    let certificates = Certificate::from_pem_bundle(pem.as_bytes())
+        .map_err(|error| to_error(describe_error(&error)))?;
     if certificates.is_empty() {
-        return Err(wrong("it has no certificate in PEM format".to_owned()));
+        return Err(to_error("it has no certificate in PEM format".to_owned()));
     }
     Ok(certificates.into_iter().fold(options, ClientOptions::with_root_certificate))
 }
 
-/// Waits for a request. The client library panics if a credential does not fit into a header.
-async fn caught<T>(
+/// Awaits a request and turns a panic into an error. The client library panics if a credential is not a valid
+/// header value.
+async fn catch_panic<T>(
     request: impl Future<Output = object_store::Result<T>>,
 ) -> object_store::Result<T> {
     AssertUnwindSafe(request).catch_unwind().await.unwrap_or_else(|_| {
@@ -285,8 +288,8 @@ async fn caught<T>(
     })
 }
 
-/// Describes an error with its causes, and without what the store repeats of the request.
-fn describe(error: &object_store::Error) -> String {
+/// Describes an error and its causes, omitting any part of the request that the server echoed.
+fn describe_error(error: &object_store::Error) -> String {
     if let Some(text) = kvd_tls::explain_within(error) {
         return text;
     }
@@ -311,18 +314,18 @@ fn find_element(body: &str, name: &str) -> Option<String> {
     Some(rest.split_once('<')?.0.to_owned())
 }
 
-/// Adds a remedy for an unknown CA, and if the library has asked the machine for its identity, which is its
-/// last resort.
+/// Appends advice for an unknown CA or for missing credentials. A request to the instance metadata service
+/// indicates the latter, because the library tries it last.
 fn with_remedy(url: &str, problem: String) -> String {
     if problem.contains("unknown authority") {
         let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };
         return format!("{problem}; set {variable} to the file that contains the server's CA");
     }
-    let is_last_resort = ["//169.254.169.254/", "//metadata.google.internal/"]
+    let tried_instance_metadata = ["//169.254.169.254/", "//metadata.google.internal/"]
         .iter()
         .any(|host| problem.contains(host));
     let variables = match url.split_once("://") {
-        _ if !is_last_resort => return problem,
+        _ if !tried_instance_metadata => return problem,
         Some(("s3", _)) => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         Some(("gs", _)) => "GOOGLE_APPLICATION_CREDENTIALS",
         _ => "AZURE_STORAGE_ACCOUNT_KEY",
@@ -337,8 +340,8 @@ mod tests {
     #[tokio::test]
     async fn a_panic_of_the_client_library_is_an_error() {
         let request = async { panic!("InvalidHeaderValue") };
-        let error = caught::<()>(request).await.unwrap_err();
-        assert!(describe(&error).contains("line break"), "{error}");
+        let error = catch_panic::<()>(request).await.unwrap_err();
+        assert!(describe_error(&error).contains("line break"), "{error}");
     }
 
     #[test]
@@ -355,7 +358,7 @@ mod tests {
                     <Message>The key does not exist.</Message><AWSAccessKeyId>AKIA1</AWSAccessKeyId></Error>";
         let error = object_store::Error::Generic { store: "S3", source: body.into() };
         assert_eq!(
-            describe(&error),
+            describe_error(&error),
             "Generic S3 error: status 403 Forbidden: InvalidAccessKeyId: The key does not exist."
         );
     }

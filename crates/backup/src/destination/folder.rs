@@ -24,17 +24,17 @@ use kvd_base::directory::{NameSync, replace_with};
 use percent_encoding::percent_decode_str;
 use tokio::sync::oneshot;
 
-use crate::destination::objects::{ListedObject, Objects, UNFINISHED};
+use crate::destination::objects::{ListedObject, Objects, UNFINISHED_SUFFIX};
 use crate::destination::timeout::{Progress, Request};
 use crate::error::{Error, Result};
 
-/// Number of abandoned threads at which new requests wait for one of them to end.
+/// Once this many timed-out threads are hanging, new requests wait for one of them to exit.
 const HUNG_THREADS_MAX: usize = 4;
 const HUNG_THREADS_POLL: Duration = Duration::from_millis(100);
 /// Bytes that are read between two checkpoints.
 const READ_BYTES: u64 = 1 << 20;
 
-/// A folder that exists.
+/// A destination in an existing directory.
 #[derive(Debug)]
 pub(crate) struct Folder {
     /// The path as the URL spells it.
@@ -49,7 +49,7 @@ impl Folder {
     }
 
     /// Registers the thread of a request. Returns false if too many threads hang.
-    fn admit(&self, progress: &Arc<Progress>) -> bool {
+    fn try_register_thread(&self, progress: &Arc<Progress>) -> bool {
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         threads.retain(|thread| thread.strong_count() > 0);
         let running = threads.iter().filter_map(Weak::upgrade);
@@ -61,14 +61,14 @@ impl Folder {
     }
 
     /// Runs a function that blocks on the disk.
-    fn blocking<T: Send + 'static>(
+    fn run_blocking<T: Send + 'static>(
         &self,
         request: Request,
         work: impl FnOnce(&Path, &Progress) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, Result<T>> {
         let progress = Arc::clone(&request.progress);
         let on_thread = async move {
-            while !self.admit(&progress) {
+            while !self.try_register_thread(&progress) {
                 tokio::time::sleep(HUNG_THREADS_POLL).await;
             }
             let url_path = self.url_path.clone();
@@ -100,17 +100,18 @@ fn folder_path(path: &str) -> PathBuf {
 impl Objects for Folder {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         let relative = name.to_owned();
-        self.blocking(Request::put(name, body.len()), move |root, progress| {
-            // A missing root is a disk that is not mounted.
+        self.run_blocking(Request::put(name, body.len()), move |root, progress| {
+            // Never create the root: if it is missing, the disk is probably not mounted.
             fs::metadata(root)?;
             let path = root.join(relative);
             let folder = path.parent().unwrap_or(root);
             progress.checkpoint()?;
-            create(root, folder)?;
+            create_folders(root, folder)?;
             progress.checkpoint()?;
-            replace_with(&path, UNFINISHED, 0o600, NameSync::Required, |file| {
+            replace_with(&path, UNFINISHED_SUFFIX, 0o600, NameSync::Required, |file| {
                 file.write_all(&body)?;
-                // A hang is most likely in the sync, so it must come before the last checkpoint.
+                // The sync is the call most likely to hang. Run it before the last checkpoint, so that a
+                // write that timed out is not published.
                 file.sync_all()?;
                 progress.checkpoint()
             })
@@ -120,7 +121,7 @@ impl Objects for Folder {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
         let relative = name.to_owned();
         let missing = Error::Missing(name.to_owned());
-        let read = self.blocking(Request::get(name), move |root, progress| {
+        let read = self.run_blocking(Request::get(name), move |root, progress| {
             match read_file(&root.join(relative), progress) {
                 Ok(body) => Ok(Some(Bytes::from(body))),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -132,17 +133,17 @@ impl Objects for Folder {
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         let prefix = folder.to_owned();
-        self.blocking(Request::list(folder), move |root, progress| {
+        self.run_blocking(Request::list(folder), move |root, progress| {
             fs::metadata(root)?;
             let mut objects = Vec::new();
-            visit(&root.join(&prefix), &prefix, &mut objects, progress)?;
+            list_recursively(&root.join(&prefix), &prefix, &mut objects, progress)?;
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(objects)
         })
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
-        self.blocking(Request::folders(), |root, progress| {
+        self.run_blocking(Request::folders(), |root, progress| {
             let mut names = Vec::new();
             for entry in fs::read_dir(root)? {
                 progress.checkpoint()?;
@@ -159,7 +160,7 @@ impl Objects for Folder {
 
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
         let names = names.to_vec();
-        self.blocking(Request::delete(names.len()), move |root, progress| {
+        self.run_blocking(Request::delete(names.len()), move |root, progress| {
             let mut outcome = Ok(());
             for name in names {
                 progress.checkpoint()?;
@@ -183,7 +184,7 @@ fn read_file(path: &Path, progress: &Progress) -> io::Result<Vec<u8>> {
     Ok(body)
 }
 
-/// Returns false if `folder` has only empty folders. One that cannot be read may have files.
+/// Returns true if `folder` contains a file at any depth. An unreadable folder is assumed to contain one.
 fn has_files(folder: &Path) -> bool {
     let Ok(mut entries) = fs::read_dir(folder) else {
         return true;
@@ -195,20 +196,20 @@ fn has_files(folder: &Path) -> bool {
     })
 }
 
-/// Creates a folder and those above it, below `root`. Their names are durable on return.
-fn create(root: &Path, folder: &Path) -> io::Result<()> {
+/// Creates a folder and its missing parents below `root`, and syncs their directory entries.
+fn create_folders(root: &Path, folder: &Path) -> io::Result<()> {
     if folder == root || folder.is_dir() {
         return Ok(());
     }
-    let above = folder.parent().unwrap_or(root);
-    create(root, above)?;
+    let parent = folder.parent().unwrap_or(root);
+    create_folders(root, parent)?;
     match fs::DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => File::open(above)?.sync_all(),
+        _ => File::open(parent)?.sync_all(),
     }
 }
 
-fn visit(
+fn list_recursively(
     folder: &Path,
     prefix: &str,
     objects: &mut Vec<ListedObject>,
@@ -230,7 +231,7 @@ fn visit(
             continue;
         };
         if metadata.is_dir() {
-            visit(&entry.path(), &name, objects, progress)?;
+            list_recursively(&entry.path(), &name, objects, progress)?;
         } else {
             let written = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
             objects.push(ListedObject {
@@ -270,7 +271,7 @@ mod tests {
             releases.push(release);
             let report = report.clone();
             let request = Request::with_limit(Duration::from_millis(10));
-            let call = folder.blocking(request, move |_, progress| {
+            let call = folder.run_blocking(request, move |_, progress| {
                 hang.recv().unwrap_err();
                 report.send(progress.checkpoint().is_ok()).unwrap();
                 Ok(())

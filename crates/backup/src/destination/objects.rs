@@ -7,17 +7,17 @@ use futures_util::future::BoxFuture;
 
 use crate::error::Result;
 
-/// The end of the temporary names in a folder. A listing has them, so that a cleanup can remove old ones.
-pub(crate) const UNFINISHED: &str = ".unfinished";
+/// The suffix of temporary files in a folder. Listings include them, so that a cleanup can remove stale ones.
+pub(crate) const UNFINISHED_SUFFIX: &str = ".unfinished";
 
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedObject {
-    /// The name below the URL.
+    /// The name, relative to the destination's URL.
     pub name: String,
     /// The size in bytes.
     pub size: u64,
-    /// The time when it was written, by the clock of the store, in seconds since 1970.
+    /// The time when it was written, by the destination's clock, in seconds since 1970.
     pub written: i64,
 }
 

@@ -1,8 +1,8 @@
 //! The profiles of the AWS tools, in `~/.aws/credentials` and `~/.aws/config`, which the client library does
 //! not read.
 //!
-//! Without keys the library takes the role of the machine. So a file or profile that a variable names must
-//! exist, or a mistake would silently change the identity.
+//! Without keys, the library falls back to the instance role. A file or profile that a variable specifies
+//! must therefore exist, or a typo would silently change the identity.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -10,48 +10,51 @@ use std::path::{Path, PathBuf};
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 
-/// Variables that name other credentials. The files count only without them.
-const OTHERS: [&str; 4] = [
+/// Environment variables that supply credentials. If any is set, the profile files are ignored.
+const CREDENTIAL_VARIABLES: [&str; 4] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
 ];
-/// Variables that the library ignores without a second one.
-const PAIRS: [(&str, &str); 2] = [
+/// The library ignores the first variable of each pair unless the second is also set.
+const PAIRED_VARIABLES: [(&str, &str); 2] = [
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
 ];
-const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
+const METADATA_DISABLED: &str = "AWS_EC2_METADATA_DISABLED";
 const CREDENTIALS_FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
 const KEY_ID: &str = "aws_access_key_id";
 const SECRET: &str = "aws_secret_access_key";
 const ENDPOINT: &str = "endpoint_url";
-/// Settings that ask for credentials which kvd cannot get.
-const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
+/// Profile settings for credential sources that kvd does not support.
+const UNSUPPORTED_SETTINGS: [&str; 4] =
+    ["role_arn", "credential_process", "sso_session", "sso_start_url"];
 
 /// The settings of a profile, by their names in lower case.
 type Profile = HashMap<String, String>;
 /// Returns the value of a variable, unless it is unset or empty.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Returns the settings of the environment, with those of the profile `AWS_PROFILE`, or `default`, if no
-/// variable names other credentials.
+/// Builds the S3 settings from the environment. Unless a variable supplies credentials, it adds those of the
+/// profile `AWS_PROFILE`, or `default`.
 ///
 /// Fails if a named file or profile is missing, or the profile cannot be used.
 pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<AmazonS3Builder> {
     let mut profile = load(&|name| environment.get(name).filter(|it| !it.is_empty()).cloned())?;
-    // The token in the environment belongs to another key, unless this is a temporary one, which needs it.
-    let takes_token = profile.get(KEY_ID).is_none_or(|id| id.starts_with("ASIA"));
+    // Ignore the environment's session token if the profile has a long-term key. Only temporary keys
+    // (`ASIA…`) use a token.
+    let uses_environment_token = profile.get(KEY_ID).is_none_or(|id| id.starts_with("ASIA"));
     let mut builder = AmazonS3Builder::new();
     for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("AWS_")) {
         if let Ok(key) = name.to_ascii_lowercase().parse()
-            && (takes_token || key != AmazonS3ConfigKey::Token)
+            && (uses_environment_token || key != AmazonS3ConfigKey::Token)
         {
             builder = builder.with_config(key, value);
         }
     }
-    // A role works at AWS, so only the profile's own keys go to its endpoint.
+    // Use the profile's endpoint only with the profile's own keys, because instance role credentials are
+    // meant for AWS itself.
     if endpoint(&builder).is_some() || !profile.contains_key(KEY_ID) {
         profile.remove(ENDPOINT);
     }
@@ -72,38 +75,40 @@ pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<Ama
     Ok(builder)
 }
 
-/// Returns the URL of the server, or `None` for that of AWS.
+/// Returns the custom endpoint, or `None` if AWS itself is used.
 pub(crate) fn endpoint(builder: &AmazonS3Builder) -> Option<String> {
     let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
     keys.iter().find_map(|key| builder.get_config_value(key))
 }
 
 fn load(variable: Variables<'_>) -> io::Result<Profile> {
-    if OTHERS.iter().any(|name| variable(name).is_some()) {
-        return check_others(variable).map(|()| Profile::new());
+    if CREDENTIAL_VARIABLES.iter().any(|name| variable(name).is_some()) {
+        return check_credential_variables(variable).map(|()| Profile::new());
     }
-    let chosen = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
-    let name = chosen.as_deref().unwrap_or("default");
+    let selected_profile = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
+    let name = selected_profile.as_deref().unwrap_or("default");
     let config_text = read(variable, "AWS_CONFIG_FILE", "~/.aws/config")?;
     let config = parse(&config_text, name);
     let credentials = parse(&read(variable, CREDENTIALS_FILE, "~/.aws/credentials")?, name);
     let exists = config.is_some() || credentials.is_some();
     let mut profile = config.unwrap_or_default();
     if let Some(credentials) = credentials {
-        // A key must not get the secret or the token of another one.
+        // Never combine a key ID from one file with a secret or token from the other.
         profile
             .retain(|setting, _| !setting.starts_with("aws_") || !credentials.contains_key(KEY_ID));
         profile.extend(credentials);
     }
     choose_endpoint(&mut profile, &config_text, variable);
     let key_count = [KEY_ID, SECRET].iter().filter(|it| profile.contains_key(**it)).count();
-    let problem = match UNSUPPORTED.iter().find(|it| profile.contains_key(**it)) {
+    let problem = match UNSUPPORTED_SETTINGS.iter().find(|it| profile.contains_key(**it)) {
         _ if key_count == 2 => return Ok(profile),
         Some(setting) => format!("has {setting}, which kvd does not support"),
-        None if !exists && chosen.is_some() => "does not exist".to_owned(),
+        None if !exists && selected_profile.is_some() => "does not exist".to_owned(),
         None if key_count == 1 || variable(CREDENTIALS_FILE).is_some() => "lacks a key".to_owned(),
-        None if is_true(variable, NO_METADATA) && !is_true(variable, "AWS_SKIP_SIGNATURE") => {
-            format!("has no keys, and {NO_METADATA} disables the instance role")
+        None if is_true(variable, METADATA_DISABLED)
+            && !is_true(variable, "AWS_SKIP_SIGNATURE") =>
+        {
+            format!("has no keys, and {METADATA_DISABLED} disables the instance role")
         }
         None => return Ok(profile),
     };
@@ -114,16 +119,17 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
     )))
 }
 
-/// Prefers the endpoint of S3 in the profile's section of services. Removes an ignored endpoint.
+/// Applies the S3 endpoint from the profile's `services` section. Removes the endpoint if configured
+/// endpoints are to be ignored.
 fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: Variables<'_>) {
     let services =
         profile.get("services").and_then(|name| parse(config_text, &format!("services {name}")));
     if let Some(url) = services.and_then(|mut it| it.remove("s3.endpoint_url")) {
         profile.insert(ENDPOINT.to_owned(), url);
     }
-    let ignores = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+    let ignore_setting = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
         .or_else(|| profile.remove("ignore_configured_endpoint_urls"));
-    if ignores.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+    if ignore_setting.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
         profile.remove(ENDPOINT);
     }
 }
@@ -132,11 +138,11 @@ fn is_true(variable: Variables<'_>, name: &str) -> bool {
     variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// Refuses other credentials if all that are named are incomplete.
-fn check_others(variable: Variables<'_>) -> io::Result<()> {
+/// Fails if every credential variable that is set lacks its required companion.
+fn check_credential_variables(variable: Variables<'_>) -> io::Result<()> {
     let mut outcome = Ok(());
-    for name in OTHERS.iter().filter(|name| variable(name).is_some()) {
-        match PAIRS.iter().find(|(first, _)| first == name) {
+    for name in CREDENTIAL_VARIABLES.iter().filter(|name| variable(name).is_some()) {
+        match PAIRED_VARIABLES.iter().find(|(first, _)| first == name) {
             Some((_, second)) if variable(second).is_none() => {
                 outcome =
                     Err(io::Error::other(format!("{name} needs {second}: set both or neither")));
@@ -147,17 +153,18 @@ fn check_others(variable: Variables<'_>) -> io::Result<()> {
     outcome
 }
 
-/// Reads the file in the variable `name`, or else the usual one, which counts as empty if it is missing.
-fn read(variable: Variables<'_>, name: &str, usual: &str) -> io::Result<String> {
-    let named = variable(name);
-    let path = named.as_deref().unwrap_or(usual);
+/// Reads the file that the variable `name` specifies, or else `default_path`. A missing default file counts
+/// as empty.
+fn read(variable: Variables<'_>, name: &str, default_path: &str) -> io::Result<String> {
+    let configured_path = variable(name);
+    let path = configured_path.as_deref().unwrap_or(default_path);
     let path = match path.strip_prefix("~/").zip(variable("HOME")) {
-        Some((below, home)) => Path::new(&home).join(below),
+        Some((relative_path, home)) => Path::new(&home).join(relative_path),
         None => PathBuf::from(path),
     };
     match kvd_base::text_file::read(&path) {
         // A service may be unable to enter its home directory.
-        Err(_) if named.is_none() && !path.exists() => Ok(String::new()),
+        Err(_) if configured_path.is_none() && !path.exists() => Ok(String::new()),
         text => text.map_err(|error| {
             io::Error::other(format!(
                 "{path:?}: {error}: correct the file, or set {name} to another one"
@@ -170,7 +177,7 @@ fn read(variable: Variables<'_>, name: &str, usual: &str) -> io::Result<String> 
 fn parse(text: &str, name: &str) -> Option<Profile> {
     let mut profile = None;
     let mut is_wanted = false;
-    // A line that is indented further than a setting without a value belongs to that one: `OUTER.INNER`.
+    // A setting without a value opens a nested block. Its indented lines are stored as `OUTER.INNER`.
     let mut outer: Option<(usize, String)> = None;
     for line in text.lines() {
         let indent = line.len() - line.trim_start().len();
@@ -199,7 +206,7 @@ fn parse(text: &str, name: &str) -> Option<Profile> {
     profile
 }
 
-/// Cuts a comment, which begins a line or follows a blank.
+/// Strips a comment that starts the line or follows whitespace.
 fn without_comment(line: &str) -> &str {
     line.match_indices(['#', ';'])
         .map(|(at, _)| &line[..at])
@@ -240,7 +247,7 @@ mod tests {
         assert_eq!(keys(&[("AWS_PROFILE", "machine")]), "");
         assert_eq!(keys(&[("HOME", "/nonexistent")]), "");
         assert_eq!(keys(&[("AWS_ACCESS_KEY_ID", "x")]), "");
-        assert_eq!(keys(&[(PAIRS[0].0, "token"), (PAIRS[0].1, "arn")]), "");
+        assert_eq!(keys(&[(PAIRED_VARIABLES[0].0, "token"), (PAIRED_VARIABLES[0].1, "arn")]), "");
     }
 
     #[test]
@@ -282,13 +289,13 @@ mod tests {
             ("AWS_PROFILE", "typo", "does not exist"),
             ("AWS_PROFILE", "half", "lacks a key"),
             ("AWS_PROFILE", "role", "has role_arn"),
-            ("AWS_PROFILE", "machine", NO_METADATA),
-            (PAIRS[0].0, "token", PAIRS[0].1),
-            (PAIRS[1].0, "url", PAIRS[1].1),
+            ("AWS_PROFILE", "machine", METADATA_DISABLED),
+            (PAIRED_VARIABLES[0].0, "token", PAIRED_VARIABLES[0].1),
+            (PAIRED_VARIABLES[1].0, "url", PAIRED_VARIABLES[1].1),
             (CREDENTIALS_FILE, "~/.aws/config", "lacks a key"),
             (CREDENTIALS_FILE, "~/missing", CREDENTIALS_FILE),
         ] {
-            let text = keys(&[(name, value), (NO_METADATA, "True")]);
+            let text = keys(&[(name, value), (METADATA_DISABLED, "True")]);
             assert!(text.contains(error), "{value}: {text}");
         }
     }

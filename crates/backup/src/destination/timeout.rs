@@ -13,16 +13,16 @@ use tokio::sync::Notify;
 
 use crate::error::{Error, Result};
 
-/// Limit of a read or a listing. A chunk is some MiB, so this allows for 100 KB/s.
-pub(super) const READ: Duration = Duration::from_secs(120);
-/// Limit of other requests. It is short, so that an outage is reported soon.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The timeout for reads and listings. A chunk is several MiB, so this allows for 100 KB/s.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for all other requests. It is short, so that an outage is reported promptly.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A write gets one more second for this many bytes.
-const WRITE_RATE: u64 = 100_000;
+const WRITE_BYTES_PER_SECOND: u64 = 100_000;
 /// A deletion gets one more second for this many objects.
-const DELETE_RATE: u64 = 10;
+const DELETES_PER_SECOND: u64 = 10;
 
-/// Connects the work on a request with the caller who waits for it.
+/// Lets a worker report progress to the waiting caller, and learn that the caller has given up.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     advanced: Notify,
@@ -65,25 +65,25 @@ impl Request {
     }
 
     pub(super) fn put(name: &str, bytes: usize) -> Request {
-        let transfer = Duration::from_secs(bytes as u64 / WRITE_RATE);
-        Request::new(format!("write {name}"), ANSWER + transfer)
+        let transfer = Duration::from_secs(bytes as u64 / WRITE_BYTES_PER_SECOND);
+        Request::new(format!("write {name}"), RESPONSE_TIMEOUT + transfer)
     }
 
     pub(super) fn get(name: &str) -> Request {
-        Request::new(format!("read {name}"), READ)
+        Request::new(format!("read {name}"), READ_TIMEOUT)
     }
 
     pub(super) fn list(folder: &str) -> Request {
-        Request::new(format!("list {folder}"), READ)
+        Request::new(format!("list {folder}"), READ_TIMEOUT)
     }
 
     pub(super) fn folders() -> Request {
-        Request::new("list the histories".to_owned(), ANSWER)
+        Request::new("list the histories".to_owned(), RESPONSE_TIMEOUT)
     }
 
     pub(super) fn delete(objects: usize) -> Request {
-        let removal = Duration::from_secs(objects as u64 / DELETE_RATE);
-        Request::new("delete objects".to_owned(), ANSWER + removal)
+        let removal = Duration::from_secs(objects as u64 / DELETES_PER_SECOND);
+        Request::new("delete objects".to_owned(), RESPONSE_TIMEOUT + removal)
     }
 
     /// Waits for `work` as long as it makes progress.

@@ -10,7 +10,7 @@ use crate::dates::time;
 use crate::error::{Error, Result};
 use crate::reader::Pages;
 use crate::repository::Repository;
-use crate::restore::planner::{Chain, Link, Plan, Planner};
+use crate::restore::planner::{Chain, LinkRequirement, Plan, Planner};
 use crate::restore::replay::Tables;
 use crate::restore::timeline;
 use crate::stored::StoredSegment;
@@ -33,7 +33,8 @@ pub struct Choice<'a> {
     pub history: Option<&'a str>,
     /// The ID of a segment on a branch, in hexadecimal.
     pub branch: Option<&'a str>,
-    /// The text before `history` and `branch` in the names of the program's flags, such as `backup-`.
+    /// The prefix of the calling program's `history` and `branch` flags, such as `backup-`. Used in error
+    /// messages.
     pub flag_prefix: &'a str,
 }
 
@@ -57,7 +58,7 @@ pub struct Restored<T> {
     pub revision: i64,
     /// The log index of the last segment that was read. See [`Planner::up_to`].
     pub index: u64,
-    /// Sentences that the user must see.
+    /// Warnings that the caller must show to the user.
     pub warnings: Vec<String>,
 }
 
@@ -76,7 +77,7 @@ impl History {
             }
             (None, [only]) => only.clone(),
             (Some(name), _) if names.iter().any(|listed| listed == name) => name.to_owned(),
-            _ => return Err(ask_for_history(repository, &names, choice.flag_prefix).await),
+            _ => return Err(ambiguous_history_error(repository, &names, choice.flag_prefix).await),
         };
         let catalog = Catalog::read(repository, &name).await?;
         let flag = format!("--{}branch", choice.flag_prefix);
@@ -105,8 +106,9 @@ impl History {
         Ok(History { repository: repository.clone(), name, planner })
     }
 
-    /// Plans a point and passes the plan to `restore`. If that fails on an object, it plans again without the
-    /// object's segment. `cause` returns the backup's error within one of the caller. Blocks.
+    /// Plans how to reach `target`, and passes the plan to `restore`. If an object turns out to be unusable,
+    /// plans again without its segment. `cause` extracts the backup error from the caller's error type.
+    /// Blocks.
     ///
     /// Fails with [`Error::Unreachable`], which names the unusable objects and what can be restored, or
     /// with other errors of `restore`.
@@ -136,7 +138,8 @@ impl History {
                     }
                 }
                 Err(Error::Unreachable(reason)) => {
-                    // The planner reports skipped segments as missing, which is untrue if a key opens them.
+                    // The planner reports skipped segments as missing, which would mislead if they only need
+                    // another key.
                     if skipped.is_empty() || !only_keys_mismatch {
                         skipped.push(reason);
                     } else if let Some(ranges) =
@@ -162,8 +165,8 @@ impl History {
         }
     }
 
-    /// Returns the plan of a point, and warnings. It avoids keys that the user has not given if it can.
-    /// Otherwise reading the plan fails, and names the key.
+    /// Returns the plan for `target`, with warnings. It prefers segments that the given keys can decrypt. If
+    /// there are none, reading the plan fails with the ID of the missing key.
     fn plan(
         &self,
         planner: &Planner,
@@ -175,7 +178,7 @@ impl History {
             Target::Newest => (None, None),
             Target::Revision(revision) => (Some(revision), None),
             Target::Time(seconds) => {
-                let mut read = |stored: &Arc<StoredSegment>| self.times(stored, runtime);
+                let mut read = |stored: &Arc<StoredSegment>| self.read_times(stored, runtime);
                 let (revision, warning) = timeline::revision_at(planner, seconds, &mut read)?;
                 (Some(revision), warning)
             }
@@ -193,11 +196,11 @@ impl History {
     }
 
     /// Returns the times in a segment, by revision.
-    fn times(&self, stored: &Arc<StoredSegment>, runtime: &Handle) -> Result<Vec<(i64, i64)>> {
+    fn read_times(&self, stored: &Arc<StoredSegment>, runtime: &Handle) -> Result<Vec<(i64, i64)>> {
         let mut pages = Pages::new(&self.repository, &self.name, vec![Arc::clone(stored)]);
         let mut times = Vec::new();
         while let Some(entries) = runtime.block_on(pages.next())? {
-            times.extend(entries.iter().filter_map(timeline::time_in));
+            times.extend(entries.iter().filter_map(timeline::timestamp_of));
         }
         times.sort_unstable();
         Ok(times)
@@ -213,8 +216,8 @@ fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<
         })
 }
 
-/// Returns the small tables in the newest full backup of `planner`, or none if there is none. Reads only
-/// the last chunks.
+/// Returns the metadata tables of the newest full backup, or empty tables if there is no full backup. Reads
+/// only its last chunks.
 ///
 /// Fails with the errors of [`Pages::next`].
 pub async fn newest_tables(
@@ -223,9 +226,10 @@ pub async fn newest_tables(
     planner: &Planner,
 ) -> Result<Tables> {
     let mut tables = Tables::new();
-    let Some(Chain { full, .. }) = planner.chains(Link::Exact).next_back() else {
+    let Some(Chain { full, .. }) = planner.chains(LinkRequirement::Exact).next_back() else {
         return Ok(tables);
     };
+    // The tables follow the records, so read backwards until the entry that starts them.
     for chunk in full.chunks.iter().rev() {
         let stored = StoredSegment { chunks: vec![*chunk], ..StoredSegment::clone(full) };
         let mut pages = Pages::new(repository, history, vec![Arc::new(stored)]);
@@ -257,7 +261,11 @@ pub async fn describe(repository: &Repository, name: &str) -> Result<String> {
     })
 }
 
-async fn ask_for_history(repository: &Repository, names: &[String], flag_prefix: &str) -> Error {
+async fn ambiguous_history_error(
+    repository: &Repository,
+    names: &[String],
+    flag_prefix: &str,
+) -> Error {
     let mut text = format!(
         "each cluster writes its own backup history. Choose one of these with --{flag_prefix}history:"
     );

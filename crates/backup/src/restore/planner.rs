@@ -1,8 +1,8 @@
 //! Finds the segments that restore a point. Restore, status, verification and retention all ask this planner.
 //!
-//! A *chain* is a full backup and the deltas after it, as far as none is missing. Its first delta may have
-//! begun before the full backup, and may have any parent that is not newer than it. So it does not matter
-//! which deltas were in flight when the full backup began.
+//! A *chain* is a full backup and the deltas after it, up to the first missing one. Its first delta may
+//! overlap the full backup, and may have any parent that is not newer than the full backup. It therefore does
+//! not matter which deltas were in flight when the full backup began.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -63,12 +63,12 @@ impl<'a> Chain<'a> {
     }
 }
 
-/// The demand on the link between a full backup and its first delta.
+/// How completely the first delta must connect to its full backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Link {
+pub(crate) enum LinkRequirement {
     /// Nothing is missing between them.
     Exact,
-    /// No revision is missing between them.
+    /// No revision is missing between them, but changes to leases or users may be.
     Records,
 }
 
@@ -92,12 +92,12 @@ impl Planner {
         self
     }
 
-    /// Plans without the segments that a verification has marked.
+    /// Excludes the segments that a verification has marked as damaged.
     pub fn without_marked(self, catalog: &Catalog) -> Planner {
         self.without(catalog.marks.iter().map(|mark| mark.id))
     }
 
-    /// Plans without the segments that name a key which `keys` lacks.
+    /// Excludes the segments whose encryption key is not in `keys`.
     pub fn with_keys(self, keys: &Keyring) -> Planner {
         let locked: Vec<u64> = self
             .segments()
@@ -141,25 +141,30 @@ impl Planner {
     }
 
     pub(crate) fn is_usable(&self, stored: &StoredSegment) -> bool {
-        stored.is_whole() && !self.excluded.contains(&stored.segment.id)
+        stored.has_all_chunks() && !self.excluded.contains(&stored.segment.id)
     }
 
     /// Returns the chain of each usable full backup, oldest first.
-    pub(crate) fn chains(&self, link: Link) -> impl DoubleEndedIterator<Item = Chain<'_>> {
+    pub(crate) fn chains(
+        &self,
+        link: LinkRequirement,
+    ) -> impl DoubleEndedIterator<Item = Chain<'_>> {
         self.lineage.fulls.iter().filter(|full| self.is_usable(full)).map(move |full| {
-            let exact = self.first_delta(&full.segment, Link::Exact);
+            let exact = self.first_delta(&full.segment, LinkRequirement::Exact);
             let first = exact.or_else(|| self.first_delta(&full.segment, link));
             Chain {
                 full,
-                deltas: &self.lineage.deltas[first.map_or(0..0, |first| self.run_from(first))],
+                deltas: &self.lineage.deltas
+                    [first.map_or(0..0, |first| self.contiguous_deltas_from(first))],
                 may_lack_edits: exact.is_none() && first.is_some(),
             }
         })
     }
 
     /// Returns the position of the delta that continues a full backup.
-    fn first_delta(&self, full: &Segment, link: Link) -> Option<usize> {
+    fn first_delta(&self, full: &Segment, link: LinkRequirement) -> Option<usize> {
         let deltas = &self.lineage.deltas;
+        // The candidates end after the full backup, and begin at or before its revision.
         let start = deltas.partition_point(|delta| delta.segment.index <= full.index);
         let end =
             start + deltas[start..].partition_point(|delta| delta.segment.since <= full.revision);
@@ -168,20 +173,23 @@ impl Planner {
         let earlier = earlier_fulls.chain(&deltas[start.saturating_sub(1)..start]);
         let parents: Vec<u64> =
             earlier.map(|stored| stored.segment.id).chain([full.parent]).collect();
+        // Nothing is missing if the delta overlaps the full backup, or follows a segment that the full backup
+        // covers.
         let is_exact = |at: &usize| {
             let delta = &deltas[*at].segment;
             delta.since < full.revision || parents.contains(&delta.parent)
         };
         let first = match link {
-            // A dead end may come before the delta that the log has accepted.
-            Link::Exact => (start..end).rev().find(is_exact),
-            Link::Records => (start..end).next(),
+            // Search backwards, because an upload that lost a race may precede the delta that the log
+            // accepted.
+            LinkRequirement::Exact => (start..end).rev().find(is_exact),
+            LinkRequirement::Records => (start..end).next(),
         };
         first.filter(|at| self.is_usable(&deltas[*at]))
     }
 
     /// Returns the positions of a delta and of those that follow it without a break.
-    fn run_from(&self, first: usize) -> Range<usize> {
+    fn contiguous_deltas_from(&self, first: usize) -> Range<usize> {
         let linked = self.lineage.deltas[first..].windows(2).take_while(|pair| {
             pair[1].segment.parent == pair[0].segment.id && self.is_usable(&pair[1])
         });
@@ -192,7 +200,7 @@ impl Planner {
     /// gap.
     pub fn ranges(&self) -> Vec<RestorableRange> {
         let mut ranges: Vec<RestorableRange> = Vec::new();
-        for chain in self.chains(Link::Exact) {
+        for chain in self.chains(LinkRequirement::Exact) {
             let range = RestorableRange {
                 first: chain.full.segment.revision,
                 last: chain.end().segment.revision,
@@ -200,9 +208,9 @@ impl Planner {
                 until: chain.end().seconds(),
             };
             match ranges.last_mut() {
-                Some(before) if range.last <= before.last => {}
-                Some(before) if range.first <= before.last + 1 => {
-                    (before.last, before.until) = (range.last, range.until)
+                Some(previous) if range.last <= previous.last => {}
+                Some(previous) if range.first <= previous.last + 1 => {
+                    (previous.last, previous.until) = (range.last, range.until)
                 }
                 _ => ranges.push(range),
             }
@@ -214,7 +222,7 @@ impl Planner {
     /// all revisions since the compacted one, so these are more than [`Planner::ranges`].
     pub fn record_ranges(&self) -> Vec<(i64, i64)> {
         let mut ranges: Vec<(i64, i64)> = Vec::new();
-        for chain in self.chains(Link::Records) {
+        for chain in self.chains(LinkRequirement::Records) {
             let first = chain.full.segment.since.max(1);
             let end = chain.end().segment.revision;
             match ranges.last_mut() {
@@ -229,7 +237,7 @@ impl Planner {
     pub fn all_records(&self) -> Vec<Arc<StoredSegment>> {
         let mut segments = Vec::new();
         let mut end = 0;
-        for chain in self.chains(Link::Records) {
+        for chain in self.chains(LinkRequirement::Records) {
             if chain.end().segment.revision > end {
                 end = chain.end().segment.revision;
                 segments.extend(chain.plan(end).segments);
@@ -240,8 +248,10 @@ impl Planner {
 
     /// Returns the plan that has every change up to a log index, or `None` if there is none.
     pub fn plan_through(&self, index: u64) -> Option<Plan> {
-        let chain =
-            self.chains(Link::Exact).rev().find(|chain| chain.end().segment.index >= index)?;
+        let chain = self
+            .chains(LinkRequirement::Exact)
+            .rev()
+            .find(|chain| chain.end().segment.index >= index)?;
         Some(chain.plan(chain.end().segment.revision))
     }
 
@@ -254,27 +264,29 @@ impl Planner {
         // The newest state includes later changes of leases and users.
         let last_delta = if revision.is_none() { self.lineage.deltas.last() } else { None };
         let index = last_delta.map_or(0, |delta| delta.segment.index);
-        let reaches = |chain: &Chain<'_>| {
+        let covers_target = |chain: &Chain<'_>| {
             let end = &chain.end().segment;
             (chain.full.segment.revision..=end.revision).contains(&wanted) && end.index >= index
         };
-        let forward = [Link::Exact, Link::Records]
+        let forward = [LinkRequirement::Exact, LinkRequirement::Records]
             .into_iter()
-            .find_map(|link| self.chains(link).rev().find(reaches));
+            .find_map(|link| self.chains(link).rev().find(covers_target));
         if let Some(chain) = forward {
             return Ok(chain.plan(wanted));
         }
-        let newer = self
-            .chains(Link::Exact)
+        // No chain leads forward to the revision, but a later full backup contains it unless it was
+        // compacted.
+        let later_full = self
+            .chains(LinkRequirement::Exact)
             .map(|chain| chain.full)
             .find(|full| (full.segment.since..full.segment.revision).contains(&wanted));
-        match newer {
+        match later_full {
             Some(full) => Ok(Plan {
                 segments: vec![Arc::clone(full)],
                 revision: wanted,
                 may_lack_edits: false,
             }),
-            None => Err(self.unreachable(revision, newest)),
+            None => Err(self.unreachable_error(revision, newest)),
         }
     }
 
@@ -288,7 +300,7 @@ impl Planner {
         (!ranges.is_empty()).then(|| ranges.join(", "))
     }
 
-    fn unreachable(&self, revision: Option<i64>, newest: i64) -> Error {
+    fn unreachable_error(&self, revision: Option<i64>, newest: i64) -> Error {
         let Some(ranges) = self.describe_ranges() else {
             return Error::Unreachable(
                 "there is no usable full backup, so nothing can be restored".to_owned(),
@@ -308,12 +320,12 @@ impl Planner {
         ))
     }
 
-    /// Returns the segments that the listing lacks, whole or in part, with the time of their upload or of
-    /// the next one.
+    /// Returns the segments that are wholly or partly missing from the listing, each with its upload time or
+    /// that of its successor.
     pub fn lost(&self) -> Vec<(DamageMark, i64)> {
         let mut lost: Vec<_> = self
             .segments()
-            .filter(|stored| stored.is_finished() && !stored.is_whole())
+            .filter(|stored| stored.is_finished() && !stored.has_all_chunks())
             .map(|stored| (DamageMark::of(&stored.segment), stored.written))
             .collect();
         let listed: HashSet<u64> = self

@@ -1,4 +1,4 @@
-//! Turns the entries of a plan into the records and the small tables of one point.
+//! Replays a plan's entries to produce the records and metadata tables at the restore point.
 
 use std::collections::BTreeMap;
 
@@ -7,29 +7,29 @@ use bytes::Bytes;
 use crate::chunk::Entry;
 use crate::restore::planner::Plan;
 
-/// Entries of the small tables, by the number of the table and the key.
+/// The rows of the metadata tables (leases, users and so on), keyed by table number and key.
 pub type Tables = BTreeMap<(u8, Bytes), Bytes>;
 
-/// The state of a point while its entries are read.
+/// The state that accumulates while a plan's entries are replayed.
 #[derive(Clone, Debug, Default)]
 pub struct Replay {
-    /// The tables at the point.
+    /// The tables at the restore point.
     pub tables: Tables,
-    /// The first block of all tables after the point. A restarted member writes such a block, because it does
-    /// not know when the tables changed.
+    /// The first complete table dump after the restore point. A restarted member writes such a dump, because
+    /// it does not know when the tables changed.
     pub later_tables: Tables,
-    /// The revision whose tables were restored, if they may not be those of the point.
+    /// If `tables` may not match the restore point exactly, the revision that they do belong to.
     pub tables_of: Option<i64>,
     revision: i64,
     index: u64,
-    /// The log index of each delta, with the revision before it.
-    starts: BTreeMap<u64, i64>,
+    /// Maps each delta's log index to the revision after which it starts.
+    delta_starts: BTreeMap<u64, i64>,
     /// The encoded revision of the last record.
     last_record: Bytes,
-    /// The log index of the block that has begun `tables`.
-    block: Option<u64>,
-    /// The log index of the block in `later_tables`.
-    later_block: Option<u64>,
+    /// The log index of the dump that `tables` is based on.
+    dump_index: Option<u64>,
+    /// The log index of the dump in `later_tables`.
+    later_dump_index: Option<u64>,
 }
 
 impl Replay {
@@ -39,7 +39,7 @@ impl Replay {
         Replay {
             revision: plan.revision,
             index: u64::MAX,
-            starts: deltas.map(|delta| (delta.index, delta.since)).collect(),
+            delta_starts: deltas.map(|delta| (delta.index, delta.since)).collect(),
             ..Replay::default()
         }
     }
@@ -49,7 +49,7 @@ impl Replay {
         self.index = index;
     }
 
-    /// Takes the next entry. Returns the encoded revision and the value if it is a record of the point.
+    /// Applies the next entry. If it is a record to restore, returns its encoded revision and value.
     pub fn apply(&mut self, entry: Entry) -> Option<(Bytes, Bytes)> {
         match entry {
             Entry::Record { key, value } => {
@@ -60,7 +60,7 @@ impl Replay {
                     return Some((key, value));
                 }
             }
-            Entry::AllTables { index, revision } => self.begin_block(index, revision),
+            Entry::AllTables { index, revision } => self.begin_table_dump(index, revision),
             Entry::Edit { index, revision, table, key, value } => {
                 if let Some(tables) = self.tables_for(index, revision) {
                     // A copy, because a slice would keep its whole chunk in memory.
@@ -76,29 +76,30 @@ impl Replay {
         None
     }
 
-    fn is_later(&self, index: u64, revision: i64) -> bool {
+    fn is_after_target(&self, index: u64, revision: i64) -> bool {
         revision > self.revision || index > self.index
     }
 
-    fn begin_block(&mut self, index: u64, revision: i64) {
-        let is_later = self.is_later(index, revision);
-        if !is_later || self.block.is_none() {
+    fn begin_table_dump(&mut self, index: u64, revision: i64) {
+        let is_after_target = self.is_after_target(index, revision);
+        // The first dump is used even if it is too new, because there are no other tables to restore.
+        if !is_after_target || self.dump_index.is_none() {
             self.tables.clear();
-            self.block = Some(index);
-            self.tables_of = is_later.then_some(revision);
-        } else if self.later_block.is_none() {
-            self.later_block = Some(index);
-            self.tables_of = self.starts.get(&index).copied();
+            self.dump_index = Some(index);
+            self.tables_of = is_after_target.then_some(revision);
+        } else if self.later_dump_index.is_none() {
+            self.later_dump_index = Some(index);
+            self.tables_of = self.delta_starts.get(&index).copied();
         }
     }
 
     /// Returns the tables that an edit changes, or `None` if it has no effect on the point.
     fn tables_for(&mut self, index: u64, revision: i64) -> Option<&mut Tables> {
-        if let Some(later) = self.later_block {
+        if let Some(later) = self.later_dump_index {
             return (later == index).then_some(&mut self.later_tables);
         }
-        let block = self.block?;
-        (index == block || index > block && !self.is_later(index, revision))
+        let dump_index = self.dump_index?;
+        (index == dump_index || index > dump_index && !self.is_after_target(index, revision))
             .then_some(&mut self.tables)
     }
 }

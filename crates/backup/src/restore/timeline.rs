@@ -1,80 +1,81 @@
 //! Finds the revision that was current at a time.
 //!
-//! The member that took a write has given it its time, and its clock may have been wrong. Two facts check
-//! that time: a revision is not older than the one before it, and not newer than its upload by the clock of
-//! the destination. If the answer depends on a time that fails a check, there is no answer.
+//! A revision's timestamp comes from the member that accepted the write, whose clock may have been wrong. Two
+//! checks apply: a revision cannot be older than its predecessor, or newer than its upload by the
+//! destination's clock. If the result depends on a timestamp that fails a check, the lookup fails.
 
 use std::sync::Arc;
 
 use crate::chunk::Entry;
 use crate::dates::time;
 use crate::error::{Error, Result};
-use crate::restore::planner::{Link, Planner};
+use crate::restore::planner::{LinkRequirement, Planner};
 use crate::segment::{Kind, Segment};
-use crate::stored::{CLOCKS_DIFFER, StoredSegment};
+use crate::stored::{CLOCK_SKEW_MAX, StoredSegment};
 
 /// Reads the times in a segment: revisions, with seconds since 1970.
 pub(crate) type ReadTimes<'a> = dyn FnMut(&Arc<StoredSegment>) -> Result<Vec<(i64, i64)>> + 'a;
 
-/// Returns the time in an entry.
-pub(crate) fn time_in(entry: &Entry) -> Option<(i64, i64)> {
+/// Returns the revision and timestamp of an `Entry::Time`, or `None` for other entries.
+pub(crate) fn timestamp_of(entry: &Entry) -> Option<(i64, i64)> {
     match *entry {
         Entry::Time { revision, seconds } => Some((revision, seconds)),
         _ => None,
     }
 }
 
-/// A segment with new revisions.
-struct Step<'a> {
+/// One step of the timeline: a segment that adds revisions.
+struct TimedSegment<'a> {
     stored: &'a Arc<StoredSegment>,
     /// The time of its upload, by the clocks of the members.
     uploaded: i64,
-    /// The time of its last revision. If that is doubtful, the latest time that it can have.
+    /// The time of its last revision or, if that timestamp is suspect, the latest possible time.
     seconds: i64,
-    is_doubtful: bool,
+    has_suspect_time: bool,
 }
 
 /// Returns the deltas with revisions, and the full backups whose last revision is in no delta.
-fn steps(planner: &Planner) -> Vec<Step<'_>> {
+fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
     let mut segments: Vec<_> = planner
         .lineage
         .deltas
         .iter()
         .filter(|delta| planner.is_usable(delta) && delta.segment.revision > delta.segment.since)
         .collect();
-    for full in planner.chains(Link::Exact).map(|chain| chain.full) {
+    for full in planner.chains(LinkRequirement::Exact).map(|chain| chain.full) {
         let revision = full.segment.revision;
-        let at = segments.partition_point(|other| other.segment.revision < revision);
-        let next = segments.get(at);
+        let position = segments.partition_point(|other| other.segment.revision < revision);
+        let next = segments.get(position);
         if !next.is_some_and(|next| has_revision(&next.segment, revision)) {
-            segments.insert(at, full);
+            segments.insert(position, full);
         }
     }
     // If every segment claims to be newer than its upload, the clock of the destination is behind.
     let delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
     let skew = delays.max().unwrap_or(0).min(0);
-    let mut steps = Vec::new();
-    let mut trusted = i64::MIN;
+    let mut timeline = Vec::new();
+    let mut latest_trusted = i64::MIN;
     for stored in segments {
-        let claimed = stored.segment.seconds;
+        let claimed_time = stored.segment.seconds;
         let uploaded = stored.written - skew;
-        let is_doubtful = claimed > uploaded + CLOCKS_DIFFER || claimed + CLOCKS_DIFFER < trusted;
-        if !is_doubtful {
-            trusted = trusted.max(claimed);
+        let has_suspect_time = claimed_time > uploaded + CLOCK_SKEW_MAX
+            || claimed_time + CLOCK_SKEW_MAX < latest_trusted;
+        if !has_suspect_time {
+            latest_trusted = latest_trusted.max(claimed_time);
         }
-        let seconds = if is_doubtful { uploaded } else { claimed };
-        steps.push(Step { stored, uploaded, seconds, is_doubtful });
+        let seconds = if has_suspect_time { uploaded } else { claimed_time };
+        timeline.push(TimedSegment { stored, uploaded, seconds, has_suspect_time });
     }
-    // A backup that was copied has the time of the copy as that of each upload.
+    // Copying a backup resets its upload times, so also cap each suspect time at the next trusted one.
     let mut next = i64::MAX;
-    for step in steps.iter_mut().rev() {
-        if step.is_doubtful {
+    for step in timeline.iter_mut().rev() {
+        if step.has_suspect_time {
             step.seconds = step.seconds.min(next);
         } else {
             next = step.seconds;
         }
     }
-    steps
+    timeline
 }
 
 fn has_revision(segment: &Segment, revision: i64) -> bool {
@@ -90,14 +91,15 @@ pub(crate) fn revision_at(
     seconds: i64,
     read: &mut ReadTimes<'_>,
 ) -> Result<(i64, Option<String>)> {
-    let steps = steps(planner);
-    let past = steps.iter().take_while(|step| step.seconds <= seconds);
-    let (earlier, later) = steps.split_at(past.count());
-    let before = earlier.last();
-    let last = before.map_or(0, |before| before.stored.segment.revision);
-    let warning = before.and_then(|before| late_upload(before, (last, before.seconds), seconds));
+    let timeline = build_timeline(planner);
+    let past = timeline.iter().take_while(|step| step.seconds <= seconds);
+    let (earlier, later) = timeline.split_at(past.count());
+    let previous = earlier.last();
+    let last = previous.map_or(0, |previous| previous.stored.segment.revision);
+    let warning = previous
+        .and_then(|previous| late_upload_warning(previous, (last, previous.seconds), seconds));
     // The last moment before a gap is known, even if nothing after it is.
-    let is_end = before.is_some_and(|before| before.seconds == seconds);
+    let is_end = previous.is_some_and(|previous| previous.seconds == seconds);
     let Some(step) = later.first() else {
         // The next revision may be in a delta that cannot be read.
         let newest = planner.newest().map(|newest| newest.segment.revision);
@@ -107,33 +109,37 @@ pub(crate) fn revision_at(
             Ok((planner.plan(None)?.revision, warning))
         };
     };
-    let is_contradicted = later.get(1).is_some_and(|next| next.is_doubtful)
-        && step.uploaded > step.seconds + CLOCKS_DIFFER;
+    // `step` is the first segment that ends after the requested time. If it was uploaded late and its
+    // successor is suspect, either clock could be the wrong one.
+    let is_contradicted = later.get(1).is_some_and(|next| next.has_suspect_time)
+        && step.uploaded > step.seconds + CLOCK_SKEW_MAX;
     let segment = step.stored.segment;
-    if step.is_doubtful || is_contradicted {
-        return Err(disagreement(step, before, seconds));
+    if step.has_suspect_time || is_contradicted {
+        return Err(clock_disagreement_error(step, previous, seconds));
     }
     let mut since = segment.revision;
     if segment.kind == Kind::Delta {
         since = segment.since;
         let times = read(step.stored)?;
-        if !are_plausible(&times, step, before) {
-            return Err(disagreement(step, before, seconds));
+        if !are_plausible(&times, step, previous) {
+            return Err(clock_disagreement_error(step, previous, seconds));
         }
         let is_past = |full: &Arc<StoredSegment>| {
             full.segment.revision >= since && full.segment.seconds <= seconds
         };
-        let has_begun = before.is_some() && last >= since
+        // The delta can answer only if the requested time does not fall into a gap before it.
+        let covers_time = previous.is_some() && last >= since
             || times.first().is_some_and(|(_, first)| *first <= seconds)
             || planner.lineage.fulls.iter().any(is_past);
-        if has_begun {
-            let revision = last_until(&times, seconds, segment.revision);
-            let noted = times.iter().rfind(|(noted, _)| *noted <= revision);
-            let late = noted.and_then(|noted| late_upload(step, *noted, seconds));
-            return Ok((revision, late.or(warning)));
+        if covers_time {
+            let revision = last_revision_until(&times, seconds, segment.revision);
+            let timestamp = times.iter().rfind(|(timestamp, _)| *timestamp <= revision);
+            let late_warning =
+                timestamp.and_then(|timestamp| late_upload_warning(step, *timestamp, seconds));
+            return Ok((revision, late_warning.or(warning)));
         }
     }
-    if is_end || before.is_some() && segment.revision == last + 1 {
+    if is_end || previous.is_some() && segment.revision == last + 1 {
         return Ok((last, warning));
     }
     if let Some(revision) = revision_in_full(planner, seconds, since, read)? {
@@ -143,7 +149,7 @@ pub(crate) fn revision_at(
     }
     let wanted = time(seconds);
     let first = time(step.seconds);
-    Err(Error::Unreachable(match before {
+    Err(Error::Unreachable(match previous {
         None => format!(
             "the backup begins after {wanted}: the earliest time that can be restored is {first}"
         ),
@@ -151,8 +157,8 @@ pub(crate) fn revision_at(
     }))
 }
 
-/// Looks for a time that is before the revision after `since`, and that no delta has. A full backup has
-/// coarser times of the revisions that are not compacted.
+/// Looks up a time that no delta covers, using a full backup's coarser timestamps. The result is at most the
+/// revision `since`.
 fn revision_in_full(
     planner: &Planner,
     seconds: i64,
@@ -160,34 +166,44 @@ fn revision_in_full(
     read: &mut ReadTimes<'_>,
 ) -> Result<Option<i64>> {
     let full = planner
-        .chains(Link::Exact)
+        .chains(LinkRequirement::Exact)
         .map(|chain| chain.full)
         .find(|full| full.segment.revision >= since);
     let times = full.map(read).transpose()?.unwrap_or_default();
-    let has_begun = times.first().is_some_and(|(_, first)| *first <= seconds);
-    Ok(has_begun.then(|| last_until(&times, seconds, since).min(since)))
+    let covers_time = times.first().is_some_and(|(_, first)| *first <= seconds);
+    Ok(covers_time.then(|| last_revision_until(&times, seconds, since).min(since)))
 }
 
 /// Returns the revision before the first one that is later than `seconds`, or `last` if there is none.
-fn last_until(times: &[(i64, i64)], seconds: i64, last: i64) -> i64 {
+fn last_revision_until(times: &[(i64, i64)], seconds: i64, last: i64) -> i64 {
     times.iter().find(|(_, written)| *written > seconds).map_or(last, |(revision, _)| revision - 1)
 }
 
-/// Returns true if the times in a delta ascend from the step before it to its upload.
-fn are_plausible(times: &[(i64, i64)], step: &Step<'_>, before: Option<&Step<'_>>) -> bool {
-    let first = before.filter(|before| !before.is_doubtful).map(|before| before.seconds);
+/// Returns true if a delta's timestamps ascend, and lie between the previous segment and the delta's upload,
+/// allowing for clock skew.
+fn are_plausible(
+    times: &[(i64, i64)],
+    step: &TimedSegment<'_>,
+    previous: Option<&TimedSegment<'_>>,
+) -> bool {
+    let first =
+        previous.filter(|previous| !previous.has_suspect_time).map(|previous| previous.seconds);
     let all: Vec<i64> = first
         .into_iter()
         .chain(times.iter().map(|(_, seconds)| *seconds))
         .chain([step.uploaded])
         .collect();
-    all.windows(2).all(|pair| pair[0] <= pair[1] + CLOCKS_DIFFER)
+    all.windows(2).all(|pair| pair[0] <= pair[1] + CLOCK_SKEW_MAX)
 }
 
-/// Warns if a revision in a delta was uploaded after the wanted time, and long after its own. An outage does
-/// that, and so does a clock that is behind.
-fn late_upload(step: &Step<'_>, (revision, claimed): (i64, i64), seconds: i64) -> Option<String> {
-    let is_late = step.uploaded > seconds && step.uploaded > claimed + CLOCKS_DIFFER;
+/// Warns if a revision was uploaded after the requested time and long after its own timestamp. The cause is
+/// either an outage or a slow clock.
+fn late_upload_warning(
+    step: &TimedSegment<'_>,
+    (revision, claimed_time): (i64, i64),
+    seconds: i64,
+) -> Option<String> {
+    let is_late = step.uploaded > seconds && step.uploaded > claimed_time + CLOCK_SKEW_MAX;
     (step.stored.segment.kind == Kind::Delta && is_late).then(|| {
         format!(
             "revision {revision} reached the destination only at {}. If a member's clock was behind, \
@@ -197,9 +213,13 @@ fn late_upload(step: &Step<'_>, (revision, claimed): (i64, i64), seconds: i64) -
     })
 }
 
-fn disagreement(step: &Step<'_>, before: Option<&Step<'_>>, seconds: i64) -> Error {
+fn clock_disagreement_error(
+    step: &TimedSegment<'_>,
+    previous: Option<&TimedSegment<'_>>,
+    seconds: i64,
+) -> Error {
     let segment = step.stored.segment;
-    let first = before.map_or(segment.since, |before| before.stored.segment.revision);
+    let first = previous.map_or(segment.since, |previous| previous.stored.segment.revision);
     Error::Unreachable(format!(
         "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last \
          one has the time {}, but reached the backup destination at {}. Choose a revision from {first} \

@@ -54,8 +54,9 @@ fn without(mut segments: Vec<Segment>, ids: &[u64]) -> Vec<Segment> {
 }
 
 /// Returns the IDs of the segments that expire on a day.
-fn expired(segments: &[Segment], head: u64, day: i64, keep: i64, quiet: i64) -> Vec<u64> {
-    let retention = Retention { keep: Some(keep * DAY), clock: day * DAY, quiet: quiet * DAY };
+fn expired(segments: &[Segment], head: u64, day: i64, keep: i64, idle_seconds: i64) -> Vec<u64> {
+    let retention =
+        Retention { keep: Some(keep * DAY), clock: day * DAY, idle_seconds: idle_seconds * DAY };
     let names = retention.expired(&catalog(segments), head, &Keyring::default(), &[]).names;
     let is_expired =
         |segment: &&Segment| names.iter().any(|name| name.starts_with(&segment.to_string()));
@@ -124,8 +125,8 @@ fn an_unfinished_full_backup_does_not_count_and_is_removed() {
     listing.push(ListedObject { name: format!("h/{name}"), size: 1, written: 40 * DAY });
     let catalog = Catalog::of("h", listing);
     assert_eq!(ids(Planner::new(&catalog, None).plan(None)), [3, 4, 5]);
-    let expired = |quiet| {
-        Retention { keep: None, clock: 50 * DAY, quiet }.expired(
+    let expired = |idle_seconds| {
+        Retention { keep: None, clock: 50 * DAY, idle_seconds }.expired(
             &catalog,
             5,
             &Keyring::default(),
@@ -180,7 +181,7 @@ fn a_quiet_branch_stays_one_after_the_cleanup_of_a_busy_clone() {
     segments.extend([delta(30, 20, 5, 7), delta(40, 30, 7, 8)]);
     let mut listing: Vec<ListedObject> = segments.iter().map(object).collect();
     listing[2].written = 39 * DAY;
-    let retention = Retention { keep: Some(8 * DAY), clock: 40 * DAY, quiet: 0 };
+    let retention = Retention { keep: Some(8 * DAY), clock: 40 * DAY, idle_seconds: 0 };
     let expired =
         retention.expired(&Catalog::of("h", listing.clone()), 8, &Keyring::default(), &[]);
     listing.retain(|object| !expired.names.iter().any(|name| object.name.ends_with(name)));
@@ -201,7 +202,7 @@ fn time_passes_without_uploads_but_not_by_a_clock_that_jumped() {
     assert_eq!(expired(&history(), 5, 60, 30, 20), [1, 2]);
     let ahead = |segment| ListedObject { written: 1000 * DAY, ..object(segment) };
     let catalog = Catalog::of("h", history().iter().map(ahead).collect());
-    let retention = Retention { keep: Some(30 * DAY), clock: 1000 * DAY, quiet: 0 };
+    let retention = Retention { keep: Some(30 * DAY), clock: 1000 * DAY, idle_seconds: 0 };
     assert!(retention.expired(&catalog, 5, &Keyring::default(), &[]).names.is_empty());
 }
 

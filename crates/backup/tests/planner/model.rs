@@ -242,7 +242,7 @@ impl Run<'_> {
     fn clean_up(&mut self) {
         // A member whose clock is far ahead must remove nothing more.
         let clock = self.now() + if self.chance(5) { 400 * DAY } else { 0 };
-        let retention = Retention { keep: Some(KEEP), clock, quiet: 0 };
+        let retention = Retention { keep: Some(KEEP), clock, idle_seconds: 0 };
         let mut auditor = Auditor::new(&self.repository(), HISTORY);
         self.runtime.block_on(auditor.clean_up(&self.catalog(), self.head(), retention)).unwrap();
     }

@@ -53,7 +53,7 @@ fn encode_field(field: &FieldDescriptor, occurrences: Vec<Bytes>, out: &mut Vec<
             out.extend_from_slice(close.as_bytes());
         }
         _ => {
-            // Writes a message with this field alone, and removes its braces.
+            // Encode a message that contains only this field, then strip its braces.
             let start = out.len();
             encode_whole(field.parent_message(), occurrences.concat().into(), &mut *out)?;
             out.pop();
@@ -117,10 +117,10 @@ mod tests {
         // The last two bytes are `succeeded: false`, out of order.
         let message = Bytes::from([txn.encode_to_vec(), vec![16, 0]].concat());
         let (_, rpc) = crate::routes::rpcs().find(|(path, _)| *path == "/v3/kv/txn").unwrap();
-        let mut whole = Vec::new();
-        encode_whole(&rpc.output(), message.clone(), &mut whole).unwrap();
+        let mut read_all = Vec::new();
+        encode_whole(&rpc.output(), message.clone(), &mut read_all).unwrap();
         let mut by_parts = Vec::new();
         encode(&rpc.output(), message, &mut by_parts).unwrap();
-        assert_eq!(String::from_utf8(by_parts), String::from_utf8(whole));
+        assert_eq!(String::from_utf8(by_parts), String::from_utf8(read_all));
     }
 }

@@ -13,7 +13,7 @@ fn message(name: &str) -> MessageDescriptor {
 }
 
 /// Reads JSON as a message and writes it again.
-fn round(name: &str, json: &str) -> Result<String> {
+fn round_trip(name: &str, json: &str) -> Result<String> {
     let descriptor = message(name);
     let bytes = decode(&descriptor, json.as_bytes())?;
     let mut out = Vec::new();
@@ -66,7 +66,7 @@ fn reads_and_writes_as_etcd_does() {
         ("etcdserverpb.MemberListRequest", r#"{"linearizable":true}"#, r#"{"linearizable":true}"#),
         ("etcdserverpb.LeaseGrantResponse", r#"{"ID":1,"TTL":"2"}"#, r#"{"ID":"1","TTL":"2"}"#),
     ] {
-        assert_eq!(round(name, json).as_deref(), Ok(want), "{name} {json}");
+        assert_eq!(round_trip(name, json).as_deref(), Ok(want), "{name} {json}");
     }
 }
 
@@ -100,7 +100,7 @@ fn errors_name_the_problem_and_the_place() {
             "oneof etcdserverpb.Compare.target_union is already set",
         ),
     ] {
-        match round(name, json) {
+        match round_trip(name, json) {
             Err(Error::BadJson(text)) => assert!(text.contains(want), "{json}: {text}"),
             other => panic!("{json}: {other:?}"),
         }
@@ -110,7 +110,7 @@ fn errors_name_the_problem_and_the_place() {
 #[test]
 fn deep_nesting_is_an_error() {
     let json = r#"{"success":[{"request_txn":"#.repeat(1000);
-    assert!(matches!(round("etcdserverpb.TxnRequest", &json), Err(Error::BadJson(_))));
+    assert!(matches!(round_trip("etcdserverpb.TxnRequest", &json), Err(Error::BadJson(_))));
 }
 
 /// Any value of a field's type. Messages are nested at most `depth` deep.
@@ -171,7 +171,7 @@ fn every_message_survives_json() {
         });
         match result {
             Ok(()) => {}
-            // The value itself would print pages of descriptors.
+            // Omit the failing value, whose debug output includes pages of descriptors.
             Err(TestError::Fail(why, _)) => panic!("{}: {why}", descriptor.full_name()),
             Err(error) => panic!("{}: {error}", descriptor.full_name()),
         }

@@ -1,7 +1,8 @@
-//! Lets HTTP requests with a password share one token per user, so that they add nothing to the log.
+//! Lets HTTP requests with a password share one token per user, so that they add no login entries to the Raft
+//! log.
 //!
-//! The member checks the password of every request, and the token in every call. A change of the password
-//! ends the token, so the cache needs no rules of its own.
+//! The member checks the password of every request, and the token in every call. A password change
+//! invalidates the token, so the cache needs no expiry of its own.
 
 use std::collections::HashMap;
 

@@ -10,13 +10,13 @@ use http::{HeaderValue, Method, header};
 use serde_json::json;
 
 use crate::error::{self, JSON, ok};
-use crate::login::Logins;
+use crate::login::LoginChecker;
 use crate::member::Member;
 
 /// Answers `/version` with etcd's three versions. Source: etcd `etcdhttp/version.go`.
 pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Method) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let versions = member.versions();
     let server = json!(versions.server);
@@ -32,11 +32,11 @@ pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Metho
 /// `memstats` uses the names of Go's heap for the process's own numbers. `Alloc`, `HeapAlloc` and
 /// `HeapInuse` are the resident memory without file mappings. `Sys` and `HeapSys` are all resident
 /// memory. Go's counters of garbage collections have no counterpart and are left out.
-pub(crate) async fn vars(State(logins): State<Logins>, head: Parts) -> Response {
+pub(crate) async fn vars(State(login_checker): State<LoginChecker>, head: Parts) -> Response {
     if head.method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
-    let member = &logins.member;
+    let member = &login_checker.member;
     let stats = member.process_stats();
     let memory = json!({
         "Alloc": stats.private_bytes,
@@ -46,7 +46,7 @@ pub(crate) async fn vars(State(logins): State<Logins>, head: Parts) -> Response 
         "Sys": stats.resident_bytes,
     });
     let mut vars = vec![("file_descriptor_limit", json!(stats.fd_limit)), ("memstats", memory)];
-    if logins.may_see_command_line(&head).await {
+    if login_checker.may_see_command_line(&head).await {
         vars.insert(0, ("cmdline", json!(member.command_line())));
     }
     let lines: Vec<String> =

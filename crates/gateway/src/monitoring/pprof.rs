@@ -1,7 +1,7 @@
 //! `/debug/pprof/`, only with `--enable-pprof`.
 //!
-//! Go's runtime takes samples of itself. This process does not, so requests for Go's profiles are
-//! refused by name. The index page explains that and names an alternative.
+//! Go's runtime has a built-in profiler, but kvd does not. Requests for Go's profiles get an explanatory
+//! error, and the index page suggests an alternative.
 //!
 //! Source: etcd `pkg/debugutil/pprof.go`; Go `net/http/pprof`.
 
@@ -13,7 +13,7 @@ use http::request::Parts;
 use http::{Method, StatusCode, header};
 
 use crate::error::{self, NOSNIFF, TEXT, ok};
-use crate::login::Logins;
+use crate::login::LoginChecker;
 
 /// Names of Go's profiles. None of them is served.
 const PROFILES: &[&str] = &[
@@ -29,12 +29,12 @@ const PROFILES: &[&str] = &[
 ];
 
 /// Creates the routes.
-pub(crate) fn router(logins: &Logins) -> Router {
+pub(crate) fn router(login_checker: &LoginChecker) -> Router {
     Router::new()
         .route("/debug/pprof/", any(index))
         .route("/debug/pprof/cmdline", any(command_line))
         .route("/debug/pprof/{profile}", any(profile))
-        .with_state(logins.clone())
+        .with_state(login_checker.clone())
 }
 
 fn text(body: String) -> Response {
@@ -44,11 +44,11 @@ fn text(body: String) -> Response {
 }
 
 /// Answers with the available pages and the process's memory in bytes.
-async fn index(State(logins): State<Logins>, method: Method) -> Response {
+async fn index(State(login_checker): State<LoginChecker>, method: Method) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
-    let stats = logins.member.process_stats();
+    let stats = login_checker.member.process_stats();
     text(format!(
         "/debug/pprof/cmdline  the command line, with NUL bytes between the arguments\n\
          /debug/vars           file descriptors and memory, as JSON\n\
@@ -63,25 +63,25 @@ async fn index(State(logins): State<Logins>, method: Method) -> Response {
     ))
 }
 
-async fn command_line(State(logins): State<Logins>, head: Parts) -> Response {
+async fn command_line(State(login_checker): State<LoginChecker>, head: Parts) -> Response {
     if head.method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
-    if !logins.may_see_command_line(&head).await {
+    if !login_checker.may_see_command_line(&head).await {
         let line = "the command line is available only once this member serves clients, and \
                     requires a login while authentication is on";
-        return error::page_text(StatusCode::UNAUTHORIZED, line);
+        return error::text_response(StatusCode::UNAUTHORIZED, line);
     }
-    text(logins.member.command_line().join("\0"))
+    text(login_checker.member.command_line().join("\0"))
 }
 
 async fn profile(Path(name): Path<String>, method: Method) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     if PROFILES.contains(&name.as_str()) {
         let line = format!("{name} is a Go runtime profile, and kvd is not a Go program");
-        return error::page_text(StatusCode::NOT_IMPLEMENTED, &line);
+        return error::text_response(StatusCode::NOT_IMPLEMENTED, &line);
     }
-    error::page_text(StatusCode::NOT_FOUND, "Unknown profile")
+    error::text_response(StatusCode::NOT_FOUND, "Unknown profile")
 }

@@ -19,12 +19,12 @@ use kvd_api::pb::etcdserverpb::AlarmType;
 use tokio::time::Instant;
 
 use crate::error::{self, NOSNIFF, TEXT, ok};
-use crate::member::{Check, Member, Probe};
+use crate::member::{Check, Member, MemberError, Probe};
 
 /// The checks of `/livez`.
-const LIVEZ: &[Check] = &[Check::SerializableRead];
+const LIVEZ_CHECKS: &[Check] = &[Check::SerializableRead];
 /// The checks of `/readyz`.
-const READYZ: &[Check] =
+const READYZ_CHECKS: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 /// The query's parameters, in order. An invalid query counts as empty.
@@ -33,7 +33,7 @@ type Parameters = Result<Query<Vec<(String, String)>>, QueryRejection>;
 /// Creates the routes of all probes.
 pub(crate) fn router(member: &Arc<dyn Member>) -> Router {
     let mut router = Router::new().route("/health", any(health)).with_state(member.clone());
-    for (probe, checks) in [(Probe::Livez, LIVEZ), (Probe::Readyz, READYZ)] {
+    for (probe, checks) in [(Probe::Livez, LIVEZ_CHECKS), (Probe::Readyz, READYZ_CHECKS)] {
         let root = format!("/{}", probe.name());
         for check in checks {
             let path = format!("{root}/{}", check.name());
@@ -55,7 +55,7 @@ fn probe_route(
     let member = member.clone();
     any(move |method: Method, query: Parameters| async move {
         if method != Method::GET {
-            return error::only_get();
+            return error::method_not_get();
         }
         let parameters = query.map(|query| query.0).unwrap_or_default();
         let excluded = if root { values(&parameters, "exclude") } else { Vec::new() };
@@ -65,7 +65,7 @@ fn probe_route(
     })
 }
 
-/// Returns the good response of `/health`.
+/// Returns the `/health` response of a healthy member.
 pub(crate) fn healthy() -> Response {
     ok(TEXT, r#"{"health":"true","reason":""}"#)
 }
@@ -77,12 +77,12 @@ async fn health(
     query: Parameters,
 ) -> Response {
     if method != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let parameters = query.map(|query| query.0).unwrap_or_default();
     let excluded = values(&parameters, "exclude");
     let serializable = values(&parameters, "serializable").first() == Some(&"true");
-    match find_trouble(&*member, &excluded, serializable).await {
+    match find_health_problem(&*member, &excluded, serializable).await {
         None => {
             member.count_health(true);
             healthy()
@@ -97,7 +97,7 @@ async fn health(
 }
 
 /// Returns the reason why the member is not healthy, or `None` if it is.
-async fn find_trouble(
+async fn find_health_problem(
     member: &dyn Member,
     excluded: &[&str],
     serializable: bool,
@@ -114,7 +114,7 @@ async fn find_trouble(
     }
     let deadline = Instant::now() + member.request_timeout();
     let read = if serializable { member.serializable_read() } else { member.linearizable_read() };
-    bounded(deadline, read).await.err().map(|error| format!("RANGE ERROR:{error}"))
+    with_deadline(deadline, read).await.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
 /// Runs `checks` and answers with a summary. Lists the results if `verbose` is set or a check
@@ -153,20 +153,24 @@ async fn run(
 }
 
 /// Runs one check.
-async fn run_check(member: &dyn Member, check: Check, deadline: Instant) -> Result<(), String> {
+async fn run_check(
+    member: &dyn Member,
+    check: Check,
+    deadline: Instant,
+) -> Result<(), MemberError> {
     match check {
         Check::DataCorruption => {
             if member.alarms().contains(&AlarmType::Corrupt) {
-                Err("alarm activated: CORRUPT".into())
+                Err(MemberError::new("alarm activated: CORRUPT"))
             } else {
                 Ok(())
             }
         }
-        Check::SerializableRead => bounded(deadline, member.serializable_read()).await,
-        Check::LinearizableRead => bounded(deadline, member.linearizable_read()).await,
+        Check::SerializableRead => with_deadline(deadline, member.serializable_read()).await,
+        Check::LinearizableRead => with_deadline(deadline, member.linearizable_read()).await,
         Check::NonLearner => {
             if member.is_learner() {
-                Err("not supported for learner".into())
+                Err(MemberError::new("not supported for learner"))
             } else {
                 Ok(())
             }
@@ -175,10 +179,13 @@ async fn run_check(member: &dyn Member, check: Check, deadline: Instant) -> Resu
 }
 
 /// Waits for a read, until `deadline` at the latest.
-async fn bounded(deadline: Instant, read: BoxFuture<'_, Result<(), String>>) -> Result<(), String> {
+async fn with_deadline(
+    deadline: Instant,
+    read: BoxFuture<'_, Result<(), MemberError>>,
+) -> Result<(), MemberError> {
     match tokio::time::timeout_at(deadline, read).await {
         Ok(result) => result,
-        Err(_) => Err("context deadline exceeded".into()),
+        Err(_) => Err(MemberError::new("context deadline exceeded")),
     }
 }
 

@@ -1,7 +1,7 @@
-//! Keeps other sites away from the keys, and keeps browsers from running a value.
+//! Blocks cross-site access to the keys, and stops browsers from executing a stored value.
 //!
-//! A browser adds its client certificate and a remembered password to the requests of any page. So only an
-//! origin that `--cors` names may call. The default, `*`, names none.
+//! A browser attaches its client certificate and saved password to requests from any page. Only origins that
+//! `--cors` lists explicitly may therefore call. The default, `*`, allows none.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,15 @@ use http::{HeaderValue, Method, StatusCode, header};
 
 use super::problem::{METHODS, Problem, Result};
 
-const PROTECTION: [(&str, &str); 4] = [
+const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
     ("cross-origin-resource-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
 ];
-/// It has no `Access-Control-Allow-Credentials`, so a page must send a password or token of its own.
-const CORS: [(&str, &str); 3] = [
+/// `Access-Control-Allow-Credentials` is deliberately absent, so a page must supply its own password or
+/// token.
+const CORS_HEADERS: [(&str, &str); 3] = [
     ("access-control-allow-methods", METHODS),
     (
         "access-control-allow-headers",
@@ -27,20 +28,21 @@ const CORS: [(&str, &str); 3] = [
     ("access-control-expose-headers", "etag, kvd-revision"),
 ];
 
-/// Returns the origin of the calling page if it is one of `origins`, and `None` if no other site calls.
+/// Checks a request's origin. Returns the origin if it is listed in `origins`, and `None` if the request is
+/// not cross-origin.
 ///
-/// Fails if any other site calls.
+/// Fails for a cross-origin request from an unlisted origin.
 pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Option<HeaderValue>> {
     let origin = request.headers().get(header::ORIGIN);
     if origin.is_some_and(|origin| is_listed(origin, origins)) {
         return Ok(origin.cloned());
     }
-    let is_own = match request.headers().get("sec-fetch-site") {
+    let is_same_origin = match request.headers().get("sec-fetch-site") {
         Some(site) => site == "same-origin" || site == "none",
-        // Browsers send that header only with TLS, or to loopback.
+        // Browsers send `Sec-Fetch-Site` only over TLS or to loopback, so fall back to `Origin`.
         None => origin.is_none_or(|origin| is_same_host(request, origin)),
     };
-    if is_own {
+    if is_same_origin {
         return Ok(None);
     }
     Err(Problem::new(
@@ -49,11 +51,12 @@ pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Opt
     ))
 }
 
-/// Returns the refusal for a page of another site that would use the browser's certificate on a path outside
-/// of `/v1/kv`. Links pass, and so do programs, whose WebSocket libraries make up an origin.
-pub(crate) fn refuse_other_site(request: &Request, origins: &BTreeSet<String>) -> Option<Response> {
+/// Returns an error response if a cross-site page tries to use the browser's client certificate outside
+/// `/v1/kv`. Following a link is allowed. So are non-browser clients, whose WebSocket libraries invent an
+/// origin.
+pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -> Option<Response> {
     let headers = request.headers();
-    // A WebSocket may come without the first header. A page cannot change its user agent there.
+    // A WebSocket handshake may lack `Sec-Fetch-Site`, but a page cannot change its user agent.
     let is_browser = headers.contains_key("sec-fetch-site")
         || headers
             .get(header::USER_AGENT)
@@ -84,15 +87,18 @@ fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
         || request.uri().authority().is_some_and(|own| own == host)
 }
 
-/// Adds the headers of every response, and lets the pages of `origin` read it.
-pub(super) fn protect(mut response: Response, origin: Option<HeaderValue>) -> Response {
+/// Adds the security headers and, if `origin` is given, the CORS headers that let it read the response.
+pub(super) fn add_security_headers(
+    mut response: Response,
+    origin: Option<HeaderValue>,
+) -> Response {
     let headers = response.headers_mut();
-    for (name, value) in PROTECTION {
+    for (name, value) in SECURITY_HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
     }
     if let Some(origin) = origin {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        for (name, value) in CORS {
+        for (name, value) in CORS_HEADERS {
             headers.insert(name, HeaderValue::from_static(value));
         }
     }

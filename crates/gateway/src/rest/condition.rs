@@ -17,8 +17,8 @@ pub(super) fn etag(mod_revision: i64) -> HeaderValue {
         .expect("digits in quotes are a header value")
 }
 
-/// The value of one of the two headers.
-enum Tags {
+/// The parsed value of `If-Match` or `If-None-Match`.
+enum EntityTags {
     /// Any key that exists.
     Any,
     /// A key with one of these mod revisions, which are sorted and above 0. Tags that kvd never issues are
@@ -26,15 +26,15 @@ enum Tags {
     Revisions(Vec<i64>),
 }
 
-impl Tags {
-    fn read(headers: &HeaderMap, name: HeaderName) -> Result<Option<Tags>> {
+impl EntityTags {
+    fn read(headers: &HeaderMap, name: HeaderName) -> Result<Option<EntityTags>> {
         let lines = Vec::from_iter(headers.get_all(&name).iter().map(HeaderValue::as_bytes));
         if lines.is_empty() {
             return Ok(None);
         }
         let value = lines.join(&b',');
         if value == b"*" {
-            return Ok(Some(Tags::Any));
+            return Ok(Some(EntityTags::Any));
         }
         let text = String::from_utf8_lossy(&value);
         let tags = split_list(&text);
@@ -46,18 +46,18 @@ impl Tags {
             return Err(bad_value(name.as_str(), &value, expected));
         }
         revisions.sort_unstable();
-        Ok(Some(Tags::Revisions(revisions)))
+        Ok(Some(EntityTags::Revisions(revisions)))
     }
 
     fn matches(&self, mod_revision: i64) -> bool {
         match self {
-            Tags::Any => true,
-            Tags::Revisions(revisions) => revisions.binary_search(&mod_revision).is_ok(),
+            EntityTags::Any => true,
+            EntityTags::Revisions(revisions) => revisions.binary_search(&mod_revision).is_ok(),
         }
     }
 }
 
-/// Returns the tags of a list, without the mark of a weak tag. A comma in quotes belongs to its tag.
+/// Splits a list of ETags, and strips the `W/` prefix of weak tags. A comma inside quotes is part of its tag.
 fn split_list(list: &str) -> Vec<&str> {
     let mut is_in_quotes = false;
     let elements = list.split(|character| {
@@ -77,7 +77,7 @@ fn is_quoted(tag: &str) -> bool {
 
 /// Returns the revision that kvd issues this tag for, if there is one.
 fn parse_tag(tag: &str) -> Option<i64> {
-    // A shell removes the quotes easily, so they are optional.
+    // The quotes are optional, because they are easily lost in a shell command.
     let tag = tag.trim_matches('"');
     let digits = match tag.split_once('-') {
         Some((digits, "gzip" | "br" | "zstd")) => digits,
@@ -90,15 +90,15 @@ fn parse_tag(tag: &str) -> Option<i64> {
 
 /// The state that a request requires of its key.
 pub(super) struct Condition {
-    if_match: Option<Tags>,
-    if_none_match: Option<Tags>,
+    if_match: Option<EntityTags>,
+    if_none_match: Option<EntityTags>,
 }
 
 impl Condition {
     pub(super) fn read(headers: &HeaderMap) -> Result<Condition> {
         Ok(Condition {
-            if_match: Tags::read(headers, header::IF_MATCH)?,
-            if_none_match: Tags::read(headers, header::IF_NONE_MATCH)?,
+            if_match: EntityTags::read(headers, header::IF_MATCH)?,
+            if_none_match: EntityTags::read(headers, header::IF_NONE_MATCH)?,
         })
     }
 
@@ -130,12 +130,13 @@ impl Condition {
         // A key that does not exist has the mod revision 0.
         match &self.if_match {
             None => {}
-            Some(Tags::Any) => txn.compare.push(compare(key, NotEqual, 0)),
-            Some(Tags::Revisions(only)) if only.len() == 1 => {
+            Some(EntityTags::Any) => txn.compare.push(compare(key, NotEqual, 0)),
+            Some(EntityTags::Revisions(only)) if only.len() == 1 => {
                 txn.compare.push(compare(key, Equal, only[0]));
             }
-            Some(Tags::Revisions(revisions)) => {
-                // Transactions have no "or", so the operation runs if "none of them" fails.
+            Some(EntityTags::Revisions(revisions)) => {
+                // Transactions have no OR. Test that the key has none of the revisions, and run the operation
+                // in the failure branch.
                 let allowed = revisions.iter().filter(|it| self.passes_if_none_match(**it));
                 txn.compare = allowed.map(|it| compare(key, NotEqual, *it)).collect();
                 txn.failure.push(operation);
@@ -144,8 +145,8 @@ impl Condition {
         }
         match &self.if_none_match {
             None => {}
-            Some(Tags::Any) => txn.compare.push(compare(key, Equal, 0)),
-            Some(Tags::Revisions(revisions)) => {
+            Some(EntityTags::Any) => txn.compare.push(compare(key, Equal, 0)),
+            Some(EntityTags::Revisions(revisions)) => {
                 txn.compare.extend(revisions.iter().map(|it| compare(key, NotEqual, *it)));
             }
         }

@@ -1,8 +1,8 @@
 //! Numbers the events of a watch, and writes them as server-sent events.
 //!
 //! An ID is a position in the history, and is the same on all members. `7` is the end of revision 7, and
-//! `8.2` is behind the second event of revision 8. An ID follows its data, so a client that has it has the
-//! event. A `progress` event tells the client that it has all events up to its ID.
+//! `8.2` is just after the second event of revision 8. The ID is sent after the data, so a client that has
+//! the ID has the whole event. A `progress` event tells the client that it has all events up to its ID.
 
 use std::fmt;
 
@@ -15,13 +15,13 @@ use kvd_api::pb::mvccpb::{Event, KeyValue};
 use prost::Message;
 
 use super::problem::Result;
-use super::text::{Output, Text};
+use super::text::{ChunkedText, Output};
 use super::watcher;
 
-/// The number of events that stands for all events of a revision.
-const ALL: u64 = u64::MAX;
+/// The value of `Position::events` that means the end of the revision.
+const WHOLE_REVISION: u64 = u64::MAX;
 
-/// The position behind the first `events` events of a revision.
+/// The position after the first `events` events of a revision.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) revision: i64,
@@ -30,7 +30,7 @@ pub(super) struct Position {
 
 impl Position {
     pub(super) fn end_of(revision: i64) -> Position {
-        Position { revision, events: ALL }
+        Position { revision, events: WHOLE_REVISION }
     }
 
     pub(super) fn parse(id: &HeaderValue) -> Option<Position> {
@@ -44,15 +44,15 @@ impl Position {
         (position >= Position::end_of(0)).then_some(position)
     }
 
-    /// Returns the first revision with events behind this position.
+    /// Returns the first revision with events after this position.
     pub(super) fn next_revision(self) -> i64 {
-        self.revision.saturating_add((self.events == ALL).into())
+        self.revision.saturating_add((self.events == WHOLE_REVISION).into())
     }
 
     /// Returns the `progress` event for this position. Some libraries ignore an ID without data, and an
     /// event without a name would reach a client's `onmessage`.
     pub(super) fn progress_event(self) -> String {
-        let revision = self.revision - i64::from(self.events != ALL);
+        let revision = self.revision - i64::from(self.events != WHOLE_REVISION);
         format!("event: progress\ndata: {{\"revision\":{revision}}}\nid: {self}\n\n")
     }
 }
@@ -60,7 +60,7 @@ impl Position {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.events {
-            ALL => write!(f, "{}", self.revision),
+            WHOLE_REVISION => write!(f, "{}", self.revision),
             events => write!(f, "{}.{events}", self.revision),
         }
     }
@@ -69,11 +69,11 @@ impl fmt::Display for Position {
 /// Numbers the events, and writes those that the client does not have.
 #[derive(Clone, Copy, Default)]
 pub(super) struct EventWriter {
-    /// The position of the client.
+    /// The position up to which the client has all events.
     pub(super) sent: Position,
-    /// The position behind the last event of the member.
+    /// The position after the last event received from the watch.
     received: Position,
-    /// True between the two marks of a long reply. A revision may span its pieces.
+    /// True while a large reply is arriving in pieces. One revision may span several of them.
     is_in_pieces: bool,
     is_keys_only: bool,
 }
@@ -84,10 +84,10 @@ impl EventWriter {
     }
 
     /// Writes a reply of RangeStream as `put` events. They have no IDs, because no stream can resume there.
-    pub(super) fn write_keys(self, reply: Bytes) -> Result<Text> {
+    pub(super) fn write_keys(self, reply: Bytes) -> Result<ChunkedText> {
         let chunk = RangeStreamResponse::decode(reply.clone())?;
         let mut kvs = chunk.range_response.unwrap_or_default().kvs.into_iter();
-        Text::new(reply, move |output| {
+        ChunkedText::new(reply, move |output| {
             let Some(kv) = kvs.next() else {
                 return Ok(false);
             };
@@ -97,8 +97,8 @@ impl EventWriter {
         })
     }
 
-    /// Writes a reply of Watch.
-    pub(super) fn write_changes(&mut self, reply: Bytes) -> Result<Text> {
+    /// Converts a reply of the Watch RPC to server-sent events.
+    pub(super) fn write_changes(&mut self, reply: Bytes) -> Result<ChunkedText> {
         if reply == PIECES_MARK {
             self.is_in_pieces = !self.is_in_pieces;
             return self.write_progress(self.received.revision);
@@ -107,11 +107,11 @@ impl EventWriter {
         if response.events.is_empty() {
             return self.write_progress(response.header.unwrap_or_default().revision);
         }
-        let ids = self.number(&response.events)?;
-        let known = response.events.len() - ids.len();
-        let mut events = response.events.into_iter().skip(known).zip(ids);
+        let ids = self.assign_ids(&response.events)?;
+        let already_sent = response.events.len() - ids.len();
+        let mut events = response.events.into_iter().skip(already_sent).zip(ids);
         let writer = *self;
-        Text::new(reply, move |output| {
+        ChunkedText::new(reply, move |output| {
             let Some((encoded, id)) = events.next() else {
                 return Ok(false);
             };
@@ -132,14 +132,14 @@ impl EventWriter {
     }
 
     /// Returns the IDs of the events that are new to the client, which are the last ones.
-    fn number(&mut self, events: &[Bytes]) -> Result<Vec<Position>> {
+    fn assign_ids(&mut self, events: &[Bytes]) -> Result<Vec<Position>> {
         let mut ids: Vec<Position> = Vec::new();
         for encoded in events {
             let kv = Event::decode(encoded.clone())?.kv.unwrap_or_default();
             if kv.mod_revision != self.received.revision {
                 self.received = Position { revision: kv.mod_revision, events: 0 };
                 if let Some(last) = ids.last_mut() {
-                    last.events = ALL;
+                    last.events = WHOLE_REVISION;
                 }
             }
             self.received.events += 1;
@@ -149,7 +149,7 @@ impl EventWriter {
         }
         if let Some(last) = ids.last_mut() {
             if !self.is_in_pieces {
-                last.events = ALL;
+                last.events = WHOLE_REVISION;
             }
             self.sent = *last;
         }
@@ -157,13 +157,13 @@ impl EventWriter {
     }
 
     /// Writes a `progress` event for the end of a revision, if that is complete and new to the client.
-    fn write_progress(&mut self, revision: i64) -> Result<Text> {
+    fn write_progress(&mut self, revision: i64) -> Result<ChunkedText> {
         let mut text = String::new();
         if !self.is_in_pieces && Position::end_of(revision) > self.sent {
             self.sent = Position::end_of(revision);
             text = self.sent.progress_event();
         }
-        Text::new(Bytes::new(), move |output| {
+        ChunkedText::new(Bytes::new(), move |output| {
             write!(output, "{text}");
             Ok(false)
         })

@@ -3,8 +3,8 @@
 //! Each put gets a new lease, and the lease that it replaces is revoked. So no lease is ever renewed, a put
 //! that fails prolongs nothing, and two puts at once cannot revoke the lease that the key ends up with.
 //!
-//! The ID tells such a lease from those of other clients, on any member and without stored state: its low 24
-//! bits are random, and the others are a hash of those and of the key.
+//! Any member can recognise such a lease by its ID, without stored state: the low 24 bits are random, and the
+//! rest is a hash of those bits and the key.
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
@@ -22,7 +22,7 @@ const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 const RANDOM_BITS: i64 = (1 << 24) - 1;
 
-/// Returns the ID for a key that has the random bits of `seed`.
+/// Derives a lease ID from `key` and the low bits of `seed`.
 fn id_for(key: &[u8], seed: i64) -> i64 {
     let random = seed & RANDOM_BITS;
     let digest = Sha256::new_with_prefix(random.to_be_bytes()).chain_update(key).finalize();
@@ -38,14 +38,14 @@ pub(super) async fn grant(
 ) -> Result<LeaseGrantResponse> {
     loop {
         let request = LeaseGrantRequest { ttl, id: id_for(key, rand::random()) };
-        match session.ask(GRANT, &request).await {
+        match session.call_unary(GRANT, &request).await {
             Err(problem) if problem.is(WireError::LeaseAlreadyExists) => {}
             outcome => return outcome,
         }
     }
 }
 
-/// Releases the lease that `key` lost at `revision`, if it is one of `?ttl`.
+/// Revokes the lease that `key` had before `revision`, if `?ttl` created it.
 pub(super) async fn release_replaced(session: &mut Session, key: &Bytes, revision: i64) {
     match session.member.lease_at(key.clone(), revision - 1).await {
         Ok(id) if id == id_for(key, id) => release(session, id).await,
@@ -67,7 +67,7 @@ pub(super) async fn release(session: &mut Session, id: i64) {
 
 async fn revoke_if_empty(session: &mut Session, id: i64) -> Result<()> {
     let request = LeaseTimeToLiveRequest { id, keys: true };
-    let lease: LeaseTimeToLiveResponse = session.ask(TIME_TO_LIVE, &request).await?;
+    let lease: LeaseTimeToLiveResponse = session.call_unary(TIME_TO_LIVE, &request).await?;
     if lease.ttl >= 0 && lease.keys.is_empty() {
         session.call(REVOKE, &LeaseRevokeRequest { id }).await?;
     }

@@ -16,7 +16,7 @@ const CHALLENGE: &str = "Basic realm=\"kvd\", charset=\"UTF-8\"";
 const TOO_LARGE: (StatusCode, &str) =
     (StatusCode::PAYLOAD_TOO_LARGE, "send a smaller value, or raise --max-request-bytes");
 
-/// A request that has failed.
+/// An error response: the HTTP status and a message.
 #[derive(Debug)]
 pub(super) struct Problem {
     pub(super) status: StatusCode,
@@ -46,8 +46,8 @@ impl Problem {
         )
     }
 
-    /// The key is not as `If-Match` or `If-None-Match` require.
-    pub(super) fn mismatch() -> Problem {
+    /// The error for a key that does not satisfy `If-Match` or `If-None-Match`.
+    pub(super) fn precondition_failed() -> Problem {
         Problem::new(
             StatusCode::PRECONDITION_FAILED,
             "the key does not satisfy If-Match or If-None-Match: read it again to get its ETag",
@@ -59,7 +59,7 @@ impl Problem {
     }
 
     /// Returns true if the token is missing or outdated.
-    pub(super) fn is_about_token(&self) -> bool {
+    pub(super) fn is_token_error(&self) -> bool {
         use WireError::{InvalidAuthToken, RevisionOfAuthStoreIsOld, UserNameIsEmpty};
         matches!(
             wire_error(&self.message),
@@ -84,7 +84,8 @@ pub(super) fn bad_value(name: &str, value: &[u8], expected: &str) -> Problem {
     Problem::invalid(format!("invalid {name} {value:?}: expected {expected}"))
 }
 
-/// Returns the error of etcd's table that a text names. A quota adds its cause to that, and a watch its code.
+/// Finds the etcd error whose message occurs first in `text`. Equality would not do, because quota and watch
+/// errors add more text.
 fn wire_error(text: &str) -> Option<WireError> {
     WireError::ALL
         .iter()

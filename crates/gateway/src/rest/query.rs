@@ -1,4 +1,5 @@
-//! Reads the key, the parameters and the conditions of a request. Refuses all that would be ignored.
+//! Parses a request's key, parameters and conditions. Anything that would have no effect is rejected rather
+//! than ignored.
 
 use std::time::Duration;
 
@@ -79,21 +80,21 @@ pub(super) struct Query {
 }
 
 /// Returns true if a request waits for changes.
-pub(crate) fn waits(uri: &Uri) -> bool {
+pub(crate) fn may_wait(uri: &Uri) -> bool {
     is_watch(uri) || parameters(uri).is_ok_and(|form| form.get("wait").is_some())
 }
 
 /// Returns true if a request asks for a watch.
 pub(super) fn is_watch(uri: &Uri) -> bool {
-    matches!(parameters(uri).and_then(|form| flag(&form, "watch")), Ok(true))
+    matches!(parameters(uri).and_then(|form| parse_flag(&form, "watch")), Ok(true))
 }
 
 impl Query {
     pub(super) fn read(head: &Parts) -> Result<Query> {
         let form = parameters(&head.uri)?;
-        let is_prefix = flag(&form, "prefix")?;
+        let is_prefix = parse_flag(&form, "prefix")?;
         let operation = match head.method {
-            Method::GET | Method::HEAD if flag(&form, "watch")? => Operation::Watch,
+            Method::GET | Method::HEAD if parse_flag(&form, "watch")? => Operation::Watch,
             Method::GET | Method::HEAD if is_prefix => Operation::List,
             Method::GET | Method::HEAD => Operation::Get,
             Method::PUT => Operation::Put,
@@ -109,25 +110,25 @@ impl Query {
             return Err(Problem::invalid("separator requires a prefix: add &prefix"));
         }
         check_names(&form, operation.parameters())?;
-        check_intended(head)?;
-        let separator = separator(&form)?;
+        reject_likely_mistakes(head)?;
+        let separator = parse_separator(&form)?;
         let query = Query {
             operation,
-            key: key(&head.uri, &form)?,
+            key: parse_key(&head.uri, &form)?,
             path: head.uri.path().to_owned(),
             has_key_parameter: form.get("key").is_some(),
             is_prefix,
-            wants_initial: flag(&form, "initial")?,
-            is_keys_only: flag(&form, "keys_only")? || separator.is_some(),
-            revision: number(&form, "revision")?,
-            limit: number(&form, "limit")?,
+            wants_initial: parse_flag(&form, "initial")?,
+            is_keys_only: parse_flag(&form, "keys_only")? || separator.is_some(),
+            revision: parse_number(&form, "revision")?,
+            limit: parse_number(&form, "limit")?,
             from: form.get("from").cloned().unwrap_or_default(),
-            ttl_seconds: form.get("ttl").map(|text| seconds(text)).transpose()?,
+            ttl_seconds: form.get("ttl").map(|text| parse_ttl_seconds(text)).transpose()?,
             separator,
-            wait: wait(&form)?,
+            wait: parse_wait(&form)?,
             condition: Condition::read(&head.headers)?,
         };
-        query.check(flag(&form, "all")?)?;
+        query.check(parse_flag(&form, "all")?)?;
         Ok(query)
     }
 
@@ -194,8 +195,8 @@ impl Query {
 }
 
 /// Refuses requests that would lose data by accident.
-fn check_intended(head: &Parts) -> Result<()> {
-    // An unset shell variable leaves this.
+fn reject_likely_mistakes(head: &Parts) -> Result<()> {
+    // `all=` is what an unset shell variable produces, so it must not confirm a delete.
     if head.uri.query().unwrap_or_default().split('&').any(|part| part == "all=") {
         return Err(bad_value("all", b"", "true or false, or &all without the equals sign"));
     }
@@ -228,7 +229,7 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
     Ok(())
 }
 
-fn key(uri: &Uri, form: &Form) -> Result<Bytes> {
+fn parse_key(uri: &Uri, form: &Form) -> Result<Bytes> {
     let in_path = uri.path().get(KV_PATH.len() + 1..).unwrap_or_default();
     match form.get("key") {
         None => Ok(unescape(in_path.as_bytes(), false).map_err(badly_escaped)?.into()),
@@ -239,7 +240,7 @@ fn key(uri: &Uri, form: &Form) -> Result<Bytes> {
     }
 }
 
-fn separator(form: &Form) -> Result<Option<Bytes>> {
+fn parse_separator(form: &Form) -> Result<Option<Bytes>> {
     match form.get("separator") {
         Some(text) if text.is_empty() || text.len() > SEPARATOR_BYTES_MAX => {
             let expected = format!("1 to {SEPARATOR_BYTES_MAX} bytes, such as /");
@@ -249,8 +250,8 @@ fn separator(form: &Form) -> Result<Option<Bytes>> {
     }
 }
 
-fn wait(form: &Form) -> Result<Option<Wait>> {
-    let after = form.get("after").map(|_| number(form, "after")).transpose()?;
+fn parse_wait(form: &Form) -> Result<Option<Wait>> {
+    let after = form.get("after").map(|_| parse_number(form, "after")).transpose()?;
     let Some(value) = form.get("wait") else {
         return match after {
             Some(_) => Err(Problem::invalid("after requires wait: add &wait=30s")),
@@ -277,7 +278,7 @@ fn parameters(uri: &Uri) -> Result<Form> {
 }
 
 fn check_names(form: &Form, allowed: &[&str]) -> Result<()> {
-    let mut earlier = Vec::new();
+    let mut seen_names = Vec::new();
     for name in form.names().map(String::from_utf8_lossy) {
         if !allowed.contains(&&*name) {
             let allowed = allowed.join(", ");
@@ -285,15 +286,15 @@ fn check_names(form: &Form, allowed: &[&str]) -> Result<()> {
                 "unknown parameter {name:?}: this request accepts {allowed}"
             )));
         }
-        if earlier.contains(&name) {
+        if seen_names.contains(&name) {
             return Err(Problem::invalid(format!("{name} is given twice: remove one")));
         }
-        earlier.push(name);
+        seen_names.push(name);
     }
     Ok(())
 }
 
-fn flag(form: &Form, name: &str) -> Result<bool> {
+fn parse_flag(form: &Form, name: &str) -> Result<bool> {
     match form.get(name) {
         None => Ok(false),
         Some(text) if text.is_empty() => Ok(true),
@@ -303,7 +304,7 @@ fn flag(form: &Form, name: &str) -> Result<bool> {
     }
 }
 
-fn number(form: &Form, name: &str) -> Result<i64> {
+fn parse_number(form: &Form, name: &str) -> Result<i64> {
     let Some(text) = form.get(name) else {
         return Ok(0);
     };
@@ -314,7 +315,7 @@ fn number(form: &Form, name: &str) -> Result<i64> {
 }
 
 /// Reads seconds or a duration, and rounds it up.
-fn seconds(value: &[u8]) -> Result<i64> {
+fn parse_ttl_seconds(value: &[u8]) -> Result<i64> {
     let text = String::from_utf8_lossy(value);
     match (text.parse(), parse_duration(&text)) {
         (Ok(seconds @ 1..), _) => Ok(seconds),

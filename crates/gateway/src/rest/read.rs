@@ -15,7 +15,7 @@ use super::condition::etag;
 use super::problem::{Problem, Result};
 use super::query::Query;
 use super::session::Session;
-use super::text::{Output, Text};
+use super::text::{ChunkedText, Output};
 use crate::error::{JSON, TEXT};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -26,9 +26,9 @@ const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream")
 
 /// Checks that the client may read the keys of `query`, and returns the store's current revision.
 pub(super) async fn current_revision(session: &mut Session, query: &Query) -> Result<i64> {
-    // The index counts a range without visiting its keys.
+    // A count is cheap, because the index does not visit the keys for it.
     let probe = RangeRequest { revision: 0, count_only: true, ..query.range() };
-    let reply: RangeResponse = session.ask(RANGE, &probe).await?;
+    let reply: RangeResponse = session.call_unary(RANGE, &probe).await?;
     Ok(reply.header.unwrap_or_default().revision)
 }
 
@@ -40,7 +40,7 @@ fn revision_read(query: &Query, reply: &RangeResponse) -> i64 {
 }
 
 pub(super) async fn get(session: &mut Session, query: &Query) -> Result<Response> {
-    let reply: RangeResponse = session.ask(RANGE, &query.range()).await?;
+    let reply: RangeResponse = session.call_unary(RANGE, &query.range()).await?;
     let revision = [(REVISION, revision_read(query, &reply))];
     Ok((revision, respond_with_value(session, query, &reply)).into_response())
 }
@@ -48,7 +48,7 @@ pub(super) async fn get(session: &mut Session, query: &Query) -> Result<Response
 fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -> Result<Response> {
     let kv = reply.decode_kvs()?.pop().ok_or_else(Problem::no_such_key)?;
     if !query.condition.passes_if_match(kv.mod_revision) {
-        return Err(Problem::mismatch());
+        return Err(Problem::precondition_failed());
     }
     let tag = [(header::ETAG, etag(kv.mod_revision))];
     if !query.condition.passes_if_none_match(kv.mod_revision) {
@@ -75,10 +75,12 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
     };
     let transcoder = session.transcoder.clone();
     let respond = move |reply: Bytes| {
-        let (text, revision) = page(&query, reply.clone())?;
+        let (text, revision) = render_page(&query, reply.clone())?;
+        // `Content-Length` is needed up front. If the JSON does not fit in memory, it is rendered twice: to
+        // measure it, and to send it.
         let (length, text) = match text.measure()? {
             (length, Some(text)) => (length, text),
-            (length, None) => (length, page(&query, reply)?.0),
+            (length, None) => (length, render_page(&query, reply)?.0),
         };
         let headers = [(header::CONTENT_TYPE, JSON), (REVISION, revision.into())];
         Ok((headers, text.respond(&transcoder, length)).into_response())
@@ -87,7 +89,7 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
 }
 
 /// Returns the JSON of a list, and its revision.
-fn page(query: &Query, reply: Bytes) -> Result<(Text, i64)> {
+fn render_page(query: &Query, reply: Bytes) -> Result<(ChunkedText, i64)> {
     let range = RangeResponse::decode(reply.clone())?;
     let revision = revision_read(query, &range);
     let mut end = String::from("]");
@@ -105,7 +107,7 @@ fn page(query: &Query, reply: Bytes) -> Result<(Text, i64)> {
     let is_keys_only = query.is_keys_only;
     let mut items = range.kvs.into_iter();
     let mut is_first = true;
-    let text = Text::new(reply, move |output| {
+    let text = ChunkedText::new(reply, move |output| {
         if is_first {
             write!(output, "{{\"revision\":{revision},\"kvs\":[");
         }

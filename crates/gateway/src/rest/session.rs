@@ -23,10 +23,10 @@ use crate::member::Member;
 use crate::metadata;
 use crate::v3::transcoder::Transcoder;
 
-/// Most logins for one call. Each change of users or roles outdates a JSON web token.
+/// How often one call may log in again. Every user or role change invalidates a JWT.
 const LOGINS_MAX: usize = 3;
 
-/// The client of one request.
+/// The caller's identity and credentials for the duration of one HTTP request.
 pub(super) struct Session {
     /// The head of the request, with a token in place of a password.
     pub(super) head: Parts,
@@ -88,7 +88,8 @@ impl Session {
         Ok(())
     }
 
-    /// Calls an RPC. Returns its first reply, which holds the memory for the response, and the others.
+    /// Calls an RPC, logging in again if the token is outdated. Returns the first reply, which carries the
+    /// response's memory reservation, and the remaining replies.
     pub(super) async fn call(
         &mut self,
         rpc: &str,
@@ -96,7 +97,7 @@ impl Session {
     ) -> Result<(Bytes, Replies)> {
         for _ in 0..LOGINS_MAX {
             match self.call_once(rpc, request, None).await {
-                // The refused call had no effect.
+                // Retrying is safe, because a call with a rejected token has no effect.
                 Err(problem) if self.can_recover_from(&problem) => self.log_in().await?,
                 outcome => return outcome,
             }
@@ -106,11 +107,11 @@ impl Session {
 
     /// Returns true if another login with the client's password may solve a problem.
     pub(super) fn can_recover_from(&self, problem: &Problem) -> bool {
-        self.login.is_some() && problem.is_about_token()
+        self.login.is_some() && problem.is_token_error()
     }
 
     /// Calls an RPC with one reply.
-    pub(super) async fn ask<M: Message + Default>(
+    pub(super) async fn call_unary<M: Message + Default>(
         &mut self,
         rpc: &str,
         request: &impl Message,
@@ -130,7 +131,7 @@ impl Session {
         if size > max {
             return Err(Error::MessageTooLarge { size, max }.into());
         }
-        let mut messages = call::one(request.encode_to_vec().into());
+        let mut messages = call::single_message(request.encode_to_vec().into());
         if let Some(later_requests) = later_requests {
             messages = messages.chain(later_requests).boxed();
         }

@@ -1,8 +1,8 @@
 //! Writes the JSON of lists and events piece by piece.
 //!
 //! JSON needs up to six bytes for each byte of a value, which is more than the member reserves for a reply.
-//! A [`Text`] therefore refers to the keys and values in the reply, and escapes them only when the client has
-//! room for the next piece.
+//! A [`ChunkedText`] therefore refers to the keys and values in the reply, and escapes them only when the
+//! client has room for the next piece.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
@@ -22,23 +22,23 @@ use tonic::Status;
 
 use super::problem::Result;
 use crate::call::{self, Messages};
-use crate::v3::transcoder::{LONG_BYTES, Transcoder, run_long};
+use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder, run_long};
 
 /// Number of bytes that are escaped at once. A multiple of 3, so that Base64 is padded only at the end.
 const SLICE_BYTES: usize = 6 * 1024;
-/// Size of the text that may be in memory, relative to its reply.
-const ROOM_FACTOR: usize = 2;
-/// Most additional room for a list, whose short entries need about four times their size. The member has
-/// reserved this memory for reading the reply, which is finished.
-const EXTRA_ROOM_MAX: usize = 4 << 20;
+/// The buffered JSON may be this many times as large as the protobuf reply.
+const BUFFER_FACTOR: usize = 2;
+/// Extra buffer space for a list, whose short entries grow about fourfold as JSON. It reuses the memory that
+/// the member reserved for the finished read.
+const EXTRA_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// Size at which a piece ends even if the reply is larger.
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Characters that JSON allows in a string, but at which Python's `splitlines` would break an event.
 const LINE_BREAKS: [(char, &str); 3] =
     [('\u{85}', "\\u0085"), ('\u{2028}', "\\u2028"), ('\u{2029}', "\\u2029")];
 
-/// A part of a text that is not in a piece yet.
-enum Part {
+/// Output that is queued for a later piece, and has not been escaped yet.
+enum PendingPart {
     Literal(String),
     /// UTF-8 inside a JSON string.
     Escaped(Bytes),
@@ -48,13 +48,14 @@ enum Part {
 /// Whether more records follow the list item or event that was just written.
 type HasMore = std::result::Result<bool, DecodeError>;
 
-/// Receives a record. Short strings go straight into the piece, and long ones are queued.
+/// The sink for list items and events. Short strings go straight into the current piece, and long ones are
+/// queued.
 #[derive(Default)]
 pub(super) struct Output {
     /// The next piece to send, which is empty at the end.
     piece: String,
-    /// The rest of the record at which that piece ends.
-    parts: VecDeque<Part>,
+    /// The remainder of the item that did not fit into `piece`.
+    parts: VecDeque<PendingPart>,
 }
 
 impl Output {
@@ -63,7 +64,7 @@ impl Output {
         if self.parts.is_empty() {
             self.piece.write_fmt(text).expect("a String accepts any text");
         } else {
-            self.parts.push_back(Part::Literal(text.to_string()));
+            self.parts.push_back(PendingPart::Literal(text.to_string()));
         }
     }
 
@@ -98,8 +99,8 @@ impl Output {
                 write!(self, "{before}\"{name}\":{}", Value::from(text));
                 return;
             }
-            Ok(_) => ("", Part::Escaped(bytes)),
-            Err(_) => ("_base64", Part::Base64(bytes)),
+            Ok(_) => ("", PendingPart::Escaped(bytes)),
+            Err(_) => ("_base64", PendingPart::Base64(bytes)),
         };
         write!(self, "{before}\"{name}{suffix}\":\"");
         if !self.parts.is_empty() || !part.write_slice(&mut self.piece) {
@@ -109,19 +110,19 @@ impl Output {
     }
 }
 
-impl Part {
+impl PendingPart {
     /// Moves the next slice to `piece`. Returns true if it was the last slice.
     fn write_slice(&mut self, piece: &mut String) -> bool {
         match self {
-            Part::Literal(text) => {
+            PendingPart::Literal(text) => {
                 piece.push_str(text);
                 true
             }
-            Part::Base64(bytes) => {
+            PendingPart::Base64(bytes) => {
                 STANDARD.encode_string(bytes.split_to(bytes.len().min(SLICE_BYTES)), piece);
                 bytes.is_empty()
             }
-            Part::Escaped(bytes) => {
+            PendingPart::Escaped(bytes) => {
                 // A character that the slice cuts in two is left for the next slice.
                 let mut end = bytes.len().min(SLICE_BYTES);
                 while bytes.get(end).is_some_and(|byte| byte & 0xc0 == 0x80) {
@@ -144,8 +145,8 @@ impl Part {
     }
 }
 
-/// The text for one reply of the member.
-pub(super) struct Text {
+/// The JSON for one RPC reply, generated piece by piece.
+pub(super) struct ChunkedText {
     /// Holds the memory that the member has reserved for the reply and its text.
     reply: Bytes,
     output: Output,
@@ -155,13 +156,13 @@ pub(super) struct Text {
     is_written: bool,
 }
 
-impl Text {
-    /// Writes the first piece, so call it in [`Transcoder::convert`].
+impl ChunkedText {
+    /// Generates the first piece, which can be slow, so call this inside [`Transcoder::convert`].
     pub(super) fn new(
         reply: Bytes,
         write_record: impl FnMut(&mut Output) -> HasMore + Send + 'static,
-    ) -> Result<Text> {
-        let mut text = Text {
+    ) -> Result<ChunkedText> {
+        let mut text = ChunkedText {
             reply,
             output: Output::default(),
             write_record: Box::new(write_record),
@@ -176,14 +177,14 @@ impl Text {
         self.output.piece.is_empty()
     }
 
-    /// Returns the length of the text, and the text itself if the reply's memory can hold all of it.
-    pub(super) fn measure(mut self) -> Result<(usize, Option<Text>)> {
-        let room = self.reply.len() * ROOM_FACTOR;
-        let room = room + room.min(EXTRA_ROOM_MAX);
+    /// Returns the total length, and the text itself if it fits into the reply's memory reservation.
+    pub(super) fn measure(mut self) -> Result<(usize, Option<ChunkedText>)> {
+        let buffer_bytes = self.reply.len() * BUFFER_FACTOR;
+        let buffer_bytes = buffer_bytes + buffer_bytes.min(EXTRA_BUFFER_BYTES_MAX);
         if !self.is_written {
-            // Growing step by step would need the memory twice.
-            self.output.piece.reserve_exact(room + LONG_BYTES);
-            self.write_up_to(room)?;
+            // Allocate once, because growing the string would briefly need twice the memory.
+            self.output.piece.reserve_exact(buffer_bytes + RECLAIMABLE_BYTES_MIN);
+            self.write_up_to(buffer_bytes)?;
         }
         let mut length = self.output.piece.len();
         if self.is_written {
@@ -197,7 +198,7 @@ impl Text {
     }
 
     fn piece_bytes(&self) -> usize {
-        (self.reply.len() * ROOM_FACTOR).clamp(LONG_BYTES, PIECE_BYTES_MAX)
+        (self.reply.len() * BUFFER_FACTOR).clamp(RECLAIMABLE_BYTES_MIN, PIECE_BYTES_MAX)
     }
 
     fn write_piece(&mut self) -> std::result::Result<(), Status> {
@@ -227,8 +228,8 @@ impl Text {
         if self.is_empty() {
             return stream::empty().boxed();
         }
-        if self.output.piece.len() < LONG_BYTES {
-            return call::one(self.output.piece.into());
+        if self.output.piece.len() < RECLAIMABLE_BYTES_MIN {
+            return call::single_message(self.output.piece.into());
         }
         let memory = self.reply.len() + self.output.piece.len();
         let start = (self, transcoder.clone(), false);

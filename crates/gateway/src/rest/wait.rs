@@ -19,10 +19,10 @@ use super::read::{RANGE, current_revision};
 use super::session::Session;
 use super::watcher::{self, Watcher};
 
-/// Time between two requests for the watcher's progress, and before another login.
+/// The interval between requests for the watcher's progress, and before another login.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The end of a wait.
+/// How a wait ended.
 pub(super) enum Outcome {
     Changed,
     /// The time is over, and nothing has changed up to `revision`.
@@ -58,14 +58,15 @@ async fn wait_until(
     deadline: Instant,
 ) -> Result<Outcome> {
     let probe = RangeRequest { keys_only: true, count_only: query.is_prefix, ..query.range() };
-    let reply: RangeResponse = session.ask(RANGE, &probe).await?;
+    let reply: RangeResponse = session.call_unary(RANGE, &probe).await?;
     let current = reply.header.unwrap_or_default().revision;
     let mod_revision = reply.decode_kvs()?.pop().map(|kv| kv.mod_revision);
     if after > current || mod_revision > Some(after) || !query.condition.allows_wait(mod_revision) {
         return Ok(Outcome::Changed);
     }
     if mod_revision.is_some() {
-        // A key that exists needs no history, so its ETag works as `after` however old it is.
+        // The key's mod revision shows that it is unchanged, so watch from now. An old `after` then works
+        // even if it is compacted.
         after = current;
     }
     let mut watcher = Watcher::open(session, query, after + 1, deadline, RETRY_PAUSE).await?;
@@ -73,7 +74,8 @@ async fn wait_until(
         change?;
         return Ok(Outcome::Changed);
     }
-    // Silence is not enough, because the watcher or the member may be behind.
+    // The absence of events proves nothing if the watcher or the member lags, so wait until the watcher
+    // reaches the current revision.
     let revision = current_revision(session, query).await?;
     if revision != after {
         let limit = Instant::now() + session.member.request_timeout();

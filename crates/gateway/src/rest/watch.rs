@@ -36,15 +36,16 @@ use crate::login::basic_credentials;
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const HEADERS: [(&str, &str); 2] =
     [("content-type", "text/event-stream; charset=utf-8"), ("x-accel-buffering", "no")];
-/// Time between two attempts to advance the ID of a quiet stream.
+/// How often an idle stream requests progress, to advance the client's last event ID.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
-/// Longest silence, because proxies close idle connections.
-const HEARTBEAT: Duration = Duration::from_secs(15);
-/// The ID of a client whose initial keys are incomplete. Some libraries ignore an empty ID.
+/// An idle stream sends a comment this often, because proxies close idle connections.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// The event ID while the initial keys are being sent. It cannot be empty, because some libraries ignore an
+/// empty ID.
 const RESET_ID: &str = "reset";
 
 pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response> {
-    // Reads first, so that a refusal has its HTTP status.
+    // Read before starting the stream, so that an error can still set the HTTP status.
     let current = current_revision(&mut session, &query).await?;
     let start = requested_start(&session.head, &query, current)?;
     let mut events =
@@ -65,13 +66,13 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
         })
     }));
     let with_heartbeats = stream::unfold(texts.boxed(), |mut texts| async {
-        let text = timeout(HEARTBEAT, texts.next()).await;
+        let text = timeout(HEARTBEAT_INTERVAL, texts.next()).await;
         Some((text.unwrap_or_else(|_| Some(message(":\n\n".into())))?, texts))
     });
     Ok((HEADERS, Body::from_stream(with_heartbeats.flatten())).into_response())
 }
 
-/// Returns true if a request is a watch by a client that may give up at an error status.
+/// Returns true for a watch by an `EventSource` client, which stops reconnecting after an error status.
 pub(super) fn is_event_source(head: &Parts) -> bool {
     let lines = head.headers.get_all(header::ACCEPT).iter();
     let mut accepted = lines.flat_map(|line| line.to_str().unwrap_or_default().split([',', ';']));
@@ -80,15 +81,16 @@ pub(super) fn is_event_source(head: &Parts) -> bool {
         && is_watch(&head.uri)
 }
 
-/// Answers such a client with an `error` event if a reconnect may succeed, and otherwise with the status.
+/// Reports a failure to an `EventSource`: as an `error` event if reconnecting may help, and otherwise as an
+/// HTTP error.
 pub(super) fn refuse_event_source(head: &Parts, problem: Problem) -> Response {
     let is_temporary = problem.status.is_server_error()
         || problem.status == StatusCode::TOO_MANY_REQUESTS
-        || (problem.is_about_token() && basic_credentials(&head.headers).is_some());
+        || (problem.is_token_error() && basic_credentials(&head.headers).is_some());
     if !is_temporary {
         return problem.into_response();
     }
-    // By the standard, an event in a stream without IDs clears the client's last ID.
+    // Repeat the client's last ID, because the standard clears it after an event in a stream without IDs.
     let position = last_event_id(head).and_then(Position::parse);
     (HEADERS, error_event(&problem, position)).into_response()
 }
@@ -99,7 +101,7 @@ fn error_event(problem: &Problem, position: Option<Position>) -> String {
 }
 
 fn message(text: String) -> Messages {
-    call::one(text.into())
+    call::single_message(text.into())
 }
 
 fn last_event_id(head: &Parts) -> Option<&HeaderValue> {
@@ -121,7 +123,8 @@ fn requested_start(head: &Parts, query: &Query, current: i64) -> Result<Option<P
 /// The source of a stream's next events.
 enum Phase {
     Reset,
-    /// The watcher is open already, so that a compaction during the keys does not force another reset.
+    /// The initial keys are being sent. The watcher is already open, so that a compaction meanwhile does not
+    /// force another reset.
     Keys(Replies, Watcher),
     Changes(Watcher),
 }

@@ -46,7 +46,7 @@ impl Watcher {
             let progress = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
             Some((Ok(progress.encode_to_vec().into()), Instant::now() + period))
         });
-        // A member that is cut off ends the stream, so that the client resumes at another one.
+        // Require a leader, so that a partitioned member ends the stream and the client resumes elsewhere.
         let headers = &mut session.head.headers;
         headers.insert("grpc-metadata-hasleader", HeaderValue::from_static("true"));
         let (created, replies) =

@@ -34,7 +34,7 @@ pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> 
         let operation = request_op::Request::RequestPut(request);
         write_if(session, query, operation).await.map(|reply| reply.header)
     } else {
-        session.ask(PUT, &request).await.map(|reply: PutResponse| reply.header)
+        session.call_unary(PUT, &request).await.map(|reply: PutResponse| reply.header)
     };
     if new_lease != 0 && outcome.as_ref().is_err_and(Problem::is_refusal) {
         lease::release(session, new_lease).await;
@@ -62,7 +62,7 @@ pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Respo
             }
         }
     } else {
-        let reply: DeleteRangeResponse = session.ask(DELETE, &request).await?;
+        let reply: DeleteRangeResponse = session.call_unary(DELETE, &request).await?;
         (reply.header, reply.deleted)
     };
     let revision = header.unwrap_or_default().revision;
@@ -83,9 +83,9 @@ async fn write_if(
 ) -> Result<TxnResponse> {
     let operation = RequestOp { request: Some(operation) };
     let request = query.condition.guard(&query.key, operation);
-    let reply: TxnResponse = session.ask(TXN, &request).await?;
+    let reply: TxnResponse = session.call_unary(TXN, &request).await?;
     if reply.responses.is_empty() {
-        return Err(Problem::mismatch());
+        return Err(Problem::precondition_failed());
     }
     Ok(reply)
 }

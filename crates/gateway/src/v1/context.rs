@@ -28,7 +28,7 @@ impl V1 {
         message: &impl Message,
         deadline: Option<Instant>,
     ) -> Result<Replies> {
-        let message = call::one(message.encode_to_vec().into());
+        let message = call::single_message(message.encode_to_vec().into());
         call::call(&self.rpcs, rpc, head, message, deadline).await
     }
 

@@ -1,4 +1,4 @@
-//! The findings of `kvctl doctor`, as far as this member and the caller's rights reach.
+//! Computes the findings of `kvctl doctor`, limited to what this member knows and the caller may see.
 
 use http::request::Parts;
 use kvd_api::member_status::PolledMember;
@@ -21,13 +21,13 @@ pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[PolledMember]) -> Va
         ClusterView { has_quorum: has_quorum(&members), members, ..ClusterView::default() };
     let local = ListLimitsRequest { serializable: true };
     if v1.with_keys
-        && let Some(Quotas { quotas }) = ask(v1, head, "ListQuotas", &local).await
+        && let Some(Quotas { quotas }) = call_unary(v1, head, "ListQuotas", &local).await
     {
         view.quotas = quotas;
     }
     // Only root sees rate limits and load.
     if v1.with_keys
-        && let Some(RateLimits { limits }) = ask(v1, head, "ListRateLimits", &local).await
+        && let Some(RateLimits { limits }) = call_unary(v1, head, "ListRateLimits", &local).await
     {
         view.rate_limits = limits;
         view.load = load(v1, head, &view.members).await;
@@ -39,7 +39,8 @@ pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[PolledMember]) -> Va
         .collect()
 }
 
-/// Returns true if a majority of the voters has a leader. A read would take seconds to fail.
+/// Returns true if a majority of the voters report a leader. Testing with a read instead would take seconds
+/// to fail.
 fn has_quorum(members: &[MemberView]) -> bool {
     let voters = members.iter().filter(|it| it.votes());
     let statuses = voters.clone().filter_map(|it| it.presence.status());
@@ -51,15 +52,15 @@ async fn load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
     let calls = running.map(|it| async {
         let request =
             RelayRequest { member_id: it.member.id, task: Some(Task::Busiest(ReportRequest {})) };
-        ask::<Report>(v1, head, "Relay", &request).await
+        call_unary::<Report>(v1, head, "Relay", &request).await
     });
     let reports = tasks::join_all(calls).await.into_iter().flatten();
     Load::sum(reports.map(|it| it.text), |prefix| shell_word(prefix))
 }
 
-/// Calls a method of `Operations` for the caller. Returns `None` if it is refused, because the other findings
-/// hold without it.
-async fn ask<T: Message + Default>(
+/// Calls an `Operations` method as the caller. Returns `None` on failure, because the other findings remain
+/// valid.
+async fn call_unary<T: Message + Default>(
     v1: &V1,
     head: &Parts,
     method: &str,

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use super::context::V1;
 use crate::call::peer_of;
-use crate::error::{self, Error, JSON, Result, refuse_argument};
+use crate::error::{self, Error, JSON, Result, invalid_argument};
 use crate::form::Form;
 use crate::v3::transcoder::Transcoder;
 
@@ -37,7 +37,7 @@ const COUNT_FOLDERS: &str = "/kvdpb.Operations/CountFolders";
 
 pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Result<Response> {
     if request.method() != Method::GET {
-        return Ok(error::only_get());
+        return Ok(error::method_not_get());
     }
     let (head, _) = request.into_parts();
     let request = read(head.uri.query().unwrap_or_default())?;
@@ -59,7 +59,7 @@ pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Resu
     Ok((headers, transcoder.respond(text)).into_response())
 }
 
-/// Returns the JSON of a reply. It keeps the reply, which holds the memory for both.
+/// Converts a reply to JSON. The result keeps the reply alive, because its memory reservation covers both.
 fn write_json(reply: Bytes) -> Result<Bytes> {
     let page =
         Folders::decode(reply.clone()).map_err(|error| Error::BadReply(error.to_string()))?;
@@ -84,14 +84,14 @@ fn write_json(reply: Bytes) -> Result<Bytes> {
 
 fn read(query: &str) -> Result<CountFoldersRequest> {
     let mut form = Form::default();
-    form.parse(query.as_bytes()).map_err(refuse_argument)?;
+    form.parse(query.as_bytes()).map_err(invalid_argument)?;
     let bytes = |name| form.get(name).cloned().unwrap_or_default();
     let revision = match &bytes("revision")[..] {
         [] => 0,
         text => std::str::from_utf8(text)
             .ok()
             .and_then(|text| text.parse().ok())
-            .ok_or_else(|| refuse_argument("revision must be a whole number".to_owned()))?,
+            .ok_or_else(|| invalid_argument("revision must be a whole number".to_owned()))?,
     };
     Ok(CountFoldersRequest {
         prefix: bytes("prefix"),
@@ -109,7 +109,9 @@ fn read_number(form: &Form, name: &str) -> Result<Option<u32>> {
     };
     match String::from_utf8_lossy(text).parse() {
         Ok(number) => Ok(Some(number)),
-        Err(_) => Err(refuse_argument(format!("invalid {name} {text:?}: expected a whole number"))),
+        Err(_) => {
+            Err(invalid_argument(format!("invalid {name} {text:?}: expected a whole number")))
+        }
     }
 }
 

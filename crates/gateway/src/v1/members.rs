@@ -34,13 +34,14 @@ use tonic::Code;
 use super::context::V1;
 use super::findings;
 use crate::error::{self, Error, Result, uncached_json};
+use crate::member::MemberError;
 
 /// The RPC whose permission a caller needs.
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Response {
     if request.method() != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     match report(&v1, request).await {
         Ok(body) => uncached_json(&body),
@@ -48,10 +49,11 @@ pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Resp
     }
 }
 
-/// Answers `/v1/history`. A caller who may not see the members gets only what `/metrics` would have told it.
+/// Answers `/v1/history`. A caller without permission gets only this member's history, which `/metrics`
+/// exposes anyway.
 pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Response {
     if request.method() != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let (head, _) = request.into_parts();
     let members = match v1.authorize(&head, STATUS, &StatusRequest {}).await {
@@ -60,12 +62,12 @@ pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Resp
     };
     match members {
         Ok(members) => uncached_json(&json!({ "members": members })),
-        Err(message) => unavailable(message).into_response(),
+        Err(error) => unavailable(error).into_response(),
     }
 }
 
-fn unavailable(message: String) -> Error {
-    Error::Rpc { code: Code::Unavailable, message }
+fn unavailable(error: MemberError) -> Error {
+    Error::Rpc { code: Code::Unavailable, message: error.to_string() }
 }
 
 async fn report(v1: &V1, request: Request) -> Result<Value> {
@@ -73,9 +75,9 @@ async fn report(v1: &V1, request: Request) -> Result<Value> {
     v1.authorize(&head, STATUS, &StatusRequest {}).await?;
     let statuses = v1.member.member_statuses().await.map_err(unavailable)?;
     let mut body = json!({
-        "cluster_id": id(v1.member.cluster_id()),
-        "member_id": id(v1.member.id().0),
-        "leader_id": id(v1.member.leader().unwrap_or(MemberId::NONE).0),
+        "cluster_id": hex_id(v1.member.cluster_id()),
+        "member_id": hex_id(v1.member.id().0),
+        "leader_id": hex_id(v1.member.leader().unwrap_or(MemberId::NONE).0),
         "alarms": alarms(&statuses),
         "members": list(v1, &statuses),
     });
@@ -86,17 +88,17 @@ async fn report(v1: &V1, request: Request) -> Result<Value> {
     Ok(body)
 }
 
-fn id(id: u64) -> String {
+fn hex_id(id: u64) -> String {
     format!("{id:x}")
 }
 
 /// Returns the `Maintenance.Status` responses of the members that answered.
-fn received(statuses: &[PolledMember]) -> impl Iterator<Item = &StatusResponse> {
+fn received_statuses(statuses: &[PolledMember]) -> impl Iterator<Item = &StatusResponse> {
     statuses.iter().filter_map(|it| it.answer.as_ref().ok()?.status.as_ref())
 }
 
 fn list(v1: &V1, statuses: &[PolledMember]) -> Vec<Value> {
-    let committed = received(statuses).map(|status| status.raft_index).max().unwrap_or(0);
+    let committed = received_statuses(statuses).map(|status| status.raft_index).max().unwrap_or(0);
     statuses
         .iter()
         .map(|member_status| {
@@ -135,13 +137,13 @@ impl Alarm<'_> {
 
 /// Lists the alarms that any member reports, each once.
 fn alarms(statuses: &[PolledMember]) -> Vec<Value> {
-    let alarms: BTreeSet<Alarm<'_>> = received(statuses)
+    let alarms: BTreeSet<Alarm<'_>> = received_statuses(statuses)
         .flat_map(|status| &status.errors)
         .filter_map(|text| Alarm::parse(text))
         .collect();
     alarms
         .iter()
-        .map(|alarm| json!({ "member_id": id(alarm.member), "alarm": alarm.kind }))
+        .map(|alarm| json!({ "member_id": hex_id(alarm.member), "alarm": alarm.kind }))
         .collect()
 }
 
@@ -152,7 +154,7 @@ fn describe(member_status: &PolledMember, committed: u64) -> Value {
         Ok(reply) => reply,
         Err(problem) => {
             return json!({
-                "id": id(member.id),
+                "id": hex_id(member.id),
                 "name": member.name,
                 "role": if member.is_learner { "learner" } else { "unknown" },
                 "healthy": false,
@@ -176,7 +178,7 @@ fn describe(member_status: &PolledMember, committed: u64) -> Value {
     };
     let revision = status.header.as_ref().map_or(0, |header| header.revision);
     let mut fields = json!({
-        "id": id(member.id),
+        "id": hex_id(member.id),
         "name": member.name,
         "role": role,
         "healthy": problems.is_empty(),

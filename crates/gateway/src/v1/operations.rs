@@ -1,4 +1,4 @@
-//! The pages that are calls of the service `kvdpb.Operations`.
+//! The HTTP endpoints that wrap the `kvdpb.Operations` service.
 //!
 //! ```text
 //! GET  /v1/follow
@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::context::V1;
-use crate::error::{self, Error, JSON, Result, TEXT, refuse_argument, uncached, uncached_json};
+use crate::error::{self, Error, JSON, Result, TEXT, invalid_argument, uncached, uncached_json};
 use crate::form::Form;
 
 pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -39,7 +39,7 @@ pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Respon
 
 /// Answers for this member, or for the one that the query names.
 pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    let message = match relayed(&request, Task::Busiest(ReportRequest {})) {
+    let message = match relay_request(&request, Task::Busiest(ReportRequest {})) {
         Ok(Some(message)) if request.method() == Method::GET => message,
         Ok(_) => return get(&v1, request, "Busiest", JSON).await,
         Err(error) => return error.into_response(),
@@ -52,7 +52,7 @@ pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Resp
 /// Defragments this member, or the one that the query names.
 pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> Response {
     let task = Task::Defragment(DefragmentRequest {});
-    let message = match relayed(&request, task) {
+    let message = match relay_request(&request, task) {
         Ok(message) => {
             message.unwrap_or(RelayRequest { member_id: v1.member.id().0, task: Some(task) })
         }
@@ -64,15 +64,15 @@ pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> R
 /// Addresses a task to the `member` in the query. Returns `None` if the query has none.
 ///
 /// Fails if the query is malformed, or `member` is not an ID.
-fn relayed(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
+fn relay_request(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
     let mut form = Form::default();
     let query = request.uri().query().unwrap_or_default();
-    form.parse(query.as_bytes()).map_err(refuse_argument)?;
+    form.parse(query.as_bytes()).map_err(invalid_argument)?;
     let Some(text) = form.get("member").map(|it| String::from_utf8_lossy(it)) else {
         return Ok(None);
     };
     let member_id = u64::from_str_radix(&text, 16).map_err(|_| {
-        refuse_argument(format!("invalid member {text:?}: use an ID from /v1/members"))
+        invalid_argument(format!("invalid member {text:?}: use an ID from /v1/members"))
     })?;
     Ok(Some(RelayRequest { member_id, task: Some(task) }))
 }
@@ -91,7 +91,7 @@ pub(super) async fn follow(State(v1): State<Arc<V1>>, request: Request) -> Respo
 
 pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Response {
     if request.method() != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let deadline = Instant::now() + v1.member.request_timeout();
     let message = ListLimitsRequest { serializable: true };
@@ -154,7 +154,9 @@ fn cutover_options(request: &Request) -> Result<TakeOverRequest> {
         let nanos = parse_duration(&text).ok();
         let millis = nanos.and_then(|nanos| Some(u64::try_from(nanos).ok()? / 1_000_000));
         millis.ok_or_else(|| {
-            refuse_argument(format!("invalid quiet-for {text:?}: expected a duration, such as 30s"))
+            invalid_argument(format!(
+                "invalid quiet-for {text:?}: expected a duration, such as 30s"
+            ))
         })
     });
     Ok(TakeOverRequest {
@@ -178,16 +180,16 @@ fn take_text(report: Report) -> String {
 
 async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue) -> Response {
     if request.method() != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
-    // A migration report waits for two clusters.
+    // Allow twice the usual time, because a migration report queries two clusters.
     let deadline = Instant::now() + 2 * v1.member.request_timeout();
     let reply =
         v1.operation(&request.into_parts().0, method, &ReportRequest {}, Some(deadline)).await;
     reply.map(|Report { text }| uncached(content_type, text)).into_response()
 }
 
-/// Answers without a time limit, because a cutover compares both stores.
+/// Handles a POST by calling `method`. There is no deadline, because a cutover compares both stores.
 async fn post<T: Message + Default>(
     v1: &V1,
     request: Request,

@@ -19,23 +19,23 @@ const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 pub(super) async fn snapshot(State(v1): State<Arc<V1>>, request: Request) -> Response {
     if request.method() != Method::GET {
-        return error::only_get();
+        return error::method_not_get();
     }
     let (head, _) = request.into_parts();
-    file(&v1, head).await.into_response()
+    stream_snapshot(&v1, head).await.into_response()
 }
 
-/// Answers with the pieces of the file. A call that fails on the way breaks the connection off, so that
-/// the client does not take a part for the whole.
-async fn file(v1: &V1, head: http::request::Parts) -> Result<Response> {
+/// Streams the snapshot file. A failure midway aborts the connection, so that the client cannot mistake a
+/// partial file for a complete one.
+async fn stream_snapshot(v1: &V1, head: http::request::Parts) -> Result<Response> {
     let mut replies = v1.call(&head, SNAPSHOT, &SnapshotRequest {}, None).await?;
-    // An error before the first piece has a status.
-    let first = piece(&mut replies).await?;
-    let rest = stream::try_unfold((replies, first), |(mut replies, piece_before)| async move {
-        let Some(bytes) = piece_before else {
+    // Wait for the first chunk, so that an early error can still set the HTTP status.
+    let first = next_chunk(&mut replies).await?;
+    let rest = stream::try_unfold((replies, first), |(mut replies, previous_chunk)| async move {
+        let Some(bytes) = previous_chunk else {
             return Ok::<_, Error>(None);
         };
-        let next = piece(&mut replies).await?;
+        let next = next_chunk(&mut replies).await?;
         Ok(Some((bytes, (replies, next))))
     });
     let mut response = Response::new(Body::from_stream(rest));
@@ -49,7 +49,7 @@ async fn file(v1: &V1, head: http::request::Parts) -> Result<Response> {
     Ok(response)
 }
 
-async fn piece(replies: &mut Replies) -> Result<Option<Bytes>> {
+async fn next_chunk(replies: &mut Replies) -> Result<Option<Bytes>> {
     let Some(message) = replies.next().await? else {
         return Ok(None);
     };

@@ -33,11 +33,11 @@ pub(crate) async fn view(
     }
     let (head, transcoder, body) = gateway.open(request);
     let request = ViewRequest {
-        value: body.whole().await?,
+        value: body.read_all().await?,
         salt: options.salt,
         show_secrets: options.show_secrets,
     };
-    let message = call::one(request.encode_to_vec().into());
+    let message = call::single_message(request.encode_to_vec().into());
     let mut replies = call::call(&transcoder.rpcs, VIEW, &head, message, None).await?;
     let reply = replies.next().await?.unwrap_or_default();
     let text = transcoder

@@ -12,9 +12,9 @@ use kvd_base::ids::{LogIndex, MemberId, Term};
 
 use crate::call::Rpcs;
 use crate::login::token_cache::TokenCache;
-use crate::member::Member;
+use crate::member::{Member, MemberError};
 
-/// The v2 tree behind the endpoints. Errors are texts for the `cause` of the reply.
+/// The v2 key tree behind the endpoints. An error's message becomes the `cause` in the response.
 pub trait V2: Send + Sync + 'static {
     /// Changes the tree. The implementation fills in time and lease. `as_root` is true if the
     /// client is root.
@@ -23,7 +23,7 @@ pub trait V2: Send + Sync + 'static {
         peer: &PeerInfo,
         request: V2Request,
         as_root: bool,
-    ) -> BoxFuture<'_, Result<V2Reply, String>>;
+    ) -> BoxFuture<'_, Result<V2Reply, MemberError>>;
 
     /// Reads a node. With `quorum`, a quorum confirms the read.
     fn get(
@@ -32,7 +32,7 @@ pub trait V2: Send + Sync + 'static {
         path: Bytes,
         recursive: bool,
         quorum: bool,
-    ) -> BoxFuture<'_, Result<V2Reply, String>>;
+    ) -> BoxFuture<'_, Result<V2Reply, MemberError>>;
 
     /// Watches a path from the index `since` on, or from the next event if it is 0. `as_root` is
     /// true if the client is root.
@@ -42,7 +42,7 @@ pub trait V2: Send + Sync + 'static {
         recursive: bool,
         since: u64,
         as_root: bool,
-    ) -> BoxFuture<'_, Result<V2Watching, String>>;
+    ) -> BoxFuture<'_, Result<V2Watching, MemberError>>;
 
     /// Waits until a request of `bytes` fits into the rate limits of its client.
     fn throttle(
@@ -50,7 +50,7 @@ pub trait V2: Send + Sync + 'static {
         peer: &PeerInfo,
         as_root: bool,
         bytes: u64,
-    ) -> BoxFuture<'_, Result<(), String>>;
+    ) -> BoxFuture<'_, Result<(), MemberError>>;
 
     /// Waits until the long response to a read fits into the rate limits of its client, and charges it.
     fn throttle_response(
@@ -58,9 +58,9 @@ pub trait V2: Send + Sync + 'static {
         peer: &PeerInfo,
         as_root: bool,
         bytes: u64,
-    ) -> BoxFuture<'_, Result<(), String>>;
+    ) -> BoxFuture<'_, Result<(), MemberError>>;
 
-    /// Charges the bytes of any other response to the rate limits of its client.
+    /// Charges a response to its client's rate limits without waiting.
     fn charge_response(&self, peer: &PeerInfo, as_root: bool, bytes: u64);
 
     /// The committed log index and the term.
@@ -81,7 +81,7 @@ pub trait V2: Send + Sync + 'static {
 
 /// The result of a request to watch.
 pub struct V2Watching {
-    /// The store's index when it began.
+    /// The store's index when the watch began.
     pub index: u64,
     /// The events, until the member stops or the client is too slow. Or the reason why there is no
     /// watch.

@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, StatusCode, header};
 use kvd_api::pb::kvdcommandpb::V2Error;
 
 use super::json;
-use crate::error::{JSON, page_text, with_body};
+use crate::error::{JSON, text_response, with_body};
 
 pub(super) const UNAUTHORIZED: u32 = 110;
 pub(super) const PREV_VALUE_REQUIRED: u32 = 201;
@@ -58,7 +58,7 @@ fn status(code: u32) -> StatusCode {
 }
 
 /// An error of `/v2/keys`, with the store's index.
-pub(super) fn of_keys(error: &V2Error, index: u64) -> Response {
+pub(super) fn keys_error(error: &V2Error, index: u64) -> Response {
     let mut body =
         format!("{{\"errorCode\":{},\"message\":\"{}\"", error.code, message(error.code));
     if !error.cause.is_empty() {
@@ -71,14 +71,14 @@ pub(super) fn of_keys(error: &V2Error, index: u64) -> Response {
 }
 
 /// An error of the other endpoints: `{"message":"..."}`.
-pub(super) fn of_members(status: StatusCode, message: &str) -> Response {
+pub(super) fn message_error(status: StatusCode, message: &str) -> Response {
     let body = format!("{{\"message\":{}}}", json::string(message.as_bytes()));
     with_body(status, JSON, body)
 }
 
 /// The response for an unsupported method. `allowed` lists the supported methods.
 pub(super) fn method_not_allowed(allowed: &'static str) -> Response {
-    let mut response = page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if !allowed.is_empty() {
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
     }

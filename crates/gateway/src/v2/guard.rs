@@ -35,7 +35,7 @@ pub(super) async fn admit(api: &Api, peer: &PeerInfo, headers: &HeaderMap) -> Op
     }
     match log_in(api, peer, &AuthenticateRequest { name, password }).await {
         Ok(metadata) => {
-            audit::note_root();
+            audit::record_root_login();
             Some(Caller::Root(metadata))
         }
         Err(status) => {
@@ -56,7 +56,8 @@ async fn log_in(
 ) -> Result<HeaderMap, Status> {
     if let Some(token) = api.tokens.get(&*api.member, peer, login).await {
         let metadata = HeaderMap::from_iter([(header::AUTHORIZATION, token)]);
-        // The read applies any change of the password that another member has acknowledged.
+        // A linearizable read makes this member apply any password change that another member has
+        // acknowledged.
         let read = timeout(api.member.request_timeout(), api.member.linearizable_read());
         let is_current = read.await.map_err(|_| WireError::Timeout)?.is_ok();
         if is_current && api.member.accepts_token(&metadata).await {
@@ -64,7 +65,7 @@ async fn log_in(
         }
     }
     let reply: AuthenticateResponse =
-        call::ask(&api.rpcs, AUTHENTICATE, peer.clone(), HeaderMap::new(), login).await?;
+        call::call_unary(&api.rpcs, AUTHENTICATE, peer.clone(), HeaderMap::new(), login).await?;
     let token = HeaderValue::try_from(reply.token).map_err(|error| internal(error.to_string()))?;
     api.tokens.insert(&login.name, token.clone());
     Ok(HeaderMap::from_iter([(header::AUTHORIZATION, token)]))

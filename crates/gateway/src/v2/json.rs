@@ -44,10 +44,10 @@ fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
 impl From<&V2Node> for Node {
     fn from(node: &V2Node) -> Node {
         Node {
-            key: text(&node.key),
-            value: node.has_value.then(|| text(&node.value)),
+            key: lossy_string(&node.key),
+            value: node.has_value.then(|| lossy_string(&node.value)),
             dir: node.dir,
-            expiration: (node.expiration != 0).then(|| time(node.expiration)),
+            expiration: (node.expiration != 0).then(|| format_time(node.expiration)),
             ttl: node.ttl,
             nodes: node.nodes.iter().map(Node::from).collect(),
             modified_index: node.modified_index,
@@ -58,8 +58,8 @@ impl From<&V2Node> for Node {
 
 /// Writes one event in one line. With `no_value`, events that set a value have no nodes.
 pub(super) fn event(event: &V2Event, no_value: bool) -> String {
-    let sets = matches!(&event.action[..], "set" | "compareAndSwap" | "create" | "update");
-    if no_value && sets {
+    let sets_value = matches!(&event.action[..], "set" | "compareAndSwap" | "create" | "update");
+    if no_value && sets_value {
         return json(&Event { action: &event.action, node: None, previous: None }) + "\n";
     }
     json(&Event {
@@ -69,8 +69,8 @@ pub(super) fn event(event: &V2Event, no_value: bool) -> String {
     }) + "\n"
 }
 
-/// Returns the number of bytes that six-byte escapes add to the keys and values of `nodes`.
-pub(super) fn growth(nodes: &[V2Node]) -> u64 {
+/// Returns how many bytes `\uXXXX` escapes add to the keys and values of `nodes`.
+pub(super) fn escape_overhead(nodes: &[V2Node]) -> u64 {
     let mut bytes = 0;
     for node in nodes {
         for chunk in node.key.utf8_chunks().chain(node.value.utf8_chunks()) {
@@ -79,14 +79,14 @@ pub(super) fn growth(nodes: &[V2Node]) -> u64 {
             });
             bytes += 5 * (escaped.count() + chunk.invalid().len()) as u64;
         }
-        bytes += growth(&node.nodes);
+        bytes += escape_overhead(&node.nodes);
     }
     bytes
 }
 
 /// Writes a string of any bytes.
 pub(super) fn string(bytes: &[u8]) -> String {
-    json(&text(bytes))
+    json(&lossy_string(bytes))
 }
 
 fn json(value: &impl Serialize) -> String {
@@ -96,7 +96,7 @@ fn json(value: &impl Serialize) -> String {
 }
 
 /// Replaces each invalid byte by one character, as Go does.
-fn text(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
@@ -106,7 +106,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Formats a time as Go's RFC 3339 with nanoseconds, without trailing zeros.
-fn time(nanos: i64) -> String {
+fn format_time(nanos: i64) -> String {
     let since = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
     let time = humantime::format_rfc3339_nanos(UNIX_EPOCH + since).to_string();
     let text = time.trim_end_matches('Z').trim_end_matches('0');
@@ -139,9 +139,9 @@ mod tests {
              \"expiration\":\"2017-07-14T02:40:00.12Z\",\"ttl\":3,\
              \"modifiedIndex\":5,\"createdIndex\":4}]}}\n"
         );
-        assert_eq!(growth(gotten.node.as_slice()), 20);
+        assert_eq!(escape_overhead(gotten.node.as_slice()), 20);
         gotten.action = "set".to_owned();
         assert_eq!(event(&gotten, true), "{\"action\":\"set\"}\n");
-        assert_eq!(time(1_000_000_000), "1970-01-01T00:00:01Z");
+        assert_eq!(format_time(1_000_000_000), "1970-01-01T00:00:01Z");
     }
 }

@@ -1,5 +1,6 @@
 //! `/v2/keys`: reads, changes and watches.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
@@ -24,7 +25,10 @@ use super::request::{self, KeysRequest};
 use crate::call::{Reserved, Rpcs, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};
-use crate::v3::transcoder::{COPIES, LONG_BYTES, SHORT_BYTES, run_long};
+use crate::member::MemberError;
+use crate::v3::transcoder::{
+    INLINE_BYTES_MAX, MEMORY_PER_JSON_BYTE, RECLAIMABLE_BYTES_MIN, run_long,
+};
 
 const PREFIX: &str = "/v2/keys";
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -45,17 +49,17 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
     let _reservation = match reserve(&api, &peer, request.body().size_hint().upper()).await {
         Ok(reservation) => reservation,
-        Err(refusal) => return too_many_requests(refusal.message().to_owned()),
+        Err(refusal) => return too_many_requests(refusal.message()),
     };
     let keys_request = read(&api, &peer, request).await;
     // The permission is checked after the body has arrived. The client may take any time for the
     // body, and the permission must hold at the end.
     let caller = guard::admit(&api, &peer, &headers).await;
     let mut response = match (keys_request, caller) {
-        (Err(error), _) => error::of_keys(&error, 0),
+        (Err(error), _) => error::keys_error(&error, 0),
         (Ok(_), None) => {
             let cause = Bytes::from_static(b"Insufficient credentials");
-            error::of_keys(&V2Error { code: UNAUTHORIZED, cause }, 0)
+            error::keys_error(&V2Error { code: UNAUTHORIZED, cause }, 0)
         }
         (Ok(request), Some(caller)) => respond_throttled(&api, &peer, request, &caller).await,
     };
@@ -63,25 +67,25 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     response
 }
 
-/// Waits for the memory of a body with this length. A short one needs none.
+/// Reserves memory for a request body of this length, waiting if necessary. Small bodies need no reservation.
 async fn reserve(
     api: &Api,
     peer: &PeerInfo,
     length: Option<u64>,
 ) -> Result<Option<Reserved>, Status> {
-    let most = FORM_BYTES_MAX as u64;
-    let length = length.map_or(most, |length| length.min(most));
-    if length <= SHORT_BYTES as u64 {
+    let limit = FORM_BYTES_MAX as u64;
+    let length = length.map_or(limit, |length| length.min(limit));
+    if length <= INLINE_BYTES_MAX as u64 {
         return Ok(None);
     }
-    api.rpcs.reserve(peer, Stage::Reading, length * COPIES).await.map(Some)
+    api.rpcs.reserve(peer, Stage::Reading, length * MEMORY_PER_JSON_BYTE).await.map(Some)
 }
 
-fn failure(cause: String) -> Response {
-    error::of_keys(&V2Error { code: RAFT_INTERNAL, cause: cause.into() }, 0)
+fn failure(cause: impl Display) -> Response {
+    error::keys_error(&V2Error { code: RAFT_INTERNAL, cause: cause.to_string().into() }, 0)
 }
 
-fn too_many_requests(cause: String) -> Response {
+fn too_many_requests(cause: impl Display) -> Response {
     (StatusCode::TOO_MANY_REQUESTS, failure(cause)).into_response()
 }
 
@@ -100,10 +104,12 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         let body = tokio::select! {
             biased;
             body = Limited::new(body, FORM_BYTES_MAX).collect() => body,
-            error = api.rpcs.reclaimed(peer, length), if length > SHORT_BYTES => Err(error.message().into()),
+            error = api.rpcs.reclaimed(peer, length), if length > INLINE_BYTES_MAX => {
+                Err(error.message().into())
+            }
         };
         let body = body.map_err(|error| {
-            refuse_form(if error.is::<http_body_util::LengthLimitError>() {
+            invalid_form(if error.is::<http_body_util::LengthLimitError>() {
                 "http: POST too large".to_owned()
             } else {
                 error.to_string()
@@ -112,21 +118,21 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         let body = body.to_bytes();
         let length = body.len();
         let parse = move || form.parse(&body).map(|()| form);
-        let outcome = if length <= SHORT_BYTES {
+        let outcome = if length <= INLINE_BYTES_MAX {
             parse()
         } else {
             (run_long(&*api.rpcs, peer, length as u64, parse).await)
                 .unwrap_or_else(|status| Err(status.message().to_owned()))
         };
-        form = outcome.map_err(refuse_form)?;
+        form = outcome.map_err(invalid_form)?;
     }
-    form.parse(head.uri.query().unwrap_or_default().as_bytes()).map_err(refuse_form)?;
+    form.parse(head.uri.query().unwrap_or_default().as_bytes()).map_err(invalid_form)?;
     let escaped = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
-    let path = form::unescape(escaped.as_bytes(), false).map_err(refuse_form)?;
+    let path = form::unescape(escaped.as_bytes(), false).map_err(invalid_form)?;
     request::parse(&head.method, path.into(), &form)
 }
 
-fn refuse_form(cause: String) -> V2Error {
+fn invalid_form(cause: String) -> V2Error {
     V2Error { code: INVALID_FORM, cause: cause.into() }
 }
 
@@ -152,8 +158,9 @@ async fn respond_throttled(
         .get(header::CONTENT_LENGTH)
         .and_then(|it| it.to_str().ok()?.parse().ok());
     let bytes = length.unwrap_or(response.body().size_hint().lower());
-    if is_read && bytes > LONG_BYTES as u64 {
-        // Otherwise any number of reads could begin before the first one is charged.
+    if is_read && bytes > RECLAIMABLE_BYTES_MIN as u64 {
+        // Delay large responses until the limit allows them. Otherwise any number of reads could start before
+        // the first is charged.
         return api
             .tree
             .throttle_response(peer, as_root, bytes)
@@ -169,7 +176,7 @@ async fn respond(
     peer: &PeerInfo,
     request: KeysRequest,
     caller: &Caller,
-) -> Result<Response, String> {
+) -> Result<Response, MemberError> {
     let as_root = matches!(caller, Caller::Root(_));
     Ok(match request {
         KeysRequest::Get { path, recursive, quorum } => {
@@ -188,12 +195,12 @@ async fn reply(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Re
     match reply.outcome {
         Some(Outcome::Event(event)) => {
             let is_creation = is_creation(&event);
-            let mut response = if event.encoded_len() <= SHORT_BYTES {
+            let mut response = if event.encoded_len() <= INLINE_BYTES_MAX {
                 with_headers(api, json::event(&event, no_value).into(), reply.index)
             } else {
                 match long_reply(api, peer, event, no_value, reply.index).await {
                     Ok(response) => response,
-                    Err(refusal) => return too_many_requests(refusal.message().to_owned()),
+                    Err(refusal) => return too_many_requests(refusal.message()),
                 }
             };
             if is_creation {
@@ -201,15 +208,15 @@ async fn reply(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Re
             }
             response
         }
-        Some(Outcome::Error(error)) => error::of_keys(&error, reply.index),
+        Some(Outcome::Error(error)) => error::keys_error(&error, reply.index),
         None => {
             let cause = Bytes::from_static(b"received response with no Event/Watcher");
-            error::of_keys(&V2Error { code: RAFT_INTERNAL, cause }, 0)
+            error::keys_error(&V2Error { code: RAFT_INTERNAL, cause }, 0)
         }
     }
 }
 
-/// Answers with a long event, within the member's memory and on another thread.
+/// Builds the response for a large event on a worker thread, within the member's memory budget.
 ///
 /// Fails if there is no memory for a read. Waiting is not an option, because it would keep the event in
 /// memory.
@@ -223,14 +230,15 @@ async fn long_reply(
     let rpcs = Arc::clone(&api.rpcs);
     let bytes = event.encoded_len() as u64;
     let mut reservation = reserve_now(&*rpcs, peer, &event, bytes)?;
-    let (growth, event) = run_long(&*rpcs, peer, bytes, move || {
-        let growth = json::growth(event.node.as_slice()) + json::growth(event.prev_node.as_slice());
-        (growth, event)
+    let (escape_overhead, event) = run_long(&*rpcs, peer, bytes, move || {
+        let escape_overhead = json::escape_overhead(event.node.as_slice())
+            + json::escape_overhead(event.prev_node.as_slice());
+        (escape_overhead, event)
     })
     .await?;
-    if growth > LONG_BYTES as u64 {
+    if escape_overhead > RECLAIMABLE_BYTES_MIN as u64 {
         drop(reservation);
-        reservation = reserve_now(&*rpcs, peer, &event, bytes + growth)?;
+        reservation = reserve_now(&*rpcs, peer, &event, bytes + escape_overhead)?;
     }
     let text =
         run_long(&*rpcs, peer, bytes, move || keeping(json::event(&event, no_value), reservation))
@@ -249,8 +257,9 @@ fn reserve_now(
     event: &V2Event,
     bytes: u64,
 ) -> Result<Option<Reserved>, Status> {
-    let reservation = rpcs.reserve(peer, Stage::Responding, bytes * COPIES).now_or_never();
-    if reservation.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
+    let reservation =
+        rpcs.reserve(peer, Stage::Responding, bytes * MEMORY_PER_JSON_BYTE).now_or_never();
+    if reservation.is_none() && event.action == "get" && bytes > RECLAIMABLE_BYTES_MIN as u64 {
         return Err(rpcs.refuse());
     }
     reservation.transpose()
@@ -265,10 +274,10 @@ fn is_creation(event: &V2Event) -> bool {
 fn watch(api: &Api, watching: V2Watching, stream: bool) -> Response {
     let events = match watching.events {
         Ok(events) => events,
-        Err(error) => return error::of_keys(&error, watching.index),
+        Err(error) => return error::keys_error(&error, watching.index),
     };
-    let most = if stream { usize::MAX } else { 1 };
-    let lines = events.take(most).map(|event| {
+    let limit = if stream { usize::MAX } else { 1 };
+    let lines = events.take(limit).map(|event| {
         let line = Bytes::from(json::event(&event, false));
         Ok::<_, std::convert::Infallible>(line)
     });

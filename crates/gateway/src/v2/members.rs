@@ -63,16 +63,16 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     }
     let peer: PeerInfo = request.extensions().get().cloned().unwrap_or_default();
     let Some(caller) = guard::admit(&api, &peer, request.headers()).await else {
-        return error::of_members(StatusCode::UNAUTHORIZED, "Insufficient credentials");
+        return error::message_error(StatusCode::UNAUTHORIZED, "Insufficient credentials");
     };
-    let below =
+    let subpath =
         request.uri().path().strip_prefix(PREFIX).unwrap_or_default().trim_matches('/').to_owned();
     let call = Call { api: &api, peer, caller };
     let outcome = match method {
-        Method::GET => call.get(&below).await,
+        Method::GET => call.get(&subpath).await,
         Method::POST => call.add(request).await,
-        Method::DELETE => call.remove(&below).await,
-        _ => call.update(&below, request).await,
+        Method::DELETE => call.remove(&subpath).await,
+        _ => call.update(&subpath, request).await,
     };
     let mut response = outcome.unwrap_or_else(|refusal| refusal);
     let name = HeaderName::from_static("x-etcd-cluster-id");
@@ -88,7 +88,7 @@ struct Call<'a> {
 
 impl Call<'_> {
     /// Calls the Cluster service with the caller's credentials.
-    async fn ask<M: Message + Default>(
+    async fn call_unary<M: Message + Default>(
         &self,
         method: &str,
         request: impl Message,
@@ -98,19 +98,19 @@ impl Call<'_> {
             Caller::Anybody => http::HeaderMap::new(),
         };
         let path = format!("/etcdserverpb.Cluster/{method}");
-        call::ask(&self.api.rpcs, &path, self.peer.clone(), metadata, &request).await
+        call::call_unary(&self.api.rpcs, &path, self.peer.clone(), metadata, &request).await
     }
 
     async fn list(&self) -> Result<Vec<Member>, Response> {
         let request = MemberListRequest { linearizable: false };
         let MemberListResponse { mut members, .. } =
-            self.ask("MemberList", request).await.map_err(failed)?;
+            self.call_unary("MemberList", request).await.map_err(error_response)?;
         members.sort_unstable_by_key(|member| member.id);
         Ok(members)
     }
 
-    async fn get(&self, below: &str) -> Result<Response, Response> {
-        match below {
+    async fn get(&self, subpath: &str) -> Result<Response, Response> {
+        match subpath {
             "" => {
                 let members: Vec<ListedMember> =
                     self.list().await?.into_iter().map(ListedMember::from).collect();
@@ -124,45 +124,47 @@ impl Call<'_> {
                 let members = self.list().await?;
                 match members.into_iter().find(|member| leader == Some(MemberId(member.id))) {
                     Some(leader) => Ok(member_page(StatusCode::OK, leader)),
-                    None => {
-                        Err(error::of_members(StatusCode::SERVICE_UNAVAILABLE, "During election"))
-                    }
+                    None => Err(error::message_error(
+                        StatusCode::SERVICE_UNAVAILABLE,
+                        "During election",
+                    )),
                 }
             }
-            _ => Err(error::of_members(StatusCode::NOT_FOUND, "Not found")),
+            _ => Err(error::message_error(StatusCode::NOT_FOUND, "Not found")),
         }
     }
 
     async fn add(&self, request: Request) -> Result<Response, Response> {
         let peer_urls = peer_urls(request).await?;
         let request = MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false };
-        let reply: MemberAddResponse = self.ask("MemberAdd", request).await.map_err(failed)?;
+        let reply: MemberAddResponse =
+            self.call_unary("MemberAdd", request).await.map_err(error_response)?;
         match reply.member {
             Some(member) => Ok(member_page(StatusCode::CREATED, member)),
             None => Err(internal()),
         }
     }
 
-    async fn remove(&self, below: &str) -> Result<Response, Response> {
-        let id = member_id(below).ok_or_else(|| bad_id(below))?;
+    async fn remove(&self, subpath: &str) -> Result<Response, Response> {
+        let id = member_id(subpath).ok_or_else(|| bad_id(subpath))?;
         if self.api.tree.is_removed(MemberId(id)) {
             let message = format!("Member permanently removed: {id:x}");
-            return Err(error::of_members(StatusCode::GONE, &message));
+            return Err(error::message_error(StatusCode::GONE, &message));
         }
         let request = MemberRemoveRequest { id };
-        self.ask::<MemberRemoveResponse>("MemberRemove", request)
+        self.call_unary::<MemberRemoveResponse>("MemberRemove", request)
             .await
-            .map_err(|status| failed_for(id, status))?;
+            .map_err(|status| member_error_response(id, status))?;
         Ok(StatusCode::NO_CONTENT.into_response())
     }
 
-    async fn update(&self, below: &str, request: Request) -> Result<Response, Response> {
-        let id = member_id(below).ok_or_else(|| bad_id(below))?;
+    async fn update(&self, subpath: &str, request: Request) -> Result<Response, Response> {
+        let id = member_id(subpath).ok_or_else(|| bad_id(subpath))?;
         let peer_urls = peer_urls(request).await?;
         let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls };
-        self.ask::<MemberUpdateResponse>("MemberUpdate", request)
+        self.call_unary::<MemberUpdateResponse>("MemberUpdate", request)
             .await
-            .map_err(|status| failed_for(id, status))?;
+            .map_err(|status| member_error_response(id, status))?;
         Ok(StatusCode::NO_CONTENT.into_response())
     }
 }
@@ -175,45 +177,45 @@ fn member_page(status: StatusCode, member: Member) -> Response {
 }
 
 fn internal() -> Response {
-    error::of_members(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
+    error::message_error(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
 }
 
 /// Converts an error of the Cluster service. As in etcd, errors that are not about the request
 /// itself are only explained in the log.
-fn failed(status: Status) -> Response {
+fn error_response(status: Status) -> Response {
     if status.message() == WireError::PeerUrlsAlreadyExists.message() {
-        return error::of_members(StatusCode::CONFLICT, "membership: peerURL exists");
+        return error::message_error(StatusCode::CONFLICT, "membership: peerURL exists");
     }
     if status.message() == WireError::MemberIdAlreadyExist.message() {
-        return error::of_members(StatusCode::CONFLICT, "membership: ID exists");
+        return error::message_error(StatusCode::CONFLICT, "membership: ID exists");
     }
     if status.message() == WireError::MemberBadUrls.message() {
-        return error::of_members(StatusCode::BAD_REQUEST, status.message());
+        return error::message_error(StatusCode::BAD_REQUEST, status.message());
     }
     tracing::warn!(reason = status.message(), "a membership request over the v2 API failed");
     internal()
 }
 
-fn failed_for(id: u64, status: Status) -> Response {
+fn member_error_response(id: u64, status: Status) -> Response {
     if status.message() == WireError::MemberNotFound.message() {
-        return no_such(&format!("{id:x}"));
+        return no_such_member(&format!("{id:x}"));
     }
-    failed(status)
+    error_response(status)
 }
 
-fn no_such(id: &str) -> Response {
-    error::of_members(StatusCode::NOT_FOUND, &format!("No such member: {id}"))
+fn no_such_member(id: &str) -> Response {
+    error::message_error(StatusCode::NOT_FOUND, &format!("No such member: {id}"))
 }
 
-fn member_id(below: &str) -> Option<u64> {
-    let is_hex = below.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_hex.then(|| u64::from_str_radix(below, 16).ok()).flatten()
+fn member_id(subpath: &str) -> Option<u64> {
+    let is_hex = subpath.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_hex.then(|| u64::from_str_radix(subpath, 16).ok()).flatten()
 }
 
-fn bad_id(below: &str) -> Response {
-    match below {
+fn bad_id(subpath: &str) -> Response {
+    match subpath {
         "" => error::method_not_allowed(""),
-        below => no_such(below),
+        subpath => no_such_member(subpath),
     }
 }
 
@@ -223,20 +225,20 @@ async fn peer_urls(request: Request) -> Result<Vec<String>, Response> {
     let kind = content_type(&head.headers);
     if kind != "application/json" {
         let message = format!("Bad Content-Type {kind}, accept application/json");
-        return Err(error::of_members(StatusCode::UNSUPPORTED_MEDIA_TYPE, &message));
+        return Err(error::message_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, &message));
     }
     let body = Limited::new(body, BODY_BYTES_MAX)
         .collect()
         .await
-        .map_err(|error| refuse_body(error.to_string()))?
+        .map_err(|error| invalid_body(error.to_string()))?
         .to_bytes();
     let urls: Urls =
-        serde_json::from_slice(&body).map_err(|error| refuse_body(error.to_string()))?;
-    urls::canonical(&urls.peer_urls).map_err(|error| refuse_body(error.to_string()))
+        serde_json::from_slice(&body).map_err(|error| invalid_body(error.to_string()))?;
+    urls::canonical(&urls.peer_urls).map_err(|error| invalid_body(error.to_string()))
 }
 
-fn refuse_body(message: String) -> Response {
-    error::of_members(StatusCode::BAD_REQUEST, &message)
+fn invalid_body(message: String) -> Response {
+    error::message_error(StatusCode::BAD_REQUEST, &message)
 }
 
 fn content_type(headers: &HeaderMap) -> String {

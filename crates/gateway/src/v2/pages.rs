@@ -12,20 +12,20 @@ use super::error;
 use super::guard::{self, Caller};
 use crate::call::peer_of;
 use crate::error::{JSON, TEXT, ok};
-use crate::login::{Logins, Summary};
+use crate::login::{AutopilotSummary, LoginChecker};
 
 /// Returns the response for a caller without a login, or `None` if the caller may see the page: root with its
 /// password, or any user with a token.
-async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
-    let logins = Logins { rpcs: api.rpcs.clone(), member: api.member.clone() };
+async fn anonymous_response(api: &Api, head: &Parts) -> Option<Response> {
+    let login_checker = LoginChecker { rpcs: api.rpcs.clone(), member: api.member.clone() };
     api.member.opened().await;
     let is_admitted = !api.member.requires_login()
         || matches!(guard::admit(api, &peer_of(head), &head.headers).await, Some(Caller::Root(_)))
-        || logins.is_user(head).await;
+        || login_checker.is_user(head).await;
     if is_admitted {
         None
     } else {
-        Some(ok(JSON, Summary::of(&api.member.autopilot().await).public()))
+        Some(ok(JSON, AutopilotSummary::of(&api.member.autopilot().await).public()))
     }
 }
 
@@ -34,8 +34,8 @@ pub(super) async fn machines(State(api): State<Arc<Api>>, head: Parts) -> Respon
     if head.method != Method::GET && head.method != Method::HEAD {
         return error::method_not_allowed("GET,HEAD");
     }
-    if let Some(mut response) = without_login(&api, &head).await {
-        // Clients take the body of a success for URLs.
+    if let Some(mut response) = anonymous_response(&api, &head).await {
+        // Return an error status, because clients would parse a successful body as URLs.
         *response.status_mut() = StatusCode::UNAUTHORIZED;
         return response;
     }
@@ -50,7 +50,7 @@ async fn stats(api: &Api, head: &Parts, page: impl FnOnce() -> Response) -> Resp
     if head.method != Method::GET {
         return error::method_not_allowed("GET");
     }
-    without_login(api, head).await.unwrap_or_else(page)
+    anonymous_response(api, head).await.unwrap_or_else(page)
 }
 
 /// Answers with this member's counts of operations.
@@ -67,7 +67,7 @@ pub(super) async fn self_stats(State(api): State<Arc<Api>>, head: Parts) -> Resp
 pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
     stats(&api, &head, || match api.tree.leader_stats() {
         Some(stats) => ok(JSON, stats),
-        None => error::of_members(StatusCode::FORBIDDEN, "not current leader"),
+        None => error::message_error(StatusCode::FORBIDDEN, "not current leader"),
     })
     .await
 }
@@ -101,5 +101,5 @@ fn insert_cluster_id(api: &Api, response: &mut Response) {
 fn unsupported() -> Response {
     let message = "kvd does not support v2 users and roles: use the v3 API (kvctl user, role, auth); \
                    while authentication is on, only root may use the v2 API";
-    error::of_members(StatusCode::NOT_IMPLEMENTED, message)
+    error::message_error(StatusCode::NOT_IMPLEMENTED, message)
 }

@@ -26,15 +26,15 @@ pub(super) enum KeysRequest {
 ///
 /// Fails with the code and cause of the first invalid parameter.
 pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysRequest, V2Error> {
-    let prev_index = number(form, "prevIndex")?;
-    let since = number(form, "waitIndex")?;
-    let recursive = boolean(form, "recursive")?;
+    let prev_index = parse_index(form, "prevIndex")?;
+    let since = parse_index(form, "waitIndex")?;
+    let recursive = parse_boolean(form, "recursive")?;
     // Checked but not used, because children are always ordered by key.
-    boolean(form, "sorted")?;
-    let wait = boolean(form, "wait")?;
-    let dir = boolean(form, "dir")?;
-    let quorum = boolean(form, "quorum")?;
-    let stream = boolean(form, "stream")?;
+    parse_boolean(form, "sorted")?;
+    let wait = parse_boolean(form, "wait")?;
+    let dir = parse_boolean(form, "dir")?;
+    let quorum = parse_boolean(form, "quorum")?;
+    let stream = parse_boolean(form, "stream")?;
     if wait && method != Method::GET {
         return Err(error(INVALID_FIELD, "\"wait\" can only be used with GET requests"));
     }
@@ -42,10 +42,10 @@ pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysReq
     if prev_value.is_some_and(Bytes::is_empty) {
         return Err(error(PREV_VALUE_REQUIRED, "\"prevValue\" cannot be empty"));
     }
-    let no_value = boolean(form, "noValueOnSuccess")?;
-    let ttl = ttl(form)?;
-    let prev_exist = nullable(form, "prevExist")?;
-    let refresh = nullable(form, "refresh")?.unwrap_or(false);
+    let no_value = parse_boolean(form, "noValueOnSuccess")?;
+    let ttl = parse_ttl(form)?;
+    let prev_exist = optional_boolean(form, "prevExist")?;
+    let refresh = optional_boolean(form, "refresh")?.unwrap_or(false);
     let value = form.get("value").cloned().unwrap_or_default();
     if refresh && !value.is_empty() {
         return Err(error(REFRESH_VALUE, "A value was provided on a refresh"));
@@ -86,25 +86,24 @@ fn error(code: u32, cause: impl Into<String>) -> V2Error {
 }
 
 /// Parses a number of digits only, as Go's `ParseUint` does.
-fn unsigned(text: &[u8]) -> Option<u64> {
+fn parse_unsigned(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| text.parse().ok())?
 }
 
-fn number(form: &Form, name: &str) -> Result<u64, V2Error> {
+fn parse_index(form: &Form, name: &str) -> Result<u64, V2Error> {
     match form.get(name) {
-        Some(text) => {
-            unsigned(text).ok_or_else(|| error(INDEX_NAN, format!("invalid value for \"{name}\"")))
-        }
+        Some(text) => parse_unsigned(text)
+            .ok_or_else(|| error(INDEX_NAN, format!("invalid value for \"{name}\""))),
         None => Ok(0),
     }
 }
 
 /// Returns the TTL in seconds, or `None` if it is empty or missing.
-fn ttl(form: &Form) -> Result<Option<u64>, V2Error> {
+fn parse_ttl(form: &Form) -> Result<Option<u64>, V2Error> {
     match form.get("ttl") {
-        Some(text) if !text.is_empty() => match unsigned(text) {
+        Some(text) if !text.is_empty() => match parse_unsigned(text) {
             Some(ttl) => Ok(Some(ttl)),
             None => Err(error(TTL_NAN, "invalid value for \"ttl\"")),
         },
@@ -112,7 +111,7 @@ fn ttl(form: &Form) -> Result<Option<u64>, V2Error> {
     }
 }
 
-fn boolean(form: &Form, name: &str) -> Result<bool, V2Error> {
+fn parse_boolean(form: &Form, name: &str) -> Result<bool, V2Error> {
     match form.get(name) {
         Some(text) => parse_bool(text)
             .ok_or_else(|| error(INVALID_FIELD, format!("invalid value for \"{name}\""))),
@@ -120,9 +119,9 @@ fn boolean(form: &Form, name: &str) -> Result<bool, V2Error> {
     }
 }
 
-/// Like [`boolean`], but returns `None` if the parameter is missing. As in etcd, the cause has the
+/// Like [`parse_boolean`], but returns `None` if the parameter is missing. As in etcd, the cause has the
 /// name without quotes.
-fn nullable(form: &Form, name: &str) -> Result<Option<bool>, V2Error> {
+fn optional_boolean(form: &Form, name: &str) -> Result<Option<bool>, V2Error> {
     let Some(text) = form.get(name) else {
         return Ok(None);
     };

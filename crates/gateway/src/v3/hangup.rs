@@ -22,32 +22,32 @@ use crate::paths::KV_PATH;
 use crate::rest;
 
 /// RPCs that wait for an event or for a lock, below `/v3/` and `/v3beta/`.
-const WAITING: [&str; 5] =
+const BLOCKING_RPCS: [&str; 5] =
     ["watch", "maintenance/snapshot", "lock/lock", "election/campaign", "election/observe"];
 
 /// Returns true if a request for `uri` may wait forever.
-fn waits(uri: &Uri) -> bool {
+fn may_wait(uri: &Uri) -> bool {
     let path = uri.path();
     if path.starts_with("/v2/keys") {
         return uri.query().is_some_and(|query| query.contains("wait="));
     }
     if path.starts_with(KV_PATH) {
-        return rest::waits(uri);
+        return rest::may_wait(uri);
     }
     let rpc = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
-    path == "/v1/snapshot" || rpc.is_some_and(|rpc| WAITING.contains(&rpc))
+    path == "/v1/snapshot" || rpc.is_some_and(|rpc| BLOCKING_RPCS.contains(&rpc))
 }
 
 /// Passes a request on to `next`, and ends it when the client hangs up.
-pub(crate) async fn control(request: Request, next: Next) -> Response {
+pub(crate) async fn middleware(request: Request, next: Next) -> Response {
     let hung_up = match request.extensions().get::<HungUp>() {
-        Some(hung_up) if waits(request.uri()) => hung_up,
+        Some(hung_up) if may_wait(request.uri()) => hung_up,
         _ => return next.run(request).await,
     };
     let mut end: BoxFuture<'static, ()> = Box::pin(hung_up.clone().wait());
     tokio::select! {
         response = next.run(request) => {
-            response.map(|inner| Body::new(Until { inner, end }))
+            response.map(|inner| Body::new(CancellableBody { inner, end }))
         }
         () = &mut end => {
             let message = "context canceled".to_owned();
@@ -57,12 +57,12 @@ pub(crate) async fn control(request: Request, next: Next) -> Response {
 }
 
 /// A body that ends when `end` completes.
-struct Until {
+struct CancellableBody {
     inner: Body,
     end: BoxFuture<'static, ()>,
 }
 
-impl HttpBody for Until {
+impl HttpBody for CancellableBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -17,10 +17,10 @@ use prost_reflect::MessageDescriptor;
 
 use crate::call::{Messages, Replies};
 use crate::error::{Error, Result};
-use crate::v3::transcoder::{LONG_BYTES, Transcoder};
+use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder};
 
 /// The texts before and after the JSON of a reply.
-const LINE: [&str; 2] = ["{\"result\":", "}\n"];
+const LINE_WRAPPER: [&str; 2] = ["{\"result\":", "}\n"];
 
 /// The kind of message that comes next.
 #[derive(Clone, Copy)]
@@ -37,13 +37,14 @@ struct Lines {
     first: Option<Bytes>,
     replies: Replies,
     expected: Expected,
-    /// The rest of the last text.
+    /// The remaining chunks of the last converted message.
     unsent: Option<Messages>,
     /// True if a line has begun and not ended.
     is_in_line: bool,
 }
 
-/// Returns the text of the replies `first` and `replies`, of type `output`. An error is the last line.
+/// Converts the reply `first` and the following `replies`, of type `output`, to JSON lines. An error becomes
+/// the last line.
 pub(crate) fn lines(
     transcoder: Transcoder,
     output: MessageDescriptor,
@@ -92,35 +93,35 @@ impl Lines {
             let Some(message) = message else {
                 return Ok(None);
             };
-            let (before, text) = self.convert(message).await?;
-            if before.is_empty() && text.len() <= LONG_BYTES {
+            let (separator, text) = self.convert(message).await?;
+            if separator.is_empty() && text.len() <= RECLAIMABLE_BYTES_MIN {
                 return Ok(Some(text));
             }
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
             self.unsent = Some(rpcs.reclaimable(peer, text));
-            if !before.is_empty() {
-                return Ok(Some(before.into()));
+            if !separator.is_empty() {
+                return Ok(Some(separator.into()));
             }
         }
     }
 
-    /// Returns the text for a message, in two parts.
+    /// Converts a message. Returns the separator to send first, and the JSON.
     async fn convert(&mut self, message: Bytes) -> Result<(&'static str, Bytes)> {
         let expected = self.expected;
         if message == PIECES_MARK {
             let (next, text) = match expected {
-                Expected::Reply => (Expected::Head, LINE[0]),
+                Expected::Reply => (Expected::Head, LINE_WRAPPER[0]),
                 _ => (Expected::Reply, "]}}\n"),
             };
             self.expected = next;
             return Ok(("", text.into()));
         }
-        let around = match expected {
-            Expected::Reply => LINE,
+        let wrapper = match expected {
+            Expected::Reply => LINE_WRAPPER,
             _ => ["", ""],
         };
-        let text = self.transcoder.encode(&self.output, message, around).await?;
-        let (next, before, part) = match expected {
+        let text = self.transcoder.encode(&self.output, message, wrapper).await?;
+        let (next, separator, part) = match expected {
             Expected::Reply => return Ok(("", text)),
             Expected::Head => (Expected::FirstItems, "", text.strip_suffix(b"}")),
             Expected::FirstItems => (Expected::MoreItems, ",", items_after(&text, b'{')),
@@ -130,7 +131,7 @@ impl Lines {
         let part = part.ok_or_else(|| {
             Error::BadReply("a chunk of a large response is unexpectedly empty".into())
         })?;
-        Ok((before, text.slice_ref(part)))
+        Ok((separator, text.slice_ref(part)))
     }
 }
 

@@ -26,12 +26,12 @@ use crate::call::{Messages, Replies, Reserved};
 use crate::error::{Error, JSON, Result};
 use crate::json::ObjectScanner;
 use crate::v3::lines::lines;
-use crate::v3::transcoder::{SHORT_BYTES, Transcoder};
+use crate::v3::transcoder::{INLINE_BYTES_MAX, Transcoder};
 
 /// Name that grpc-gateway gives to the header with the RPC's content type.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// Longest time for which a refused body is read.
+/// How long to keep draining a body that was rejected as too large.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The JSON objects in a request's body.
@@ -41,12 +41,13 @@ pub(crate) struct Requests {
     scanner: ObjectScanner,
     transcoder: Transcoder,
     max_bytes: usize,
-    /// Size of the whole body, if the client has named it.
+    /// The body's `Content-Length`, if the client sent one.
     length: Option<usize>,
     /// The memory for a long object that is being read.
     reservation: Option<Reserved>,
-    /// The end of the current step in the buffer, and the wait until the member reclaims that memory.
-    step: Option<(usize, BoxFuture<'static, Status>)>,
+    /// The buffer length that the upload must reach next, and a future that completes if the member reclaims
+    /// the memory first.
+    upload_step: Option<(usize, BoxFuture<'static, Status>)>,
 }
 
 impl Requests {
@@ -65,21 +66,21 @@ impl Requests {
             max_bytes,
             length,
             reservation: None,
-            step: None,
+            upload_step: None,
         }
     }
 
     /// Returns the whole body.
     ///
     /// Fails like [`Requests::read`].
-    pub(crate) async fn whole(mut self) -> Result<Bytes> {
+    pub(crate) async fn read_all(mut self) -> Result<Bytes> {
         while self.read().await? {}
         Ok(self.take(self.buffer.len()))
     }
 
-    /// As [`Requests::whole`], but discards the rest of a body that is too large. Over HTTP/2, curl 7 drops
-    /// a response that arrives while it sends.
-    pub(crate) async fn whole_or_discarded(mut self) -> Result<Bytes> {
+    /// As [`Requests::read_all`], but discards the rest of a body that is too large. Over HTTP/2, curl 7
+    /// drops a response that arrives while it sends.
+    pub(crate) async fn read_all_or_discard(mut self) -> Result<Bytes> {
         let refusal = loop {
             match self.read().await {
                 Ok(true) => {}
@@ -115,14 +116,14 @@ impl Requests {
         }
     }
 
-    /// Takes bytes from the buffer. They keep the memory that was reserved for them.
+    /// Removes `length` bytes from the buffer, and attaches the memory reservation to them.
     fn take(&mut self, length: usize) -> Bytes {
         let taken = self.buffer.split_to(length).freeze();
         let Some(reservation) = self.reservation.take() else {
             return taken;
         };
-        self.step = None;
-        // The rest must not keep the long buffer.
+        self.upload_step = None;
+        // Copy the remainder, so that it does not keep the large allocation alive.
         self.buffer = BytesMut::from(&self.buffer[..]);
         keeping(taken, reservation)
     }
@@ -137,18 +138,21 @@ impl Requests {
         }
         let bytes = self.length.map_or(max, |length| length.min(max));
         let read = self.buffer.len();
-        if read > SHORT_BYTES && self.reservation.is_none() {
+        if read > INLINE_BYTES_MAX && self.reservation.is_none() {
             self.reservation = Some(self.transcoder.reserve(bytes).await?);
         }
-        if self.reservation.is_some() && self.step.as_ref().is_none_or(|(end, _)| read >= *end) {
+        // Each completed step restarts the wait, so only a slow upload loses its memory.
+        if self.reservation.is_some()
+            && self.upload_step.as_ref().is_none_or(|(end, _)| read >= *end)
+        {
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
-            self.step = Some((read + bytes / UPLOAD_STEPS, rpcs.reclaimed(peer, bytes)));
+            self.upload_step = Some((read + bytes / UPLOAD_STEPS, rpcs.reclaimed(peer, bytes)));
         }
-        let frame = match &mut self.step {
-            Some((_, recalled)) => tokio::select! {
+        let frame = match &mut self.upload_step {
+            Some((_, reclaimed)) => tokio::select! {
                 biased;
                 frame = self.body.frame() => frame,
-                error = recalled => return Err(error.into()),
+                error = reclaimed => return Err(error.into()),
             },
             None => self.body.frame().await,
         };

@@ -1,7 +1,7 @@
-//! Converts the messages of one call between JSON and protobuf, within the member's bounds.
+//! Converts one call's messages between JSON and protobuf, within the member's memory budget.
 //!
-//! A short message is converted at once. A long one takes a memory reservation, and leaves the thread of the
-//! connection, which may be that of consensus.
+//! A small message is converted inline. A large one needs a memory reservation and moves to a worker thread,
+//! because the connection's thread may also run consensus.
 
 use std::sync::Arc;
 
@@ -21,15 +21,15 @@ use crate::error::{Error, Result};
 use crate::json;
 
 /// Largest text or message that is converted on the thread of the connection, in bytes.
-pub(crate) const SHORT_BYTES: usize = 16 * 1024;
-/// Size of a text above which a client that does not read it may lose it, in bytes.
-pub(crate) const LONG_BYTES: usize = 64 * 1024;
-/// Memory that a request takes relative to its JSON: the text, the message and the command.
-pub(crate) const COPIES: u64 = 3;
+pub(crate) const INLINE_BYTES_MAX: usize = 16 * 1024;
+/// A response above this size may be aborted if the client stops reading it while memory is short.
+pub(crate) const RECLAIMABLE_BYTES_MIN: usize = 64 * 1024;
+/// A request is in memory three times: as JSON, as a protobuf message and as a Raft command.
+pub(crate) const MEMORY_PER_JSON_BYTE: u64 = 3;
 /// Memory that a value takes while it is decoded, in bytes.
 const VALUE_BYTES: u64 = 128;
 
-/// Converts for one client.
+/// Converts messages for one client, and charges the memory to that client.
 #[derive(Clone)]
 pub(crate) struct Transcoder {
     pub(crate) rpcs: Arc<dyn Rpcs>,
@@ -42,15 +42,16 @@ impl Transcoder {
     ///
     /// Fails like [`Rpcs::reserve`].
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reserved> {
-        let bytes = bytes as u64 * COPIES;
+        let bytes = bytes as u64 * MEMORY_PER_JSON_BYTE;
         Ok(self.rpcs.reserve(&self.peer, Stage::Reading, bytes).await?)
     }
 
-    /// Reads one JSON request of type `input`. Returns the encoded message, which keeps what `text` keeps.
+    /// Converts one JSON request of type `input` to protobuf. The result inherits the memory reservation of
+    /// `text`.
     ///
     /// Fails with [`Error::BadJson`] or [`Error::MessageTooLarge`], or like [`Rpcs::reserve`].
     pub(crate) async fn decode(&self, input: &MessageDescriptor, text: Bytes) -> Result<Bytes> {
-        let message = if text.len() <= SHORT_BYTES {
+        let message = if text.len() <= INLINE_BYTES_MAX {
             Bytes::from(json::decode(input, &text)?)
         } else {
             let values = text.iter().filter(|byte| matches!(byte, b',' | b'{')).count() as u64;
@@ -73,8 +74,8 @@ impl Transcoder {
         Ok(message)
     }
 
-    /// Writes a `message` of type `output` as JSON between two texts. A long result keeps the message,
-    /// because that holds the memory for both.
+    /// Converts a `message` of type `output` to JSON, wrapped in `before` and `after`. The result keeps the
+    /// message alive, because its memory reservation covers both.
     ///
     /// Fails with [`Error::BadReply`].
     pub(crate) async fn encode(
@@ -94,7 +95,7 @@ impl Transcoder {
         .await?
     }
 
-    /// Runs `work` on a message, and leaves the thread of the connection if that is long.
+    /// Runs `work` on a message: inline if the message is small, and otherwise on a worker thread.
     ///
     /// Fails like [`Rpcs::run_long`].
     pub(crate) async fn convert<T: Send + 'static>(
@@ -102,16 +103,17 @@ impl Transcoder {
         message: Bytes,
         work: impl FnOnce(Bytes) -> T + Send + 'static,
     ) -> Result<T> {
-        if message.len() <= SHORT_BYTES {
+        if message.len() <= INLINE_BYTES_MAX {
             return Ok(work(message));
         }
         Ok(run_long(&*self.rpcs, &self.peer, message.len() as u64, || work(message)).await?)
     }
 
-    /// Returns a response with this body. A client that does not read a long one may lose it.
+    /// Builds a response with this body. A large body may be aborted if the client stops reading while memory
+    /// is short.
     pub(crate) fn respond(&self, body: Bytes) -> Response {
         let length = body.len();
-        let mut response = Response::new(if length <= LONG_BYTES {
+        let mut response = Response::new(if length <= RECLAIMABLE_BYTES_MIN {
             Body::from(body)
         } else {
             Body::from_stream(self.rpcs.reclaimable(&self.peer, body))

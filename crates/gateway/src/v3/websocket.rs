@@ -27,19 +27,19 @@ use tokio::time::timeout;
 
 use crate::call::{Rpcs, Stage};
 use crate::error::Error;
-use crate::v3::transcoder::LONG_BYTES;
+use crate::v3::transcoder::RECLAIMABLE_BYTES_MIN;
 use crate::v3::{self, Gateway};
 
 /// The subprotocol with which a web page sends a token, because it cannot set headers: `Bearer,
 /// TOKEN`.
 const BEARER: &str = "Bearer";
-/// Size of a line above which its rest needs a memory reservation, because a message must be whole.
+/// A WebSocket message must be buffered whole. Any part beyond this size needs a memory reservation.
 const UNRESERVED_BYTES: usize = 4 << 20;
-/// Time for a client to take the end of a websocket.
+/// How long to wait for the client to accept the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns true if the client asks for a websocket.
-pub(crate) fn is_wanted(request: &Request) -> bool {
+pub(crate) fn is_upgrade_request(request: &Request) -> bool {
     request
         .headers()
         .get(header::UPGRADE)
@@ -53,16 +53,17 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, request: Request) -> Response {
         Ok(upgrade) => upgrade,
         Err(refusal) => return refusal.into_response(),
     };
-    let most = gateway.max_body_bytes();
+    let limit = gateway.max_body_bytes();
     upgrade
         .protocols([BEARER])
-        .max_message_size(most)
-        .max_frame_size(most)
-        .on_upgrade(move |socket| talk(gateway, call_of(parts), socket))
+        .max_message_size(limit)
+        .max_frame_size(limit)
+        .on_upgrade(move |socket| run_connection(gateway, to_post_request(parts), socket))
 }
 
-/// Returns the head of the call for the websocket.
-fn call_of(mut parts: Parts) -> Parts {
+/// Turns the upgrade request into the equivalent POST, moving a token from the subprotocol to
+/// `Authorization`.
+fn to_post_request(mut parts: Parts) -> Parts {
     parts.method = Method::POST;
     let token = parts
         .headers
@@ -75,14 +76,14 @@ fn call_of(mut parts: Parts) -> Parts {
     parts
 }
 
-async fn talk(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
+async fn run_connection(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
     let (mut to_client, from_client) = socket.split();
     let (objects, mut receiver) = mpsc::channel(1);
     let is_stream = gateway.takes_stream(parts.uri.path());
     let body = stream::poll_fn(move |context| receiver.poll_recv(context));
     let request = Request::from_parts(parts, Body::from_stream(body.map(Ok::<_, Infallible>)));
     tokio::select! {
-        () = pass_on(from_client, objects, is_stream) => {}
+        () = forward_requests(from_client, objects, is_stream) => {}
         () = respond(gateway, request, &mut to_client) => {}
     }
     // An error means that the client has gone.
@@ -91,7 +92,7 @@ async fn talk(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
 
 /// Passes on the client's messages until it leaves. Without `is_stream`, only the first message
 /// counts.
-async fn pass_on(
+async fn forward_requests(
     mut from_client: SplitStream<WebSocket>,
     objects: mpsc::Sender<Bytes>,
     is_stream: bool,
@@ -105,9 +106,9 @@ async fn pass_on(
             Message::Close(_) => return,
         };
         object.extend_from_slice(b"\n");
-        if let Some(open) = &objects {
+        if let Some(sender) = &objects {
             // The call may have ended. `respond` notices that.
-            let _ended = open.send(object.freeze()).await;
+            let _ended = sender.send(object.freeze()).await;
         }
         if !is_stream {
             objects = None;
@@ -131,7 +132,7 @@ async fn respond(
             continue;
         };
         if line.len() > UNRESERVED_BYTES {
-            // The socket copies the line.
+            // Reserve twice the size, because the socket copies the line.
             match rpcs.reserve(&peer, Stage::Decoding, 2 * data.len() as u64).await {
                 Ok(reservation) => reservations.push(reservation),
                 Err(refusal) => {
@@ -140,7 +141,7 @@ async fn respond(
                 }
             }
         }
-        // The only reply of a call has no line break.
+        // A unary reply has no trailing newline, and is sent after the loop.
         let end = data.strip_suffix(b"\n");
         line.extend_from_slice(end.unwrap_or(&data));
         if end.is_some() {
@@ -155,8 +156,8 @@ async fn respond(
     }
 }
 
-/// Sends a message. Returns false if the client has gone, or does not take a long one while others need its
-/// memory.
+/// Sends a message. Returns false if the client has disconnected, or stalls on a large message while memory
+/// is short.
 async fn send(
     rpcs: &dyn Rpcs,
     peer: &PeerInfo,
@@ -171,6 +172,6 @@ async fn send(
     tokio::select! {
         biased;
         sent = to_client.send(Message::Text(text)) => sent.is_ok(),
-        _ = rpcs.reclaimed(peer, length), if length > LONG_BYTES => false,
+        _ = rpcs.reclaimed(peer, length), if length > RECLAIMABLE_BYTES_MIN => false,
     }
 }

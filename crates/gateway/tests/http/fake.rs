@@ -16,7 +16,9 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::pb::v3electionpb::*;
 use kvd_api::wire::{RangeResponse, WatchResponse};
 use kvd_base::ids::MemberId;
-use kvd_gateway::{Check, HttpCall, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
+use kvd_gateway::{
+    Check, HttpCall, Member, MemberError, Messages, Probe, ProcessStats, Rpcs, Versions,
+};
 use prost::Message;
 use tokio_stream::StreamExt;
 use tonic::Status;
@@ -70,9 +72,9 @@ impl FakeMember {
     }
 }
 
-async fn read(result: Option<Result<(), String>>) -> Result<(), String> {
+async fn read(result: Option<Result<(), String>>) -> Result<(), MemberError> {
     match result {
-        Some(result) => result,
+        Some(result) => result.map_err(MemberError::new),
         None => pending().await,
     }
 }
@@ -90,7 +92,7 @@ impl Member for FakeMember {
         Box::pin(async { Ok(0) })
     }
 
-    fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
+    fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, MemberError>> {
         Box::pin(async move {
             match revision {
                 0..=5 => Ok(HashKvResponse {
@@ -99,12 +101,12 @@ impl Member for FakeMember {
                     compact_revision: -1,
                     hash_revision: if revision == 0 { 5 } else { revision },
                 }),
-                _ => Err("mvcc: required revision is a future revision".into()),
+                _ => Err(MemberError::new("mvcc: required revision is a future revision")),
             }
         })
     }
 
-    fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, String>> {
+    fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, MemberError>> {
         let read = read(self.says().linearizable);
         Box::pin(async { read.await.map(|()| false) })
     }
@@ -130,11 +132,11 @@ impl Member for FakeMember {
         self.says().is_learner
     }
 
-    fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn linearizable_read(&self) -> BoxFuture<'_, Result<(), MemberError>> {
         Box::pin(read(self.says().linearizable))
     }
 
-    fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn serializable_read(&self) -> BoxFuture<'_, Result<(), MemberError>> {
         Box::pin(read(self.says().serializable))
     }
 
@@ -168,7 +170,7 @@ impl Member for FakeMember {
         ]
     }
 
-    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, String>> {
+    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, MemberError>> {
         let status = StatusResponse {
             version: "3.7.1".into(),
             leader: 7,
@@ -213,7 +215,7 @@ impl Member for FakeMember {
         serde_json::json!({ "age": [0] })
     }
 
-    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, String>> {
+    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, MemberError>> {
         Box::pin(async { Ok(vec![serde_json::json!({ "name": "m0" })]) })
     }
 

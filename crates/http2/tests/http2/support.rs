@@ -12,7 +12,7 @@ use kvd_http2::{Body, BodyError, Connection, Handler, Options, PREFACE, Quick};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 
 /// Longer than anything here takes on a slow machine.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends each request back, with its trailers. Bodies for `/quick` come back in one piece. Those for
 /// `/whole`, and those that the client holds back, do when they have arrived. `/early` answers without one.
@@ -96,7 +96,7 @@ impl Handler for Echo {
 
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let within = async { tokio::time::timeout(PATIENCE, future).await.expect("it hangs") };
+    let within = async { tokio::time::timeout(TEST_TIMEOUT, future).await.expect("it hangs") };
     runtime.block_on(within)
 }
 

@@ -14,7 +14,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time that the server has to name keys, members and leases.
-const PATIENCE: Duration = Duration::from_millis(200);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of keys that are read for suggestions.
 const KEYS_MAX: i64 = 1_000;
 
@@ -54,11 +54,12 @@ fn ask<F>(globals: &Globals, names: impl FnOnce(Client) -> F) -> Names
 where
     F: Future<Output = Result<Names>>,
 {
-    let client = without_questions(globals, PATIENCE);
+    let client = without_questions(globals, LOOKUP_TIMEOUT);
     let (Some(client), Ok(runtime)) = (client, runtime(1)) else {
         return Vec::new();
     };
-    let response = runtime.block_on(async { tokio::time::timeout(PATIENCE, names(client)).await });
+    let response =
+        runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, names(client)).await });
     // A shell has no place for an error.
     response.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -54,7 +54,7 @@ pub(crate) use past::revert::revert;
 use past::times::past_revision;
 pub(crate) use past::times::{EventTimes, is_time, revision, revision_to_compact};
 pub(crate) use playground::playground;
-pub(crate) use quota::{PATIENCE as QUOTA_TIMEOUT, quota};
+pub(crate) use quota::{QUOTA_TIMEOUT, quota};
 pub(crate) use tree::tree;
 pub(crate) use upgrade::upgrade;
 

@@ -9,11 +9,12 @@
 //! Only `mirror run` writes keys to etcd, so the two commands never race. Neither keeps state: the position
 //! of the mirror is etcd's revision, and the progress of a handover is in kvd's alarms.
 //!
-//! - `side`: one of the two clusters, and the errors of requests to it
+//! - `cluster`: one of the two clusters, and the errors of requests to it
 //! - `history`: reads and compares revisions; `replay`: writes one revision to etcd
 //! - `leases`, `users`, `fence`: the other state that a handover depends on
 //! - `run`, `go_back`: the subcommands; `command`: their connections
 
+mod cluster;
 mod command;
 mod fence;
 mod go_back;
@@ -21,7 +22,6 @@ mod history;
 mod leases;
 mod replay;
 mod run;
-mod side;
 mod users;
 
 pub(crate) use command::run;

@@ -30,7 +30,7 @@ pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
     let json = super::daily::wants_json(globals)?;
     let interval = args.interval.max(Duration::from_millis(100));
     let session = Session::open(globals, to).await?;
-    let client = session.client.with_timeout(roster::PATIENCE);
+    let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);
     let before = Sample::take(&client).await?;
     tokio::time::sleep(FIRST.min(interval)).await;
     let sample = Sample::take(&client).await?;

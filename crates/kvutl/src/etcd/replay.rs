@@ -27,7 +27,7 @@ struct Unanswered;
 impl Answers for Unanswered {
     fn answer(&self, _results: &mut Vec<(u64, Result<Reply, kvd_state::Error>)>) {}
 
-    fn is_awaited(&self, _request_id: u64) -> bool {
+    fn has_waiter(&self, _request_id: u64) -> bool {
         false
     }
 }

@@ -4,9 +4,9 @@
 //! anything itself. It therefore wraps what it holds in a [`Reclaimable`], which the member can drop from
 //! outside. The stream then fails with Unavailable.
 //!
-//! A resource is *overdue* once its client has kept the member waiting for `PATIENCE`. Reading earns that
-//! time back in proportion to the bytes read, so a trickle is not enough to keep memory from others. History
-//! earns no time back, because the stream needs all of it until the last byte.
+//! A resource is *overdue* once its client has kept the member waiting for `STALL_TIMEOUT`. Reading earns
+//! that time back in proportion to the bytes read, so a trickle is not enough to keep memory from others.
+//! History earns no time back, because the stream needs all of it until the last byte.
 //!
 //! A defragmentation also reclaims history, but only from watchers.
 
@@ -33,7 +33,7 @@ use super::budget::PAGE_MAX;
 use crate::limits::{MEMORY_WAIT, SHORT_RESPONSE_BYTES};
 
 /// How long a client may stall a stream before the member may close it to free memory or disk space.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the member gains by closing a slow client's stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl Slot {
     }
 
     fn overdue_since(&self) -> Option<Instant> {
-        self.idle_since.filter(|since| self.value.is_some() && since.elapsed() >= PATIENCE)
+        self.idle_since.filter(|since| self.value.is_some() && since.elapsed() >= STALL_TIMEOUT)
     }
 }
 
@@ -138,8 +138,8 @@ impl Reclaimer {
         ClientResources { reclaimer: self.clone(), address: peer.address }
     }
 
-    /// Returns what is held by clients that have stalled for `PATIENCE` or longer, slowest client first. Also
-    /// forgets the resources that have been released.
+    /// Returns what is held by clients that have stalled for `STALL_TIMEOUT` or longer, slowest client first.
+    /// Also forgets the resources that have been released.
     fn overdue(&self) -> impl Iterator<Item = Arc<Registration>> {
         let mut registrations = self.0.lock();
         registrations.retain(|registration| registration.strong_count() > 0);
@@ -297,7 +297,7 @@ mod tests {
         let mut streams =
             [(); 3].map(|()| resources.items(10, stream::repeat(Ok(())).boxed(), |()| 10));
         for stream in &mut streams {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(STALL_TIMEOUT).await;
             stream.next().await;
         }
         reclaimer.reclaim_memory(10);

@@ -28,7 +28,7 @@ use crate::replica::off_thread::off_thread;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a disk must stay nearly full before this task raises the alarm. Receiving a snapshot briefly
 /// needs space for two stores.
-const PATIENCE: Duration = Duration::from_secs(5);
+const ALARM_DELAY: Duration = Duration::from_secs(5);
 /// Minimum time between warnings about a nearly full disk.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long enough space must stay free before the NOSPACE alarm is disarmed.
@@ -45,7 +45,7 @@ const EXCUSED_PERCENT: u64 = 80;
 const INDEX_PAUSE: u32 = 20;
 /// How long the process must stay near `--memory-limit` before a health condition says so. A large
 /// response may use all of it for a moment.
-const PRESSURE_PATIENCE: Duration = Duration::from_secs(10);
+const PRESSURE_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// Checks free disk space and the key index's memory use every `INTERVAL`, and raises or disarms NOSPACE.
 /// Never returns.
@@ -104,7 +104,7 @@ impl Monitor {
             return Ok(());
         };
         let since = self.disk_full_since.get_or_insert_with(Instant::now);
-        if since.elapsed() < PATIENCE {
+        if since.elapsed() < ALARM_DELAY {
             return Ok(());
         }
         if !member.can_be_spared() {
@@ -160,7 +160,7 @@ impl Monitor {
         if !has_margin(self.index_bytes, member.config.index_bytes_max()) {
             pressures.push(Pressure::StoredData);
         }
-        if self.process_tight_since.is_some_and(|since| since.elapsed() >= PRESSURE_PATIENCE) {
+        if self.process_tight_since.is_some_and(|since| since.elapsed() >= PRESSURE_REPORT_DELAY) {
             pressures.push(Pressure::Process { bytes: process_bytes });
         }
         pressures

@@ -132,7 +132,7 @@ impl Answers for Waiters {
         }
     }
 
-    fn is_awaited(&self, request_id: u64) -> bool {
+    fn has_waiter(&self, request_id: u64) -> bool {
         self.shard(request_id).lock().contains_key(&request_id)
     }
 }

@@ -1,4 +1,4 @@
-//! Records of the source cluster on their way to this one's log, in batches of whole revisions.
+//! Groups the source cluster's records into batches of whole revisions. Each batch becomes one log entry.
 
 use std::collections::VecDeque;
 
@@ -9,30 +9,33 @@ use kvd_state::apply;
 use kvd_state::error::Result;
 use prost::Message;
 
-use super::runs::{self, Folding};
+use super::runs::{self, DeletionFolder};
 
-/// Bytes after which a batch ends with its revision.
+/// Once a batch reaches this size, it is closed at the end of the current revision.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// Bytes of new records at which the open batch is [folded](runs). Only a large revision or a gap gets there.
+/// The open batch is [folded](runs) whenever it has grown by this much. Only a large revision or a gap
+/// reaches this size.
 pub(super) const FOLD_BYTES: usize = 2 * BATCH_BYTES;
-/// Most bytes of a gap before folding. Readers and writers wait while it is applied.
+/// The size limit, before folding, of a *gap*: the single batch that spans revisions which the source has
+/// compacted. Reads and writes wait while it is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
-/// Number of copies of a log entry that the leader of three members holds at once.
+/// How many copies of a log entry the leader of a three-member cluster holds in memory at once.
 const ENTRY_COPIES: usize = 6;
 /// Approximate memory that a decoded record takes besides its bytes.
 const RECORD_MEMORY: usize = 200;
 
-/// Records that wait for the log.
+/// The records that are waiting to be proposed.
 pub(crate) struct Batches {
     full: VecDeque<FollowCopy>,
     /// The last batch, which still grows.
     open: FollowCopy,
-    /// The size of its records before folding, in total and up to the last fold.
+    /// The size of the open batch's records before folding.
     open_bytes: usize,
+    /// The value of `open_bytes` at the last fold.
     folded_bytes: usize,
     /// The part of `open_bytes` that folding has saved.
     saved_bytes: usize,
-    folding: Folding,
+    folding: DeletionFolder,
     last: Revision,
 }
 
@@ -45,12 +48,12 @@ impl Batches {
             open_bytes: 0,
             folded_bytes: 0,
             saved_bytes: 0,
-            folding: Folding::default(),
+            folding: DeletionFolder::default(),
             last: Revision::new(revision, 0),
         }
     }
 
-    /// Starts with the revision after `revision` too, but everything up to `compacted` is one batch.
+    /// Like [`Batches::after`], but puts all revisions up to `compacted` into a single batch.
     pub(crate) fn with_gap(revision: i64, compacted: i64) -> Batches {
         let mut batches = Batches::after(revision);
         batches.open.compacted = compacted;
@@ -71,17 +74,17 @@ impl Batches {
     }
 
     /// Returns the number of full batches.
-    pub(crate) fn full(&self) -> usize {
+    pub(crate) fn full_count(&self) -> usize {
         self.full.len()
     }
 
     /// Adds a record, which must come after the last one.
     pub(crate) fn add(&mut self, key: RevKey, pair: Bytes) {
-        let is_done = match self.open.compacted {
+        let starts_new_batch = match self.open.compacted {
             0 => self.open_bytes >= BATCH_BYTES && key.revision().main != self.last.main,
             compacted => key.revision().main > compacted,
         };
-        if is_done {
+        if starts_new_batch {
             self.close();
         }
         let record = copied_record(key, pair);
@@ -93,7 +96,7 @@ impl Batches {
     /// Returns true if the open batch should be folded before more records are added.
     pub(crate) fn needs_folding(&self, store: &Store) -> bool {
         self.open_bytes - self.folded_bytes >= FOLD_BYTES
-            && apply::protocol_level(store) >= runs::LEVEL
+            && apply::protocol_level(store) >= runs::PROTOCOL_LEVEL
     }
 
     /// Shrinks the deletions in the open batch. Fails unless `store` has applied all earlier batches.
@@ -110,7 +113,7 @@ impl Batches {
         self.open_bytes = 0;
         self.folded_bytes = 0;
         self.saved_bytes = 0;
-        self.folding = Folding::default();
+        self.folding = DeletionFolder::default();
     }
 
     /// Takes the first full batch, if there is one.
@@ -118,8 +121,8 @@ impl Batches {
         self.full.pop_front()
     }
 
-    /// Takes the next batch, full or not. Returns `None` if nothing waits. No more records of the last
-    /// revision may come.
+    /// Takes the next batch, full or not, or returns `None` if there are no records. The last revision must
+    /// be complete.
     pub(crate) fn take(&mut self) -> Option<FollowCopy> {
         let has_content = !self.open.records.is_empty() || self.open.compacted > 0;
         if self.full.is_empty() && has_content {

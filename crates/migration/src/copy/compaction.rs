@@ -6,24 +6,27 @@ use kvd_state::error::Result;
 use crate::Migration;
 use crate::steps::{compact, source_error};
 
-/// Compacts the copy if the source cluster was compacted. Only a read at a revision tells if that is
-/// compacted, so this looks for the first one that is not.
+/// Compacts the copy to match the source cluster. The only sign of a compaction is a failing read, so this
+/// bisects for the oldest readable revision.
 pub(crate) async fn follow_compaction(migration: &Migration, client: &Client) -> Result<()> {
-    let mut gone = migration.member.store.compacted_revision().max(1);
-    let mut kept = migration.member.store.current_revision();
+    let mut unreadable_revision = migration.member.store.compacted_revision().max(1);
+    let mut readable_revision = migration.member.store.current_revision();
     // If the copy's revision itself is gone, the watch ends and a snapshot is copied.
-    if gone >= kept || !is_compacted(client, gone).await? || is_compacted(client, kept).await? {
+    if unreadable_revision >= readable_revision
+        || !is_compacted(client, unreadable_revision).await?
+        || is_compacted(client, readable_revision).await?
+    {
         return Ok(());
     }
-    while gone + 1 < kept {
-        let middle = gone + (kept - gone) / 2;
+    while unreadable_revision + 1 < readable_revision {
+        let middle = unreadable_revision + (readable_revision - unreadable_revision) / 2;
         if is_compacted(client, middle).await? {
-            gone = middle;
+            unreadable_revision = middle;
         } else {
-            kept = middle;
+            readable_revision = middle;
         }
     }
-    compact(migration, kept).await
+    compact(migration, readable_revision).await
 }
 
 /// Returns true if the source cluster was compacted after `revision`.

@@ -5,9 +5,10 @@
 //!   snapshot     ·   ·  ·    ·   · compacted ├──────┤       ·  a pair that lives at the compaction
 //! ```
 //!
-//! Each such pair that was created before the gap must descend from the pair in the copy. A key that only the
-//! copy has was deleted in the gap, or lost. A bump tells these apart, because it leaves a record without a
-//! key: the copy must then have no pair that is newer than all records before the bump.
+//! Every such pair that was created before the gap must match the pair in the copy, or be a later version of
+//! it. A key that exists only in the copy was either deleted in the gap or lost in a restore. A restore's
+//! revision bump reveals a loss, because it leaves a record without a key: the copy must then contain no pair
+//! that is newer than all records before the bump.
 
 use std::collections::HashMap;
 
@@ -21,15 +22,15 @@ use prost::Message;
 use crate::steps::failed;
 
 /// Returns a revision of the copy that contradicts the `records` of a snapshot, or `None` if there is none.
-pub(crate) fn find_break(
+pub(crate) fn find_contradiction(
     mut records: Cursor<'_>,
     compacted: i64,
     store: &Store,
 ) -> Result<Option<i64>> {
-    let copied = store.current_revision();
-    let options = RangeOptions { revision: copied, ..RangeOptions::default() };
+    let copied_revision = store.current_revision();
+    let options = RangeOptions { revision: copied_revision, ..RangeOptions::default() };
     // An unfinished compaction leaves older records of a key, so only its last one counts.
-    let mut misfits = HashMap::new();
+    let mut contradictions = HashMap::new();
     let mut previous = 0;
     while let Some((position, pair)) = records.next_pair()? {
         let position = RevKey::decode(&position)?;
@@ -39,24 +40,27 @@ pub(crate) fn find_break(
         }
         let pair = decode(pair)?;
         if pair.key.is_empty() {
-            if (previous + 1..revision).contains(&copied) && last_change(store)? > previous {
-                return Ok(Some(copied));
+            // This record is a revision bump. The source never had the revisions that it skips.
+            if (previous + 1..revision).contains(&copied_revision)
+                && newest_mod_revision(store)? > previous
+            {
+                return Ok(Some(copied_revision));
             }
         } else if position.is_tombstone()
-            || pair.create_revision > copied
-            || descends(&pair, store, &options)?
+            || pair.create_revision > copied_revision
+            || descends_from_copy(&pair, store, &options)?
         {
-            misfits.remove(&pair.key[..]);
+            contradictions.remove(&pair.key[..]);
         } else {
-            misfits.insert(pair.key.to_vec(), revision.min(copied));
+            contradictions.insert(pair.key.to_vec(), revision.min(copied_revision));
         }
         previous = revision;
     }
-    Ok(misfits.into_values().min())
+    Ok(contradictions.into_values().min())
 }
 
 /// Returns true if `pair` is the one in the copy, or a later version of it.
-fn descends(pair: &KeyValue, store: &Store, options: &RangeOptions) -> Result<bool> {
+fn descends_from_copy(pair: &KeyValue, store: &Store, options: &RangeOptions) -> Result<bool> {
     let Some(own_pair) = store.range(&pair.key, b"", options)?.kvs.pop() else {
         return Ok(false);
     };
@@ -68,7 +72,7 @@ fn descends(pair: &KeyValue, store: &Store, options: &RangeOptions) -> Result<bo
 }
 
 /// Returns the newest revision of an existing key.
-fn last_change(store: &Store) -> Result<i64> {
+fn newest_mod_revision(store: &Store) -> Result<i64> {
     let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
     let mut pairs = store.range(b"\0", b"\0", &options)?.kvs.into_iter();
     pairs.try_fold(0, |last, pair| Ok(decode(pair)?.mod_revision.max(last)))

@@ -1,4 +1,4 @@
-//! Downloads a snapshot of the source cluster into the data directory, for as long as it is read.
+//! Downloads a snapshot of the source cluster to a temporary file in the data directory.
 
 use std::time::Duration;
 use std::{fs, io};
@@ -14,24 +14,24 @@ use tokio::time::Instant;
 use crate::Migration;
 use crate::steps::{failed, source_error};
 
-/// The beginning of the files' names. A cutover may download one while the leader does.
-const PREFIX: &str = "followed.";
+/// Each file gets a random suffix, because a cutover and the leader may download at the same time.
+const FILE_PREFIX: &str = "followed.";
 /// A snapshot is expensive for the source cluster. If one did not fit, the next is requested once there is
 /// room for it, or after this time in case the source has shrunk.
 const OVERSIZED_PAUSE: Duration = Duration::from_secs(60);
 
-/// Removes the files of a process that was killed.
+/// Removes the snapshots that a killed process left behind.
 pub(crate) fn clean(migration: &Migration) -> io::Result<()> {
     for entry in fs::read_dir(migration.member.config.member_dir())? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
+        if entry.file_name().to_string_lossy().starts_with(FILE_PREFIX) {
             fs::remove_file(entry.path())?;
         }
     }
     Ok(())
 }
 
-fn check_room(migration: &Migration, bytes: u64) -> Result<()> {
+fn check_disk_space(migration: &Migration, bytes: u64) -> Result<()> {
     let Some(room) = migration.member.space.lacks_for_copy(bytes) else {
         return Ok(());
     };
@@ -53,26 +53,27 @@ pub(crate) async fn read<T: Send + 'static>(
     client: &Client,
     reader: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let oversized = &migration.notes.oversized_snapshot;
+    let oversized = &migration.local_state.oversized_snapshot;
     let recent = oversized.lock().filter(|(_, at)| at.elapsed() < OVERSIZED_PAUSE);
     if let Some((bytes, _)) = recent {
-        check_room(migration, bytes)?;
+        check_disk_space(migration, bytes)?;
     }
     let mut snapshot = client.snapshot().await.map_err(source_error)?;
     let bytes = snapshot.size();
-    check_room(migration, bytes)
+    check_disk_space(migration, bytes)
         .inspect_err(|_| *oversized.lock() = Some((bytes, Instant::now())))?;
     let _copying = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the source cluster");
     let folder = migration.member.config.member_dir();
-    let in_folder = |source| Error::Io { path: folder.clone(), source };
-    let (file, path) =
-        tempfile::NamedTempFile::with_prefix_in(PREFIX, &folder).map_err(in_folder)?.into_parts();
+    let io_error = |source| Error::Io { path: folder.clone(), source };
+    let (file, path) = tempfile::NamedTempFile::with_prefix_in(FILE_PREFIX, &folder)
+        .map_err(io_error)?
+        .into_parts();
     let mut file = tokio::fs::File::from_std(file);
     while let Some(piece) = snapshot.next().await.map_err(source_error)? {
-        file.write_all(&piece).await.map_err(in_folder)?;
+        file.write_all(&piece).await.map_err(io_error)?;
     }
-    file.flush().await.map_err(in_folder)?;
+    file.flush().await.map_err(io_error)?;
     tasks::spawn_blocking(move || {
         let file = SnapshotFile::open(&path)?;
         file.verify_hash()?;

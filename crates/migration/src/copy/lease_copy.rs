@@ -1,8 +1,9 @@
 //! Copies the leases of the source cluster, which no watch reports. Without them, the keys in a snapshot or a
 //! backup of the copy would never expire.
 //!
-//! The leader copies a lease before the first key that has it, and removes it after its keys. It also lists
-//! all leases from time to time, for those without keys. Below protocol level 2 it copies none.
+//! The leader copies a lease before the first key that is attached to it, and removes it after its keys. It
+//! also lists all leases periodically, to find those without keys. Leases are not copied below protocol level
+//! 2.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -25,20 +26,18 @@ use crate::source::SourceCluster;
 use crate::steps::source_error;
 use crate::{Migration, divergence};
 
-/// The protocol level of copied leases, of reported renewals, and of a migration's ID.
-pub(crate) const LEVEL: u32 = 2;
-/// Questions about leases at once.
-pub(crate) const LEASES_AT_ONCE: usize = 64;
-/// Time between two listings, and what each lease adds to it.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The protocol level that introduced copied leases, renewal reports and migration IDs.
+pub(crate) const PROTOCOL_LEVEL: u32 = 2;
+pub(crate) const CONCURRENT_LEASE_REQUESTS: usize = 64;
+/// The base interval between listings. It grows by `INTERVAL_PER_LEASE` for each lease.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_micros(200);
-/// Most leases in one command.
-const BATCH: usize = 10_000;
+const LEASES_PER_COMMAND: usize = 10_000;
 /// TTL of a lease that the source cluster does not know, in seconds. Its keys are about to be deleted.
-const ENDED_TTL: i64 = 1;
+const EXPIRED_LEASE_TTL: i64 = 1;
 
-/// The remaining time of a lease, and the time in which the source cluster has told it.
-pub(crate) struct Sample {
+/// A lease's remaining TTL at the source cluster, and when the request was sent and answered.
+pub(crate) struct LeaseSample {
     pub(crate) answer: LeaseTimeToLiveResponse,
     pub(crate) asked_at: Instant,
     pub(crate) answered_at: Instant,
@@ -51,27 +50,27 @@ pub(crate) async fn list_ids(client: &Client) -> Result<Vec<i64>> {
 }
 
 /// Asks for the remaining times of leases.
-pub(crate) async fn sample(client: &Client, ids: Vec<i64>) -> Result<Vec<Sample>> {
+pub(crate) async fn sample_leases(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseSample>> {
     let samples = stream::iter(ids).map(|id| async move {
         let asked_at = Instant::now();
         let answer = client.lease_time_to_live(id, false).await.map_err(source_error)?;
-        Ok(Sample {
+        Ok(LeaseSample {
             answer: LeaseTimeToLiveResponse { id, ..answer },
             asked_at,
             answered_at: Instant::now(),
         })
     });
-    samples.buffer_unordered(LEASES_AT_ONCE).try_collect().await
+    samples.buffer_unordered(CONCURRENT_LEASE_REQUESTS).try_collect().await
 }
 
-/// Returns the record of a lease with its whole TTL.
+/// Builds the record of a lease that has its full TTL left.
 pub(crate) fn record(id: i64, ttl: i64) -> LeaseRecord {
-    LeaseRecord { id, ttl: ttl.max(ENDED_TTL), remaining_ttl: 0 }
+    LeaseRecord { id, ttl: ttl.max(EXPIRED_LEASE_TTL), remaining_ttl: 0 }
 }
 
-/// Asks for the records of leases.
+/// Fetches the granted TTLs of these leases from the source cluster, as records to store.
 pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseRecord>> {
-    Ok(sample(client, ids)
+    Ok(sample_leases(client, ids)
         .await?
         .into_iter()
         .map(|it| record(it.answer.id, it.answer.granted_ttl))
@@ -82,8 +81,9 @@ pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseR
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let is_following = migration.following.state().phase() == Phase::Following;
-        let syncing =
-            async { sync(migration, source.nearest_member().await.map_err(source_error)?.0).await };
+        let syncing = async {
+            sync(migration, source.first_responding_member().await.map_err(source_error)?.0).await
+        };
         let mut count = 0;
         if is_following {
             match syncing.await {
@@ -91,32 +91,34 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
                 Err(error) => tracing::debug!(%error, "leases could not be copied; trying again"),
             }
         }
-        sleep(INTERVAL + INTERVAL_PER_LEASE * count).await;
+        sleep(SYNC_INTERVAL + INTERVAL_PER_LEASE * count).await;
     }
 }
 
 /// Makes the copied leases equal to those of a member of the source cluster. Returns their number.
 pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize> {
-    if !migration.member.request_level(LEVEL) {
+    if !migration.member.request_level(PROTOCOL_LEVEL) {
         return Ok(0);
     }
     let stored = stored_leases(&migration.member.store);
-    // The list is local to the member. After this read it has all leases that were copied.
+    // A member lists leases from its local state. This linearizable read ensures that it knows every lease
+    // that was copied.
     divergence::confirm(migration, client).await?;
     let listed: HashSet<i64> = list_ids(client).await?.into_iter().collect();
-    let known: HashSet<i64> =
-        stored.iter().filter(|it| it.ttl > ENDED_TTL).map(|it| it.id).collect();
-    let mut granted = records(client, listed.difference(&known).copied().collect()).await?;
-    granted.retain(|it| it.ttl > ENDED_TTL || !stored.contains(it));
+    let copied_ids: HashSet<i64> =
+        stored.iter().filter(|it| it.ttl > EXPIRED_LEASE_TTL).map(|it| it.id).collect();
+    let mut granted = records(client, listed.difference(&copied_ids).copied().collect()).await?;
+    granted.retain(|it| it.ttl > EXPIRED_LEASE_TTL || !stored.contains(it));
     grant(migration, &granted).await?;
 
     let state = migration.following.state();
     let mut ended: Vec<i64> = stored.iter().map(|it| it.id).collect();
     ended.retain(|id| !listed.contains(id) && state.phase() != Phase::Copying);
     if !ended.is_empty() {
+        // Wait until the deletions of their keys are copied, so that no key outlives its lease.
         wait_for_revision(migration, divergence::confirm(migration, client).await?).await?;
     }
-    for ids in ended.chunks(BATCH) {
+    for ids in ended.chunks(LEASES_PER_COMMAND) {
         let ended = ids.to_vec();
         propose(migration, CopyLeases { ended, ..CopyLeases::default() }).await?;
     }
@@ -126,17 +128,17 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     Ok(listed.len())
 }
 
-/// Copies the leases that the records of `copy` have and the store lacks.
+/// Copies the leases that the records in `copy` refer to and that the store lacks.
 pub(crate) async fn copy_attached(
     migration: &Migration,
     client: &Client,
     copy: &FollowCopy,
 ) -> Result<()> {
     let store = &migration.member.store;
-    if apply::protocol_level(store) < LEVEL {
+    if apply::protocol_level(store) < PROTOCOL_LEVEL {
         return Ok(());
     }
-    // This member has encoded the pairs.
+    // Decoding cannot fail, because this member encoded the pairs itself.
     let pairs = copy.records.iter().filter_map(|it| KeyValue::decode(it.pair.clone()).ok());
     let missing: BTreeSet<i64> = pairs
         .map(|pair| pair.lease)
@@ -146,7 +148,7 @@ pub(crate) async fn copy_attached(
 }
 
 async fn grant(migration: &Migration, records: &[LeaseRecord]) -> Result<()> {
-    for batch in records.chunks(BATCH) {
+    for batch in records.chunks(LEASES_PER_COMMAND) {
         let granted = batch.to_vec();
         propose(migration, CopyLeases { granted, ..CopyLeases::default() }).await?;
     }

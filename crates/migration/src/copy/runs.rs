@@ -22,35 +22,35 @@ use prost::Message;
 
 use crate::histories::key_of;
 
-/// The protocol level of runs.
-pub(super) const LEVEL: u32 = 5;
-/// Maximum number of keys that a run keeps. It limits the search for a key that is far away.
-const KEPT_MAX: u32 = 1024;
+/// The protocol level that introduced run-length encoded deletions.
+pub(super) const PROTOCOL_LEVEL: u32 = 5;
+/// The most surviving keys that a run may skip. It bounds the search for the next deleted key.
+const KEPT_KEYS_MAX: u32 = 1024;
 
-/// Returns the pair in the record of a deletion. As in every store, it has the key alone.
+/// Returns the encoded `KeyValue` of a tombstone, which contains only the key.
 pub(super) fn tombstone(key: Bytes) -> Bytes {
     KeyValue { key, ..KeyValue::default() }.encode_to_vec().into()
 }
 
-/// Folds one batch, repeatedly while it grows.
+/// Run-length encodes the deletions in one batch, incrementally as the batch grows.
 #[derive(Default)]
-pub(super) struct Folding {
+pub(super) struct DeletionFolder {
     /// Number of the batch's records that are already folded.
-    done: usize,
+    folded_records: usize,
     /// The last change, if it was a deletion.
     last_deleted: Option<(Revision, Bytes)>,
     /// The keys that the batch puts. Runs must not cover them, because a put may erase a key's history.
     put_keys: HashSet<Bytes>,
 }
 
-impl Folding {
+impl DeletionFolder {
     /// Folds the records that were added to `batch` since the last call. Returns the approximate number of
     /// bytes that this saves.
     ///
     /// Fails if `store` cannot be read at the revision before the batch.
     pub(super) fn fold(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<usize> {
         let mut saved_bytes = 0;
-        for record in batch.records.split_off(self.done) {
+        for record in batch.records.split_off(self.folded_records) {
             let position = RevKey::decode(&record.key)?;
             let key = key_of(&(position, record.pair.clone()))?;
             let previous = self.last_deleted.take();
@@ -60,6 +60,7 @@ impl Folding {
                 continue;
             }
             let revision = position.revision();
+            // A tombstone can join a run only if it directly follows another one in the same revision.
             let kept = match previous {
                 Some((last, last_key))
                     if last == Revision::new(revision.main, revision.sub - 1)
@@ -84,7 +85,7 @@ impl Folding {
             }
             self.last_deleted = Some((revision, key));
         }
-        self.done = batch.records.len();
+        self.folded_records = batch.records.len();
         Ok(saved_bytes)
     }
 
@@ -104,7 +105,7 @@ impl Folding {
             }
             distance = (key == to).then_some(count);
             count += 1;
-            key < to && count <= KEPT_MAX
+            key < to && count <= KEPT_KEYS_MAX
         })?;
         Ok(distance)
     }
@@ -156,7 +157,7 @@ mod tests {
             .collect();
 
         let mut batch = FollowCopy { after: 2, ..FollowCopy::default() };
-        let mut folding = Folding::default();
+        let mut folding = DeletionFolder::default();
         for chunk in records.chunks(25) {
             batch.records.extend_from_slice(chunk);
             folding.fold(&mut batch, &store).expect("folds");

@@ -4,12 +4,13 @@
 //! snapshot ─► file in the data directory ─► records in order ─► this cluster's log, some MiB at a time
 //! ```
 //!
-//! A copy may begin on an older one whose next revisions are compacted at the source. Then the snapshot
-//! lacks the deletions of keys that the older copy still has, so they are added before the compacted
-//! revision. No watch can begin there, and the compaction of the copy removes them again.
+//! The store may already hold an older copy whose next revisions the source has compacted. The snapshot then
+//! lacks the deletions of some keys that the older copy contains, so tombstones for them are inserted just
+//! before the compacted revision. No watch can start there, and compacting the copy removes them again.
 //!
-//! If the older copy was whole, all changes up to the compacted revision are one step, the gap. So clients
-//! can read all the time. A gap is one log entry, so its [size is limited](Batches::is_gap_too_large).
+//! If the older copy was complete, all changes up to the compacted revision are applied atomically, so that
+//! clients can keep reading. This batch, the *gap*, is one log entry, so its [size is
+//! limited](Batches::is_gap_too_large).
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -24,7 +25,7 @@ use kvd_state::error::{Error, Result};
 use tokio::sync::{mpsc, oneshot};
 
 use super::batches::Batches;
-use super::stand_ins::StandIns;
+use super::placeholders::Placeholders;
 use super::{continuity, download, runs, users};
 use crate::Migration;
 use crate::divergence;
@@ -38,7 +39,7 @@ const BATCHES_AHEAD: usize = 2;
 const GAP_MEMORY_PERCENT: u64 = 33;
 
 /// Number of the copy's keys that are read at once, in the search for deleted ones.
-const KEYS_AT_ONCE: usize = 1024;
+const KEYS_PER_PAGE: usize = 1024;
 
 /// A batch, and the sender that reports that it has been applied.
 type Proposal = (FollowCopy, oneshot::Sender<()>);
@@ -51,19 +52,23 @@ enum ReadOutcome {
         users: FollowUsers,
     },
     GapTooLarge,
-    /// It contradicts this revision of the copy. Nothing was sent.
+    /// The snapshot contradicts this revision of the copy. Nothing was sent.
     Diverged(i64),
 }
 
-/// Copies everything that a snapshot has and the copy has not. Returns false if the copy `is_whole` and the
-/// gap is too large.
-pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool) -> Result<bool> {
+/// Downloads a snapshot and copies the records that the store lacks. Returns false if a complete copy cannot
+/// be updated atomically, because the gap is too large.
+pub(crate) async fn copy(
+    migration: &Migration,
+    client: &Client,
+    has_complete_copy: bool,
+) -> Result<bool> {
     let (sender, mut batches) = mpsc::channel::<Proposal>(BATCHES_AHEAD);
     let store = migration.member.store.clone();
     let gap_memory = migration.member.config.memory_limit / 100 * GAP_MEMORY_PERCENT;
     let gap_memory_max = usize::try_from(gap_memory).unwrap_or(usize::MAX);
     let reading = download::read(migration, client, move |file| {
-        read(file, &store, is_whole, gap_memory_max, &sender)
+        read(file, &store, has_complete_copy, gap_memory_max, &sender)
     });
     let proposing = async move {
         while let Some((batch, applied)) = batches.recv().await {
@@ -72,7 +77,7 @@ pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
                     "another member is copying the source cluster at the same time",
                 ));
             }
-            // The reader waits only for some batches.
+            // The receiver may be gone, because the reading thread waits only before it folds a batch.
             let _ = applied.send(());
         }
         Ok(())
@@ -102,31 +107,34 @@ pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
 fn read(
     file: &Reader,
     store: &Store,
-    is_whole: bool,
+    has_complete_copy: bool,
     gap_memory_max: usize,
     to: &mpsc::Sender<Proposal>,
 ) -> Result<ReadOutcome> {
-    let compacted = compacted(file)?;
-    let copied = store.current_revision();
-    if is_whole
-        && compacted > copied
-        && let Some(revision) = continuity::find_break(records(file)?, compacted, store)?
+    let compacted = compacted_revision(file)?;
+    let copied_revision = store.current_revision();
+    if has_complete_copy
+        && compacted > copied_revision
+        && let Some(revision) = continuity::find_contradiction(records(file)?, compacted, store)?
     {
         return Ok(ReadOutcome::Diverged(revision));
     }
-    let has_gap = is_whole && compacted > copied;
-    let mut survivors = if compacted > copied && store.keys_count() > 0 {
-        Some(Survivors::read(file, compacted)?)
+    let has_gap = has_complete_copy && compacted > copied_revision;
+    let mut survivors = if compacted > copied_revision && store.keys_count() > 0 {
+        Some(SurvivingKeys::read(file, compacted)?)
     } else {
         None
     };
-    let mut stand_ins =
-        if has_gap { None } else { StandIns::plan(|| records(file), store, compacted)? };
+    let mut placeholders =
+        if has_gap { None } else { Placeholders::plan(|| records(file), store, compacted)? };
     // Old releases of etcd also remove the deletions of the compacted revision itself.
-    let deleted_at = (compacted - 1).max(copied + 1);
-    let batches =
-        if has_gap { Batches::with_gap(copied, compacted) } else { Batches::after(copied) };
-    let mut to_log = Sender { to, store, batches, gap_memory_max, applied: None };
+    let deleted_at = (compacted - 1).max(copied_revision + 1);
+    let batches = if has_gap {
+        Batches::with_gap(copied_revision, compacted)
+    } else {
+        Batches::after(copied_revision)
+    };
+    let mut batch_sender = BatchSender { to, store, batches, gap_memory_max, applied: None };
     let mut records = records(file)?;
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
@@ -136,31 +144,33 @@ fn read(
                 "the source cluster has keys of the v2 API, which cannot be migrated",
             ));
         }
-        while let Some(stand_ins) = &mut stand_ins
-            && let Some((revision, pairs)) = stand_ins.next_before(main)?
+        // Records must be sent in revision order, so first insert the placeholders and tombstones that
+        // precede this one.
+        while let Some(placeholders) = &mut placeholders
+            && let Some((revision, pairs)) = placeholders.next_before(main)?
         {
             for pair in pairs {
-                to_log.add(to_log.next_in(revision).key(), pair)?;
+                batch_sender.add(batch_sender.next_position_in(revision).key(), pair)?;
             }
         }
         if let Some(survivors) = survivors.take_if(|_| main > deleted_at) {
-            to_log.delete_others(&survivors, copied, deleted_at)?;
+            batch_sender.delete_missing_keys(&survivors, copied_revision, deleted_at)?;
         }
         // The next record may complete the gap, which would send it.
-        if to_log.is_gap_too_large() {
+        if batch_sender.is_gap_too_large() {
             return Ok(ReadOutcome::GapTooLarge);
         }
-        if main > copied {
-            to_log.add(key, pair)?;
+        if main > copied_revision {
+            batch_sender.add(key, pair)?;
         }
     }
     if let Some(survivors) = survivors {
-        to_log.delete_others(&survivors, copied, deleted_at)?;
+        batch_sender.delete_missing_keys(&survivors, copied_revision, deleted_at)?;
     }
-    if to_log.is_gap_too_large() {
+    if batch_sender.is_gap_too_large() {
         return Ok(ReadOutcome::GapTooLarge);
     }
-    to_log.finish()?;
+    batch_sender.finish()?;
     let users = users::read(file)?;
     Ok(ReadOutcome::Sent { compacted, users })
 }
@@ -171,7 +181,7 @@ pub(crate) fn records(file: &Reader) -> Result<Cursor<'_>> {
 }
 
 /// Returns the revision of the last compaction, finished or not, or 0.
-pub(crate) fn compacted(file: &Reader) -> Result<i64> {
+pub(crate) fn compacted_revision(file: &Reader) -> Result<i64> {
     let mut compacted = 0;
     for name in ["scheduledCompactRev", "finishedCompactRev"] {
         if let Some(value) = file.get(b"meta", name.as_bytes())? {
@@ -183,14 +193,14 @@ pub(crate) fn compacted(file: &Reader) -> Result<i64> {
 
 /// The keys that have a record in a snapshot up to its compacted revision. To save memory, only their
 /// 128-bit hashes are kept.
-struct Survivors {
+struct SurvivingKeys {
     hasher: RandomState,
     sorted_hashes: Vec<[u64; 2]>,
 }
 
-impl Survivors {
-    fn read(file: &Reader, compacted: i64) -> Result<Survivors> {
-        let mut survivors = Survivors { hasher: RandomState::new(), sorted_hashes: Vec::new() };
+impl SurvivingKeys {
+    fn read(file: &Reader, compacted: i64) -> Result<SurvivingKeys> {
+        let mut survivors = SurvivingKeys { hasher: RandomState::new(), sorted_hashes: Vec::new() };
         let mut records = records(file)?;
         while let Some((position, pair)) = records.next_pair()? {
             let position = RevKey::decode(&position)?;
@@ -213,7 +223,7 @@ impl Survivors {
 }
 
 /// Sends batches to the log.
-struct Sender<'a> {
+struct BatchSender<'a> {
     to: &'a mpsc::Sender<Proposal>,
     store: &'a Store,
     batches: Batches,
@@ -222,7 +232,7 @@ struct Sender<'a> {
     applied: Option<oneshot::Receiver<()>>,
 }
 
-impl Sender<'_> {
+impl BatchSender<'_> {
     fn add(&mut self, key: RevKey, pair: Bytes) -> Result<()> {
         self.batches.add(key, pair);
         while let Some(batch) = self.batches.take_full() {
@@ -242,27 +252,32 @@ impl Sender<'_> {
     }
 
     /// Returns the position after the records that `revision` already has.
-    fn next_in(&self, revision: i64) -> Revision {
+    fn next_position_in(&self, revision: i64) -> Revision {
         let last = self.batches.last();
         Revision::new(revision, if last.main == revision { last.sub + 1 } else { 0 })
     }
 
-    /// Deletes, in `revision`, the keys that the copy has at revision `copied` and that are no `survivors`.
-    /// Stops early if that makes the gap too large.
-    fn delete_others(&mut self, survivors: &Survivors, copied: i64, revision: i64) -> Result<()> {
+    /// Adds a tombstone in `revision` for each key that exists at `copied_revision` but is not among the
+    /// `survivors`. Stops early if the gap becomes too large.
+    fn delete_missing_keys(
+        &mut self,
+        survivors: &SurvivingKeys,
+        copied_revision: i64,
+        revision: i64,
+    ) -> Result<()> {
         let mut last_key = Bytes::new();
         loop {
             let mut keys = Vec::new();
-            self.store.visit_keys_after(&last_key, copied, |key| {
+            self.store.visit_keys_after(&last_key, copied_revision, |key| {
                 keys.push(Bytes::copy_from_slice(key));
-                keys.len() < KEYS_AT_ONCE
+                keys.len() < KEYS_PER_PAGE
             })?;
             match keys.last() {
                 Some(key) if !self.is_gap_too_large() => last_key = key.clone(),
                 _ => return Ok(()),
             }
             for key in keys.into_iter().filter(|key| !survivors.contains(key)) {
-                self.add(self.next_in(revision).tombstone_key(), runs::tombstone(key))?;
+                self.add(self.next_position_in(revision).tombstone_key(), runs::tombstone(key))?;
             }
         }
     }
@@ -281,7 +296,7 @@ impl Sender<'_> {
     }
 }
 
-/// Returns the error of the reading thread after a step has failed.
+/// The error that stops the reading thread after a proposal has failed.
 fn interrupted() -> Error {
     failed("the copy was interrupted")
 }

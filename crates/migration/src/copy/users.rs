@@ -1,12 +1,12 @@
-//! Users and roles of the source cluster.
+//! Copies the source cluster's users and roles.
 //!
-//! They come with a snapshot, because nothing else has the hashes of passwords. This cluster checks every
-//! request by them, before it forwards it. While they are unknown, it refuses all calls but health checks
-//! and `follow status`. They are unknown
-//! - until the first copy is complete;
-//! - from the moment the leader sees that the source cluster has turned authentication on, or refuses this
-//!   cluster's account, until it has copied them. The leader *locks* the copy through the log
-//!   (`state/auth/locked.rs`). So all members refuse, also after a restart, and open watches end.
+//! They are read from a snapshot, because no RPC returns password hashes. This cluster authorizes every
+//! request against them before forwarding it. Until the first copy is complete, it refuses all calls except
+//! health checks and `follow status`.
+//!
+//! It does the same if the source turns authentication on or rejects this cluster's account. The leader then
+//! *locks* the copy until it has copied the users again. The lock goes through the log
+//! (`state/auth/locked.rs`), so it applies to all members, survives a restart, and closes open watches.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,13 +32,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::download;
 use crate::Migration;
-use crate::source::{ANSWER_WAIT, SourceCluster, header_of, refusal};
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster, header_of, to_client_error};
 use crate::steps::{failed, propose_step, source_error};
 use crate::{account, divergence};
 
-/// Number of the state in which a new cluster makes its first copy.
-const FIRST_COPY: u64 = 1;
-/// Pause between two questions about users and roles. Each is an entry in the log of etcd.
+/// The `FollowState::number` during a new cluster's initial copy.
+const FIRST_COPY_STATE: u64 = 1;
+/// The pause between requests for users and roles, because each request adds an entry to etcd's log.
 const LISTING_PAUSE: Duration = Duration::from_millis(100);
 
 /// Refuses a call while the users of the source cluster are unknown.
@@ -49,7 +49,7 @@ pub(crate) fn check_known(migration: &Migration) -> Result<()> {
         return Ok(());
     }
     let state = migration.following.state();
-    if state.phase() == Phase::None || state.number == FIRST_COPY {
+    if state.phase() == Phase::None || state.number == FIRST_COPY_STATE {
         return Err(WireError::StillCopying.into());
     }
     if is_locked(migration) {
@@ -62,13 +62,13 @@ pub(crate) fn check_known(migration: &Migration) -> Result<()> {
     }
 }
 
-/// Returns true while the copy is locked.
+/// Returns true while clients are refused because the copied users may be outdated.
 pub(crate) fn is_locked(migration: &Migration) -> bool {
     migration.member.auth.view().is_locked()
 }
 
-/// Returns the way to open a locked copy whose source cluster is lost.
-pub(crate) fn rescue_steps(migration: &Migration) -> &'static str {
+/// Explains to the operator how to regain access to a locked copy whose source cluster is lost.
+pub(crate) fn recovery_advice(migration: &Migration) -> &'static str {
     if migration.member.auth.view().unlocked().is_some() {
         "stop its members, and run `kvctl follow take-over --old-cluster-lost --force` as root, with the \
          last password that was copied from the source cluster"
@@ -79,26 +79,26 @@ pub(crate) fn rescue_steps(migration: &Migration) -> &'static str {
 }
 
 impl Migration {
-    /// Checks that the last known root of a locked copy counts. It does not while the source cluster answers,
-    /// because its password may have been changed there for a reason.
+    /// Checks that a locked copy may accept the last copied root password. That is allowed only while the
+    /// source cluster is unreachable, because the password may have been changed there deliberately.
     ///
     /// Fails with the errors of [`check_known`].
     pub fn check_rescue(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.check_has_copy()?;
-            // Without a login, because a slow one would look like silence.
-            let questions = self
+            // Probe anonymously, because a slow login would make the source look unreachable.
+            let requests = self
                 .source()?
                 .unverified
                 .iter()
                 .map(|client| async move { header_of(&client.with_token(None)).await });
-            let is_silent = self.member.auth.view().unlocked().is_some()
-                && tasks::join_all(questions).await.iter().all(|answer| {
+            let is_source_lost = self.member.auth.view().unlocked().is_some()
+                && tasks::join_all(requests).await.iter().all(|answer| {
                     answer.as_ref().is_err_and(|error| {
                         error.is_temporary() || !matches!(error, kvd_client::Error::Etcd { .. })
                     })
                 });
-            if is_silent { Ok(()) } else { check_known(self) }
+            if is_source_lost { Ok(()) } else { check_known(self) }
         })
     }
 }
@@ -130,19 +130,19 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
             let locked = auth.view().locked();
             propose_step(migration, Step::Users(locked)).await?;
         } else if auth.is_enabled() && matches!(is_current, Ok(None)) {
-            is_current = have_same_rights(migration, &source.client).await.map(Some);
+            is_current = have_same_permissions(migration, &source.client).await.map(Some);
         }
     }
     if is_locked(migration) || is_current? == Some(false) {
-        let (client, _) = source.nearest_member().await.map_err(source_error)?;
+        let (client, _) = source.first_responding_member().await.map_err(source_error)?;
         copy(migration, client).await?;
     }
     Ok(())
 }
 
-/// Compares users, roles and permissions by listing them, because etcd 3.4 has no revision of them. It cannot
-/// see a changed password.
-async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool> {
+/// Compares users, roles and permissions by listing them, because etcd 3.4 does not report an auth revision.
+/// Password changes go unnoticed.
+async fn have_same_permissions(migration: &Migration, client: &Client) -> Result<bool> {
     let view = Arc::clone(&migration.member.auth.view());
     let users = client.user_list().await.map_err(source_error)?.users;
     let roles = client.role_list().await.map_err(source_error)?.roles;
@@ -156,7 +156,7 @@ async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool
             return Ok(false);
         }
     }
-    // The answer about root has permissions that are not stored.
+    // Skip the root role, for which the response includes implicit permissions that are not stored.
     for name in roles.iter().filter(|name| *name != ROOT_ROLE) {
         sleep(LISTING_PAUSE).await;
         let permissions = client.role_get(name).await.map_err(source_error)?.perm;
@@ -169,10 +169,10 @@ async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool
 
 /// Returns true if the source cluster has authentication on. Needs no account there.
 async fn has_authentication(source: &SourceCluster) -> Result<bool> {
-    let anonymous = source.client.with_timeout(ANSWER_WAIT).with_token(None);
+    let anonymous = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
     let refusal = match anonymous.auth_status().await {
         Ok(status) => return Ok(status.enabled),
-        // etcd 3.4 tells it only by the way in which a login fails.
+        // etcd 3.4 lacks `AuthStatus`, so infer the answer from the error of an empty login.
         Err(error) if error.code() == Some(Code::Unimplemented) => {
             match anonymous.authenticate("", "").await {
                 Ok(_) => return Ok(true),
@@ -198,12 +198,12 @@ pub(crate) fn read(file: &Reader) -> Result<FollowUsers> {
     Ok(FollowUsers {
         enabled: is_enabled.is_some_and(|value| value[..] == [1]),
         revision: revision.unwrap_or(0),
-        users: all::<User>(file, "authUsers")?,
-        roles: all::<Role>(file, "authRoles")?,
+        users: read_bucket::<User>(file, "authUsers")?,
+        roles: read_bucket::<Role>(file, "authRoles")?,
     })
 }
 
-fn all<T: Message + Default>(file: &Reader, bucket: &str) -> Result<Vec<T>> {
+fn read_bucket<T: Message + Default>(file: &Reader, bucket: &str) -> Result<Vec<T>> {
     let mut records = Vec::new();
     let Some(mut cursor) = file.bucket(bucket.as_bytes())? else {
         return Ok(records);
@@ -230,14 +230,14 @@ pub(crate) async fn are_current(migration: &Migration, client: &Client) -> Resul
     }
 }
 
-/// As [`are_current`], but gives the member that copies a change some time.
+/// Like [`are_current`], but waits up to `wait_limit` for the leader to copy a change.
 pub(crate) async fn wait_until_current(
     migration: &Migration,
     client: &Client,
-    patience: Duration,
+    wait_limit: Duration,
 ) -> Result<Option<bool>> {
     let mut changes = migration.member.auth.changes();
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + wait_limit;
     loop {
         let verdict = are_current(migration, client).await?;
         if verdict != Some(false)
@@ -267,12 +267,12 @@ pub(crate) async fn copy(migration: &Migration, client: &Client) -> Result<bool>
 pub(crate) fn wait_for_users(migration: &Migration) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let Some(source) = &migration.source else { return };
-        if !migration.following.owner().is_source() || divergence::known(migration).is_some() {
+        if !migration.following.owner().is_source() || divergence::detected(migration).is_some() {
             return;
         }
-        // Otherwise the older ones decide.
-        let current = wait_until_current(migration, &source.client, ANSWER_WAIT);
-        let _late = timeout(ANSWER_WAIT, current).await;
+        // After a timeout or an error, the previously copied users remain in effect.
+        let current = wait_until_current(migration, &source.client, RESPONSE_TIMEOUT);
+        let _timed_out = timeout(RESPONSE_TIMEOUT, current).await;
     })
 }
 
@@ -286,10 +286,10 @@ pub(crate) async fn check(
     if !migration.member.auth.is_enabled() {
         return Ok(());
     }
-    let mut attached = Attached::default();
+    let mut attached = AttachedKeys::default();
     if migration.member.auth.view().admin(caller).is_err() {
-        for lease in leases(request) {
-            let keys = client.lease_time_to_live(lease, true).await.map_err(refusal)?.keys;
+        for lease in referenced_leases(request) {
+            let keys = client.lease_time_to_live(lease, true).await.map_err(to_client_error)?.keys;
             attached.0.insert(lease, keys);
         }
     }
@@ -303,28 +303,28 @@ pub(crate) async fn check_renewal(
     caller: Option<&Caller>,
     id: i64,
 ) -> Result<()> {
-    let same_right = Request::LeaseRevoke(LeaseRevokeRequest { id });
-    check(migration, client, caller, &same_right).await
+    let equivalent_request = Request::LeaseRevoke(LeaseRevokeRequest { id });
+    check(migration, client, caller, &equivalent_request).await
 }
 
-/// The keys of the leases in a request, at the source cluster.
+/// The keys that are attached, at the source cluster, to each lease in a request.
 #[derive(Default)]
-struct Attached(HashMap<i64, Vec<Bytes>>);
+struct AttachedKeys(HashMap<i64, Vec<Bytes>>);
 
-impl LeaseKeys for Attached {
+impl LeaseKeys for AttachedKeys {
     fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         self.0.get(&id).cloned().unwrap_or_default()
     }
 }
 
-/// Returns the leases whose keys decide about a permission.
-fn leases(request: &Request) -> Vec<i64> {
-    fn of_txn(txn: &TxnRequest, ids: &mut Vec<i64>) {
+/// Returns the leases that a request refers to. The caller needs permission for their attached keys.
+fn referenced_leases(request: &Request) -> Vec<i64> {
+    fn collect_txn_leases(txn: &TxnRequest, ids: &mut Vec<i64>) {
         let ops = txn.success.iter().chain(&txn.failure);
         for RequestOp { request } in ops {
             match request {
                 Some(Op::RequestPut(put)) => ids.push(put.lease),
-                Some(Op::RequestTxn(txn)) => of_txn(txn, ids),
+                Some(Op::RequestTxn(txn)) => collect_txn_leases(txn, ids),
                 _ => {}
             }
         }
@@ -333,7 +333,7 @@ fn leases(request: &Request) -> Vec<i64> {
     match request {
         Request::Put(put) => ids.push(put.lease),
         Request::LeaseRevoke(revoke) => ids.push(revoke.id),
-        Request::Txn(txn) => of_txn(txn, &mut ids),
+        Request::Txn(txn) => collect_txn_leases(txn, &mut ids),
         _ => {}
     }
     ids.retain(|id| *id != 0);

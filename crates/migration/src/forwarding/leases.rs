@@ -1,4 +1,4 @@
-//! Questions about leases while the source cluster manages them.
+//! Forwards lease requests while the source cluster manages the leases.
 
 use std::sync::Arc;
 
@@ -23,13 +23,14 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
         if let Some(source) = &migration.source
             && migration.following.owner() == Owner::HereUnchanged
         {
-            // The source cluster must not have lost the lease if it continues. It may be stopped already.
+            // The cutover can still be undone, so keep the lease alive at the source too. Do not wait,
+            // because the source may be stopped.
             let client = source.client.clone();
-            let notes = Arc::clone(&migration.notes);
-            notes.add_renewal(id);
+            let local_state = Arc::clone(&migration.local_state);
+            local_state.add_renewal(id);
             tasks::spawn(async move {
                 if client.lease_renew(id).await.is_ok() {
-                    notes.add_renewal(id);
+                    local_state.add_renewal(id);
                 }
             });
         }
@@ -37,10 +38,10 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
     }
     divergence::check(migration)?;
     let client = &migration.source()?.client;
-    // Noted twice, because the renewal takes effect at some time in between.
-    migration.notes.add_renewal(id);
+    // Record the time before and after, because the renewal takes effect somewhere in between.
+    migration.local_state.add_renewal(id);
     let answer = client.lease_renew(id).await;
-    migration.notes.add_renewal(id);
+    migration.local_state.add_renewal(id);
     unless_cut_over(migration, answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0))).await
 }
 

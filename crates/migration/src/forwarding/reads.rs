@@ -8,7 +8,7 @@ use kvd_state::apply::Owner;
 use kvd_state::error::Result;
 use tokio::time::timeout;
 
-use crate::source::{SourceCluster, header_of, refusal};
+use crate::source::{SourceCluster, header_of, to_client_error};
 use crate::{Migration, divergence, fence};
 
 /// Waits until a read is linearizable, whichever cluster takes the writes.
@@ -27,19 +27,19 @@ pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
                 }
             }
             let source = migration.source()?;
-            let floor = divergence::floor(migration);
+            let revision_floor = divergence::revision_floor(migration);
             let header = current_header(migration, source).await;
             migration.member.read_barrier().await?;
             match header {
-                // This cluster has taken over since, so the answer is from the past.
+                // This cluster has taken over meanwhile, so the source's response is stale. Start again.
                 _ if !migration.following.owner().is_source() => {}
                 Ok(header) => {
-                    divergence::check_answer(migration, &header, floor).await?;
+                    divergence::check_response_header(migration, &header, revision_floor).await?;
                     fence::check_no_foreign(migration)?;
                     return wait_for_revision(migration, header.revision).await;
                 }
                 Err(error) if error.is_temporary() => source.check_endpoints()?,
-                Err(error) => return Err(refusal(error)),
+                Err(error) => return Err(to_client_error(error)),
             }
         }
     };
@@ -48,8 +48,8 @@ pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
         .map_err(|_| WireError::Timeout)?
 }
 
-/// Waits until the copy has everything that this member has answered. Returns at once unless this cluster
-/// follows another.
+/// Waits until the copy contains every write that this member has acknowledged. Returns immediately unless
+/// this cluster follows another.
 ///
 /// Fails with [`WireError::StillCopying`] or [`WireError::Timeout`].
 pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
@@ -57,7 +57,7 @@ pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
         return Ok(());
     }
     divergence::check(migration)?;
-    let revision = migration.notes.revision.load(Ordering::Acquire);
+    let revision = migration.local_state.revision.load(Ordering::Acquire);
     timeout(migration.member.config.request_timeout(), wait_for_revision(migration, revision))
         .await
         .map_err(|_| WireError::Timeout)?
@@ -76,28 +76,29 @@ pub(crate) async fn wait_for_revision(migration: &Migration, revision: i64) -> R
     Ok(migration.check_has_copy()?)
 }
 
-/// Returns the source cluster's header at some time after the call. One question serves all callers that
-/// wait.
+/// Returns a header that the source cluster produced after this call began. Concurrent callers share one
+/// request.
 async fn current_header(
     migration: &Migration,
     source: &SourceCluster,
 ) -> kvd_client::Result<ResponseHeader> {
-    let notes = &migration.notes;
-    let number = notes.reads.fetch_add(1, Ordering::AcqRel) + 1;
-    let mut last_answer = notes.last_answer.lock().await;
-    let (until, header) = *last_answer;
-    if until >= number {
+    let local_state = &migration.local_state;
+    let number = local_state.reads.fetch_add(1, Ordering::AcqRel) + 1;
+    let mut last_header = local_state.last_header.lock().await;
+    let (covered_reads, header) = *last_header;
+    if covered_reads >= number {
         return Ok(header);
     }
-    let until = notes.reads.load(Ordering::Acquire);
-    // A standby outlives a cutover to another cluster, and no write would tell its clients.
+    let covered_reads = local_state.reads.load(Ordering::Acquire);
+    // A standby forwards no writes, so only the alarms reveal that another cluster has taken over from the
+    // source.
     let header = if source.is_read_only || fence::check_no_foreign(migration).is_err() {
-        let (client, header) = source.nearest_member().await?;
+        let (client, header) = source.first_responding_member().await?;
         fence::check_source_alarms(migration, client).await?;
         header
     } else {
         header_of(&source.client).await?
     };
-    *last_answer = (until, header);
+    *last_header = (covered_reads, header);
     Ok(header)
 }

@@ -1,8 +1,9 @@
 //! Tokens while this cluster follows another one.
 //!
-//! A user who logs in here gets a token of the source cluster, valid in both. The members *adopt* it: they
-//! note its user, and accept it after the cutover, too. Writes and linearizable reads carry it to the old
-//! cluster, which decides by its present roles. Callers with a certificate have only the copied roles.
+//! A user who logs in here gets a token from the source cluster, which is valid in both clusters. The members
+//! *adopt* it: they record its user, and keep accepting it after the cutover. Writes and linearizable reads
+//! pass it to the source, which checks its current roles. Callers with a certificate are checked only against
+//! the copied roles.
 
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
@@ -15,10 +16,10 @@ use kvd_state::error::Result;
 use crate::Migration;
 use crate::copy::users;
 use crate::divergence;
-use crate::source::{ANSWER_WAIT, unless_cut_over};
+use crate::source::{RESPONSE_TIMEOUT, unless_cut_over};
 
-/// Returns a token of the source cluster, unless this cluster makes the tokens. A read-only copy does,
-/// because its users must be able to log in when the source cluster is lost.
+/// Logs in at the source cluster, or returns `Routed::Here` if this cluster must issue the token. A standby
+/// always issues its own, so that users can log in when the source is lost.
 ///
 /// Fails with the errors of the source cluster.
 pub(crate) async fn log_in(
@@ -29,11 +30,11 @@ pub(crate) async fn log_in(
     let Some(source) = migration.source.as_ref().filter(|source| !source.is_read_only) else {
         return Ok(Routed::Here);
     };
-    let is_cut_off = users::is_locked(migration) || divergence::known(migration).is_some();
+    let is_cut_off = users::is_locked(migration) || divergence::detected(migration).is_some();
     if is_cut_off || !migration.following.owner().is_source() {
         return Ok(Routed::Here);
     }
-    let anonymous = source.client.with_timeout(ANSWER_WAIT).with_token(None);
+    let anonymous = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
     let answer = match anonymous.authenticate(name, password).await {
         // The operator must be able to take over from a cluster that is lost.
         Err(error) if error.is_temporary() => return Ok(Routed::Here),
@@ -54,11 +55,13 @@ where
     F: Future<Output = kvd_client::Result<T>>,
 {
     let token = caller.and_then(|caller| caller.adopted_token.as_deref());
-    // A request without a caller was admitted while authentication was off. It never gets the account.
+    // An anonymous request was admitted while authentication was off. It must not gain the root rights of
+    // this cluster's account.
     if token.is_some() || caller.is_none() {
         let answer = send(account.with_token(token)).await;
         let refusal = answer.as_ref().err().and_then(kvd_client::Error::wire);
-        // A token that is used mostly here expires there. If no user has changed, it was not revoked.
+        // A token that is used mostly here can expire at the source. If no user has changed, it cannot have
+        // been revoked, so fall back to the account.
         let has_expired = refusal == Some(WireError::InvalidAuthToken)
             && matches!(users::are_current(migration, account).await, Ok(Some(true)));
         if !has_expired {
@@ -68,7 +71,8 @@ where
     send(account.clone()).await
 }
 
-/// Refuses reads that the source cluster refuses for the caller's token. The copied roles may be older.
+/// Asks the source cluster whether the caller's token permits these reads, because the copied roles may be
+/// stale.
 ///
 /// Fails with the errors of the source cluster about users and roles.
 pub(crate) fn check_reads<'a>(
@@ -81,7 +85,7 @@ pub(crate) fn check_reads<'a>(
         if !has_token || !migration.following.owner().is_source() {
             return Ok(());
         }
-        let account = migration.source()?.client.with_timeout(ANSWER_WAIT);
+        let account = migration.source()?.client.with_timeout(RESPONSE_TIMEOUT);
         let reads = &reads;
         let answer = as_caller(migration, &account, caller, |client| async move {
             client.txn(Txn::from(reads.clone())).await
@@ -93,7 +97,7 @@ pub(crate) fn check_reads<'a>(
                 | WireError::InvalidAuthToken
                 | WireError::RevisionOfAuthStoreIsOld,
             ) => unless_cut_over(migration, answer).await.map(drop),
-            // The copied roles decide if the source cluster is fenced or silent.
+            // If the source is fenced or unreachable, rely on the copied roles.
             _ => Ok(()),
         }
     })

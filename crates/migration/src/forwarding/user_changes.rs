@@ -18,11 +18,12 @@ use tokio::time::timeout;
 use super::tokens;
 use crate::Migration;
 use crate::copy::users;
-use crate::source::{ANSWER_WAIT, SourceCluster, refusal};
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster, to_client_error};
 use crate::steps::source_error;
 use crate::{account, divergence};
 
-/// Has the source cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
+/// Forwards a user or role change to the source cluster, if the source owns the data. Passwords must be in
+/// plain text.
 ///
 /// Fails with the errors of the source cluster, and with [`WireError::Timeout`] if the change may get lost in
 /// a cutover.
@@ -40,13 +41,13 @@ pub(crate) fn change_users<'a>(
             return Err(WireError::FollowsReadOnly.into());
         }
         divergence::check(migration)?;
-        let _in_flight = migration.notes.begin_write();
+        let _in_flight = migration.local_state.begin_write();
         users::check(migration, &source.client, caller, request).await?;
         account::check_change(source, request)?;
         let Some(header) =
             tokens::as_caller(migration, &source.client, caller, |client| send(client, request))
                 .await
-                .map_err(refusal)?
+                .map_err(to_client_error)?
         else {
             return Err(WireError::NotWhileFollowing.into());
         };
@@ -77,15 +78,17 @@ async fn is_following(migration: &Migration) -> Result<bool> {
 
 /// Copies users and roles after a change. Returns false if this cluster has taken over before.
 async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bool> {
-    let (client, _) = source.nearest_member().await.map_err(source_error)?;
+    let (client, _) = source.first_responding_member().await.map_err(source_error)?;
     let copying = users::copy(migration, client);
     if users::are_current(migration, client).await?.is_none() {
-        // With etcd 3.4, neither the leader nor a cutover would notice the change.
+        // etcd 3.4 reports no auth revision, so nobody else would notice the change. Wait for the copy
+        // without a timeout.
         return copying.await;
     }
-    match timeout(ANSWER_WAIT, copying).await {
+    match timeout(RESPONSE_TIMEOUT, copying).await {
         Ok(Ok(true)) => Ok(true),
-        // The leader copies a large snapshot later, and a cutover does not begin without it.
+        // Do not wait for a large snapshot. The leader will copy the change, and no cutover starts until it
+        // has.
         _ => is_following(migration).await,
     }
 }

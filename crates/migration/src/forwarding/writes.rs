@@ -1,7 +1,7 @@
-//! Writes of clients while this cluster follows another one.
+//! Forwards client writes while this cluster follows another one.
 //!
-//! A write goes to the source cluster and is never sent twice. The fence of a cutover refuses it without
-//! effect, so it then waits for the outcome, and is applied here or sent again.
+//! A write that may have taken effect is never sent twice. A write that a cutover's fence rejects has had no
+//! effect, so it waits for the cutover's outcome, and is then either applied here or forwarded again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,19 +22,19 @@ use kvd_state::auth::Caller;
 use kvd_state::error::{Error, Result};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::notes::Notes;
+use super::local_state::LocalState;
 use super::reads::{catch_up, wait_for_own_writes};
 use super::tokens;
 use crate::Migration;
 use crate::copy::users;
-use crate::source::refusal;
+use crate::source::to_client_error;
 use crate::steps::compact;
 use crate::{divergence, fence};
 
-/// Pause before a write is sent again that no member of the source cluster has accepted.
-const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+/// The pause before retrying a write that no member of the source cluster accepted.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Has the cluster that takes the writes carry out a request.
+/// Executes a write on whichever cluster currently owns the data.
 ///
 /// Fails with the errors of proposing and of the source cluster.
 pub(crate) async fn write(
@@ -43,7 +43,8 @@ pub(crate) async fn write(
     request: Request,
 ) -> Result<Reply> {
     if commands::row(&request).scope != Scope::Data {
-        // Applying it refuses it while the source cluster owns the data.
+        // Only data commands are forwarded. The state machine rejects any other command that is not allowed
+        // while following.
         migration.check_has_copy()?;
         return migration.member.propose_as(caller, request).await;
     }
@@ -56,34 +57,37 @@ pub(crate) async fn write(
                 return Err(WireError::StillCopying.into());
             }
             Phase::None | Phase::Open => {
-                let here = migration.member.propose_as(caller.clone(), request.clone()).await;
-                // This cluster was given back, and this member has learned it by the refusal.
-                if !matches!(here, Err(Error::Wire(WireError::NotWhileFollowing))) {
-                    return here;
+                let local_result =
+                    migration.member.propose_as(caller.clone(), request.clone()).await;
+                // `NotWhileFollowing` means that the cutover has just been undone, so try again.
+                if !matches!(local_result, Err(Error::Wire(WireError::NotWhileFollowing))) {
+                    return local_result;
                 }
             }
             Phase::Fencing | Phase::Lifting => {
-                // A time-out ends the loop.
-                let _late = timeout_at(deadline, state.changed()).await;
+                // The loop's condition handles a timeout.
+                let _timed_out = timeout_at(deadline, state.changed()).await;
             }
             Phase::Copying | Phase::Following => {
                 let source = migration.source()?;
                 if source.is_read_only {
-                    // The cluster may have opened, and this member not know it yet.
+                    // Catch up before refusing, in case this member has not yet seen a cutover.
                     migration.member.read_barrier().await?;
                     if state.borrow().phase() == phase {
                         return Err(WireError::FollowsReadOnly.into());
                     }
                     continue;
                 }
-                let _in_flight = migration.notes.begin_write();
+                let _in_flight = migration.local_state.begin_write();
                 users::check(migration, &source.client, caller.as_ref(), &request).await?;
                 match forward(migration, &source.client, caller.as_ref(), &request).await {
                     Err(Error::Wire(WireError::NoLeader)) => {
                         source.check_endpoints()?;
-                        sleep(REFUSED_PAUSE).await;
+                        sleep(RETRY_PAUSE).await;
                     }
                     Err(Error::Wire(WireError::CorruptCluster)) => {
+                        // The source is fenced. If no cutover is under way, the fence may be left over from
+                        // an aborted one.
                         migration.member.read_barrier().await?;
                         if !state.has_changed().unwrap_or(true) {
                             fence::lift_stale(migration, &source.client).await?;
@@ -109,31 +113,32 @@ async fn forward(
         _ => 0,
     };
     if compacted > migration.member.store.current_revision() {
-        // Otherwise the copy would need a snapshot.
+        // Copy the revisions before the source compacts them. Otherwise catching up would require a snapshot.
         catch_up(migration).await?;
     }
     divergence::check(migration)?;
-    let floor = divergence::floor(migration);
+    let revision_floor = divergence::revision_floor(migration);
     let (header, applied) = tokens::as_caller(migration, client, caller, |client| {
-        send_and_note(Arc::clone(&migration.notes), client, request.clone())
+        send_and_record(Arc::clone(&migration.local_state), client, request.clone())
     })
     .await
-    .map_err(refusal)?;
+    .map_err(to_client_error)?;
     let revision = header.revision;
-    // A write to keys has the revision of its position in the log, also if it has changed nothing.
-    let floor = match applied {
-        Applied::Put(_) | Applied::DeleteRange(_) | Applied::Txn(_) => floor,
+    // Only responses to key operations are certain to carry the current revision, so check only those.
+    let revision_floor = match applied {
+        Applied::Put(_) | Applied::DeleteRange(_) | Applied::Txn(_) => revision_floor,
         _ => 0,
     };
-    divergence::check_answer(migration, &header, floor).await?;
-    migration.notes.revision.fetch_max(revision, Ordering::AcqRel);
+    divergence::check_response_header(migration, &header, revision_floor).await?;
+    migration.local_state.revision.fetch_max(revision, Ordering::AcqRel);
     if compacted > 0 {
-        // The caller may wait until the history is gone here, too. The leader compacts later if this fails.
-        let here = async {
+        // Compact the copy too, because the caller may wait for that. If this fails, the leader compacts it
+        // later.
+        let local_compaction = async {
             wait_for_own_writes(migration).await?;
             compact(migration, compacted).await
         };
-        if let Err(error) = here.await {
+        if let Err(error) = local_compaction.await {
             tracing::debug!(%error, "the source cluster was compacted, but this cluster's copy is not \
                 compacted yet");
         }
@@ -141,26 +146,26 @@ async fn forward(
     Ok(Reply { revision, applied })
 }
 
-/// Sends a write, and notes its revision and size. Goes on if the caller goes away, because the revision
-/// would otherwise count as a direct write.
-async fn send_and_note(
-    notes: Arc<Notes>,
+/// Sends a write, and records its revision and size. It continues even if the caller disconnects, because the
+/// revision would otherwise count as a direct write.
+async fn send_and_record(
+    local_state: Arc<LocalState>,
     client: Client,
     request: Request,
 ) -> kvd_client::Result<(ResponseHeader, Applied)> {
-    let in_flight = notes.begin_write();
+    let in_flight = local_state.begin_write();
     let sending = tasks::spawn(async move {
         let bytes = request.encoded_len();
         let key = first_put_key(&request);
         let (header, applied) = send(client, request).await?;
         if has_changed(&applied) {
-            notes.add_forwarded(header.revision);
+            local_state.add_forwarded(header.revision);
         }
-        notes.add_write_size(bytes, || key_prefix(&key));
+        local_state.add_write_size(bytes, || key_prefix(&key));
         drop(in_flight);
         Ok((header, applied))
     });
-    // It has panicked or the member stops. The write may have taken effect.
+    // The task panicked or the member is stopping. Report a timeout, because the write may have taken effect.
     sending.await.unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
 }
 
@@ -196,8 +201,8 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseH
             (response.header, Applied::Txn(response))
         }
         Request::Compaction(compaction) => {
-            // A physical one waits for this member's store. The source cluster could take longer than a
-            // request may.
+            // Never request a physical compaction from the source, which could outlast the request timeout.
+            // That option waits only for this member's store.
             let header = client.compact(compaction.revision, false).await?.header;
             let revision = header.unwrap_or_default().revision;
             (header, Applied::Compacted { revision })

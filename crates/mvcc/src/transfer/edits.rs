@@ -283,7 +283,7 @@ mod tests {
 
     fn wait_awaited(store: &Store) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !store.backup_is_awaited() {
+        while !store.is_compaction_waiting_for_backup() {
             assert!(Instant::now() < deadline, "the compaction does not wait");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -353,7 +353,7 @@ mod tests {
         wait_awaited(&store);
         assert_eq!(revisions(&store, 3).len(), 2);
         store.note_backup(2, 3);
-        assert!(store.backup_is_awaited());
+        assert!(store.is_compaction_waiting_for_backup());
         store.note_backup(5, 5);
         store.wait_compacted(5);
         assert!(matches!(store.changes(3, 2), Err(Error::Compacted { .. })));

@@ -120,7 +120,7 @@ struct Queue {
     budget: Arc<EventBudget>,
     closed: bool,
     /// True if the catch-up thread found the queue full, and must be woken when it has space again.
-    is_awaited: bool,
+    has_blocked_sender: bool,
     /// Wakes the client's task while it waits. `lane` batches the wake-ups for that task's thread.
     waker: Option<Waker>,
     lane: Option<Arc<Lane<Waker>>>,
@@ -249,7 +249,7 @@ impl Outbox {
     pub(crate) fn has_room(&self, queue_max: usize) -> bool {
         let mut queue = self.queue.lock();
         let full = queue.is_full() || queue.bytes >= queue_max;
-        queue.is_awaited |= full;
+        queue.has_blocked_sender |= full;
         !full
     }
 
@@ -262,8 +262,8 @@ impl Outbox {
         let mut queue = self.queue.lock();
         if let Some((item, bytes)) = queue.items.pop_front() {
             queue.bytes -= bytes;
-            let has_room_again = queue.is_awaited && queue.is_half_empty();
-            queue.is_awaited &= !has_room_again;
+            let has_room_again = queue.has_blocked_sender && queue.is_half_empty();
+            queue.has_blocked_sender &= !has_room_again;
             return Poll::Ready(Some((item, has_room_again)));
         }
         if queue.closed {

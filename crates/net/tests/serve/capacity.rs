@@ -11,7 +11,7 @@ use kvd_telemetry::metrics::{Level, Metrics};
 use tokio::sync::Semaphore;
 
 use super::{
-    Gate, PATIENCE, blocking, frame, get_once, listen, serve, serve_here, services, until,
+    Gate, TEST_TIMEOUT, blocking, frame, get_once, listen, serve, serve_here, services, until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,7 +26,7 @@ async fn connections_are_spread_over_the_cores() {
     }
     let expected = [("clients-0".to_owned(), 20), ("clients-1".to_owned(), 20)];
     assert_eq!(counts.into_iter().collect::<Vec<_>>(), expected);
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 /// Asks on an open connection which thread answers.
@@ -56,9 +56,9 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
     let runtime = consensus.handle().clone();
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         let mut ask_until = |thread: &str| {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TEST_TIMEOUT;
             while thread_of(&mut stream) != thread {
                 assert!(Instant::now() < deadline, "{thread} never answers");
                 // Questions in a row would be work, too.
@@ -76,7 +76,7 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
         }
     })
     .await;
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
     consensus.shutdown_background();
 }
 
@@ -89,7 +89,7 @@ async fn many_connections_at_once_are_served() {
     for task in tasks {
         assert!(task.await.expect("join").ends_with("hello"));
     }
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +103,7 @@ async fn beyond_the_limit_clients_wait_for_a_place() {
     gate.open.notify_one();
     assert!(first.await.expect("join").ends_with("finished"));
     assert!(second.await.expect("join").ends_with("hello"));
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 /// TLS with a generated certificate, and the folder that holds it.
@@ -154,7 +154,7 @@ async fn silent_and_half_open_connections_do_not_keep_others_out() {
     let (serving, _cores) = serve("https://127.0.0.1:0", quick, &gate, 1000);
     let mut slow = TcpStream::connect(serving.addresses()[0]).expect("connect");
     slow.write_all(b"\x16\x03\x01\x02\x00\x01").expect("write");
-    slow.set_read_timeout(Some(PATIENCE)).expect("timeout");
+    slow.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
     let read = blocking(move || slow.read(&mut [0; 16]).unwrap_or(0)).await;
     assert_eq!(read, 0, "a slow handshake is given up");
 }
@@ -165,7 +165,7 @@ async fn connections_of_peers_that_ask_nothing_do_not_keep_others_out() {
     let (serving, _cores) = serve("http://127.0.0.1:0", options, &Gate::default(), 4);
     let address = serving.addresses()[0];
     let ask = |stream: &mut TcpStream| {
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         stream.write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n").expect("write");
         let mut answer = [0; 1024];
         let mut read = 0;

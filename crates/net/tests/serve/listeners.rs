@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use kvd_base::urls::Url;
 use kvd_net::serve::{Listener, Options};
 
-use super::{Gate, PATIENCE, blocking, listen, serve};
+use super::{Gate, TEST_TIMEOUT, blocking, listen, serve};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unix_sockets_serve_replace_stale_files_and_go_away() {
@@ -29,7 +29,7 @@ async fn unix_sockets_serve_replace_stale_files_and_go_away() {
     })
     .await;
     assert!(answer.ends_with("hello"), "{answer}");
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
     assert!(!path.exists(), "the socket's file is left");
 }
 

@@ -22,7 +22,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 /// Longer than anything here takes on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Holds back the toy service's answer to `/slow` until a test opens it.
 #[derive(Clone, Default)]
@@ -86,7 +86,7 @@ fn serve_here(options: Options) -> (Serving, Workers, SocketAddr) {
 /// Sends `request` and reads until the server closes.
 fn talk(address: SocketAddr, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).expect("connect");
-    stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
     stream.write_all(request).expect("write");
     let mut answer = Vec::new();
     // A reset is an end too.
@@ -114,7 +114,7 @@ async fn check_health(address: SocketAddr) -> Result<i32, String> {
 }
 
 async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !is_so() {
         assert!(Instant::now() < deadline, "{what} did not happen");
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -11,7 +11,7 @@ use kvd_net::serve::{Answering, Options, Protocols, Services, Workers, start};
 use tokio::sync::Semaphore;
 
 use super::{
-    Gate, PATIENCE, ask, blocking, check_health, frame, get_once, listen, serve, serve_here,
+    Gate, TEST_TIMEOUT, ask, blocking, check_health, frame, get_once, listen, serve, serve_here,
     services, talk, until,
 };
 
@@ -34,13 +34,13 @@ async fn http1_grpc_and_plain_http2_share_a_port() {
     assert_eq!(answer.status(), 200);
     drop(sender);
     driver.await.expect("join").expect("connection");
-    assert_eq!(serving.stop(PATIENCE).await, 0);
+    assert_eq!(serving.stop(TEST_TIMEOUT).await, 0);
 }
 
 /// Reads frames of HTTP/2 until one has the head that is wanted.
 fn read_until(stream: &mut TcpStream, is_wanted: impl Fn(&[u8; 9]) -> bool) {
     const GOAWAY: u8 = 7;
-    stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
     loop {
         let mut head = [0; 9];
         stream.read_exact(&mut head).expect("a frame");
@@ -77,7 +77,7 @@ async fn requests_that_are_given_up_at_once_do_not_cost_the_connection() {
         read_until(&mut stream, |head| head[3] == HEADERS && head[5..] == answered);
     })
     .await;
-    assert_eq!(serving.stop(PATIENCE).await, 0);
+    assert_eq!(serving.stop(TEST_TIMEOUT).await, 0);
 }
 
 /// As a client does that keeps many leases alive: a small frame for each, all at once.
@@ -112,7 +112,7 @@ async fn small_messages_that_are_not_read_yet_do_not_cost_the_connection() {
         read_until(&mut stream, |head| head[3] == HEADERS);
     })
     .await;
-    assert_eq!(serving.stop(PATIENCE).await, 0);
+    assert_eq!(serving.stop(TEST_TIMEOUT).await, 0);
 }
 
 /// As gRPC's C core does for a target with several addresses, and etcd's Go clients up to 3.4.
@@ -133,7 +133,7 @@ async fn a_list_and_a_url_are_authorities() {
     }
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         stream.write_all(&frames).expect("write");
         let mut answered = Vec::new();
         while answered.len() < 2 {
@@ -150,7 +150,7 @@ async fn a_list_and_a_url_are_authorities() {
         }
     })
     .await;
-    assert_eq!(serving.stop(PATIENCE).await, 0);
+    assert_eq!(serving.stop(TEST_TIMEOUT).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,7 +171,7 @@ async fn short_calls_are_grpc() {
         // The empty question comes back as a response with status 0.
         let status = check_health(serving.addresses()[0]).await.ok();
         assert_eq!(status, is_taken.then_some(0), "{protocols:?}");
-        serving.stop(PATIENCE).await;
+        serving.stop(TEST_TIMEOUT).await;
     }
 }
 
@@ -181,13 +181,13 @@ async fn a_listener_may_speak_one_protocol_only() {
     let (serving, _cores, address) = serve_here(grpc);
     assert_eq!(check_health(address).await, Ok(1));
     assert_eq!(blocking(move || get_once(address, "/hello")).await, "");
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 
     let http = Options { protocols: Protocols::HttpOnly, ..Options::default() };
     let (serving, _cores, address) = serve_here(http);
     assert!(blocking(move || get_once(address, "/hello")).await.ends_with("hello"));
     assert!(check_health(address).await.is_err());
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -206,7 +206,7 @@ async fn garbage_closes_the_connection_and_nothing_else() {
     }
     assert!(blocking(move || get_once(address, "/hello")).await.ends_with("hello"));
     until("the end of bad connections", || serving.open_connections() == 0).await;
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -217,9 +217,9 @@ async fn clients_that_say_nothing_or_stop_in_the_head_are_closed() {
     for part in [&b""[..], b"PRI * HT", b"GET / HTTP/1.1\r\nhost: "] {
         let before = Instant::now();
         blocking(move || talk(address, part)).await;
-        assert!(before.elapsed() < PATIENCE, "{part:?}");
+        assert!(before.elapsed() < TEST_TIMEOUT, "{part:?}");
     }
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,14 +230,14 @@ async fn a_connection_that_was_idle_is_used_again() {
     let (serving, _cores, address) = serve_here(options);
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         assert!(ask(&mut stream).ends_with("hello"));
         // Longer than both limits together.
         std::thread::sleep(2 * short + Duration::from_secs(1));
         assert!(ask(&mut stream).ends_with("hello"));
     })
     .await;
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,7 +247,7 @@ async fn who_has_closed_its_half_of_the_connection_is_answered() {
     let address = serving.addresses()[0];
     let answer = tokio::task::spawn_blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         let request = b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n";
         stream.write_all(request).expect("write");
         stream.shutdown(std::net::Shutdown::Write).expect("shutdown");
@@ -260,7 +260,7 @@ async fn who_has_closed_its_half_of_the_connection_is_answered() {
     let answer = answer.await.expect("join");
     assert!(answer.ends_with("finished"), "{answer}");
     until("the end of the connection", || serving.open_connections() == 0).await;
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,5 +269,5 @@ async fn heads_are_bounded() {
     let request = format!("GET /hello HTTP/1.1\r\nx: {}\r\n\r\n", "y".repeat(200_000));
     let answer = blocking(move || talk(address, request.as_bytes())).await;
     assert!(!answer.contains("200 OK"), "{answer}");
-    serving.stop(PATIENCE).await;
+    serving.stop(TEST_TIMEOUT).await;
 }

@@ -8,22 +8,22 @@ use kvd_net::serve::Options;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{Gate, PATIENCE, ask, blocking, serve, serve_here, until};
+use super::{Gate, TEST_TIMEOUT, ask, blocking, serve, serve_here, until};
 
 /// A request that was sent before the client could know of the stop.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_on_an_idle_connection_is_answered_while_the_server_stops() {
     /// The time for which a stopping server keeps idle connections open.
     const LINGER: Duration = Duration::from_millis(300);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         let (serving, _cores, address) = serve_here(Options::default());
         let mut stream = TcpStream::connect(address).expect("connect");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         let (first, mut stream) = blocking(move || (ask(&mut stream), stream)).await;
         assert!(!first.contains("connection: close"), "{first}");
         let before_stop = Instant::now();
-        let stopping = tokio::spawn(serving.stop(PATIENCE));
+        let stopping = tokio::spawn(serving.stop(TEST_TIMEOUT));
         until("closed listeners", || TcpStream::connect(address).is_err()).await;
         let last = blocking(move || {
             stream.write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n")?;
@@ -46,7 +46,7 @@ async fn stopping_finishes_what_is_in_flight_and_takes_no_more() {
     let (serving, _cores) = serve("http://127.0.0.1:0", Options::default(), &gate, 100);
     let address = serving.addresses()[0];
     let request = gate.hold_request(address).await;
-    let stopping = tokio::spawn(serving.stop(PATIENCE));
+    let stopping = tokio::spawn(serving.stop(TEST_TIMEOUT));
     until("the end of listening", || TcpStream::connect(address).is_err()).await;
     assert!(!stopping.is_finished());
     gate.open.notify_one();
@@ -74,6 +74,6 @@ async fn idle_grpc_clients_do_not_hold_up_a_stop() {
     let mut client = HealthClient::new(channel);
     client.check(HealthCheckRequest::default()).await.expect("check");
     let before = Instant::now();
-    assert_eq!(serving.stop(PATIENCE).await, 0);
+    assert_eq!(serving.stop(TEST_TIMEOUT).await, 0);
     assert!(before.elapsed() < Duration::from_secs(5), "{:?}", before.elapsed());
 }

@@ -1,9 +1,9 @@
 //! Decides for which followers the leader keeps entries that are due to be purged.
 //!
 //! Such a follower is a *laggard*. The leader keeps the log for it as long as it is catching up: it must
-//! acknowledge entries at least once per [`PATIENCE`], and its lag must stay below what it was after the
-//! first `PATIENCE`. That first period lets a burst of writes pass. The log therefore exceeds its usual size
-//! only by a bounded amount.
+//! acknowledge entries at least once per [`PROGRESS_TIMEOUT`], and its lag must stay below what it was after
+//! the first `PROGRESS_TIMEOUT`. That first period lets a burst of writes pass. The log therefore exceeds its
+//! usual size only by a bounded amount.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use kvd_base::ids::MemberId;
 
 /// The leader keeps log entries for a lagging follower only if it makes progress within this time. A disk
 /// that is slow but not hung completes a sync in this time.
-const PATIENCE: Duration = HUNG_AFTER;
+const PROGRESS_TIMEOUT: Duration = HUNG_AFTER;
 
 /// The replication progress of a follower that still needs entries which the leader wants to purge.
 #[derive(Clone, Copy)]
@@ -55,7 +55,7 @@ struct Laggard {
     /// When the follower last acknowledged new entries, or `None` if it has not since it fell behind.
     advanced_at: Option<Instant>,
     /// When the follower's lag was last checked for improvement. The lag fluctuates, so it is checked only
-    /// once per [`PATIENCE`].
+    /// once per [`PROGRESS_TIMEOUT`].
     compared_at: Instant,
     /// The follower's lag, in entries, at the first periodic check. If a later check finds that the lag is no
     /// smaller, the leader stops keeping log entries for this follower.
@@ -69,8 +69,8 @@ impl Laggard {
         if std::mem::replace(&mut self.matched, progress.matched) < progress.matched {
             self.advanced_at = Some(now);
         }
-        self.is_abandoned |= now - self.advanced_at.unwrap_or(self.compared_at) >= PATIENCE;
-        if now - self.compared_at >= PATIENCE {
+        self.is_abandoned |= now - self.advanced_at.unwrap_or(self.compared_at) >= PROGRESS_TIMEOUT;
+        if now - self.compared_at >= PROGRESS_TIMEOUT {
             self.compared_at = now;
             self.is_abandoned |= self.lag_max.is_some_and(|max| progress.lag >= max);
             self.lag_max.get_or_insert(progress.lag);

@@ -42,7 +42,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_LOST: Duration = Duration::from_millis(100);
 
 /// Minimum timeout for a probe. The election timeout is used instead if it is longer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Timeout for telling a peer that this member has lost data and must stop.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -148,7 +148,7 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
 /// supports the cluster's protocol level.
 async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     let started = Instant::now();
-    let patience = context.limits.response_timeout().max(PATIENCE);
+    let patience = context.limits.response_timeout().max(PROBE_TIMEOUT_MIN);
     let outcome = timeout(patience, peer.probe(context.process)).await;
     let refusal = match &outcome {
         Ok(Err(status)) => PeerRefusal::decode(status.message()),
@@ -213,8 +213,11 @@ pub(crate) async fn report_loss(
     notice: pb::ProbeRequest,
     sender: Option<SocketAddr>,
 ) {
-    match timeout(context.limits.response_timeout().max(PATIENCE), peer.probe(context.process))
-        .await
+    match timeout(
+        context.limits.response_timeout().max(PROBE_TIMEOUT_MIN),
+        peer.probe(context.process),
+    )
+    .await
     {
         Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
         _ => peer.has_lost(&notice.lost, sender),

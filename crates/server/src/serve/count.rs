@@ -8,7 +8,7 @@ use kvd_api::call::PeerInfo;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_state::auth::Caller;
 use kvd_telemetry::audit::{About, Describe, Pending};
-use kvd_telemetry::busiest::{Client, Visit};
+use kvd_telemetry::busiest::{Client, TrackedRequest};
 use kvd_telemetry::metrics::OpenCall;
 use kvd_telemetry::traces::Span;
 use prost::Message;
@@ -27,7 +27,7 @@ pub(super) struct Count {
     /// The call's entry in the audit log, if that is enabled.
     line: Option<Box<Pending>>,
     span: Option<Box<Span>>,
-    visit: Option<Box<Visit>>,
+    tracked_request: Option<Box<TrackedRequest>>,
     /// Charges the response bytes to the client. `None` if no rate limit applies.
     pub(super) meter: Option<Arc<RateMeter>>,
     /// True if the call's duration counts as latency. False for streams and calls that wait for other
@@ -44,7 +44,7 @@ impl Count {
             open: rpc.counters.begin(peer.address),
             line: Pending::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
-            visit: None,
+            tracked_request: None,
             meter: None,
             is_timed: !rpc.counters.is_stream() && !WAITING_CALLS.contains(&rpc.path),
         }
@@ -72,7 +72,7 @@ impl Count {
     fn note_about(&mut self, call: &Call, describe: impl FnOnce() -> (About, usize)) {
         let busiest = &call.member.busiest;
         // A request that is being retried was already recorded on its first attempt.
-        if self.visit.is_some() || (self.line.is_none() && !busiest.is_on()) {
+        if self.tracked_request.is_some() || (self.line.is_none() && !busiest.is_on()) {
             return;
         }
         let (about, bytes) = describe();
@@ -83,8 +83,8 @@ impl Count {
                 user: call.caller.as_ref().map(|caller| caller.user.clone()),
                 address: call.peer.address.map(|address| address.ip()),
             };
-            let visit = Visit::new(busiest, client, key.clone(), writes, bytes);
-            self.visit = Some(Box::new(visit));
+            let tracked_request = TrackedRequest::new(busiest, client, key.clone(), writes, bytes);
+            self.tracked_request = Some(Box::new(tracked_request));
         }
         if let Some(line) = &mut self.line {
             line.note(about);
@@ -111,8 +111,8 @@ impl Count {
         if let Some(meter) = &self.meter {
             meter.charge(bytes());
         }
-        if let Some(visit) = &mut self.visit {
-            visit.answered(bytes());
+        if let Some(tracked_request) = &mut self.tracked_request {
+            tracked_request.answered(bytes());
         }
     }
 
@@ -129,8 +129,8 @@ impl Count {
             line.answered(code);
         }
         self.open.handled(code);
-        if let Some(mut visit) = self.visit.take() {
-            visit.ended(code != Code::Ok, self.is_timed);
+        if let Some(mut tracked_request) = self.tracked_request.take() {
+            tracked_request.ended(code != Code::Ok, self.is_timed);
         }
         if let Some(span) = &mut self.span {
             span.answered(code);

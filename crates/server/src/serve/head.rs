@@ -88,7 +88,7 @@ impl Head {
             token: Credentials::token(headers),
             timeout: timeout.and_then(|timeout| parse_timeout(timeout.as_bytes())),
             wants_leader: leader_check::is_wanted(headers),
-            migration_id: kvd_migration::id_in(headers),
+            migration_id: kvd_migration::migration_id_from(headers),
             encoding,
             unsupported,
             traceparent: headers.get("traceparent").cloned(),

@@ -1,4 +1,4 @@
-//! Reads the wanted number of members from a file or over HTTP.
+//! Reads the desired member count from a file or over HTTP.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use super::kubernetes::StatefulSet;
 use crate::request::Request;
 use crate::settings::DesiredFrom;
 
-/// Makes the source that the flags name.
+/// Creates the configured source of the desired member count.
 pub fn source(from: &DesiredFrom) -> Arc<dyn DesiredSource> {
     match from {
-        DesiredFrom::File(path) => Arc::new(NumberFile { path: path.clone() }),
+        DesiredFrom::File(path) => Arc::new(CountFile { path: path.clone() }),
         DesiredFrom::Url { authority, path } => {
-            Arc::new(NumberAt { authority: authority.clone(), path: path.clone() })
+            Arc::new(CountUrl { authority: authority.clone(), path: path.clone() })
         }
         DesiredFrom::StatefulSet { namespace, name } => {
             Arc::new(StatefulSet::in_cluster(namespace.clone(), name.clone()))
@@ -32,11 +32,11 @@ pub fn source(from: &DesiredFrom) -> Arc<dyn DesiredSource> {
 
 /// A file that holds a number, such as a ConfigMap's. It is read again each time.
 #[derive(Debug)]
-struct NumberFile {
+struct CountFile {
     path: PathBuf,
 }
 
-impl DesiredSource for NumberFile {
+impl DesiredSource for CountFile {
     fn name(&self) -> String {
         format!("file {}", self.path.display())
     }
@@ -50,14 +50,14 @@ impl DesiredSource for NumberFile {
     }
 }
 
-/// A URL that returns a number, or a service of a swarm in the format of the Docker API.
+/// A URL that returns either a number or a Swarm service in the Docker API's format.
 #[derive(Debug)]
-struct NumberAt {
+struct CountUrl {
     authority: String,
     path: Secret,
 }
 
-impl DesiredSource for NumberAt {
+impl DesiredSource for CountUrl {
     fn name(&self) -> String {
         hide_credentials(&format!("http://{}{}", self.authority, self.path.expose()))
     }
@@ -70,7 +70,7 @@ impl DesiredSource for NumberAt {
             let response =
                 request.exchange(dialing).await.map_err(|error| Unavailable(error.to_string()))?;
             match response.status {
-                StatusCode::OK => count_in(&response.body).map_err(Refused),
+                StatusCode::OK => parse_count(&response.body).map_err(Refused),
                 status => Err(status_error(&self.name(), status)),
             }
         })
@@ -85,7 +85,7 @@ pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
     if is_overloaded || status.is_server_error() { Unavailable(text) } else { Refused(text) }
 }
 
-fn count_in(body: &[u8]) -> Result<u32, String> {
+fn parse_count(body: &[u8]) -> Result<u32, String> {
     let value: Value = serde_json::from_slice(body).map_err(|_| {
         "the response with the desired replica count is neither a number nor a Swarm \
             service"
@@ -113,10 +113,10 @@ mod tests {
 
     #[test]
     fn numbers_and_services_of_a_swarm_are_read() {
-        assert_eq!(count_in(b" 5\n"), Ok(5));
+        assert_eq!(parse_count(b" 5\n"), Ok(5));
         let service =
             br#"{"ID":"x","Spec":{"Name":"kvd_etcd","Mode":{"Replicated":{"Replicas":3}}}}"#;
-        assert_eq!(count_in(service), Ok(3));
+        assert_eq!(parse_count(service), Ok(3));
         for body in [
             &br#"{"Spec":{"Mode":{"Global":{}}}}"#[..],
             br#"{"message":"service kvd_etcd not found"}"#,
@@ -125,7 +125,7 @@ mod tests {
             b"<html>",
             b"",
         ] {
-            assert!(count_in(body).is_err(), "{body:?}");
+            assert!(parse_count(body).is_err(), "{body:?}");
         }
     }
 }

@@ -16,8 +16,8 @@ use kvd_state::datadir::directories;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// Directory for the content of another directory that cannot be renamed.
-const ASIDE: &str = "set-aside";
+/// The subdirectory that receives a directory's content if the directory itself cannot be renamed.
+const SET_ASIDE_DIR: &str = "set-aside";
 
 /// The state of a disk in auto mode. Each change is durable when its method returns.
 #[derive(Debug)]
@@ -48,7 +48,8 @@ impl Disk {
         let new = DiskRecord { nonce: String::new(), promise: None };
         let state = match fs::read(&path).map(|bytes| parse(&String::from_utf8_lossy(&bytes))) {
             Ok(Some(state)) => state,
-            // The promise counts only until the disk has a member.
+            // The file can be replaced safely, because its promise matters only until the disk holds a
+            // member.
             Ok(None) if data_dir.join("member").join("identity").exists() => {
                 tracing::warn!(path = %path.display(), "replacing a damaged autopilot state file");
                 new
@@ -109,17 +110,17 @@ impl Disk {
         Ok(())
     }
 
-    /// Sets the data of a removed member aside, in place of an older copy, and renews the disk.
+    /// Moves a removed member's data aside, replacing any older copy, and gives the disk a new nonce.
     ///
     /// Fails if a directory cannot be moved.
     pub fn set_aside(&self) -> anyhow::Result<()> {
-        // A separate log moves first. If the process ends in between, the data is still there and
-        // all of this is repeated.
-        let mut moved = Vec::new();
-        moved.extend(self.wal_dir.clone());
-        moved.push(self.data_dir.join("member"));
+        // Move a separate log directory first. After a crash in between, the member directory remains, so the
+        // next start repeats these steps.
+        let mut to_move = Vec::new();
+        to_move.extend(self.wal_dir.clone());
+        to_move.push(self.data_dir.join("member"));
         self.renew()?;
-        for path in moved {
+        for path in to_move {
             let Some(kept_as) = move_aside(&path)? else {
                 continue;
             };
@@ -153,10 +154,10 @@ fn move_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
         return Ok(None);
     }
     let aside = path.with_extension("removed");
-    let renamed = make_room(&aside).and_then(|()| fs::rename(path, &aside));
+    let renamed = remove_previous_copy(&aside).and_then(|()| fs::rename(path, &aside));
     let Err(error) = renamed else {
-        if let Some(above) = path.parent() {
-            sync(above)?;
+        if let Some(parent) = path.parent() {
+            sync(parent)?;
         }
         return Ok(Some(aside));
     };
@@ -167,24 +168,24 @@ fn move_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
 
 /// Moves the content of a directory into a subdirectory.
 fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
-    let aside = path.join(ASIDE);
-    let mut moved = Vec::new();
+    let aside = path.join(SET_ASIDE_DIR);
+    let mut to_move = Vec::new();
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
-        if name != ASIDE && name != "lost+found" {
-            moved.push(name);
+        if name != SET_ASIDE_DIR && name != "lost+found" {
+            to_move.push(name);
         }
     }
-    if moved.is_empty() {
+    if to_move.is_empty() {
         // An earlier attempt moved everything already.
         return Ok(None);
     }
     // `removed` marks the member as removed. It moves last, so that an interrupted move is
     // repeated.
-    moved.sort_by_key(|name| name == "removed");
-    make_room(&aside)?;
+    to_move.sort_by_key(|name| name == "removed");
+    remove_previous_copy(&aside)?;
     fs::create_dir(&aside)?;
-    for name in moved {
+    for name in to_move {
         fs::rename(path.join(&name), aside.join(&name))?;
     }
     kvd_base::directory::sync(&aside)?;
@@ -193,7 +194,7 @@ fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Removes an older copy.
-fn make_room(aside: &Path) -> io::Result<()> {
+fn remove_previous_copy(aside: &Path) -> io::Result<()> {
     match fs::remove_dir_all(aside) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -254,7 +255,7 @@ mod tests {
     fn the_content_of_a_mount_point_is_set_aside_within() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");
-        let aside = log.join(ASIDE);
+        let aside = log.join(SET_ASIDE_DIR);
         fs::create_dir_all(log.join("lost+found")).unwrap();
         assert_eq!(move_content_aside(&log).unwrap(), None);
         for content in ["first", "second"] {

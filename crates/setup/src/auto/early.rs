@@ -10,19 +10,19 @@ use kvd_net::serve::{
 
 use crate::ports::{Listeners, Security};
 
-/// The sockets, with all that serving them needs.
+/// The bound sockets, and everything needed to serve them.
 pub struct Ports<'a> {
-    /// The member serves these later.
+    /// The sockets, which the member takes over once it has started.
     pub listeners: &'a Listeners,
-    /// For each kind of port.
+    /// The TLS settings of the client, peer and metrics ports.
     pub security: &'a Security,
-    /// The threads that serve.
+    /// The threads that serve connections.
     pub workers: &'a Workers,
     /// The limit of open connections.
     pub connections: &'a limits::Connections,
 }
 
-/// The ports while they are served without a member.
+/// A temporary server that answers on the member's ports until the member starts.
 pub struct BootstrapServer {
     serving: Vec<Serving>,
 }
@@ -44,16 +44,16 @@ impl BootstrapServer {
             serve::start_routers(listeners, &Services::alike(router), options, workers, limit)
                 .context("cannot start the listeners for bootstrapping")
         };
-        let of_peers = make_options(security.of_peers()).for_peers();
-        let of_clients = make_options(security.of_clients());
-        let of_metrics = make_options(security.of_metrics()).for_metrics();
+        let peer_options = make_options(security.for_peers()).for_peers();
+        let client_options = make_options(security.for_clients());
+        let metrics_options = make_options(security.for_metrics()).for_metrics();
         let mut client_listeners = cloned.client;
         client_listeners.extend(cloned.client_http);
         Ok(BootstrapServer {
             serving: vec![
-                start(cloned.peer, peers, of_peers, &limits::peer_connections())?,
-                start(client_listeners, clients.clone(), of_clients, connections)?,
-                start(cloned.metrics, clients, of_metrics, connections)?,
+                start(cloned.peer, peers, peer_options, &limits::peer_connections())?,
+                start(client_listeners, clients.clone(), client_options, connections)?,
+                start(cloned.metrics, clients, metrics_options, connections)?,
             ],
         })
     }

@@ -4,7 +4,7 @@
 //! no name of its own, such as a task of a swarm's service. The host of a peer URL is then only a
 //! label.
 //!
-//! A response counts for [`FRESH`], so a member that moves is found at its new address. If another
+//! A result is cached for [`FOUND_TTL`], so a member that moves is found at its new address. If another
 //! process took over the old address in the meantime, the transport notices the wrong member. The
 //! last known address is asked as well, because DNS no longer lists a member that is stopping.
 
@@ -29,12 +29,12 @@ use super::lookup;
 use crate::request::Request;
 use crate::settings::Settings;
 
-/// Time for which a response counts.
-const FRESH: Duration = Duration::from_secs(1);
-/// Time after which a missing member is searched for again.
-const MISSED: Duration = Duration::from_millis(500);
-/// Most time for a response. An election timeout applies if it is longer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+/// How long a member's address is cached.
+const FOUND_TTL: Duration = Duration::from_secs(1);
+/// How long a failed search is cached.
+const NOT_FOUND_TTL: Duration = Duration::from_millis(500);
+/// How long to wait for a peer's response. The election timeout is used instead if it is longer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the port and the scheme of this member's own peer URLs. The other members use the same.
 pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
@@ -48,7 +48,7 @@ pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
 /// Builds a peer address from a socket address and the name that led to it.
 pub fn peer_address(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
     let port = address.port();
-    // The dot at the end of an absolute name is for the resolver alone.
+    // Strip the trailing dot of an absolute name, which only the resolver needs.
     let host = host.strip_suffix('.').unwrap_or(host);
     let url = if host.contains(':') {
         format!("{scheme}://[{host}]:{port}")
@@ -61,7 +61,7 @@ pub fn peer_address(address: SocketAddr, host: &str, scheme: &str) -> PeerAddres
 /// Asks the process at an address for its identity.
 ///
 /// Fails if there is no response that can be used.
-pub async fn who(
+pub async fn fetch_identity(
     dialer: &PeerDialer,
     peer: &PeerAddress,
     limit: Duration,
@@ -70,21 +70,21 @@ pub async fn who(
     exchange::json(dialer.dial_at(peer), request, limit).await
 }
 
-/// Finds members by asking.
+/// Maps peer URLs to addresses by asking every discovered address for its identity.
 pub struct Finder {
     dialer: PeerDialer,
     sources: Vec<Source>,
     port: u16,
     scheme: &'static str,
     token: String,
-    answer_limit: Duration,
+    response_timeout: Duration,
     /// The results of searches by peer URL. `None` means that the member was missing.
     recent: Mutex<HashMap<String, (Instant, Option<PeerAddress>)>>,
     /// The last address of each peer URL. DNS no longer lists a member that was told to stop, but it
     /// has a vote until it has left.
-    last: Mutex<HashMap<String, PeerAddress>>,
+    last_known: Mutex<HashMap<String, PeerAddress>>,
     /// Only one search runs at a time. Others wait and use its results.
-    asking: tokio::sync::Mutex<()>,
+    search_lock: tokio::sync::Mutex<()>,
 }
 
 impl fmt::Debug for Finder {
@@ -94,8 +94,7 @@ impl fmt::Debug for Finder {
 }
 
 impl Finder {
-    /// Makes a finder for the cluster of `settings`, or `None` if the flag is off. `dialer`:
-    /// connects to addresses.
+    /// Creates a finder, or returns `None` without `--autopilot-find-peers`.
     pub fn of(settings: &Settings, dialer: PeerDialer) -> Option<Arc<dyn Find>> {
         let auto = settings.autopilot.as_ref().filter(|auto| auto.find_peers)?;
         let (port, scheme) = own_port_and_scheme(settings);
@@ -105,54 +104,57 @@ impl Finder {
             port,
             scheme,
             token: settings.member.initial_cluster_token.clone(),
-            answer_limit: ANSWER_LIMIT.max(settings.member.election_timeout),
+            response_timeout: RESPONSE_TIMEOUT.max(settings.member.election_timeout),
             recent: Mutex::default(),
-            last: Mutex::default(),
-            asking: tokio::sync::Mutex::new(()),
+            last_known: Mutex::default(),
+            search_lock: tokio::sync::Mutex::new(()),
         }))
     }
 
-    /// Returns the result for `url` if it still counts.
-    fn fresh(&self, url: &str) -> Option<Option<PeerAddress>> {
+    /// Returns the cached result for `url`, or `None` if there is none or it has expired.
+    fn cached(&self, url: &str) -> Option<Option<PeerAddress>> {
         let recent = self.recent.lock();
         let (at, peer) = recent.get(url)?;
-        let counts_for = if peer.is_some() { FRESH } else { MISSED };
-        (at.elapsed() < counts_for).then(|| peer.clone())
+        let ttl = if peer.is_some() { FOUND_TTL } else { NOT_FOUND_TTL };
+        (at.elapsed() < ttl).then(|| peer.clone())
     }
 
     /// Asks all addresses until one has the peer URL `url`. Stores all responses.
-    async fn ask(&self, url: &str) -> Option<PeerAddress> {
+    async fn search(&self, url: &str) -> Option<PeerAddress> {
         let addresses = lookup::lookup(&self.sources, self.port).await;
         let mut peers: Vec<PeerAddress> = addresses
             .hosts
             .iter()
             .map(|(address, host)| peer_address(*address, host, self.scheme))
             .collect();
-        let last = self.last.lock().get(url).cloned();
-        let unlisted = last.filter(|last| peers.iter().all(|it| it.address != last.address));
+        let last_known = self.last_known.lock().get(url).cloned();
+        let unlisted =
+            last_known.filter(|last_known| peers.iter().all(|it| it.address != last_known.address));
         peers.extend(unlisted);
-        let mut asking: FuturesUnordered<_> = peers
+        let mut requests: FuturesUnordered<_> = peers
             .into_iter()
-            .map(|peer| async move { (who(&self.dialer, &peer, self.answer_limit).await, peer) })
+            .map(|peer| async move {
+                (fetch_identity(&self.dialer, &peer, self.response_timeout).await, peer)
+            })
             .collect();
-        while let Some((response, peer)) = asking.next().await {
+        while let Some((response, peer)) = requests.next().await {
             let Ok(response) = response else { continue };
             if response.token != self.token {
                 continue;
             }
-            let is_it = response.peer_urls.iter().any(|its| its == url);
+            let is_match = response.peer_urls.iter().any(|peer_url| peer_url == url);
             let mut recent = self.recent.lock();
-            let mut last = self.last.lock();
-            for its in response.peer_urls {
-                last.insert(its.clone(), peer.clone());
-                recent.insert(its, (Instant::now(), Some(peer.clone())));
+            let mut last_known = self.last_known.lock();
+            for peer_url in response.peer_urls {
+                last_known.insert(peer_url.clone(), peer.clone());
+                recent.insert(peer_url, (Instant::now(), Some(peer.clone())));
             }
-            if is_it {
+            if is_match {
                 return Some(peer);
             }
         }
         let mut recent = self.recent.lock();
-        recent.retain(|_, (at, _)| at.elapsed() < FRESH);
+        recent.retain(|_, (at, _)| at.elapsed() < FOUND_TTL);
         recent.insert(url.to_owned(), (Instant::now(), None));
         None
     }
@@ -161,13 +163,13 @@ impl Finder {
 impl Find for Finder {
     fn find(&self, url: String) -> BoxFuture<'_, io::Result<PeerAddress>> {
         Box::pin(async move {
-            let peer = match self.fresh(&url) {
+            let peer = match self.cached(&url) {
                 Some(peer) => peer,
                 None => {
-                    let _asking = self.asking.lock().await;
-                    match self.fresh(&url) {
+                    let _guard = self.search_lock.lock().await;
+                    match self.cached(&url) {
                         Some(peer) => peer,
-                        None => self.ask(&url).await,
+                        None => self.search(&url).await,
                     }
                 }
             };

@@ -1,4 +1,4 @@
-//! Reads the wanted number of members from a StatefulSet, through the Kubernetes API.
+//! Reads the desired member count from a StatefulSet, through the Kubernetes API.
 //!
 //! The service account needs `get` on that StatefulSet alone. Kubernetes mounts its token and the
 //! CA into the pod. The token is read for each request, because Kubernetes replaces it every hour.
@@ -24,7 +24,7 @@ use super::files;
 use crate::request::Request;
 
 /// Directory with the pod's token, CA and namespace.
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// A StatefulSet of the cluster that this process runs in.
 #[derive(Debug)]
@@ -35,25 +35,25 @@ pub struct StatefulSet {
 }
 
 impl StatefulSet {
-    /// Makes the source for the StatefulSet `name`. Without a namespace, the pod's own is used.
+    /// Creates the source for the StatefulSet `name`. Without a namespace, the pod's own is used.
     pub fn in_cluster(namespace: Option<String>, name: String) -> StatefulSet {
-        StatefulSet { namespace, name, account: PathBuf::from(ACCOUNT) }
+        StatefulSet { namespace, name, account: PathBuf::from(SERVICE_ACCOUNT_DIR) }
     }
 
-    async fn ask(&self) -> Result<u32, DesiredError> {
-        let server = server().map_err(Refused)?;
+    async fn fetch_replicas(&self) -> Result<u32, DesiredError> {
+        let server = api_server().map_err(Refused)?;
         let namespace = match &self.namespace {
             Some(namespace) => namespace.clone(),
             None => read(&self.account.join("namespace")).await?,
         };
         let token = read(&self.account.join("token")).await?;
-        let authority = read(&self.account.join("ca.crt")).await?;
+        let ca_pem = read(&self.account.join("ca.crt")).await?;
         let path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/{}", self.name);
         let host =
             if server.0.contains(':') { format!("[{}]", server.0) } else { server.0.clone() };
         let request = Request::get(&host, &path).header(AUTHORIZATION, format!("Bearer {token}"));
         let response = request
-            .exchange(dial(server.clone(), authority))
+            .exchange(dial(server.clone(), ca_pem))
             .await
             .map_err(|why| Unavailable(format!("the Kubernetes API is unreachable: {why}")))?;
         match response.status {
@@ -81,18 +81,18 @@ impl DesiredSource for StatefulSet {
     }
 
     fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
-        Box::pin(self.ask())
+        Box::pin(self.fetch_replicas())
     }
 }
 
 /// Returns host and port of the API from the variables that each pod has.
-fn server() -> Result<(String, u16), String> {
-    const OUTSIDE: &str = "this process is not running in a Kubernetes pod";
-    let host = std::env::var("KUBERNETES_SERVICE_HOST").map_err(|_| OUTSIDE)?;
+fn api_server() -> Result<(String, u16), String> {
+    const NOT_IN_POD: &str = "this process is not running in a Kubernetes pod";
+    let host = std::env::var("KUBERNETES_SERVICE_HOST").map_err(|_| NOT_IN_POD)?;
     let port = std::env::var("KUBERNETES_SERVICE_PORT")
-        .map_err(|_| OUTSIDE)?
+        .map_err(|_| NOT_IN_POD)?
         .parse()
-        .map_err(|_| OUTSIDE)?;
+        .map_err(|_| NOT_IN_POD)?;
     Ok((host, port))
 }
 
@@ -103,13 +103,13 @@ async fn read(path: &Path) -> Result<String, DesiredError> {
     Ok(text.trim().to_owned())
 }
 
-fn dial((host, port): (String, u16), authority: String) -> Dialing {
+fn dial((host, port): (String, u16), ca_pem: String) -> Dialing {
     Box::pin(async move {
-        let other = std::io::Error::other::<String>;
-        let certificates = CertificateDer::pem_slice_iter(authority.as_bytes())
+        let io_error = std::io::Error::other::<String>;
+        let certificates = CertificateDer::pem_slice_iter(ca_pem.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|error| {
-                other(format!(
+                io_error(format!(
                     "cannot load the Kubernetes API's CA certificate: {}",
                     kvd_tls::explain_pem(&error)
                 ))
@@ -118,20 +118,21 @@ fn dial((host, port): (String, u16), authority: String) -> Dialing {
         let trust = Roots::new(certificates)
             .and_then(|roots| ServerTrust::new(Arc::new(roots), &provider, |_, _| Ok(())))
             .map_err(|why| {
-                other(format!("cannot load the Kubernetes API's CA certificate: {why}"))
+                io_error(format!("cannot load the Kubernetes API's CA certificate: {why}"))
             })?;
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| other(error.to_string()))?
+            .map_err(|error| io_error(error.to_string()))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(trust))
             .with_no_client_auth();
-        let name = ServerName::try_from(host.clone()).map_err(|error| other(error.to_string()))?;
+        let name =
+            ServerName::try_from(host.clone()).map_err(|error| io_error(error.to_string()))?;
         let connection = TcpStream::connect((host.as_str(), port)).await?;
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, connection)
             .await
-            .map_err(|error| kvd_tls::explain_within(&error).map_or(error, other))?;
+            .map_err(|error| kvd_tls::explain_within(&error).map_or(error, io_error))?;
         Ok(Box::new(stream) as Box<dyn Connection>)
     })
 }

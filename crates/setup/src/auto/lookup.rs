@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use kvd_autopilot::discovery::{self, Source};
 use kvd_base::tasks;
 
-/// Most addresses of one name. More are a mistake in DNS.
-const PLACES_MAX: usize = 256;
+/// More addresses than this for one name indicate a DNS misconfiguration, and are ignored.
+const ADDRESSES_PER_NAME_MAX: usize = 256;
 
 /// The result of a lookup.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Addresses {
     pub failures: Vec<(String, String)>,
 }
 
-/// Looks up all sources. `port`: for lines of a file that have none.
+/// Resolves all sources. `port` is the default for lines in a file that specify no port.
 pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
     let mut all = Addresses::default();
     let mut hosts = Vec::new();
@@ -41,7 +41,7 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
                 all.failures.push((host, "the name resolves to no address".to_owned()));
             }
             Ok(addresses) => {
-                for address in addresses.into_iter().take(PLACES_MAX) {
+                for address in addresses.into_iter().take(ADDRESSES_PER_NAME_MAX) {
                     all.hosts.entry(address).or_insert_with(|| host.clone());
                 }
             }

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_autopilot::bootstrap::JoinRequest;
-use kvd_gateway::AutopilotPeer;
+use kvd_gateway::{AutopilotPeer, MemberError};
 use kvd_server::features::autopilot::{self, Autopilot};
 
-/// A running member on its peer port.
+/// Serves a running member's autopilot endpoints on the peer port.
 pub struct MemberPeer {
     autopilot: Arc<Autopilot>,
 }
 
 impl MemberPeer {
-    /// Answers for the member of `autopilot`.
+    /// Creates the handler for the member that `autopilot` belongs to.
     pub fn new(autopilot: Arc<Autopilot>) -> MemberPeer {
         MemberPeer { autopilot }
     }
@@ -32,10 +32,10 @@ impl AutopilotPeer for MemberPeer {
         json(&autopilot::identity(&self.autopilot))
     }
 
-    fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, String>> {
+    fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, MemberError>> {
         Box::pin(async move {
             let request: JoinRequest = serde_json::from_slice(&request)
-                .map_err(|error| format!("cannot parse the request: {error}"))?;
+                .map_err(|error| MemberError::new(format!("cannot parse the request: {error}")))?;
             Ok(json(&autopilot::join(&self.autopilot, &request).await))
         })
     }

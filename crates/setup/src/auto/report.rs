@@ -10,35 +10,35 @@ use kvd_server::features::autopilot::{self, Autopilot};
 use super::exchange;
 use crate::request::Request;
 
-/// Most time for the leader's response.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+/// How long to wait for the leader's status.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Returns the response of `GET /v1/autopilot`.
 pub async fn status(autopilot: &Autopilot) -> Status {
     let member = autopilot.member();
-    let here = autopilot::report(autopilot);
-    if here.from_leader || here.leader.is_empty() {
-        return here;
+    let local_status = autopilot::report(autopilot);
+    if local_status.from_leader || local_status.leader.is_empty() {
+        return local_status;
     }
-    let leader = here.members.iter().find(|member| member.id == here.leader);
+    let leader = local_status.members.iter().find(|member| member.id == local_status.leader);
     let urls = leader.map(|leader| leader.peer_urls.clone()).unwrap_or_default();
     let url = urls.first().cloned().unwrap_or_default();
     let leader_id = member.raft.leader().unwrap_or(MemberId::NONE);
     let dialing = member.config.dialer.dial(leader_id, urls);
     let request = Request::get(&url, "/autopilot/status");
-    match exchange::json::<Status>(dialing, request, PATIENCE).await {
+    match exchange::json::<Status>(dialing, request, LEADER_TIMEOUT).await {
         // If the leadership has just moved, the other member's view is no better than this one's.
-        Ok(theirs) if theirs.from_leader => Status {
-            name: here.name,
-            member_id: here.member_id,
-            enabled: here.enabled,
-            phase: here.phase,
-            ..theirs
+        Ok(leader_status) if leader_status.from_leader => Status {
+            name: local_status.name,
+            member_id: local_status.member_id,
+            enabled: local_status.enabled,
+            phase: local_status.phase,
+            ..leader_status
         },
-        Ok(_) => here,
+        Ok(_) => local_status,
         Err(why) => Status {
             reason: format!("the leader did not report the state of the members: {why}"),
-            ..here
+            ..local_status
         },
     }
 }

@@ -11,14 +11,15 @@ use kvd_server::features::autopilot::{self, Desired};
 use kvd_state::config::Join;
 use kvd_state::datadir::{forced, identity};
 
-use super::begin::{self, Bootstrapped, Bootstrapper};
+use super::bootstrapper::{self, BootstrapOutcome, Bootstrapper};
 use super::desired;
 use super::disk::Disk;
 use super::early::Ports;
 use crate::settings::{Autopilot, Settings};
 
-/// Least silence after which an unwanted member is removed. A new connection never takes longer.
-const LEAVE_AFTER_LEAST: Duration = Duration::from_secs(2);
+/// A surplus member is removed only after it has been unreachable for at least this long, which allows for a
+/// reconnect.
+const LEAVE_AFTER_MIN: Duration = Duration::from_secs(2);
 
 /// Finds out who this member is, and serves the ports until then. Returns the settings of its autopilot.
 ///
@@ -40,7 +41,7 @@ pub async fn resolve_identity(
     let source = auto.desired.as_ref().map(desired::source);
     let desired = Desired::new(source.clone());
     let dialer = ports.security.peer_dialer();
-    let beginner = Bootstrapper::new(
+    let bootstrapper = Bootstrapper::new(
         settings,
         auto,
         dialer,
@@ -48,26 +49,28 @@ pub async fn resolve_identity(
         &desired,
         identity_on_disk.as_ref(),
     );
-    let early = beginner.board().serve(ports)?;
+    let bootstrap_server = bootstrapper.board().serve(ports)?;
     let mut promise = None;
     match &identity_on_disk {
         Some(identity) => {
             if config.token_is_explicit && !identity.has_token(token) {
-                beginner.refuse_token(identity).await;
+                bootstrapper.refuse_token(identity).await;
             }
-            beginner.check(identity).await;
-            promise = begin::begun_with(&disk, identity, token);
+            bootstrapper.check(identity).await;
+            promise = bootstrapper::founding_promise(&disk, identity, token);
         }
-        None => match beginner.begin().await? {
-            Bootstrapped::Founders(founders) => promise = Some(founders),
-            Bootstrapped::Restorer(all) => restore(settings, &beginner, &all, config).await?,
-            Bootstrapped::Joined { cluster_id, member_id, peers } => {
+        None => match bootstrapper.begin().await? {
+            BootstrapOutcome::Founders(founders) => promise = Some(founders),
+            BootstrapOutcome::Restorer(all) => {
+                restore(settings, &bootstrapper, &all, config).await?
+            }
+            BootstrapOutcome::Joined { cluster_id, member_id, peers } => {
                 forced::waive(config)?;
                 config.join = Some(Join { cluster_id, member_id, peers });
             }
         },
     }
-    early.stop().await;
+    bootstrap_server.stop().await;
     config.token_is_explicit = false;
     if let Some(promise) = &promise {
         config.initial_cluster_token = identity::founders_token(token, &promise.founders);
@@ -80,18 +83,19 @@ pub async fn resolve_identity(
         desired: source,
         nonce: disk.nonce(),
         promise,
-        ..acting(settings, auto)
+        ..active_settings(settings, auto)
     })
 }
 
 /// Restores the backup as a cluster of this member alone.
 async fn restore(
     settings: &Settings,
-    beginner: &Bootstrapper<'_>,
+    bootstrapper: &Bootstrapper<'_>,
     promise: &Promise,
     config: &mut Config,
 ) -> anyhow::Result<()> {
-    // With the founders' own token, the others would take this cluster for the one that they have promised.
+    // Use a different token. Otherwise the other founders would start as founders of this cluster instead of
+    // joining it.
     let token = identity::founders_token(&settings.member.initial_cluster_token, &promise.founders);
     config.initial_cluster_token = format!("{token}-restored");
     config.initial_cluster = [(config.name.clone(), config.peer_urls.clone())].into();
@@ -99,15 +103,15 @@ async fn restore(
         let recovery = Recovery { all_are_empty: true, ..recovery.clone() };
         crate::recovery::restore(&recovery, config).await?;
     }
-    // Founders without the flag may have started a cluster of their own.
+    // Founders that lack the restore flag may have started a separate cluster meanwhile.
     if let Some(identity) = identity::load(&config.data_dir)? {
-        beginner.check(&identity).await;
+        bootstrapper.check(&identity).await;
     }
     Ok(())
 }
 
 /// Returns the settings of a member that reports the state of the cluster and changes nothing.
-pub fn watching(settings: &Settings) -> autopilot::Settings {
+pub fn passive_settings(settings: &Settings) -> autopilot::Settings {
     autopilot::Settings {
         token: settings.member.initial_cluster_token.clone(),
         ..autopilot::Settings::default()
@@ -115,17 +119,17 @@ pub fn watching(settings: &Settings) -> autopilot::Settings {
 }
 
 /// Returns the settings of a member in auto mode.
-fn acting(settings: &Settings, auto: &Autopilot) -> autopilot::Settings {
-    let others = watching(settings);
+fn active_settings(settings: &Settings, auto: &Autopilot) -> autopilot::Settings {
+    let defaults = passive_settings(settings);
     autopilot::Settings {
         enabled: true,
         policy: Policy {
             stabilization: auto.stabilization,
-            leave_after: auto.stabilization.max(LEAVE_AFTER_LEAST),
+            leave_after: auto.stabilization.max(LEAVE_AFTER_MIN),
             cleanup: auto.cleanup,
             first_ordinal: auto.first_ordinal,
-            ..others.policy
+            ..defaults.policy
         },
-        ..others
+        ..defaults
     }
 }

@@ -1,8 +1,8 @@
-//! Reads YAML and keeps numbers and booleans as the texts that the file has.
+//! Parses YAML, but keeps numbers and booleans exactly as they are written.
 //!
-//! YAML takes `1.10` and `1e5` for numbers and would return `1.1` and `100000.0`. Only the reader of
-//! a key knows if it wants a number or a name. So the document is read twice: first for its shape,
-//! then along that shape for the texts.
+//! YAML treats `1.10` and `1e5` as numbers, and would return `1.1` and `100000.0`. That is wrong for a key
+//! that expects a name. So the document is parsed twice: first to learn its structure, and then to read each
+//! scalar as a string.
 
 use std::fmt::{self, Formatter};
 
@@ -13,7 +13,7 @@ use serde_yaml_ng::{Error, Mapping, Value};
 /// Reads a document. Each number and boolean is the text in the file.
 pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
     let shape: Value = serde_yaml_ng::from_str(text).map_err(|error| {
-        // serde_yaml_ng has no value for it.
+        // serde_yaml_ng's `Value` cannot hold a 128-bit integer.
         let reason = error.to_string();
         if reason.contains("128, expected") {
             Error::custom(format!("{reason}: a number this long must be quoted"))
@@ -21,7 +21,7 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
             error
         }
     })?;
-    Texts(&shape).deserialize(serde_yaml_ng::Deserializer::from_str(text))
+    VerbatimSeed(&shape).deserialize(serde_yaml_ng::Deserializer::from_str(text))
 }
 
 /// Returns the number or boolean that `value` means, or `value` itself.
@@ -33,10 +33,10 @@ pub(super) fn typed(value: &Value) -> Value {
     }
 }
 
-/// Reads a value of this shape.
-struct Texts<'a>(&'a Value);
+/// Deserializes a value with the same structure as this one, reading numbers and booleans as strings.
+struct VerbatimSeed<'a>(&'a Value);
 
-impl<'de> DeserializeSeed<'de> for Texts<'_> {
+impl<'de> DeserializeSeed<'de> for VerbatimSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<Value, D::Error> {
@@ -49,7 +49,7 @@ impl<'de> DeserializeSeed<'de> for Texts<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Texts<'_> {
+impl<'de> Visitor<'de> for VerbatimSeed<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -59,7 +59,7 @@ impl<'de> Visitor<'de> for Texts<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut texts = Vec::new();
         for shape in self.0.as_sequence().into_iter().flatten() {
-            texts.extend(items.next_element_seed(Texts(shape))?);
+            texts.extend(items.next_element_seed(VerbatimSeed(shape))?);
         }
         Ok(Value::Sequence(texts))
     }
@@ -68,9 +68,9 @@ impl<'de> Visitor<'de> for Texts<'_> {
         let mut texts = Mapping::new();
         for (key, value) in self.0.as_mapping().into_iter().flatten() {
             let key = pairs
-                .next_key_seed(Texts(key))?
+                .next_key_seed(VerbatimSeed(key))?
                 .ok_or_else(|| A::Error::custom("a key is missing"))?;
-            texts.insert(key, pairs.next_value_seed(Texts(value))?);
+            texts.insert(key, pairs.next_value_seed(VerbatimSeed(value))?);
         }
         Ok(Value::Mapping(texts))
     }

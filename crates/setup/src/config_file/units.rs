@@ -12,7 +12,7 @@ use crate::flags::table::{Flag, Group, Kind};
 use crate::misspelled::Misspelled;
 
 /// Returns true if `number` is too small to be meant as nanoseconds.
-pub(super) fn is_forgotten(flag: &Flag, number: &str) -> bool {
+pub(super) fn is_unit_forgotten(flag: &Flag, number: &str) -> bool {
     let shortest = match flag.name {
         "backup-keep" => Duration::from_secs(60),
         _ => Duration::from_millis(1),
@@ -26,7 +26,7 @@ pub(super) fn is_forgotten(flag: &Flag, number: &str) -> bool {
 /// take an irreversible step sooner than the operator intended.
 pub(super) fn replace(assignments: &mut Assignments, flag: &Flag, number: &str) -> &'static str {
     let Flag { name, default, .. } = *flag;
-    assignments.note_mistake(Misspelled {
+    assignments.record_mistake(Misspelled {
         name: format!("{name}: {number}"),
         correct: format!("a duration with a unit (such as {default})"),
         lacks_unit: true,
@@ -36,6 +36,6 @@ pub(super) fn replace(assignments: &mut Assignments, flag: &Flag, number: &str) 
         "auto-finalize-upgrade-after" => "no upgrade is finalized automatically",
         _ => return default,
     };
-    assignments.note(move || warn!("until {name} has a unit, {effect}"));
+    assignments.defer_log(move || warn!("until {name} has a unit, {effect}"));
     "0"
 }

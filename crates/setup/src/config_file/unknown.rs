@@ -2,7 +2,7 @@
 //!
 //! | Key | Result |
 //! |---|---|
-//! | A key in a TLS map whose job the other keys do | A warning |
+//! | A key in a TLS map that the other keys make redundant | A warning |
 //! | Any other key in a TLS map | An error |
 //! | A key that resembles a setting of security or of the data's location | An error |
 //! | A near miss of another setting | [Misspelled](crate::misspelled) |
@@ -14,8 +14,8 @@ use serde_yaml_ng::Value;
 use strsim::levenshtein;
 use tracing::warn;
 
-use super::{Entry, TRANSPORT, is_key, text_of, transport_flag, truth};
-use crate::error::{Error, Result, unusable};
+use super::{Entry, TLS_SECTIONS, is_file_key, parse_yaml_bool, to_flag_text, transport_flag};
+use crate::error::{Error, Result, invalid_settings};
 use crate::flags::parse::Assignments;
 use crate::flags::table::{self, Flag, Group, find, strip_separators};
 use crate::flags::value;
@@ -49,16 +49,16 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
             check_harmless(assignments, entry)?;
         }
         if let Some(correct) = correct_spelling(&key) {
-            assignments.note_misspelled(&key, &correct);
+            assignments.record_misspelled(&key, &correct);
         } else if key == "ca-file" && has_value(entry.value) && accepts_any_client(assignments) {
-            assignments.note_misspelled(&key, "client-transport-security.trusted-ca-file");
+            assignments.record_misspelled(&key, "client-transport-security.trusted-ca-file");
         }
     }
     let correct = key
         .rsplit_once('.')
-        .filter(|(map, _)| TRANSPORT.contains(map))
+        .filter(|(map, _)| TLS_SECTIONS.contains(map))
         .and_then(|(_, inner)| tls_key_for(inner));
-    assignments.note(move || {
+    assignments.defer_log(move || {
         warn!(key, "use-instead" = correct, "ignoring an unknown key in the config file");
     });
     Ok(())
@@ -71,13 +71,13 @@ fn accepts_any_client(assignments: &Assignments) -> bool {
 
 fn has_value(value: &Value) -> bool {
     let is_empty = value.as_str() == Some("") || value.as_sequence().is_some_and(Vec::is_empty);
-    !value.is_null() && truth(value) != Some(false) && !is_empty
+    !value.is_null() && parse_yaml_bool(value) != Some(false) && !is_empty
 }
 
 /// Returns the valid key that the unknown `key` is a near miss of.
 fn correct_spelling(key: &str) -> Option<String> {
     let (path, inner) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
-    // The flags behind the keys of a map share a prefix. Some keys have no flag of their name.
+    // A section's keys map to flags with a common prefix. `other_keys` lists the valid keys that do not.
     let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
         // Keys such as `.name` and `x-name` hold YAML anchors.
         "" if !path.is_empty() || key.starts_with("x-") => return None,
@@ -88,10 +88,10 @@ fn correct_spelling(key: &str) -> Option<String> {
     };
     let names = table::all().filter_map(|flag| flag.name.strip_prefix(prefix));
     let name = nearest(inner, names.chain(other_keys.iter().copied()), EDITS_MAX)?;
-    let matters =
-        find(&format!("{prefix}{name}")).is_none_or(|flag| is_key(flag) && flag.has_effect());
-    // etcd's flag for the CA file until 3.3 is no typo.
-    (matters && key != "peer-ca-file").then(|| format!("{path}{name}"))
+    let has_effect =
+        find(&format!("{prefix}{name}")).is_none_or(|flag| is_file_key(flag) && flag.has_effect());
+    // `peer-ca-file` was a real flag until etcd 3.3, so it is not a typo.
+    (has_effect && key != "peer-ca-file").then(|| format!("{path}{name}"))
 }
 
 fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
@@ -100,18 +100,20 @@ fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
         None if entry.key == "peer-ca-file" => return check_peer_ca_file(assignments, entry),
         None => ("", entry.key.as_str()),
     };
-    if TRANSPORT.contains(&map) {
+    if TLS_SECTIONS.contains(&map) {
         return check_tls_key(assignments, map.starts_with("peer"), inner, entry);
     }
-    let mut guarded = table::all()
+    let mut sensitive_names = table::all()
         .filter(|flag| matches!(flag.group, Group::Security | Group::Auth))
         .map(|flag| flag.name)
         .chain(["data-dir", "wal-dir"])
-        .chain(TRANSPORT);
-    match guarded.find(|name| resembles(inner, name)) {
+        .chain(TLS_SECTIONS);
+    match sensitive_names.find(|name| resembles(inner, name)) {
         None => Ok(()),
-        Some(name) if map.is_empty() => Err(refuse(entry, &format!("did you mean {name}?"))),
-        Some(name) => Err(refuse(entry, &format!("{name} does not belong in {map}"))),
+        Some(name) if map.is_empty() => {
+            Err(unknown_key_error(entry, &format!("did you mean {name}?")))
+        }
+        Some(name) => Err(unknown_key_error(entry, &format!("{name} does not belong in {map}"))),
     }
 }
 
@@ -123,7 +125,10 @@ fn resembles(key: &str, name: &str) -> bool {
 
 fn check_peer_ca_file(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
     if assignments.get("peer-trusted-ca-file").is_empty() {
-        return Err(refuse(entry, "set trusted-ca-file in peer-transport-security instead"));
+        return Err(unknown_key_error(
+            entry,
+            "set trusted-ca-file in peer-transport-security instead",
+        ));
     }
     Ok(())
 }
@@ -139,7 +144,7 @@ fn check_tls_key(
             return Ok(());
         }
         if correct == inner {
-            // Only a key of the document with a dot in it has a correct name here.
+            // The name can be correct only if it was written as a dotted top-level key.
             "write it inside the map, as a nested key instead of a dotted name".to_owned()
         } else if correct == "client-cert-auth" {
             "did you mean client-cert-auth? It also requires cert-file and trusted-ca-file"
@@ -161,7 +166,7 @@ fn check_tls_key(
     } else {
         format!("remove it, or use one of {}", TLS_KEYS.join(", "))
     };
-    Err(refuse(entry, &hint))
+    Err(unknown_key_error(entry, &hint))
 }
 
 /// Returns the key of a TLS map for the name of a flag, such as `peer-cert-file`, or for an old name.
@@ -201,8 +206,8 @@ fn is_redundant(
 /// Returns true if `flag` already has the value of `entry`.
 fn is_in_effect(assignments: &Assignments, flag: &Flag, entry: &Entry<'_>) -> bool {
     matches!(
-        text_of(&entry.key, flag, entry.value),
-        Ok(Some(text)) if value::same(flag.kind, &text, assignments.get(flag.name))
+        to_flag_text(&entry.key, flag, entry.value),
+        Ok(Some(text)) if value::are_equivalent(flag.kind, &text, assignments.get(flag.name))
     )
 }
 
@@ -215,8 +220,8 @@ fn concerns_security(flag: &Flag) -> bool {
     flag.has_effect() && !is_tuning
 }
 
-fn refuse(entry: &Entry<'_>, hint: &str) -> Error {
-    unusable(format!(
+fn unknown_key_error(entry: &Entry<'_>, hint: &str) -> Error {
+    invalid_settings(format!(
         "config file: unknown key {}, which may affect security or the data location, so the member \
          refuses to start: {hint}",
         entry.key

@@ -21,13 +21,13 @@ use tracing::{info, warn};
 
 use crate::settings::{Registry, Settings};
 
-/// First and longest pause between two attempts. etcd: up to four minutes.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// The initial and the longest pause between attempts. etcd waits up to four minutes.
+const RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// Registers this member and waits for the others, without a time limit, also if the registry
+/// Registers this member and waits for the others, without a time limit, even if the registry
 /// cannot be reached.
 ///
-/// Fails if another attempt would not help. Texts are etcd's where etcd has one.
+/// Fails if another attempt would not help. Error messages match etcd's where possible.
 pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
     let urls: Vec<String> = settings.advertise_peer_urls.iter().map(Url::to_string).collect();
     let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
@@ -114,25 +114,25 @@ struct Registered {
 
 /// The reason why an attempt failed.
 enum AttemptError {
-    /// Another attempt would not change it.
-    Final(&'static str),
-    Passing(kvd_client::Error),
+    /// Retrying would not help.
+    Permanent(&'static str),
+    Transient(kvd_client::Error),
 }
 
 impl From<kvd_client::Error> for AttemptError {
     fn from(error: kvd_client::Error) -> AttemptError {
-        AttemptError::Passing(error)
+        AttemptError::Transient(error)
     }
 }
 
 impl Registration {
     async fn run(&self) -> Result<String, String> {
-        let mut pause = PAUSE.0;
+        let mut pause = RETRY_PAUSE_RANGE.0;
         loop {
             match self.attempt().await {
                 Ok(cluster) => return Ok(cluster),
-                Err(AttemptError::Final(why)) => return Err(why.to_owned()),
-                Err(AttemptError::Passing(error)) => {
+                Err(AttemptError::Permanent(why)) => return Err(why.to_owned()),
+                Err(AttemptError::Transient(error)) => {
                     warn!(
                         %error,
                         backoff = ?pause,
@@ -142,7 +142,7 @@ impl Registration {
                 }
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(RETRY_PAUSE_RANGE.1);
         }
     }
 
@@ -169,11 +169,11 @@ impl Registration {
     async fn list_members(&self) -> Result<Listing, AttemptError> {
         let response = self.client.get(self.size_key.clone(), GetOptions::new()).await?;
         let Some(size) = response.kvs.first() else {
-            return Err(AttemptError::Final("discovery: size key not found"));
+            return Err(AttemptError::Permanent("discovery: size key not found"));
         };
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.parse().ok());
         let Some(size) = size.filter(|size| *size > 0) else {
-            return Err(AttemptError::Final("discovery: size key is bad"));
+            return Err(AttemptError::Permanent("discovery: size key is bad"));
         };
         let options = GetOptions::new().prefix();
         let response = self.client.get(self.members_key.clone(), options).await?;
@@ -188,7 +188,7 @@ impl Registration {
         if listing.has_room_for(&self.own_key) {
             Ok(listing)
         } else {
-            Err(AttemptError::Final(
+            Err(AttemptError::Permanent(
                 "discovery: cluster is full: --discovery-token was already used; do not reuse it, \
                  generate a new one to bootstrap a cluster",
             ))

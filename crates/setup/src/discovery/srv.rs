@@ -1,4 +1,4 @@
-//! `--discovery-srv`: finds the first members in the SRV records `_etcd-server-ssl._tcp` (https)
+//! `--discovery-srv`: finds the initial members in the SRV records `_etcd-server-ssl._tcp` (https)
 //! and `_etcd-server._tcp` (http) of a domain.
 //!
 //! A record is this member's own if it leads to an address and port of
@@ -22,15 +22,15 @@ use crate::settings::{Resolve, Settings, SrvDomain};
 /// The target of a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
-    /// Without the final dot.
+    /// The host name, without the trailing dot.
     pub host: String,
-    /// From the record.
+    /// The peer port.
     pub port: u16,
 }
 
 /// Looks up SRV records.
 pub trait Records: Sync {
-    /// Returns the records `name` in their order, or the reason why there are none.
+    /// Returns the targets of the SRV records for `name`, or the reason why there are none.
     fn srv(&self, name: &str) -> impl Future<Output = Result<Vec<Target>, String>> + Send;
 }
 
@@ -163,7 +163,7 @@ impl Search<'_> {
         resolver: &impl Resolve,
     ) -> Result<Vec<String>, Failure> {
         let mut entries = Vec::new();
-        let mut others = 0;
+        let mut other_count = 0;
         let mut last = format!("lookup {name}: no records");
         for Target { host, port } in records.srv(name).await.map_err(Failure::NoEntries)? {
             // A record has the full name of its host, so search domains must not apply.
@@ -180,7 +180,7 @@ impl Search<'_> {
                 }
             };
             let port = port.to_string();
-            let own_place = self
+            let matching_own_url = self
                 .own_urls
                 .iter()
                 .find(|own_url| own_url.port == port && !own_url.addresses.is_disjoint(&addresses));
@@ -189,15 +189,15 @@ impl Search<'_> {
             } else {
                 format!("{}://{host}:{port}", self.scheme)
             };
-            // As in etcd, a record that is left out also uses up a number.
-            let entry = match own_place {
+            // Other members are named 0, 1, 2 and so on, as in etcd.
+            let entry = match matching_own_url {
                 Some(_) => self.own_name.to_owned(),
                 None => {
-                    others += 1;
-                    (others - 1).to_string()
+                    other_count += 1;
+                    (other_count - 1).to_string()
                 }
             };
-            match own_place {
+            match matching_own_url {
                 Some(own_url) if own_url.url.scheme().is_tls() != (self.scheme == "https") => {
                     last = format!(
                         "bootstrap at {url} from DNS for {name} has scheme mismatch with expected \

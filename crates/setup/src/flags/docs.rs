@@ -25,17 +25,17 @@ pub fn markdown() -> String {
             "\n## {}\n\n| Flag | Value | Default | What it does |\n|---|---|---|---|\n",
             group.title()
         ));
-        text.push_str(&rows(all().filter(|flag| flag.group == group)));
+        text.push_str(&render_rows(all().filter(|flag| flag.group == group)));
     }
     text
 }
 
-/// Writes the rows. Neighbours with the same text share one.
-fn rows(flags: impl Iterator<Item = &'static Flag>) -> String {
+/// Renders the table's rows. Adjacent flags with identical descriptions share a row.
+fn render_rows(flags: impl Iterator<Item = &'static Flag>) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     for flag in flags {
         let name = format!("`{}`", flag.name);
-        let rest = rest_of(flag);
+        let rest = other_columns(flag);
         match rows.last_mut() {
             Some((names, shared)) if *shared == rest => names.push_str(&format!(", {name}")),
             _ => rows.push((name, rest)),
@@ -45,7 +45,7 @@ fn rows(flags: impl Iterator<Item = &'static Flag>) -> String {
 }
 
 /// Returns the columns after the name.
-fn rest_of(flag: &Flag) -> String {
+fn other_columns(flag: &Flag) -> String {
     if let Status::Alias(name) = flag.status
         && flag.name.strip_prefix("experimental-") == Some(name)
     {
@@ -53,7 +53,7 @@ fn rest_of(flag: &Flag) -> String {
     }
     let status = match flag.status {
         Status::Works => String::new(),
-        Status::NotYet(_) => " *Not built.*".into(),
+        Status::Unsupported(_) => " *Not built.*".into(),
         Status::Ignored(reason) => format!(" *No effect:* {reason}."),
         Status::Alias(name) => format!(" Equivalent to `{name}`."),
         Status::Gate(name) => format!(" Equivalent to `feature-gates` with `{name}`."),
@@ -63,10 +63,10 @@ fn rest_of(flag: &Flag) -> String {
         text => format!("`{text}`"),
     };
     let help = flag.help.replace('|', "\\|");
-    format!("{} | {default} | {help}{status}", value(flag.kind))
+    format!("{} | {default} | {help}{status}", describe_kind(flag.kind))
 }
 
-fn value(kind: Kind) -> String {
+fn describe_kind(kind: Kind) -> String {
     match kind {
         Kind::Bool | Kind::Bare => "boolean".into(),
         Kind::Text | Kind::Secret | Kind::Login | Kind::SecretUrl => "text".into(),

@@ -7,15 +7,15 @@ use tracing::{info, warn};
 use super::parse::{Assignments, Source};
 use super::table::{self, Flag, Group, Kind};
 use super::{secrets, value};
-use crate::error::{Error, Result, excerpt, unusable};
+use crate::error::{Error, Result, excerpt, invalid_settings};
 use crate::misspelled;
 use crate::settings::root_password;
 
-/// The later prefix wins.
+/// The variable prefixes, in increasing order of precedence.
 const PREFIXES: [&str; 2] = ["ETCD", "KVD"];
 
 /// Variables that builds and tools around etcd set and that have no effect here.
-const SILENT: [&str; 2] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA"];
+const SILENTLY_IGNORED: [&str; 2] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA"];
 
 /// The variables by name. A map, so that they are logged in order.
 pub type Environment = BTreeMap<String, String>;
@@ -49,11 +49,11 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             let Some(value) = environment.get(&variable) else {
                 continue;
             };
-            let today = match flag.status {
+            let current_name = match flag.status {
                 table::Status::Alias(name) => name,
                 _ => flag.name,
             };
-            if assignments.is_on_command_line(today) {
+            if assignments.is_on_command_line(current_name) {
                 return Err(Error::Shadowed { variable });
             }
             variables.push(variable.clone());
@@ -61,7 +61,7 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
                 continue;
             }
             if matches!(flag.name, "version" | "check-config") {
-                assignments.note(move || {
+                assignments.defer_log(move || {
                     warn!(key = variable, "cannot set special environment variable");
                 });
                 continue;
@@ -70,17 +70,20 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
         }
     }
     for (variable, value) in environment {
-        let ours = PREFIXES
+        let has_known_prefix = PREFIXES
             .iter()
             .any(|prefix| variable.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('_')));
-        if ours && !variables.contains(variable) && !SILENT.contains(&variable.as_str()) {
+        if has_known_prefix
+            && !variables.contains(variable)
+            && !SILENTLY_IGNORED.contains(&variable.as_str())
+        {
             if let Some(correct) = correct_spelling(variable, assignments, environment)
                 && !value.is_empty()
             {
-                assignments.note_misspelled(variable, &correct);
+                assignments.record_misspelled(variable, &correct);
             }
             let variable = variable.clone();
-            assignments.note(move || {
+            assignments.defer_log(move || {
                 warn!("environment-variable" = variable, "unrecognized environment variable");
             });
         }
@@ -88,7 +91,8 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
     Ok(())
 }
 
-/// Returns the variable that an unknown one is a near miss of, unless that setting is given as well.
+/// Returns the variable that an unknown one was probably meant to be, unless that setting is also given
+/// correctly.
 ///
 /// Scripts and images around etcd define their own `ETCD_` variables, such as `ETCD_CONF_FILE` and
 /// `ETCD_NAMES`. With that prefix, only a single typo in a name of several words counts.
@@ -104,11 +108,11 @@ fn correct_spelling(
         .chain(["root-password", "root-password-file"])
         .filter(|name| !is_shared || name.contains('-'));
     let name = misspelled::nearest(typed, names, if is_shared { 1 } else { 2 })?;
-    let is_missed = match table::find(name) {
+    let is_unset = match table::find(name) {
         Some(flag) => flag.has_effect() && !assignments.is_set(name),
         None => !root_password::VARIABLES.iter().any(|it| environment.contains_key(*it)),
     };
-    is_missed.then(|| format!("{prefix}_{}", name.to_uppercase().replace('-', "_")))
+    is_unset.then(|| format!("{prefix}_{}", name.to_uppercase().replace('-', "_")))
 }
 
 /// Sets `flag` to the `text` of a variable.
@@ -132,9 +136,9 @@ fn set(
         }
         _ => text,
     };
-    let shown = secrets::shown(flag.kind, text);
+    let shown = secrets::redact(flag.kind, text);
     let Err(complaint) = assignments.set(flag, text, Source::Environment) else {
-        assignments.note(move || {
+        assignments.defer_log(move || {
             info!(
                 "variable-name" = variable,
                 "variable-value" = shown,
@@ -147,8 +151,8 @@ fn set(
     let complaint = excerpt(&complaint);
     let reason = format!("invalid value {shown:?} for {variable}: {complaint}");
     if !is_dropped {
-        return Err(unusable(reason));
+        return Err(invalid_settings(reason));
     }
-    assignments.note(move || warn!(reason, "the environment variable is ignored"));
+    assignments.defer_log(move || warn!(reason, "the environment variable is ignored"));
     Ok(())
 }

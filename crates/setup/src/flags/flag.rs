@@ -17,7 +17,7 @@ pub enum Kind {
     SecretUrl,
     /// A signed 64-bit number in Go's syntax.
     Int,
-    /// Such a number of bytes, a size with a unit, or `auto`.
+    /// A signed number of bytes, a size with a unit, or `auto`.
     SizeOrAuto,
     /// An unsigned number of bytes, or a size with a unit, such as `8GiB`.
     Size,
@@ -52,12 +52,12 @@ pub enum Status {
     /// The flag changes the settings.
     Works,
     /// kvd does not support the flag. Any value but the default is refused with this sentence.
-    NotYet(&'static str),
+    Unsupported(&'static str),
     /// The flag has no effect. kvd accepts it and logs this reason.
     Ignored(&'static str),
-    /// An old name of this flag.
+    /// A deprecated name for the flag given here.
     Alias(&'static str),
-    /// An old boolean flag, which is this feature gate today.
+    /// A deprecated boolean flag that sets the feature gate given here.
     Gate(&'static str),
 }
 
@@ -124,13 +124,13 @@ impl Group {
 /// A flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
-    /// Without its dashes.
+    /// The name, without leading dashes.
     pub name: &'static str,
     /// The type of the value.
     pub kind: Kind,
     /// The default as text.
     pub default: &'static str,
-    /// The effect.
+    /// Whether kvd supports, ignores or rejects the flag.
     pub status: Status,
     /// The heading in the help.
     pub group: Group,
@@ -150,7 +150,7 @@ impl Flag {
     }
 }
 
-/// Makes an entry of the table.
+/// Creates an entry of the table.
 pub(super) const fn row(
     group: Group,
     name: &'static str,

@@ -74,16 +74,16 @@ pub fn help() -> String {
     for group in Group::SHOWN {
         text.push_str(&format!("\n{}:\n", group.title()));
         for flag in all().filter(|flag| flag.group == group) {
-            entry(&mut text, flag);
+            append_flag_help(&mut text, flag);
         }
     }
     text.push_str("\nThe unsafe flags can break the guarantees of the consensus protocol.\n");
     text
 }
 
-fn entry(text: &mut String, flag: &Flag) {
+fn append_flag_help(text: &mut String, flag: &Flag) {
     let mark = match flag.status {
-        Status::NotYet(_) => " (not built)",
+        Status::Unsupported(_) => " (not built)",
         Status::Ignored(_) => " (no effect)",
         _ => "",
     };

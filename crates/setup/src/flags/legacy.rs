@@ -6,10 +6,10 @@ use super::flag::Kind::*;
 use super::flag::Status::*;
 use super::flag::{Flag, Status, row};
 
-const GONE: Status = Ignored("etcd ignores it too");
+const IGNORED_BY_ETCD: Status = Ignored("etcd ignores it too");
 const PROXY: Status = Ignored("kvd has no v2 proxy");
 const V2: Status = Ignored("the v2 API always uses the v3 store");
-const DISCOVERY: Status = NotYet(
+const DISCOVERY: Status = Unsupported(
     "v2 discovery is not supported; list the members in --initial-cluster, or use \
             --discovery-endpoints.",
 );
@@ -17,36 +17,36 @@ const DISCOVERY: Status = NotYet(
 // One row for each flag reads better than one line for each field.
 #[rustfmt::skip]
 pub(super) const FLAGS: &[Flag] = &[
-    row(Legacy, "cluster-active-size", Bare, "", GONE,
+    row(Legacy, "cluster-active-size", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "cluster-remove-delay", Bare, "", GONE,
+    row(Legacy, "cluster-remove-delay", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "cluster-sync-interval", Bare, "", GONE,
+    row(Legacy, "cluster-sync-interval", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
     row(Legacy, "config", Bare, "",
         Ignored("use --config-file; a new cluster does not start with this flag"),
         "Removed from etcd."),
-    row(Legacy, "force", Bare, "", GONE,
+    row(Legacy, "force", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "max-result-buffer", Bare, "", GONE,
+    row(Legacy, "max-result-buffer", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "max-retry-attempts", Bare, "", GONE,
+    row(Legacy, "max-retry-attempts", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "peer-heartbeat-interval", Bare, "", GONE,
+    row(Legacy, "peer-heartbeat-interval", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "peer-election-timeout", Bare, "", GONE,
+    row(Legacy, "peer-election-timeout", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "retry-interval", Bare, "", GONE,
+    row(Legacy, "retry-interval", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "snapshot", Bare, "", GONE,
+    row(Legacy, "snapshot", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "v", Bare, "", GONE,
+    row(Legacy, "v", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "vv", Bare, "", GONE,
+    row(Legacy, "vv", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "test.coverprofile", Bare, "", GONE,
+    row(Legacy, "test.coverprofile", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "test.outputdir", Bare, "", GONE,
+    row(Legacy, "test.outputdir", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
     row(Legacy, "proxy", Text, "off", PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
@@ -150,6 +150,6 @@ pub(super) const FLAGS: &[Flag] = &[
         Ignored("kvd continues to serve while it defragments"),
         "Report unhealthy while defragmenting."),
     row(Legacy, "experimental-local-address", Text, "",
-        NotYet("choosing the address of outgoing peer connections is not supported; remove the flag."),
+        Unsupported("choosing the address of outgoing peer connections is not supported; remove the flag."),
         "Address of outgoing peer connections."),
 ];

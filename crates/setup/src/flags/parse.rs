@@ -7,9 +7,9 @@ use tracing::warn;
 
 use super::table::{Flag, Kind, Status, debug_assert_is_flag, default_of, find, most_similar};
 use super::{secrets, value};
-use crate::error::{Error, Result, excerpt, unusable};
+use crate::deferred_log::DeferredLog;
+use crate::error::{Error, Result, excerpt, invalid_settings};
 use crate::misspelled::Misspelled;
-use crate::notes::Note;
 
 /// The origin of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,63 +25,65 @@ pub enum Source {
 /// The given values by flag. Each was checked against the flag's type.
 #[derive(Clone, Debug, Default)]
 pub struct Assignments {
-    /// The texts, without secrets.
+    /// Each flag's value, with secrets redacted, and where it came from.
     values: BTreeMap<&'static str, (String, Source)>,
-    /// The whole texts of the flags with a secret kind.
+    /// The unredacted values of the flags that may contain secrets.
     secrets: BTreeMap<&'static str, Secret>,
     /// Old boolean flags that are feature gates today, as `Name=value` pairs.
     old_gates: Vec<String>,
-    /// The flags of the command line, by the names that it uses.
-    written: BTreeSet<&'static str>,
-    refused: Vec<(&'static str, &'static str)>,
+    /// The flags on the command line, as the user spelled them, before aliases are resolved.
+    command_line_flags: BTreeSet<&'static str>,
+    unsupported: Vec<(&'static str, &'static str)>,
     misspelled: Vec<Misspelled>,
-    notes: Vec<Note>,
+    deferred_logs: Vec<DeferredLog>,
 }
 
 impl Assignments {
-    /// Sets `flag`. The error is the complaint about the value alone.
+    /// Validates and sets `flag`. The error describes only the value, so the caller adds the flag's name.
     pub fn set(
         &mut self,
         flag: &'static Flag,
         text: &str,
         source: Source,
-    ) -> std::result::Result<(), value::Complaint> {
+    ) -> std::result::Result<(), value::ValueError> {
         let text = &*value::without_unit(flag.kind, text);
         secrets::check(flag, text)?;
         value::check(flag, text)?;
         match flag.status {
             Status::Alias(name) => {
-                self.note_old_name(flag, name);
+                self.warn_of_old_name(flag, name);
                 return match find(name) {
-                    Some(today) => self.set(today, text, source),
+                    Some(current_flag) => self.set(current_flag, text, source),
                     None => Err(format!("--{name} does not exist")),
                 };
             }
             Status::Gate(gate) => {
-                self.note_old_name(flag, "feature-gates");
+                self.warn_of_old_name(flag, "feature-gates");
                 let on = value::bool(text).unwrap_or(false);
                 self.old_gates.push(format!("{gate}={on}"));
                 return Ok(());
             }
             Status::Ignored(reason) => {
-                self.note(move || {
+                self.defer_log(move || {
                     warn!("flag-name" = flag.name, reason, "flag has no effect and is ignored");
                 });
             }
-            Status::NotYet(sentence) if !value::same(flag.kind, text, flag.default) => {
-                self.refused.push((flag.name, sentence));
+            Status::Unsupported(sentence)
+                if !value::are_equivalent(flag.kind, text, flag.default) =>
+            {
+                self.unsupported.push((flag.name, sentence));
             }
-            Status::NotYet(_) | Status::Works => {}
+            Status::Unsupported(_) | Status::Works => {}
         }
         let text = if flag.kind.is_secret() {
             self.secrets.insert(flag.name, Secret::new(text));
-            secrets::shown(flag.kind, text)
+            secrets::redact(flag.kind, text)
         } else {
             text.to_owned()
         };
         let before = self.values.insert(flag.name, (text, source));
         if source == Source::CommandLine && before.is_some() {
-            self.note(move || {
+            self.defer_log(move || {
                 warn!(
                     "flag-name" = flag.name,
                     "flag is given more than once; using the last value"
@@ -102,9 +104,9 @@ impl Assignments {
         self.values.get(name).is_some_and(|(_, source)| *source == Source::CommandLine)
     }
 
-    /// Returns the flags of the command line, by the names that it uses.
-    pub fn written(&self) -> impl Iterator<Item = &'static str> {
-        self.written.iter().copied()
+    /// Returns the flags on the command line, before aliases are resolved.
+    pub fn command_line_flags(&self) -> impl Iterator<Item = &'static str> {
+        self.command_line_flags.iter().copied()
     }
 
     /// Returns the given text of `name`.
@@ -121,7 +123,7 @@ impl Assignments {
         }
     }
 
-    /// Returns the value of a flag with a secret kind, or `None` if it is empty.
+    /// Returns the value of a flag that holds a secret, or `None` if it is empty.
     pub fn secret(&self, name: &str) -> Option<&Secret> {
         debug_assert_is_flag(name);
         let secret = self.secrets.get(name);
@@ -134,39 +136,40 @@ impl Assignments {
     }
 
     /// Refuses unsupported flags that have another value than their default.
-    pub fn check_built(&self) -> Result<()> {
-        if self.refused.is_empty() {
+    pub fn check_supported(&self) -> Result<()> {
+        if self.unsupported.is_empty() {
             return Ok(());
         }
-        let sentences = self.refused.iter().map(|(name, sentence)| format!("--{name}: {sentence}"));
-        Err(unusable(sentences.collect::<Vec<_>>().join(" ")))
+        let sentences =
+            self.unsupported.iter().map(|(name, sentence)| format!("--{name}: {sentence}"));
+        Err(invalid_settings(sentences.collect::<Vec<_>>().join(" ")))
     }
 
     /// Keeps a log line until logging works.
-    pub fn note(&mut self, log: impl Fn() + Send + Sync + 'static) {
-        self.notes.push(Note::new(log));
+    pub fn defer_log(&mut self, log: impl Fn() + Send + Sync + 'static) {
+        self.deferred_logs.push(DeferredLog::new(log));
     }
 
     /// Records that the setting `name` is ignored, and warns that it should be `correct`.
-    pub(crate) fn note_misspelled(&mut self, name: &str, correct: &str) {
-        self.note_mistake(Misspelled {
+    pub(crate) fn record_misspelled(&mut self, name: &str, correct: &str) {
+        self.record_mistake(Misspelled {
             name: name.to_owned(),
             correct: correct.to_owned(),
             lacks_unit: false,
         });
     }
 
-    pub(crate) fn note_mistake(&mut self, setting: Misspelled) {
+    pub(crate) fn record_mistake(&mut self, setting: Misspelled) {
         self.misspelled.push(setting.clone());
-        self.note(move || warn!("{setting}"));
+        self.defer_log(move || warn!("{setting}"));
     }
 
     pub(crate) fn misspelled(&self) -> &[Misspelled] {
         &self.misspelled
     }
 
-    fn note_old_name(&mut self, flag: &'static Flag, new: &'static str) {
-        self.note(move || {
+    fn warn_of_old_name(&mut self, flag: &'static Flag, new: &'static str) {
+        self.defer_log(move || {
             warn!(
                 "flag-name" = flag.name,
                 "use-instead" = new,
@@ -175,14 +178,14 @@ impl Assignments {
         });
     }
 
-    /// Keeps these log lines, too.
-    pub(crate) fn add_notes(&mut self, notes: Vec<Note>) {
-        self.notes.extend(notes);
+    /// Queues more log lines until logging works.
+    pub(crate) fn add_deferred_logs(&mut self, deferred_logs: Vec<DeferredLog>) {
+        self.deferred_logs.extend(deferred_logs);
     }
 
-    /// Removes and returns the notes.
-    pub fn take_notes(&mut self) -> Vec<Note> {
-        std::mem::take(&mut self.notes)
+    /// Removes and returns the queued log lines.
+    pub fn take_deferred_logs(&mut self) -> Vec<DeferredLog> {
+        std::mem::take(&mut self.deferred_logs)
     }
 }
 
@@ -205,22 +208,22 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
     if let Some(name) =
         arguments.first().filter(|a| ["gateway", "grpc-proxy"].contains(&a.as_str()))
     {
-        return Err(unusable(format!(
+        return Err(invalid_settings(format!(
             "kvd has no {name:?} subcommand: it only runs the server; use kvctl or kvutl"
         )));
     }
     let mut assignments = Assignments::default();
     let mut rest = arguments.iter();
-    // A stray word may be the rest of the last flag's value.
+    // A stray word may be part of the previous flag's value, so it must be redacted in the same way.
     let mut last_kind = Kind::Text;
     while let Some(argument) = rest.next() {
-        let Some(body) = body_of(argument)? else {
+        let Some(body) = strip_dashes(argument)? else {
             let positional = if argument == "--" { rest.next() } else { Some(argument) };
-            return match positional.map(|word| secrets::shown(last_kind, word)) {
-                Some(word) if assignments.is_set("config") => Err(unusable(format!(
+            return match positional.map(|word| secrets::redact(last_kind, word)) {
+                Some(word) if assignments.is_set("config") => Err(invalid_settings(format!(
                     "{word:?} is not a valid flag: write --config-file instead of --config"
                 ))),
-                Some(word) => Err(unusable(format!("{word:?} is not a valid flag"))),
+                Some(word) => Err(invalid_settings(format!("{word:?} is not a valid flag"))),
                 None => Ok(Parsed::Run(assignments)),
             };
         };
@@ -236,7 +239,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
             };
         };
         last_kind = flag.kind;
-        take(&mut assignments, flag, inline, || rest.next().map(String::as_str))?;
+        read_flag_value(&mut assignments, flag, inline, || rest.next().map(String::as_str))?;
     }
     Ok(Parsed::Run(assignments))
 }
@@ -249,14 +252,14 @@ fn unknown_flag(name: &str) -> Error {
 }
 
 /// Returns the argument without its dashes, or `None` if the flags end there.
-fn body_of(argument: &str) -> Result<Option<&str>> {
-    let Some(one) = argument.strip_prefix('-') else {
+fn strip_dashes(argument: &str) -> Result<Option<&str>> {
+    let Some(after_dash) = argument.strip_prefix('-') else {
         return Ok(None);
     };
-    if one.is_empty() || one == "-" {
+    if after_dash.is_empty() || after_dash == "-" {
         return Ok(None);
     }
-    let body = one.strip_prefix('-').unwrap_or(one);
+    let body = after_dash.strip_prefix('-').unwrap_or(after_dash);
     if body.is_empty() || body.starts_with(['-', '=']) {
         let argument = if body.starts_with('=') {
             argument.to_owned()
@@ -268,14 +271,14 @@ fn body_of(argument: &str) -> Result<Option<&str>> {
     Ok(Some(body))
 }
 
-fn take<'a>(
+fn read_flag_value<'a>(
     assignments: &mut Assignments,
     flag: &'static Flag,
     inline: Option<&'a str>,
     next: impl FnOnce() -> Option<&'a str>,
 ) -> Result<()> {
     let name = flag.name;
-    assignments.written.insert(name);
+    assignments.command_line_flags.insert(name);
     let bare = matches!(flag.kind, Kind::Bool | Kind::Bare);
     let value = match inline {
         Some(text) => text,
@@ -283,7 +286,7 @@ fn take<'a>(
         None => next().ok_or_else(|| Error::Usage(format!("flag needs an argument: -{name}")))?,
     };
     assignments.set(flag, value, Source::CommandLine).map_err(|complaint| {
-        let value = secrets::shown(flag.kind, value);
+        let value = secrets::redact(flag.kind, value);
         let value = excerpt(&value);
         let complaint = excerpt(&complaint);
         Error::Usage(if bare {

@@ -1,16 +1,16 @@
 //! Keeps the secrets in flags out of logs, pages and errors.
 //!
 //! A flag with a secret has a [secret kind](Kind::is_secret). Its value can be read only as a
-//! [`Secret`](kvd_base::secret::Secret), and is printed only by [`shown`]. Any other flag refuses a URL with
+//! [`Secret`](kvd_base::secret::Secret), and is printed only by [`redact`]. Any other flag refuses a URL with
 //! credentials, so these never reach code that prints addresses.
 
 use kvd_base::secret::{HIDDEN, hide_credentials};
 
 use super::table::{Flag, Kind, find};
-use super::value::Complaint;
+use super::value::ValueError;
 
-/// Flags of no URL kind whose addresses may lack a scheme.
-const ADDRESSES: [&str; 5] = [
+/// Text and list flags that contain addresses, possibly without a scheme.
+const ADDRESS_FLAGS: [&str; 5] = [
     "discovery-dns",
     "discovery-endpoints",
     "distributed-tracing-address",
@@ -19,7 +19,7 @@ const ADDRESSES: [&str; 5] = [
 ];
 
 /// Returns a value of type `kind` without its secrets.
-pub fn shown(kind: Kind, text: &str) -> String {
+pub fn redact(kind: Kind, text: &str) -> String {
     match (kind, text.split_once(':')) {
         (Kind::Secret, _) if !text.is_empty() => HIDDEN.to_owned(),
         (Kind::Login, Some((name, _))) => format!("{name}:{HIDDEN}"),
@@ -28,9 +28,9 @@ pub fn shown(kind: Kind, text: &str) -> String {
 }
 
 /// Refuses an address with a login or a query, unless the flag is made for secrets.
-pub(super) fn check(flag: &Flag, text: &str) -> Result<(), Complaint> {
+pub(super) fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
     let has_addresses = matches!(flag.kind, Kind::Urls | Kind::Origins)
-        || ADDRESSES.contains(&flag.name)
+        || ADDRESS_FLAGS.contains(&flag.name)
         || ["http://", "https://"].iter().any(|it| text.starts_with(it));
     if flag.kind.is_secret() || !has_addresses || !text.split(',').any(has_credentials) {
         return Ok(());
@@ -63,7 +63,7 @@ pub fn command_line(words: &[String]) -> Vec<String> {
     let mut shown_words = Vec::new();
     for word in words {
         if std::mem::take(&mut is_value) || !word.starts_with('-') {
-            shown_words.push(shown(kind, word));
+            shown_words.push(redact(kind, word));
             continue;
         }
         let (name, value) = word.split_once('=').unzip();
@@ -71,7 +71,7 @@ pub fn command_line(words: &[String]) -> Vec<String> {
         kind = flag.map_or(Kind::Secret, |flag| flag.kind);
         is_value = value.is_none() && flag.is_some() && !matches!(kind, Kind::Bool | Kind::Bare);
         shown_words.push(match name.zip(value) {
-            Some((name, value)) => format!("{name}={}", shown(kind, value)),
+            Some((name, value)) => format!("{name}={}", redact(kind, value)),
             None => word.clone(),
         });
     }

@@ -1,4 +1,4 @@
-//! Reads values in Go's syntax, with etcd's complaints.
+//! Parses flag values in Go's syntax, with etcd's error messages.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use kvd_base::urls;
 use super::table::{Flag, Kind};
 use crate::gates::FeatureGates;
 
-/// The word of [`Kind::SizeOrAuto`].
+/// The keyword that [`Kind::SizeOrAuto`] accepts instead of a size.
 pub const AUTO: &str = "auto";
 
-/// The end of etcd's message about a bad value.
-pub type Complaint = String;
+/// Why a value is invalid. The caller prefixes it with the flag's name and value.
+pub type ValueError = String;
 
-/// Checks `text` as a value of `flag`. A complaint begins with etcd's text, and adds what is expected.
-pub fn check(flag: &Flag, text: &str) -> Result<(), Complaint> {
+/// Checks `text` as a value of `flag`. An error begins with etcd's text, and adds what is expected.
+pub fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
     let expecting = |complaint| format!("{complaint}: expected {}", expected(flag));
     match flag.kind {
         Kind::Bool => bool(text).map(drop).ok_or_else(|| expecting(parse_error())),
@@ -79,7 +79,7 @@ fn check_origins(text: &str) -> Result<(), String> {
 
 /// Reports whether two texts mean the same value, so that a flag with its default value counts as
 /// not set.
-pub fn same(kind: Kind, left: &str, right: &str) -> bool {
+pub fn are_equivalent(kind: Kind, left: &str, right: &str) -> bool {
     match kind {
         Kind::Bool => bool(left) == bool(right),
         Kind::Int | Kind::SizeOrAuto => int(left).ok() == int(right).ok(),
@@ -99,11 +99,11 @@ pub fn without_unit(kind: Kind, text: &str) -> String {
     }
 }
 
-fn with_size_advice(complaint: Complaint) -> Complaint {
+fn with_size_advice(complaint: ValueError) -> ValueError {
     format!("{complaint}: {SIZE_ADVICE}")
 }
 
-fn parse_error() -> Complaint {
+fn parse_error() -> ValueError {
     "parse error".into()
 }
 
@@ -122,7 +122,7 @@ pub fn yes_or_no(word: &str) -> Option<bool> {
 }
 
 /// Reads a number as Go's `strconv.ParseInt(text, 0, 64)`.
-pub fn int(text: &str) -> Result<i64, Complaint> {
+pub fn int(text: &str) -> Result<i64, ValueError> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -135,7 +135,20 @@ pub fn int(text: &str) -> Result<i64, Complaint> {
 
 /// Reads a number as Go's `strconv.ParseUint(text, 0, 64)`: decimal, `0x`, `0o` or a leading `0`,
 /// `0b`, and underscores.
-pub fn uint(text: &str) -> Result<u64, Complaint> {
+pub fn uint(text: &str) -> Result<u64, ValueError> {
+    parse_uint(text).map_err(|error| match error {
+        NumberError::Syntax => parse_error(),
+        NumberError::Range => "value out of range".into(),
+    })
+}
+
+/// Why a number is invalid. Go words these differently for 32-bit and 64-bit flags.
+enum NumberError {
+    Syntax,
+    Range,
+}
+
+fn parse_uint(text: &str) -> Result<u64, NumberError> {
     let lower = text.to_ascii_lowercase();
     let (radix, digits) = if let Some(rest) = lower.strip_prefix("0x") {
         (16, rest)
@@ -151,17 +164,17 @@ pub fn uint(text: &str) -> Result<u64, Complaint> {
     let misplaced = lower.starts_with('_') || lower.ends_with('_') || lower.contains("__");
     let digits: String = digits.chars().filter(|c| *c != '_').collect();
     if misplaced || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
-        return Err(parse_error());
+        return Err(NumberError::Syntax);
     }
-    u64::from_str_radix(&digits, radix).map_err(|_| "value out of range".into())
+    u64::from_str_radix(&digits, radix).map_err(|_| NumberError::Range)
 }
 
-fn uint32(text: &str) -> Result<u32, Complaint> {
+fn uint32(text: &str) -> Result<u32, ValueError> {
     let complain =
-        |what: &str| -> Complaint { format!("strconv.ParseUint: parsing {text:?}: {what}") };
-    let wide = uint(text).map_err(|e| match e.as_str() {
-        "parse error" => complain("invalid syntax"),
-        _ => complain("value out of range"),
+        |what: &str| -> ValueError { format!("strconv.ParseUint: parsing {text:?}: {what}") };
+    let wide = parse_uint(text).map_err(|error| match error {
+        NumberError::Syntax => complain("invalid syntax"),
+        NumberError::Range => complain("value out of range"),
     })?;
     u32::try_from(wide).map_err(|_| complain("value out of range"))
 }

@@ -16,10 +16,10 @@ use kvd_raft::{Dialer, Status};
 
 use super::remote;
 
-/// Time between two questions to one member.
+/// The interval between questions to one member.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Most time for one answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a description of the loss if one of the members at `urls` knows this member as started, although
 /// its log is new. Otherwise it never returns.
@@ -36,7 +36,7 @@ pub async fn learned(
     let ask = async |url: &String| {
         while has_new_log(&status()) {
             // A member that does not respond may not have started yet.
-            let cluster = remote::cluster(dialer, url, ANSWER_LIMIT).await;
+            let cluster = remote::cluster(dialer, url, RESPONSE_TIMEOUT).await;
             // This member may have caught up and published its URLs while the question was under way.
             if cluster.is_ok_and(knows_as_started) && has_new_log(&status()) {
                 return Some(format!(

@@ -16,17 +16,16 @@ use tracing::{info, warn};
 
 use super::remote::{self, Cluster, Member};
 use super::version::{self, VersionMatch};
-use crate::settings::{ClusterState, Discovery, Resolve, Settings, same_places};
+use crate::settings::{ClusterState, Discovery, Resolve, Settings, check_same_addresses};
 
-/// Most time for a response when a member joins. etcd: 10 s.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// Most time for a response when a member starts a new cluster. An election timeout applies if it is
-/// longer. etcd: 1 s.
-const BOOTSTRAPPED_LIMIT: Duration = Duration::from_secs(1);
-/// Time for which silent members are asked again. In Kubernetes, DNS learns names late.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Time between two rounds.
-const PAUSE: Duration = Duration::from_millis(500);
+/// How long a joining member waits for a peer's response, as in etcd.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a founding member waits for a peer's response, as in etcd. The election timeout is used instead
+/// if it is longer.
+const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to keep retrying unreachable members. In Kubernetes, DNS records appear with a delay.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Finds this member in the running cluster that `--initial-cluster` names.
 ///
@@ -36,14 +35,14 @@ pub async fn verify(
     dialer: &dyn Dialer,
     resolver: &impl Resolve,
 ) -> Result<Join> {
-    let cluster = ask(dialer, &others(settings)).await?;
+    let cluster = fetch_cluster(dialer, &other_peer_urls(settings)).await?;
     ensure!(
         cluster.is_kvd,
         "the member at {} runs etcd: kvd and etcd cannot form a cluster; restore a snapshot of the \
          etcd cluster into a kvd cluster instead",
         cluster.url
     );
-    let pairs = matched(settings, &cluster, resolver).await?;
+    let pairs = match_members(settings, &cluster, resolver).await?;
     let this_member =
         pairs.iter().find(|(name, _)| *name == settings.member.name).map(|(_, member)| *member);
     let Some(this_member) = this_member else {
@@ -73,11 +72,13 @@ pub async fn verify(
 ///
 /// Also fails if no member knows the version in time.
 async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: MemberId) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
-        match version::compare(dialer, cluster, own_id, ANSWER_LIMIT).await {
+        match version::compare(dialer, cluster, own_id, RESPONSE_TIMEOUT).await {
             VersionMatch::Compatible => return Ok(()),
-            VersionMatch::Unknown if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+            VersionMatch::Unknown if Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_PAUSE).await
+            }
             VersionMatch::Unknown | VersionMatch::Incompatible => bail!(
                 "incompatible with current running cluster: this member does not support its version"
             ),
@@ -104,7 +105,7 @@ pub async fn has_been_bootstrapped(
     };
     let token = &settings.member.initial_cluster_token;
     let id = identity::member_id(&urls::texts(own_urls), token);
-    // A registry does not know all members before this one has registered.
+    // With a discovery registry, the members and therefore the cluster ID are unknown at this point.
     let own_cluster = match settings.discovery {
         Discovery::Registry(_) => None,
         Discovery::Off | Discovery::Srv(_) => {
@@ -115,12 +116,12 @@ pub async fn has_been_bootstrapped(
             identity::first_cluster_id(&all.collect(), token)
         }
     };
-    let urls = others(settings);
-    let limit = BOOTSTRAPPED_LIMIT.max(settings.member.election_timeout);
-    let asking = urls.iter().map(|url| remote::cluster(dialer, url, limit));
+    let urls = other_peer_urls(settings);
+    let limit = BOOTSTRAP_CHECK_TIMEOUT.max(settings.member.election_timeout);
+    let requests = urls.iter().map(|url| remote::cluster(dialer, url, limit));
     let mut state = ClusterState::New;
     let mut failures = Vec::new();
-    for (url, response) in urls.iter().zip(tasks::join_all(asking).await) {
+    for (url, response) in urls.iter().zip(tasks::join_all(requests).await) {
         let cluster = match response {
             Ok(cluster) => cluster,
             Err(why) => {
@@ -164,7 +165,7 @@ pub async fn has_been_bootstrapped(
 }
 
 /// Returns the peer URLs of all other members, sorted.
-fn others(settings: &Settings) -> Vec<String> {
+fn other_peer_urls(settings: &Settings) -> Vec<String> {
     let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.member.name);
     let mut urls: Vec<String> = others.flat_map(|(_, urls)| urls).map(Url::to_string).collect();
     urls.sort();
@@ -172,11 +173,12 @@ fn others(settings: &Settings) -> Vec<String> {
 }
 
 /// Returns the first response of any member.
-async fn ask(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
-    let deadline = Instant::now() + PATIENCE;
+async fn fetch_cluster(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
-        let asking = remote::first_answer(urls, |url| remote::cluster(dialer, url, ANSWER_LIMIT));
-        let failures = match asking.await {
+        let requests =
+            remote::first_answer(urls, |url| remote::cluster(dialer, url, RESPONSE_TIMEOUT));
+        let failures = match requests.await {
             Ok(cluster) => return Ok(cluster),
             Err(_) if urls.is_empty() => "--initial-cluster lists no other member".to_owned(),
             Err(failures) => failures,
@@ -188,12 +190,12 @@ async fn ask(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
             );
         }
         warn!(failures, "failed to get cluster response; asking again");
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Matches each entry of `--initial-cluster` with the member that has its URLs.
-async fn matched<'a>(
+async fn match_members<'a>(
     settings: &'a Settings,
     cluster: &'a Cluster,
     resolver: &impl Resolve,
@@ -226,7 +228,7 @@ async fn matched<'a>(
     );
     let mut unmatched = Vec::new();
     for (name, urls) in entries {
-        match place_of(urls, &members, resolver).await {
+        match position_by_address(urls, &members, resolver).await {
             Some(position) => pairs.push((name, members.swap_remove(position))),
             None => unmatched.push((name, urls)),
         }
@@ -249,12 +251,16 @@ fn is_same_text(urls: &[Url], texts: &[String]) -> bool {
 }
 
 /// Returns the position of the member whose URLs lead to the same addresses.
-async fn place_of(urls: &[Url], members: &[&Member], resolver: &impl Resolve) -> Option<usize> {
+async fn position_by_address(
+    urls: &[Url],
+    members: &[&Member],
+    resolver: &impl Resolve,
+) -> Option<usize> {
     for (position, member) in members.iter().enumerate() {
         let theirs: std::result::Result<Vec<Url>, _> =
             member.peer_urls.iter().map(|u| Url::parse(u)).collect();
         let Ok(theirs) = theirs else { continue };
-        if same_places(urls, &theirs, resolver).await.is_ok() {
+        if check_same_addresses(urls, &theirs, resolver).await.is_ok() {
             return Some(position);
         }
     }
@@ -315,7 +321,7 @@ mod tests {
         stream.write_all(response.as_bytes()).await.expect("sent");
     }
 
-    /// With a third founder the two would be a majority, beside the cluster of the one that answers.
+    /// Otherwise two of three founders could form a second cluster next to the running one.
     #[tokio::test]
     async fn no_new_cluster_begins_with_a_member_of_a_running_one() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -15,19 +15,19 @@ use crate::request::{HttpResponse, Request};
 
 /// The header with the cluster's ID.
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// Time after which the next member is asked beside a silent one.
-const SILENCE: Duration = Duration::from_secs(1);
+/// If a member has not answered within this time, the next one is asked in parallel.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A cluster in the view of one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
     /// The peer URL that answered.
     pub url: String,
-    /// From the header of the response.
+    /// The cluster ID, from the response's header.
     pub id: u64,
     /// True if the member that answered runs kvd, and not etcd.
     pub is_kvd: bool,
-    /// Never empty.
+    /// The cluster's members. Never empty.
     pub members: Vec<Member>,
 }
 
@@ -41,7 +41,7 @@ impl Cluster {
 /// A member of a running cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Member {
-    /// Assigned when it was added.
+    /// The ID that the member was assigned when it was added.
     pub id: MemberId,
     /// Empty until the member has started.
     pub name: String,
@@ -52,7 +52,7 @@ pub struct Member {
 }
 
 /// Asks one URL after the other, and returns the first response. A host that is down and does not refuse
-/// connections delays the next question by [`SILENCE`].
+/// connections delays the next question by [`HEDGE_DELAY`].
 ///
 /// The error lists each URL with its failure.
 pub async fn first_answer<'a, T, F>(
@@ -63,14 +63,14 @@ where
     F: Future<Output = Result<T, String>>,
 {
     let mut urls = urls.iter();
-    let mut asking = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut failures = Vec::new();
     loop {
         if let Some(url) = urls.next() {
             let response = ask(url);
-            asking.push(async move { response.await.map_err(|why| format!("{url}: {why}")) });
+            in_flight.push(async move { response.await.map_err(|why| format!("{url}: {why}")) });
         }
-        match timeout(SILENCE, asking.next()).await {
+        match timeout(HEDGE_DELAY, in_flight.next()).await {
             Ok(Some(Ok(response))) => return Ok(response),
             Ok(Some(Err(failure))) => failures.push(failure),
             Ok(None) => return Err(failures.join("; ")),

@@ -15,30 +15,29 @@ use tracing::{info, warn};
 
 use super::remote;
 
-/// Time between two rounds of questions.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Most time for one answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// Time between two log lines about the wait.
-const EXPLAIN: Duration = Duration::from_secs(10);
+/// The interval between rounds of questions.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for one peer's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between log lines about the wait.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns when one of the members at `urls` reports that this member was removed. `is_blank`: true until
-/// this member knows the members. `is_receiving`: true while a leader sends it the store, which is a reason
-/// to wait and not to warn.
+/// Returns once a member at `urls` reports that this member was removed. It polls only while
+/// `lacks_membership` returns true, and does not warn while `is_receiving` reports a snapshot transfer.
 pub async fn learned(
     dialer: &dyn Dialer,
     urls: &BTreeSet<String>,
     cluster_id: u64,
     member_id: MemberId,
-    is_blank: impl Fn() -> bool,
+    lacks_membership: impl Fn() -> bool,
     is_receiving: impl Fn() -> bool,
 ) {
-    let mut explained = Instant::now();
-    while is_blank() && !urls.is_empty() {
-        tokio::time::sleep(PAUSE).await;
+    let mut warned_at = Instant::now();
+    while lacks_membership() && !urls.is_empty() {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let mut failures = Vec::new();
         for url in urls {
-            match remote::has_removed(dialer, url, cluster_id, member_id, ANSWER_LIMIT).await {
+            match remote::has_removed(dialer, url, cluster_id, member_id, RESPONSE_TIMEOUT).await {
                 Ok(true) => {
                     info!(
                         url,
@@ -51,10 +50,10 @@ pub async fn learned(
             }
         }
         if is_receiving() {
-            explained = Instant::now();
+            warned_at = Instant::now();
         }
-        if is_blank() && explained.elapsed() >= EXPLAIN {
-            explained = Instant::now();
+        if lacks_membership() && warned_at.elapsed() >= WARNING_INTERVAL {
+            warned_at = Instant::now();
             warn!(
                 failures = failures.join("; "),
                 "this member has joined, but no leader has contacted it yet: check that the cluster \

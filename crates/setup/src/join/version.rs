@@ -13,7 +13,7 @@ use tracing::warn;
 use super::remote::{self, Cluster};
 
 /// The oldest version of a cluster that this member can join.
-const OLDEST: Version = (3, 0);
+const OLDEST_VERSION: Version = (3, 0);
 
 /// Major and minor version.
 type Version = (u64, u64);
@@ -38,7 +38,7 @@ pub(super) async fn compare(
 ) -> VersionMatch {
     let others = cluster.members.iter().filter(|member| member.id != own_id);
     let mut urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
-    // This one has answered before.
+    // Start with the member that has already answered.
     urls.sort_by_key(|url| *url != cluster.url);
     let (downgrading, version) = tokio::join!(
         remote::first_answer(&urls, |url| remote::is_downgrading(dialer, url, limit)),
@@ -48,7 +48,7 @@ pub(super) async fn compare(
                 .ok_or_else(|| format!("the peer reports an invalid cluster version {version:?}"))
         })
     );
-    let (lowest, highest) = window(ETCD_VERSION, downgrading.unwrap_or(false));
+    let (lowest, highest) = joinable_versions(ETCD_VERSION, downgrading.unwrap_or(false));
     match version {
         Ok(version) if (lowest..=highest).contains(&version) => VersionMatch::Compatible,
         Ok(version) => {
@@ -67,11 +67,15 @@ pub(super) async fn compare(
     }
 }
 
-/// Returns the lowest and the highest version of a cluster that `own` may join. During a downgrade,
-/// only members of the lower version may join.
-fn window(version: &str, is_downgrading: bool) -> (Version, Version) {
-    let (major, minor) = parse(version).unwrap_or(OLDEST);
-    if is_downgrading { ((major, minor + 1), (major, minor + 1)) } else { (OLDEST, (major, minor)) }
+/// Returns the lowest and the highest version of a cluster that a member of `version` may join. During a
+/// downgrade, only members of the lower version may join.
+fn joinable_versions(version: &str, is_downgrading: bool) -> (Version, Version) {
+    let (major, minor) = parse(version).unwrap_or(OLDEST_VERSION);
+    if is_downgrading {
+        ((major, minor + 1), (major, minor + 1))
+    } else {
+        (OLDEST_VERSION, (major, minor))
+    }
 }
 
 fn parse(text: &str) -> Option<Version> {
@@ -85,8 +89,8 @@ mod tests {
 
     #[test]
     fn a_member_joins_clusters_of_its_version_and_older_ones() {
-        assert_eq!(window("3.7.1", false), ((3, 0), (3, 7)));
-        assert_eq!(window("3.7.1", true), ((3, 8), (3, 8)));
+        assert_eq!(joinable_versions("3.7.1", false), ((3, 0), (3, 7)));
+        assert_eq!(joinable_versions("3.7.1", true), ((3, 8), (3, 8)));
         assert_eq!(parse("3.6.0"), Some((3, 6)));
         assert_eq!(parse("not_decided"), None);
     }

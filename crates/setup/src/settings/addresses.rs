@@ -2,8 +2,8 @@
 
 use kvd_base::urls::{self, Url};
 
-use super::reader::Reader;
-use crate::error::{Error, Result, unusable};
+use super::reader::FlagReader;
+use crate::error::{Error, Result, invalid_settings};
 
 /// The URLs by flag. They were checked against each other.
 pub(super) struct Addresses {
@@ -20,37 +20,37 @@ impl Addresses {
     /// `advertise-client-urls`.
     ///
     /// Fails if a URL cannot be bound or advertised, in etcd's words.
-    pub(super) fn read(read: &Reader<'_>, from_file: bool) -> Result<Addresses> {
+    pub(super) fn read(flags: &FlagReader<'_>, from_file: bool) -> Result<Addresses> {
         let addresses = Addresses {
-            listen_peer: read_listen_urls(read, "listen-peer-urls")?,
-            listen_client: read_listen_urls(read, "listen-client-urls")?,
-            listen_http: read_listen_urls(read, "listen-client-http-urls")?,
-            listen_metrics: read_listen_urls(read, "listen-metrics-urls")?,
-            advertise_peer: read.urls("initial-advertise-peer-urls")?,
-            advertise_client: read.urls("advertise-client-urls")?,
+            listen_peer: read_listen_urls(flags, "listen-peer-urls")?,
+            listen_client: read_listen_urls(flags, "listen-client-urls")?,
+            listen_http: read_listen_urls(flags, "listen-client-http-urls")?,
+            listen_metrics: read_listen_urls(flags, "listen-metrics-urls")?,
+            advertise_peer: flags.urls("initial-advertise-peer-urls")?,
+            advertise_client: flags.urls("advertise-client-urls")?,
         };
-        addresses.check(read, from_file)?;
+        addresses.check(flags, from_file)?;
         Ok(addresses)
     }
 
-    fn check(&self, read: &Reader<'_>, from_file: bool) -> Result<()> {
+    fn check(&self, flags: &FlagReader<'_>, from_file: bool) -> Result<()> {
         if let Some(url) = without_host(&self.advertise_peer) {
             let urls = urls::join(&self.advertise_peer);
-            return Err(unusable(format!(
+            return Err(invalid_settings(format!(
                 "--initial-advertise-peer-urls {urls:?} must be \"host:port\" (unexpected empty host \
                  ({url}))"
             )));
         }
         if let Some(url) = without_host(&self.advertise_client) {
             let urls = urls::join(&self.advertise_client);
-            return Err(unusable(format!(
+            return Err(invalid_settings(format!(
                 "--advertise-client-urls {urls:?} must be in the format \"host:port\", \
                  \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" (unexpected empty host ({url}))"
             )));
         }
         if !from_file
-            && read.given.is_set("listen-client-urls")
-            && !read.given.is_set("advertise-client-urls")
+            && flags.given.is_set("listen-client-urls")
+            && !flags.given.is_set("advertise-client-urls")
         {
             return Err(Error::AdvertiseClientMissing);
         }
@@ -59,7 +59,7 @@ impl Addresses {
             .iter()
             .find(|url| self.listen_client.iter().any(|other| other.is_same_place(url)))
         {
-            Some(url) => Err(unusable(format!(
+            Some(url) => Err(invalid_settings(format!(
                 "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
             ))),
             None => Ok(()),
@@ -67,8 +67,8 @@ impl Addresses {
     }
 }
 
-fn read_listen_urls(read: &Reader<'_>, flag: &str) -> Result<Vec<Url>> {
-    let urls = read.urls(flag)?;
+fn read_listen_urls(flags: &FlagReader<'_>, flag: &str) -> Result<Vec<Url>> {
+    let urls = flags.urls(flag)?;
     check_bind(&urls)?;
     Ok(urls)
 }
@@ -80,7 +80,7 @@ fn check_bind(urls: &[Url]) -> Result<()> {
             continue;
         };
         if host != "localhost" && host.parse::<std::net::IpAddr>().is_err() {
-            return Err(unusable(format!("expected IP in URL for binding ({url})")));
+            return Err(invalid_settings(format!("expected IP in URL for binding ({url})")));
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kvd_state::auth::{JwtSettings, TokenKind};
 
-use crate::error::{Error, Result, unusable};
+use crate::error::{Error, Result, invalid_settings};
 use crate::flags::value;
 
 /// Lifetime of a JSON web token without `ttl`. etcd: 5 minutes.
@@ -18,8 +18,8 @@ const JWT_LIFETIME: Duration = Duration::from_secs(300);
 ///
 /// The error names the part that is wrong. The key files are read when the member starts.
 pub(super) fn tokens(text: &str) -> Result<TokenKind> {
-    let complain = |what: String| -> Error {
-        unusable(format!("auth: invalid auth options: {what} in --auth-token={text:?}"))
+    let invalid_option = |what: String| -> Error {
+        invalid_settings(format!("auth: invalid auth options: {what} in --auth-token={text:?}"))
     };
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
@@ -27,14 +27,14 @@ pub(super) fn tokens(text: &str) -> Result<TokenKind> {
     for part in parts {
         let (name, value) = match part.split_once('=') {
             Some((name, value)) if !value.contains('=') => (name, value),
-            _ => return Err(complain(format!("{part:?} is not NAME=VALUE"))),
+            _ => return Err(invalid_option(format!("{part:?} is not NAME=VALUE"))),
         };
         if options.insert(name, value).is_some() {
-            return Err(complain(format!("{name} is given twice")));
+            return Err(invalid_option(format!("{name} is given twice")));
         }
     }
     match kind {
-        // Only certificates identify users.
+        // With no token type, users can authenticate only by certificate.
         "" => Ok(TokenKind::None),
         "simple" => Ok(TokenKind::Simple),
         "jwt" => {
@@ -42,7 +42,7 @@ pub(super) fn tokens(text: &str) -> Result<TokenKind> {
             let lifetime = match options.get("ttl").filter(|ttl| !ttl.is_empty()) {
                 None => JWT_LIFETIME,
                 Some(ttl) => value::duration(ttl).map(value::to_duration).ok_or_else(|| {
-                    complain(format!("invalid ttl {ttl:?} (use a duration such as 10m)"))
+                    invalid_option(format!("invalid ttl {ttl:?} (use a duration such as 10m)"))
                 })?,
             };
             Ok(TokenKind::Jwt(JwtSettings {
@@ -52,7 +52,7 @@ pub(super) fn tokens(text: &str) -> Result<TokenKind> {
                 lifetime,
             }))
         }
-        other => Err(complain(format!("unknown token type {other:?} (use simple or jwt)"))),
+        other => Err(invalid_option(format!("unknown token type {other:?} (use simple or jwt)"))),
     }
 }
 

@@ -10,11 +10,11 @@ use kvd_autopilot::plan::Cleanup;
 use kvd_base::secret::{Secret, hide_credentials};
 use kvd_base::urls::Url;
 
-use super::reader::Reader;
-use crate::error::{Result, unusable};
+use super::reader::FlagReader;
+use crate::error::{Result, invalid_settings};
 
-/// Most members that may start a cluster. Each write waits for a majority of them.
-const EXPECT_MAX: u64 = 31;
+/// The largest allowed number of founding members. Each write waits for a majority of them.
+const BOOTSTRAP_EXPECT_MAX: u64 = 31;
 
 /// The settings of a member in auto mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,18 +31,18 @@ pub struct Autopilot {
     pub stabilization: Duration,
     /// `--autopilot-cleanup-dead-members`, with its threshold and minimum.
     pub cleanup: Option<Cleanup>,
-    /// The source of the wanted number of members.
+    /// The source of the desired member count.
     pub desired: Option<DesiredFrom>,
 }
 
-/// A source of the wanted number of members.
+/// A source of the desired member count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DesiredFrom {
     /// A StatefulSet in the Kubernetes cluster of this process.
     StatefulSet {
         /// `None` means the namespace of the pod.
         namespace: Option<String>,
-        /// As in its metadata.
+        /// The StatefulSet's name.
         name: String,
     },
     /// A file with the number.
@@ -59,8 +59,8 @@ pub enum DesiredFrom {
 /// Reads the flags if the mode is auto.
 ///
 /// Fails if the flags conflict.
-pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<Autopilot>> {
-    if read.text("initial-cluster-state") != "auto" {
+pub(super) fn read(flags: &FlagReader<'_>, advertise_peer: &[Url]) -> Result<Option<Autopilot>> {
+    if flags.text("initial-cluster-state") != "auto" {
         return Ok(None);
     }
     let port = advertise_peer.iter().find_map(|url| {
@@ -70,54 +70,56 @@ pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<A
     let Some(port) = port else {
         let why = "--initial-cluster-state auto needs a peer URL with a host and a port in \
                    --initial-advertise-peer-urls";
-        return Err(unusable(why));
+        return Err(invalid_settings(why));
     };
-    let text = read.text("discovery-dns");
+    let text = flags.text("discovery-dns");
     let discovery = discovery::parse(&text, port).map_err(|entry| {
-        unusable(format!("--discovery-dns: {entry:?} is neither HOST, HOST:PORT nor file:PATH"))
+        invalid_settings(format!(
+            "--discovery-dns: {entry:?} is neither HOST, HOST:PORT nor file:PATH"
+        ))
     })?;
     if discovery.is_empty() {
         let why = "--initial-cluster-state auto needs --discovery-dns: the names or addresses of \
                    the members";
-        return Err(unusable(why));
+        return Err(invalid_settings(why));
     }
-    let expect = read.uint("autopilot-bootstrap-expect");
-    if !(1..=EXPECT_MAX).contains(&expect) {
-        let why = format!("--autopilot-bootstrap-expect must be from 1 to {EXPECT_MAX}");
-        return Err(unusable(why));
+    let expect = flags.uint("autopilot-bootstrap-expect");
+    if !(1..=BOOTSTRAP_EXPECT_MAX).contains(&expect) {
+        let why = format!("--autopilot-bootstrap-expect must be from 1 to {BOOTSTRAP_EXPECT_MAX}");
+        return Err(invalid_settings(why));
     }
-    let cleanup = if read.bool("autopilot-cleanup-dead-members") {
+    let cleanup = if flags.bool("autopilot-cleanup-dead-members") {
         Some(Cleanup {
-            threshold: read.duration("autopilot-dead-member-threshold")?,
-            min_quorum: read_u32(read, "autopilot-min-quorum")?,
+            threshold: flags.duration("autopilot-dead-member-threshold")?,
+            min_quorum: read_u32(flags, "autopilot-min-quorum")?,
         })
     } else {
         None
     };
-    let expect = read_u32(read, "autopilot-bootstrap-expect")?;
-    let first_ordinal = if read.given.is_set("autopilot-first-ordinal") {
-        read_u32(read, "autopilot-first-ordinal")?
+    let expect = read_u32(flags, "autopilot-bootstrap-expect")?;
+    let first_ordinal = if flags.given.is_set("autopilot-first-ordinal") {
+        read_u32(flags, "autopilot-first-ordinal")?
     } else {
-        first_listed(&read.text("name"), &discovery, expect)
+        lowest_listed_ordinal(&flags.text("name"), &discovery, expect)
     };
     Ok(Some(Autopilot {
         discovery,
-        find_peers: read.bool("autopilot-find-peers"),
+        find_peers: flags.bool("autopilot-find-peers"),
         expect,
         first_ordinal,
-        stabilization: read.duration("autopilot-stabilization-time")?,
+        stabilization: flags.duration("autopilot-stabilization-time")?,
         cleanup,
-        desired: desired(read)?,
+        desired: read_desired_source(flags)?,
     }))
 }
 
-fn read_u32(read: &Reader<'_>, flag: &str) -> Result<u32> {
-    u32::try_from(read.uint(flag)).map_err(|_| unusable(format!("--{flag} is too large")))
+fn read_u32(flags: &FlagReader<'_>, flag: &str) -> Result<u32> {
+    u32::try_from(flags.uint(flag)).map_err(|_| invalid_settings(format!("--{flag} is too large")))
 }
 
-/// Returns the lowest number of the members that `--discovery-dns` names, such as 1 for `host-1,host-2`.
-/// Returns 0 if it names fewer than begin the cluster, because the others have unknown names.
-fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
+/// Returns the lowest ordinal in `--discovery-dns`, such as 1 for `host-1,host-2`. Returns 0 if fewer than
+/// `expect` members are listed, because the others' ordinals are unknown.
+fn lowest_listed_ordinal(name: &str, discovery: &[Source], expect: u32) -> u32 {
     let Some((set, own_number)) = ordinal(name) else {
         return 0;
     };
@@ -127,7 +129,7 @@ fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
     });
     let mut numbers: BTreeSet<u32> =
         listed.filter(|(listed_set, _)| *listed_set == set).map(|(_, number)| number).collect();
-    // One name for all members, as in a StatefulSet, lists none of them.
+    // A name that all members share, such as a headless service, contains no ordinal.
     if numbers.is_empty() {
         return 0;
     }
@@ -138,19 +140,19 @@ fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
     }
 }
 
-fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
-    let set = read.non_empty("autopilot-statefulset");
-    let file = read.non_empty("autopilot-desired-replicas-file");
-    let url = read.given.secret("autopilot-desired-replicas-url");
+fn read_desired_source(flags: &FlagReader<'_>) -> Result<Option<DesiredFrom>> {
+    let set = flags.non_empty("autopilot-statefulset");
+    let file = flags.non_empty("autopilot-desired-replicas-file");
+    let url = flags.given.secret("autopilot-desired-replicas-url");
     let set = match (set, file, url) {
         (None, None, None) => return Ok(None),
         (None, Some(path), None) => return Ok(Some(DesiredFrom::File(path.into()))),
-        (None, None, Some(url)) => return at(url.expose()).map(Some),
+        (None, None, Some(url)) => return parse_desired_url(url.expose()).map(Some),
         (Some(set), None, None) => set,
         _ => {
             let why = "--autopilot-statefulset, --autopilot-desired-replicas-file and \
                        --autopilot-desired-replicas-url are mutually exclusive: use one of them";
-            return Err(unusable(why));
+            return Err(invalid_settings(why));
         }
     };
     let (namespace, name) = match set.split_once('/') {
@@ -161,7 +163,7 @@ fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
         || namespace.is_some_and(|namespace| !is_kubernetes_name(namespace))
     {
         let why = format!("--autopilot-statefulset: {set:?} is neither NAME nor NAMESPACE/NAME");
-        return Err(unusable(why));
+        return Err(invalid_settings(why));
     }
     Ok(Some(DesiredFrom::StatefulSet {
         namespace: namespace.map(str::to_owned),
@@ -175,7 +177,7 @@ fn is_kubernetes_name(text: &str) -> bool {
 }
 
 /// Reads `http://HOST:PORT/PATH`.
-fn at(url: &str) -> Result<DesiredFrom> {
+fn parse_desired_url(url: &str) -> Result<DesiredFrom> {
     let parts = url.strip_prefix("http://").map(|rest| {
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let has_port = authority.rsplit_once(':').is_some_and(|(host, port)| {
@@ -183,9 +185,9 @@ fn at(url: &str) -> Result<DesiredFrom> {
         });
         (authority, path, has_port && !authority.contains(['@', '?']))
     });
-    let is_plain = url.chars().all(|c| c.is_ascii_graphic() && c != '#');
+    let has_valid_characters = url.chars().all(|c| c.is_ascii_graphic() && c != '#');
     match parts {
-        Some((authority, path, true)) if is_plain => Ok(DesiredFrom::Url {
+        Some((authority, path, true)) if has_valid_characters => Ok(DesiredFrom::Url {
             authority: authority.to_owned(),
             path: Secret::new(if path.is_empty() { "/" } else { path }),
         }),
@@ -194,7 +196,7 @@ fn at(url: &str) -> Result<DesiredFrom> {
             let why = format!(
                 "--autopilot-desired-replicas-url: {url:?} is not of the form http://HOST:PORT/PATH"
             );
-            Err(unusable(why))
+            Err(invalid_settings(why))
         }
     }
 }
@@ -213,9 +215,9 @@ mod tests {
             ("a", "a,b,c", 0),
         ] {
             let discovery = discovery::parse(listed, 2380).expect("a list");
-            assert_eq!(first_listed(name, &discovery, 3), first, "{name} of {listed}");
+            assert_eq!(lowest_listed_ordinal(name, &discovery, 3), first, "{name} of {listed}");
         }
         let all = discovery::parse("etcd", 2380).expect("a list");
-        assert_eq!(first_listed("etcd-1", &all, 1), 0, "etcd-1 does not begin alone");
+        assert_eq!(lowest_listed_ordinal("etcd-1", &all, 1), 0, "etcd-1 does not begin alone");
     }
 }

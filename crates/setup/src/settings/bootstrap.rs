@@ -20,10 +20,10 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::types::Settings;
-use crate::error::{Result, unusable};
+use crate::error::{Result, invalid_settings};
 
-const DEADLINE: Duration = Duration::from_secs(30);
-const INTERVAL: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Finds the addresses of a host name.
 pub trait Resolve: Sync {
@@ -50,32 +50,37 @@ impl Settings {
     /// directory has the members then, and names may have changed.
     pub async fn verify_bootstrap(&self, resolver: &impl Resolve) -> Result<()> {
         let urls = self.own_initial_urls()?;
-        self.advertised_is(urls, resolver).await?;
-        no_duplicates(&self.initial_cluster)
+        self.check_advertised_urls(urls, resolver).await?;
+        check_no_duplicates(&self.initial_cluster)
     }
 
     /// Checks a first start with `--initial-cluster-state existing`. The running cluster knows this
     /// member's URLs, so they are not compared here.
     pub fn verify_join(&self) -> Result<()> {
         self.own_initial_urls()?;
-        no_duplicates(&self.initial_cluster)
+        check_no_duplicates(&self.initial_cluster)
     }
 
     fn own_initial_urls(&self) -> Result<&[Url]> {
         match self.initial_cluster.get(&self.member.name) {
             Some(urls) => Ok(urls),
-            None => Err(unusable(format!(
+            None => Err(invalid_settings(format!(
                 "couldn't find local name {:?} in the initial cluster configuration",
                 self.member.name
             ))),
         }
     }
 
-    async fn advertised_is(&self, listed_urls: &[Url], resolver: &impl Resolve) -> Result<()> {
-        let cause = match same_places(&self.advertise_peer_urls, listed_urls, resolver).await {
-            Ok(()) => return Ok(()),
-            Err(cause) => cause,
-        };
+    async fn check_advertised_urls(
+        &self,
+        listed_urls: &[Url],
+        resolver: &impl Resolve,
+    ) -> Result<()> {
+        let cause =
+            match check_same_addresses(&self.advertise_peer_urls, listed_urls, resolver).await {
+                Ok(()) => return Ok(()),
+                Err(cause) => cause,
+            };
         let advertised = &self.advertise_peer_urls;
         let missing: Vec<String> = listed_urls
             .iter()
@@ -85,7 +90,7 @@ impl Settings {
         if !missing.is_empty() {
             let missing = missing.join(",");
             let advertised = urls::join(advertised);
-            return Err(unusable(format!(
+            return Err(invalid_settings(format!(
                 "--initial-cluster has {missing} but missing from \
                  --initial-advertise-peer-urls={advertised} ({cause})"
             )));
@@ -94,27 +99,27 @@ impl Settings {
             advertised.iter().filter(|url| !listed_urls.contains(url)).map(Url::as_str).collect();
         let cluster =
             urls::join_members(&Members::from([(self.member.name.clone(), listed_urls.to_vec())]));
-        Err(unusable(format!(
+        Err(invalid_settings(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={cluster}",
             missing.join(",")
         )))
     }
 }
 
-fn no_duplicates(members: &Members) -> Result<()> {
+fn check_no_duplicates(members: &Members) -> Result<()> {
     let mut seen = BTreeSet::new();
     if members.values().flatten().all(|url| seen.insert(url)) {
         return Ok(());
     }
     let cluster = urls::join_members(members);
-    Err(unusable(format!("initial cluster {cluster} has duplicate url")))
+    Err(invalid_settings(format!("initial cluster {cluster} has duplicate url")))
 }
 
 /// Checks that both lists lead to the same addresses and ports. The error names the difference.
 ///
 /// Differs from etcd: if a name has several addresses, one common address is enough. etcd compares
 /// the first of each.
-pub(crate) async fn same_places(
+pub(crate) async fn check_same_addresses(
     left: &[Url],
     right: &[Url],
     resolver: &impl Resolve,
@@ -125,23 +130,24 @@ pub(crate) async fn same_places(
     if BTreeSet::from_iter(left) == BTreeSet::from_iter(right) {
         return Ok(());
     }
-    let deadline = Instant::now() + DEADLINE;
-    let mut open = Vec::new();
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    let mut unmatched = Vec::new();
     for url in right {
-        open.push((url, addresses(url, deadline, resolver).await?));
+        unmatched.push((url, addresses(url, deadline, resolver).await?));
     }
     for url in left {
-        let mine = addresses(url, deadline, resolver).await?;
+        let own_addresses = addresses(url, deadline, resolver).await?;
         let port = url.host_and_port().map(|(_, port)| port);
-        let twin = open.iter().position(|(other, theirs)| {
+        let matching = unmatched.iter().position(|(other, other_addresses)| {
             let same_port = other.host_and_port().map(|(_, port)| port) == port;
-            let meet = !mine.is_disjoint(theirs) || *other == url;
-            other.scheme() == url.scheme() && same_port && meet
+            let share_address = !own_addresses.is_disjoint(other_addresses) || *other == url;
+            other.scheme() == url.scheme() && same_port && share_address
         });
-        match twin {
-            Some(at) => drop(open.swap_remove(at)),
+        match matching {
+            Some(at) => drop(unmatched.swap_remove(at)),
             None => {
-                let others: Vec<String> = open.iter().map(|(url, _)| url.to_string()).collect();
+                let others: Vec<String> =
+                    unmatched.iter().map(|(url, _)| url.to_string()).collect();
                 return Err(format!("resolved urls: {:?} != {others:?}", url.as_str()));
             }
         }
@@ -166,19 +172,19 @@ async fn addresses(
             Ok(_) => "no addresses".to_owned(),
             Err(error) => error.to_string(),
         };
-        let over = Instant::now() + INTERVAL > deadline;
+        let is_last_attempt = Instant::now() + RETRY_INTERVAL > deadline;
         warn!(
             url = %url,
             host,
-            "retry-interval" = ?INTERVAL,
+            "retry-interval" = ?RETRY_INTERVAL,
             error,
             "failed to resolve URL Host{}",
-            if over { "; returning" } else { "" }
+            if is_last_attempt { "; returning" } else { "" }
         );
-        if over {
+        if is_last_attempt {
             return Err(format!("failed to resolve {:?} ({error})", url.as_str()));
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -8,18 +8,18 @@ use crate::flags::parse::{Parsed, command_line};
 use crate::settings::resolve;
 
 /// Returns `names` after it has failed `failures` times.
-struct Names {
+struct FlakyResolver {
     names: Vec<(&'static str, &'static str)>,
     failures: AtomicUsize,
 }
 
-impl Names {
-    fn new(failures: usize, names: &[(&'static str, &'static str)]) -> Names {
-        Names { names: names.to_vec(), failures: AtomicUsize::new(failures) }
+impl FlakyResolver {
+    fn new(failures: usize, names: &[(&'static str, &'static str)]) -> FlakyResolver {
+        FlakyResolver { names: names.to_vec(), failures: AtomicUsize::new(failures) }
     }
 }
 
-impl Resolve for Names {
+impl Resolve for FlakyResolver {
     async fn resolve(&self, host: &str) -> io::Result<BTreeSet<IpAddr>> {
         if let Ok(address) = host.parse() {
             return Ok(BTreeSet::from([address]));
@@ -29,8 +29,8 @@ impl Resolve for Names {
             self.failures.store(left - 1, Ordering::SeqCst);
             return Err(io::Error::other("no such host"));
         }
-        let of_host = self.names.iter().filter(|(name, _)| *name == host);
-        Ok(of_host.map(|(_, address)| address.parse().expect("address")).collect())
+        let host_entries = self.names.iter().filter(|(name, _)| *name == host);
+        Ok(host_entries.map(|(_, address)| address.parse().expect("address")).collect())
     }
 }
 
@@ -50,7 +50,7 @@ etcd-2=http://etcd-2.etcd:2380 --initial-cluster-state new --data-dir /var/run/e
 
 #[tokio::test(start_paused = true)]
 async fn the_documents_command_line_comes_up_once_dns_knows_the_pod() {
-    let names = Names::new(20, &[("etcd-0", "10.0.0.7"), ("etcd-0.etcd", "10.0.0.7")]);
+    let names = FlakyResolver::new(20, &[("etcd-0", "10.0.0.7"), ("etcd-0.etcd", "10.0.0.7")]);
     settings(DOCUMENT).verify_bootstrap(&names).await.expect("verified");
     assert_eq!(names.failures.load(Ordering::SeqCst), 0);
 }
@@ -58,7 +58,7 @@ async fn the_documents_command_line_comes_up_once_dns_knows_the_pod() {
 #[tokio::test(start_paused = true)]
 async fn names_that_never_resolve_fail_after_30_seconds() {
     let before = Instant::now();
-    let names = Names::new(usize::MAX, &[]);
+    let names = FlakyResolver::new(usize::MAX, &[]);
     let error = settings(DOCUMENT).verify_bootstrap(&names).await.expect_err("refused");
     assert!(before.elapsed() >= Duration::from_secs(29), "{:?}", before.elapsed());
     assert!(before.elapsed() <= Duration::from_secs(31), "{:?}", before.elapsed());
@@ -72,14 +72,14 @@ async fn names_that_never_resolve_fail_after_30_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn another_address_is_refused_at_once() {
-    let names = Names::new(0, &[("etcd-0", "10.0.0.7"), ("etcd-0.etcd", "10.0.0.8")]);
+    let names = FlakyResolver::new(0, &[("etcd-0", "10.0.0.7"), ("etcd-0.etcd", "10.0.0.8")]);
     let error = settings(DOCUMENT).verify_bootstrap(&names).await.expect_err("refused");
     assert!(error.to_string().contains("resolved urls"), "{error}");
 }
 
 #[tokio::test]
 async fn wrong_initial_clusters_are_refused() {
-    let none = Names::new(0, &[]);
+    let none = FlakyResolver::new(0, &[]);
     for (line, complaint) in [
         (
             "--initial-cluster b=http://127.0.0.1:2380",

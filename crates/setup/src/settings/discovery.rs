@@ -1,4 +1,4 @@
-//! The flags for finding the first members without `--initial-cluster`.
+//! The flags for finding the initial members without `--initial-cluster`.
 //!
 //! Source: etcd `server/embed/config.go` (`Validate`, `PeerURLsMapAndToken`),
 //! `server/etcdmain/config.go`.
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use kvd_base::secret::Secret;
 
-use super::reader::Reader;
-use crate::error::{Result, unusable};
+use super::reader::FlagReader;
+use crate::error::{Result, invalid_settings};
 use crate::flags::value;
 
-/// The source of the first members.
+/// The source of the initial members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Discovery {
     /// `--initial-cluster` lists them.
@@ -68,35 +68,37 @@ impl Discovery {
     /// Reads the flags.
     ///
     /// Fails with etcd's errors if flags exclude or require each other.
-    pub(super) fn read(read: &Reader<'_>) -> Result<Discovery> {
-        let given = read.given;
-        let domain = read.text("discovery-srv");
+    pub(super) fn read(flags: &FlagReader<'_>) -> Result<Discovery> {
+        let given = flags.given;
+        let domain = flags.text("discovery-srv");
         let token = given.secret("discovery-token");
         let mut endpoints = value::list(given.get("discovery-endpoints"));
         endpoints.sort();
         endpoints.dedup();
         let is_listed = given.given("initial-cluster").is_some_and(|text| !text.is_empty());
-        let ways = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
-        if ways.into_iter().filter(|way| *way).count() > 1 {
-            return Err(unusable(
+        let methods = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
+        if methods.into_iter().filter(|is_used| *is_used).count() > 1 {
+            return Err(invalid_settings(
                 "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                  \"discovery-endpoints\" or \"discovery-srv\"",
             ));
         }
         if token.is_none() != endpoints.is_empty() {
-            return Err(unusable("both --discovery-token and --discovery-endpoints must be set"));
+            return Err(invalid_settings(
+                "both --discovery-token and --discovery-endpoints must be set",
+            ));
         }
         let text = given.get("discovery-endpoints");
         if !endpoints.is_empty() && text.split(',').any(|endpoint| endpoint.trim().is_empty()) {
-            return Err(unusable("--discovery-endpoints must not contain empty endpoints"));
+            return Err(invalid_settings("--discovery-endpoints must not contain empty endpoints"));
         }
         if given.get("discovery-fallback") == "proxy" {
-            return Err(unusable(
+            return Err(invalid_settings(
                 "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
             ));
         }
         if !domain.is_empty() {
-            let name = read.text("discovery-srv-name");
+            let name = flags.text("discovery-srv-name");
             return Ok(Discovery::Srv(SrvDomain { domain, name }));
         }
         let Some(token) = token.cloned() else {
@@ -105,15 +107,15 @@ impl Discovery {
         Ok(Discovery::Registry(Box::new(Registry {
             token,
             endpoints,
-            dial_timeout: read.duration("discovery-dial-timeout")?,
-            request_timeout: read.duration("discovery-request-timeout")?,
-            keepalive_time: read.duration("discovery-keepalive-time")?,
-            keepalive_timeout: read.duration("discovery-keepalive-timeout")?,
-            insecure_transport: read.bool("discovery-insecure-transport"),
-            insecure_skip_verify: read.bool("discovery-insecure-skip-tls-verify"),
-            cert: read.path("discovery-cert"),
-            key: read.path("discovery-key"),
-            cacert: read.path("discovery-cacert"),
+            dial_timeout: flags.duration("discovery-dial-timeout")?,
+            request_timeout: flags.duration("discovery-request-timeout")?,
+            keepalive_time: flags.duration("discovery-keepalive-time")?,
+            keepalive_timeout: flags.duration("discovery-keepalive-timeout")?,
+            insecure_transport: flags.bool("discovery-insecure-transport"),
+            insecure_skip_verify: flags.bool("discovery-insecure-skip-tls-verify"),
+            cert: flags.path("discovery-cert"),
+            key: flags.path("discovery-key"),
+            cacert: flags.path("discovery-cacert"),
             user: given.secret("discovery-user").cloned(),
             password: given.secret("discovery-password").cloned(),
         })))

@@ -3,38 +3,38 @@
 use kvd_client::{Builder, Client, TlsOptions};
 use kvd_migration::{Account, SourceCluster};
 
-use super::reader::Reader;
-use crate::error::{Result, unusable};
+use super::reader::FlagReader;
+use crate::error::{Result, invalid_settings};
 use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--follow`.
 ///
 /// Fails if an endpoint or a file cannot be used, or a flag lacks the one that it belongs to.
-pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>> {
-    let endpoints = value::list(read.given.get("follow"));
-    let is_read_only = read.bool("follow-read-only");
+pub(super) fn source_cluster(flags: &FlagReader<'_>) -> Result<Option<SourceCluster>> {
+    let endpoints = value::list(flags.given.get("follow"));
+    let is_read_only = flags.bool("follow-read-only");
     if endpoints.is_empty() {
         let others = ["cacert", "cert", "key", "user", "password-file"];
-        let mut others = others.map(|flag| read.non_empty(&format!("follow-{flag}"))).into_iter();
+        let mut others = others.map(|flag| flags.non_empty(&format!("follow-{flag}"))).into_iter();
         return if is_read_only || others.any(|text| text.is_some()) {
-            Err(unusable("the --follow-… flags require endpoints in --follow"))
+            Err(invalid_settings("the --follow-… flags require endpoints in --follow"))
         } else {
             Ok(None)
         };
     }
-    let builder = with_tls(read, Client::builder(endpoints))?;
-    SourceCluster::new(builder, account(read)?, is_read_only)
+    let builder = with_tls(flags, Client::builder(endpoints))?;
+    SourceCluster::new(builder, account(flags)?, is_read_only)
         .map(Some)
-        .map_err(|error| unusable(format!("--follow: {error}")))
+        .map_err(|error| invalid_settings(format!("--follow: {error}")))
 }
 
-fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
-    let [authority, certificate, key] =
-        ["follow-cacert", "follow-cert", "follow-key"].map(|flag| read.path(flag));
+fn with_tls(flags: &FlagReader<'_>, builder: Builder) -> Result<Builder> {
+    let [ca_file, certificate, key] =
+        ["follow-cacert", "follow-cert", "follow-key"].map(|flag| flags.path(flag));
     let mut tls = TlsOptions::new();
     match (certificate, key) {
-        (Some(_), Some(_)) if !asks_for_certificates(read) => {
-            return Err(unusable(
+        (Some(_), Some(_)) if !requires_client_certificates(flags) => {
+            return Err(invalid_settings(
                 "--follow-cert: the source cluster requires client certificates, so this cluster must \
                  require them too: set --client-cert-auth and --trusted-ca-file, and use https in \
                  --listen-client-urls",
@@ -48,42 +48,44 @@ fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
                 tls.identity_pem(texts.0, texts.1)
             };
         }
-        (None, None) if authority.is_none() => return Ok(builder),
+        (None, None) if ca_file.is_none() => return Ok(builder),
         (None, None) => {}
         _ => {
-            return Err(unusable("--follow-cert and --follow-key must be given together"));
+            return Err(invalid_settings("--follow-cert and --follow-key must be given together"));
         }
     }
-    if let Some(authority) = authority {
-        let text = load(&authority)?;
-        tls = if authority.is_file() { tls.ca(authority) } else { tls.ca_pem(text) };
+    if let Some(ca_file) = ca_file {
+        let text = load(&ca_file)?;
+        tls = if ca_file.is_file() { tls.ca(ca_file) } else { tls.ca_pem(text) };
     }
     Ok(builder.tls(tls))
 }
 
-/// Reads a TLS file. The client needs the text of a pipe, and of a file that was removed before a repair. It
-/// reads other files for each connection.
+/// Reads a TLS file. The content is used if the path is a pipe, or was deleted before a restart for repair.
+/// The client rereads regular files for each connection.
 fn load(path: &std::path::Path) -> Result<Vec<u8>> {
     kvd_base::settings_file::load(path)
-        .map_err(|error| unusable(format!("--follow: open {}: {error}", path.display())))
+        .map_err(|error| invalid_settings(format!("--follow: open {}: {error}", path.display())))
 }
 
-/// Returns true if no client can come without a certificate.
-fn asks_for_certificates(read: &Reader<'_>) -> bool {
-    let urls = ["listen-client-urls", "listen-client-http-urls"].map(|flag| read.given.get(flag));
+/// Returns true if every client URL requires a client certificate.
+fn requires_client_certificates(flags: &FlagReader<'_>) -> bool {
+    let urls = ["listen-client-urls", "listen-client-http-urls"].map(|flag| flags.given.get(flag));
     let mut urls = urls.into_iter().flat_map(value::list);
-    read.bool("client-cert-auth")
+    flags.bool("client-cert-auth")
         && !urls.any(|url| url.starts_with("http:") || url.starts_with("unix:"))
 }
 
-fn account(read: &Reader<'_>) -> Result<Option<Account>> {
-    match (read.given.secret("follow-user"), read.path("follow-password-file")) {
+fn account(flags: &FlagReader<'_>) -> Result<Option<Account>> {
+    match (flags.given.secret("follow-user"), flags.path("follow-password-file")) {
         (Some(user), Some(file)) => {
             Account::read(user.clone(), file.clone()).map(Some).map_err(|error| {
-                unusable(format!("--follow-password-file {}: {error}", file.display()))
+                invalid_settings(format!("--follow-password-file {}: {error}", file.display()))
             })
         }
         (None, None) => Ok(None),
-        _ => Err(unusable("--follow-user and --follow-password-file must be given together")),
+        _ => {
+            Err(invalid_settings("--follow-user and --follow-password-file must be given together"))
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use tracing::warn;
 
 use super::types::{LogFormat, LogLevel, LogOutput, LogSettings, Rotation};
-use crate::error::{Result, unusable};
+use crate::error::{Result, invalid_settings};
 use crate::flags::parse::Assignments;
 use crate::flags::value;
 
@@ -17,7 +17,7 @@ use crate::flags::value;
 pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
     let logger = given.get("logger");
     if logger != "zap" {
-        return Err(unusable(format!("unknown logger option {logger:?}")));
+        return Err(invalid_settings(format!("unknown logger option {logger:?}")));
     }
     let level = match given.get("log-level").to_ascii_lowercase().as_str() {
         "debug" => LogLevel::Debug,
@@ -27,14 +27,14 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
         "dpanic" | "panic" | "fatal" => LogLevel::Fatal,
         _ => {
             let level = given.get("log-level");
-            return Err(unusable(format!("unrecognized level: {level:?}")));
+            return Err(invalid_settings(format!("unrecognized level: {level:?}")));
         }
     };
     let format = match given.get("log-format") {
         "json" | "" => LogFormat::Json,
         "console" => LogFormat::Console,
         other => {
-            return Err(unusable(format!(
+            return Err(invalid_settings(format!(
                 "unknown log format: {other}, supported values json, console"
             )));
         }
@@ -42,7 +42,7 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
     let format = given.is_set("log-format").then_some(format);
     let names = value::list(given.get("log-outputs"));
     if names.len() > 1 && names.iter().any(|name| name == "default") {
-        return Err(unusable("multi logoutput for \"default\" is not supported yet"));
+        return Err(invalid_settings("multi logoutput for \"default\" is not supported yet"));
     }
     let mut outputs: Vec<LogOutput> = Vec::new();
     for name in names {
@@ -51,7 +51,7 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
             "stdout" => LogOutput::Stdout,
             "systemd/journal" if LogOutput::Stderr.is_journal() => LogOutput::Stderr,
             "systemd/journal" => {
-                given.note(|| {
+                given.defer_log(|| {
                     warn!(
                         "log-outputs systemd/journal is written to standard error, which systemd passes to \
                          the journal"
@@ -78,12 +78,14 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
 fn rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
     let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_)));
     if files.count() != 1 {
-        return Err(unusable(
+        return Err(invalid_settings(
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
         ));
     }
     serde_json::from_str(json).map_err(|error| {
-        unusable(format!("invalid log rotation config: {error}; see --log-rotation-config-json"))
+        invalid_settings(format!(
+            "invalid log rotation config: {error}; see --log-rotation-config-json"
+        ))
     })
 }
 

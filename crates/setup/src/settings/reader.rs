@@ -1,4 +1,4 @@
-//! Typed access to the texts of flags.
+//! Typed access to flag values.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use kvd_base::urls::{self, Url};
 
-use crate::error::{Error, Result, unusable};
+use crate::error::{Error, Result, invalid_settings};
 use crate::flags::parse::Assignments;
 use crate::flags::{table, value};
 
-/// Reads flags as types. Their texts were checked when they were given.
-pub(super) struct Reader<'a> {
+/// Reads flags as typed values. Their syntax was validated when they were set.
+pub(super) struct FlagReader<'a> {
     pub(super) given: &'a Assignments,
 }
 
-impl Reader<'_> {
+impl FlagReader<'_> {
     pub(super) fn text(&self, name: &str) -> String {
         self.given.get(name).to_owned()
     }
@@ -38,7 +38,7 @@ impl Reader<'_> {
         value::uint(self.given.get(name)).unwrap_or(0)
     }
 
-    /// Reads a number of which 0 means the flag's default, as in etcd.
+    /// Reads a number. As in etcd, 0 selects the flag's default.
     pub(super) fn uint_or_default(&self, name: &str) -> u64 {
         match self.uint(name) {
             0 => value::uint(table::default_of(name)).unwrap_or(0),
@@ -54,7 +54,7 @@ impl Reader<'_> {
         usize::try_from(self.uint(name)).unwrap_or(usize::MAX)
     }
 
-    /// Reads a size of which 0 means `None`.
+    /// Reads a size. Returns `None` for 0.
     pub(super) fn positive_size(&self, name: &str) -> Option<usize> {
         Some(self.size(name)).filter(|size| *size > 0)
     }
@@ -68,12 +68,14 @@ impl Reader<'_> {
         let nanos = value::duration(self.given.get(name)).unwrap_or(0);
         if nanos < 0 {
             let value = self.given.get(name);
-            return Err(unusable(format!("--{name} must not be negative (set to {value})")));
+            return Err(invalid_settings(format!(
+                "--{name} must not be negative (set to {value})"
+            )));
         }
         Ok(value::to_duration(nanos))
     }
 
-    /// Reads a time of which 0 means `None`.
+    /// Reads a duration. Returns `None` for 0.
     pub(super) fn positive_duration(&self, name: &'static str) -> Result<Option<Duration>> {
         Ok(Some(self.duration(name)?).filter(|duration| !duration.is_zero()))
     }
@@ -94,12 +96,12 @@ impl Reader<'_> {
 }
 
 pub(super) fn not_positive(flag: &str, value: &str) -> Error {
-    unusable(format!("--{flag} must be >0 (set to {value})"))
+    invalid_settings(format!("--{flag} must be >0 (set to {value})"))
 }
 
-/// etcd says this about every list of URLs.
+/// Wraps a URL error in etcd's message, which mentions the initial cluster whichever flag is at fault.
 pub(super) fn initial_cluster(error: &urls::Error) -> Error {
-    unusable(format!("error setting up initial cluster: {error}"))
+    invalid_settings(format!("error setting up initial cluster: {error}"))
 }
 
 #[cfg(test)]
@@ -109,6 +111,6 @@ mod tests {
     #[should_panic(expected = "there is no flag --follow-readonly")]
     fn reading_a_misspelt_flag_fails() {
         let given = &super::Assignments::default();
-        super::Reader { given }.bool("follow-readonly");
+        super::FlagReader { given }.bool("follow-readonly");
     }
 }

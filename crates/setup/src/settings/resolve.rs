@@ -1,4 +1,4 @@
-//! Turns checked texts into settings, by etcd's rules on how flags depend on one another.
+//! Turns validated flag values into settings, following etcd's rules on how flags depend on one another.
 //!
 //! Source: etcd `server/etcdmain/config.go`, `server/embed/config.go` (`Validate`,
 //! `UpdateDefaultClusterFromName`).
@@ -15,11 +15,11 @@ use tracing::{info, warn};
 use super::addresses::Addresses;
 use super::default_host::default_host;
 use super::discovery::Discovery;
-use super::reader::{Reader, initial_cluster};
+use super::reader::{FlagReader, initial_cluster};
 use super::security::Security;
 use super::types::{ClusterState, Monitoring, Settings};
 use super::{autopilot, logs, member};
-use crate::error::{Result, unusable};
+use crate::error::{Result, invalid_settings};
 use crate::flags::parse::Assignments;
 use crate::flags::table;
 use crate::gates::FeatureGates;
@@ -29,22 +29,22 @@ use crate::gates::FeatureGates;
 ///
 /// Fails at the first flag that cannot be used.
 pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
-    given.check_built()?;
+    given.check_supported()?;
     let log = logs::read(given)?;
-    let read = Reader { given };
-    let addresses = Addresses::read(&read, from_file)?;
-    let feature_gates = feature_gates(&read)?;
-    let member = member::config(&read, &feature_gates)?;
-    let (security, tls_notes) = Security::read(&read, &addresses, from_file)?;
-    let (keepalive_interval, keepalive_timeout) = keepalive(&read)?;
+    let flags = FlagReader { given };
+    let addresses = Addresses::read(&flags, from_file)?;
+    let feature_gates = feature_gates(&flags)?;
+    let member = member::config(&flags, &feature_gates)?;
+    let (security, tls_warnings) = Security::read(&flags, &addresses, from_file)?;
+    let (keepalive_interval, keepalive_timeout) = read_keepalive(&flags)?;
     let mut settings = Settings {
-        recovery: super::backup::recovery(&read, &member)?,
-        restore_dry_run: read.bool("restore-dry-run"),
+        recovery: super::backup::recovery(&flags, &member)?,
+        restore_dry_run: flags.bool("restore-dry-run"),
         member,
-        quota_is_auto: read.text("quota-backend-bytes") == crate::flags::value::AUTO,
+        quota_is_auto: flags.text("quota-backend-bytes") == crate::flags::value::AUTO,
         root_password: None,
-        features: member::features(&read)?,
-        memory_mlock: read.bool("memory-mlock"),
+        features: member::features(&flags)?,
+        memory_mlock: flags.bool("memory-mlock"),
         listen_peer_urls: addresses.listen_peer,
         listen_client_urls: addresses.listen_client,
         listen_client_http_urls: addresses.listen_http,
@@ -52,84 +52,84 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
         advertise_peer_urls: addresses.advertise_peer,
         advertise_client_urls: addresses.advertise_client,
         initial_cluster: Members::new(),
-        discovery: Discovery::read(&read)?,
-        initial_cluster_state: cluster_state(&read),
+        discovery: Discovery::read(&flags)?,
+        initial_cluster_state: cluster_state(&flags),
         autopilot: None,
-        max_concurrent_streams: streams(read.uint("max-concurrent-streams")),
+        max_concurrent_streams: stream_limit(flags.uint("max-concurrent-streams")),
         keepalive_interval,
         keepalive_timeout,
-        socket_reuse_port: read.bool("socket-reuse-port"),
-        grpc_gateway: read.bool("enable-grpc-gateway"),
-        monitoring: monitoring(&read)?,
-        v2: read.bool("enable-v2"),
-        cors: read.set("cors"),
-        host_whitelist: read.set("host-whitelist"),
+        socket_reuse_port: flags.bool("socket-reuse-port"),
+        grpc_gateway: flags.bool("enable-grpc-gateway"),
+        monitoring: read_monitoring(&flags)?,
+        v2: flags.bool("enable-v2"),
+        cors: flags.set("cors"),
+        host_whitelist: flags.set("host-whitelist"),
         client_tls: security.client,
         peer_tls: security.peer,
         self_signed_years: security.self_signed_years,
         tls_recheck_interval: security.recheck_interval,
-        worker_threads: read.positive_size("worker-threads"),
+        worker_threads: flags.positive_size("worker-threads"),
         feature_gates,
         log,
         misspelled: given.misspelled().to_vec(),
     };
-    given.add_notes(tls_notes);
-    finish(&mut settings, given).map(|()| settings)
+    given.add_deferred_logs(tls_warnings);
+    apply_cross_flag_rules(&mut settings, given).map(|()| settings)
 }
 
 /// Reads the interval and the timeout of pings. If either is 0, no pings are sent.
-fn keepalive(read: &Reader<'_>) -> Result<(Option<Duration>, Duration)> {
-    let interval = read.positive_duration("grpc-keepalive-interval")?;
-    let timeout = read.duration("grpc-keepalive-timeout")?;
+fn read_keepalive(flags: &FlagReader<'_>) -> Result<(Option<Duration>, Duration)> {
+    let interval = flags.positive_duration("grpc-keepalive-interval")?;
+    let timeout = flags.duration("grpc-keepalive-timeout")?;
     Ok((if timeout.is_zero() { None } else { interval }, timeout))
 }
 
-fn monitoring(read: &Reader<'_>) -> Result<Monitoring> {
+fn read_monitoring(flags: &FlagReader<'_>) -> Result<Monitoring> {
     Ok(Monitoring {
-        ui: read.bool("enable-ui"),
-        pprof: read.bool("enable-pprof"),
-        is_extensive: read.given.get("metrics") == "extensive",
-        slow_request: read.duration("warning-unary-request-duration")?,
-        slow_apply: read.duration("warning-apply-duration")?,
-        traces: traces(read)?,
+        ui: flags.bool("enable-ui"),
+        pprof: flags.bool("enable-pprof"),
+        is_extensive: flags.given.get("metrics") == "extensive",
+        slow_request: flags.duration("warning-unary-request-duration")?,
+        slow_apply: flags.duration("warning-apply-duration")?,
+        traces: read_tracing(flags)?,
     })
 }
 
-/// Source: etcd `embed/config_tracing.go`.
-fn traces(read: &Reader<'_>) -> Result<Option<traces::Settings>> {
-    if !read.bool("enable-distributed-tracing") {
+/// Reads the tracing flags. Returns `None` if tracing is off. Source: etcd `embed/config_tracing.go`.
+fn read_tracing(flags: &FlagReader<'_>) -> Result<Option<traces::Settings>> {
+    if !flags.bool("enable-distributed-tracing") {
         return Ok(None);
     }
-    let rate = read.int("distributed-tracing-sampling-rate");
+    let rate = flags.int("distributed-tracing-sampling-rate");
     let per_million = u64::try_from(rate).ok().filter(|rate| *rate <= 1_000_000).ok_or_else(|| {
-        unusable(format!(
+        invalid_settings(format!(
             "--distributed-tracing-sampling-rate is {rate}: use 0 to 1000000 samples per million spans"
         ))
     })?;
     Ok(Some(traces::Settings {
-        address: read.text("distributed-tracing-address"),
-        service_name: read.text("distributed-tracing-service-name"),
-        instance_id: read.text("distributed-tracing-instance-id"),
+        address: flags.text("distributed-tracing-address"),
+        service_name: flags.text("distributed-tracing-service-name"),
+        instance_id: flags.text("distributed-tracing-instance-id"),
         per_million,
         headers: http::HeaderMap::new(),
         attributes: Vec::new(),
     }))
 }
 
-fn cluster_state(read: &Reader<'_>) -> ClusterState {
-    match read.given.get("initial-cluster-state") {
+fn cluster_state(flags: &FlagReader<'_>) -> ClusterState {
+    match flags.given.get("initial-cluster-state") {
         "existing" => ClusterState::Existing,
         "auto" => ClusterState::Auto,
         _ => ClusterState::New,
     }
 }
 
-fn feature_gates(read: &Reader<'_>) -> Result<FeatureGates> {
+fn feature_gates(flags: &FlagReader<'_>) -> Result<FeatureGates> {
     let mut gates = FeatureGates::default();
-    gates.set(&read.given.old_gates()).map_err(unusable)?;
-    gates.set(read.given.get("feature-gates")).map_err(unusable)?;
+    gates.set(&flags.given.old_gates()).map_err(invalid_settings)?;
+    gates.set(flags.given.get("feature-gates")).map_err(invalid_settings)?;
     if gates.is_enabled("LeaseCheckpointPersist") && !gates.is_enabled("LeaseCheckpoint") {
-        return Err(unusable(
+        return Err(invalid_settings(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
         ));
     }
@@ -137,20 +137,20 @@ fn feature_gates(read: &Reader<'_>) -> Result<FeatureGates> {
 }
 
 /// Returns the limit of streams. As in grpc-go, 0 means no limit.
-fn streams(value: u64) -> u32 {
+fn stream_limit(value: u64) -> u32 {
     u32::try_from(value).ok().filter(|count| *count > 0).unwrap_or(u32::MAX)
 }
 
 /// Applies the rules that depend on several flags at once.
-fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
+fn apply_cross_flag_rules(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     let name = settings.member.name.clone();
     if name.is_empty() || name.contains([',', '=']) {
-        return Err(unusable(format!(
+        return Err(invalid_settings(format!(
             "--name {name:?} cannot be used: it is empty or contains '/', ',' or '='"
         )));
     }
     if name == "default" && given.get("initial-cluster").contains(',') {
-        given.note(|| {
+        given.defer_log(|| {
             warn!(
                 name = "default",
                 "it isn't recommended to use default name, please set a value for --name. Note that kvd \
@@ -161,12 +161,12 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     if settings.member.data_dir.as_os_str().is_empty() {
         let path = PathBuf::from(format!("{name}.etcd"));
         settings.member.data_dir.clone_from(&path);
-        given.note(move || {
+        given.defer_log(move || {
             info!("data-dir" = %path.display(), "'data-dir' was empty; using default");
         });
     }
     if settings.monitoring.pprof {
-        given.note(|| {
+        given.defer_log(|| {
             warn!(
                 "pprof is enabled: /debug/pprof shows memory usage to anyone who can reach the client \
                  port, and also the command line if authentication is off; Go profiles are not \
@@ -174,37 +174,37 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
             );
         });
     }
-    if (Reader { given }).bool("unsafe-no-fsync") {
-        given.note(|| {
+    if (FlagReader { given }).bool("unsafe-no-fsync") {
+        given.defer_log(|| {
             warn!("--unsafe-no-fsync: a power cut may lose acknowledged writes or leave this member unusable");
         });
     }
     let limit = settings.member.request_bytes_max;
-    if (Reader { given }).size("max-request-bytes") > limit {
-        given.note(move || {
+    if (FlagReader { given }).size("max-request-bytes") > limit {
+        given.defer_log(move || {
             warn!(limit, "--max-request-bytes is too large and was reduced to the maximum")
         });
     }
     let gates = settings.feature_gates.changed();
     if !gates.is_empty() {
-        given.note(move || warn!(?gates, "these feature gates have no effect in kvd"));
+        given.defer_log(move || warn!(?gates, "these feature gates have no effect in kvd"));
     }
-    let read = Reader { given };
+    let flags = FlagReader { given };
     if given.get("audit-log-level") == "metadata" {
-        let path = read
+        let path = flags
             .path("audit-log-path")
             .unwrap_or_else(|| settings.member.data_dir.join("audit.log"));
         settings.member.audit = audit::Settings::Metadata(path);
     }
     advertise_default_host(settings, given);
-    settings.autopilot = autopilot::read(&Reader { given }, &settings.advertise_peer_urls)?;
+    settings.autopilot = autopilot::read(&FlagReader { given }, &settings.advertise_peer_urls)?;
     find_members(settings, given)?;
     let token = &settings.member.initial_cluster_token;
     settings.member.token_is_explicit = *token != table::default_of("initial-cluster-token");
     Ok(())
 }
 
-/// Sets the first members. With discovery, it sets a placeholder until they are found.
+/// Sets the initial members. With discovery, it sets a placeholder until they are found.
 ///
 /// Fails if `--initial-cluster` cannot be read, or a registry is named for a cluster that exists.
 fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
@@ -214,7 +214,7 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
         (Discovery::Srv(_), _) => Members::new(),
         (Discovery::Registry(registry), _) => {
             if settings.initial_cluster_state == ClusterState::Existing {
-                return Err(unusable(
+                return Err(invalid_settings(
                     "discovery URL should not be set when joining existing initial cluster",
                 ));
             }
@@ -224,10 +224,11 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
         (Discovery::Off, Some(text)) => {
             urls::parse_members(text).map_err(|error| initial_cluster(&error))?
         }
-        // As in etcd, the name of an SRV service without a domain does not make a cluster of one.
+        // As in etcd, `--discovery-srv-name` without `--discovery-srv` does not fall back to a single-member
+        // cluster.
         (Discovery::Off, None) if !given.get("discovery-srv-name").is_empty() => Members::new(),
-        // Differs from etcd: a member called `default` too gets its only_this_member advertised URLs here.
-        // etcd keeps `default=http://localhost:2380` for it and then fails to start.
+        // Differs from etcd: a member named `default` also gets its own advertised URLs here. etcd keeps
+        // `default=http://localhost:2380` for it and then fails to start.
         (Discovery::Off, None) => only_this_member,
     };
     Ok(())
@@ -258,7 +259,7 @@ fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
         settings.advertise_client_urls = vec![url];
     }
     let host = host.to_string();
-    given.note(move || info!(host, "detected default host for advertise"));
+    given.defer_log(move || info!(host, "detected default host for advertise"));
 }
 
 fn make_url(host: IpAddr, port: &str) -> Option<Url> {

@@ -1,13 +1,13 @@
 //! Reads `ETCD_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD_FILE`, which Compose files for Bitnami's image set.
 //!
-//! They have no flag. They also count beside a config file, as they do in that image.
+//! They have no corresponding flag. As in that image, they apply even if a config file is used.
 
 use std::path::Path;
 
 use kvd_base::secret::Secret;
 use kvd_state::auth::password::BYTES_MAX;
 
-use crate::error::{Result, unusable};
+use crate::error::{Result, invalid_settings};
 use crate::flags::env::Environment;
 
 /// The variables. The first that is set wins.
@@ -32,14 +32,14 @@ pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
     let password = if name.ends_with("_FILE") {
         // The error leaves the path out, because it may be the password by mistake.
         let text = kvd_base::text_file::load(Path::new(value))
-            .map_err(|error| unusable(format!("{name}: cannot read the file: {error}")))?;
+            .map_err(|error| invalid_settings(format!("{name}: cannot read the file: {error}")))?;
         text.trim_end_matches(['\r', '\n']).to_owned()
     } else {
         value.clone()
     };
     if !(1..=BYTES_MAX).contains(&password.len()) || password.contains(char::REPLACEMENT_CHARACTER)
     {
-        return Err(unusable(format!(
+        return Err(invalid_settings(format!(
             "{name}: the password must be 1 to {BYTES_MAX} bytes of UTF-8"
         )));
     }

@@ -10,12 +10,12 @@ use kvd_net::tls::{Options, Protocol};
 use tracing::warn;
 
 use super::addresses::Addresses;
-use super::reader::Reader;
-use crate::error::{Result, unusable};
+use super::reader::FlagReader;
+use crate::deferred_log::DeferredLog;
+use crate::error::{Result, invalid_settings};
 use crate::flags::value;
-use crate::notes::Note;
 
-/// TLS of both ports.
+/// The TLS settings of the client and peer ports.
 pub(super) struct Security {
     pub(super) client: Options,
     pub(super) peer: Options,
@@ -24,24 +24,24 @@ pub(super) struct Security {
 }
 
 impl Security {
-    /// Reads the flags. The notes name flags without effect.
+    /// Reads the TLS flags. Also returns warnings about flags that have no effect.
     ///
     /// Fails with etcd's error messages.
     pub(super) fn read(
-        read: &Reader<'_>,
+        flags: &FlagReader<'_>,
         addresses: &Addresses,
         from_file: bool,
-    ) -> Result<(Security, Vec<Note>)> {
-        let mut notes = Vec::new();
-        let names = value::list(read.given.get("cipher-suites"));
+    ) -> Result<(Security, Vec<DeferredLog>)> {
+        let mut deferred_logs = Vec::new();
+        let names = value::list(flags.given.get("cipher-suites"));
         let (protocol, left_out) = Protocol::parse(
-            read.given.get("tls-min-version"),
-            read.given.get("tls-max-version"),
+            flags.given.get("tls-min-version"),
+            flags.given.get("tls-max-version"),
             &names,
         )
-        .map_err(unusable)?;
+        .map_err(invalid_settings)?;
         if !left_out.is_empty() {
-            notes.push(Note::new(move || {
+            deferred_logs.push(DeferredLog::new(move || {
                 warn!(
                     names = ?left_out,
                     "ignoring cipher suites that kvd does not support because they are weak or lack \
@@ -49,70 +49,78 @@ impl Security {
                 );
             }));
         }
-        let years = match read.uint("self-signed-cert-validity") {
+        let years = match flags.uint("self-signed-cert-validity") {
             // In etcd's config file, 0 means the default.
             0 if from_file => 1,
             years => years,
         };
         let security = Security {
-            client: client(read, &protocol),
-            peer: peer(read, &protocol),
+            client: read_client_options(flags, &protocol),
+            peer: read_peer_options(flags, &protocol),
             self_signed_years: years,
-            recheck_interval: read.duration_above_zero("tls-recheck-interval")?,
+            recheck_interval: flags.duration_above_zero("tls-recheck-interval")?,
         };
-        security.check_client(addresses, &mut notes)?;
-        security.check_peer(addresses, &mut notes)?;
-        Ok((security, notes))
+        security.check_client(addresses, &mut deferred_logs)?;
+        security.check_peer(addresses, &mut deferred_logs)?;
+        Ok((security, deferred_logs))
     }
 
-    fn check_client(&self, addresses: &Addresses, notes: &mut Vec<Note>) -> Result<()> {
+    fn check_client(
+        &self,
+        addresses: &Addresses,
+        deferred_logs: &mut Vec<DeferredLog>,
+    ) -> Result<()> {
         let options = &self.client;
         let urls = || addresses.listen_client.iter().chain(&addresses.listen_http);
-        unused("client", "client-cert-auth", options, urls(), notes);
-        let can = !options.is_empty() || options.auto;
+        warn_of_unused_flags("client", "client-cert-auth", options, urls(), deferred_logs);
+        let has_certificate = !options.is_empty() || options.auto;
         if let Some(url) = urls().find(|url| url.scheme().is_tls())
-            && !can
+            && !has_certificate
         {
-            return Err(unusable(format!(
+            return Err(invalid_settings(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS \
                  scheme"
             )));
         }
         let metrics = &addresses.listen_metrics;
-        if metrics.iter().any(|url| url.scheme().is_tls()) && !can {
-            return Err(unusable(
+        if metrics.iter().any(|url| url.scheme().is_tls()) && !has_certificate {
+            return Err(invalid_settings(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
             ));
         }
         let is_used = urls().chain(metrics).any(|url| url.scheme().is_tls());
         if is_used {
-            notes.extend(unverified_clients("", options));
+            deferred_logs.extend(unverified_clients_warning("", options));
         }
         if is_used && !options.is_empty() {
-            options.check().map_err(|error| unusable(error.to_string()))?;
+            options.check().map_err(|error| invalid_settings(error.to_string()))?;
         }
         Ok(())
     }
 
-    fn check_peer(&self, addresses: &Addresses, notes: &mut Vec<Note>) -> Result<()> {
+    fn check_peer(
+        &self,
+        addresses: &Addresses,
+        deferred_logs: &mut Vec<DeferredLog>,
+    ) -> Result<()> {
         let options = &self.peer;
         let urls = &addresses.listen_peer;
-        unused("peer", "peer-client-cert-auth", options, urls.iter(), notes);
+        warn_of_unused_flags("peer", "peer-client-cert-auth", options, urls.iter(), deferred_logs);
         if let Some(url) = urls.iter().find(|url| url.scheme().is_tls())
             && options.is_empty()
             && !options.auto
         {
             let address =
                 if url.scheme().is_unix() { url.socket_path() } else { url.authority().to_owned() };
-            return Err(unusable(format!(
+            return Err(invalid_settings(format!(
                 "cannot listen on TLS for {address}: KeyFile and CertFile are not presented"
             )));
         }
         if urls.iter().any(|url| url.scheme().is_tls()) {
-            notes.extend(unverified_clients("peer-", options));
+            deferred_logs.extend(unverified_clients_warning("peer-", options));
         }
         if !options.is_empty() {
-            options.check().map_err(|error| unusable(error.to_string()))?;
+            options.check().map_err(|error| invalid_settings(error.to_string()))?;
         }
         Ok(())
     }
@@ -120,12 +128,12 @@ impl Security {
 
 /// Returns a warning if a TLS port is meant to require certificates, but would not check them against the
 /// operator's CA. etcd starts in both cases, so neither is an error. `prefix` begins the port's flags.
-fn unverified_clients(prefix: &'static str, options: &Options) -> Option<Note> {
+fn unverified_clients_warning(prefix: &'static str, options: &Options) -> Option<DeferredLog> {
     if !options.client_cert_auth {
         return None;
     }
     if options.auto && options.is_empty() {
-        return Some(Note::new(move || {
+        return Some(DeferredLog::new(move || {
             warn!(
                 "--{prefix}client-cert-auth has no effect with --{prefix}auto-tls, so anyone can connect: \
                  set --{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file"
@@ -133,7 +141,7 @@ fn unverified_clients(prefix: &'static str, options: &Options) -> Option<Note> {
         }));
     }
     options.trusted_ca_file.is_none().then(|| {
-        Note::new(move || {
+        DeferredLog::new(move || {
             warn!(
                 "--{prefix}client-cert-auth is set without --{prefix}trusted-ca-file, so the member accepts \
                  certificates from every CA that the system trusts, and from no other: set \
@@ -143,18 +151,18 @@ fn unverified_clients(prefix: &'static str, options: &Options) -> Option<Note> {
     })
 }
 
-/// Adds notes about TLS flags that have no effect on the URLs.
-fn unused<'a>(
+/// Adds warnings about TLS flags that have no effect on these URLs.
+fn warn_of_unused_flags<'a>(
     port: &'static str,
     flag: &'static str,
     options: &Options,
     urls: impl Iterator<Item = &'a Url>,
-    notes: &mut Vec<Note>,
+    deferred_logs: &mut Vec<DeferredLog>,
 ) {
     for url in urls.filter(|url| !url.scheme().is_tls()) {
         if !options.is_empty() {
             let url = url.to_string();
-            notes.push(Note::new(move || {
+            deferred_logs.push(DeferredLog::new(move || {
                 warn!(
                     port,
                     url,
@@ -165,7 +173,7 @@ fn unused<'a>(
         }
         if options.client_cert_auth {
             let url = url.to_string();
-            notes.push(Note::new(move || {
+            deferred_logs.push(DeferredLog::new(move || {
                 warn!(
                     flag,
                     url,
@@ -176,43 +184,43 @@ fn unused<'a>(
         }
     }
     if options.auto && !options.is_empty() {
-        notes.push(Note::new(move || {
+        deferred_logs.push(DeferredLog::new(move || {
             warn!("ignoring {port} auto TLS since certs given");
         }));
     }
 }
 
-fn client(read: &Reader<'_>, protocol: &Protocol) -> Options {
+fn read_client_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
     Options {
-        cert_file: read.path("cert-file"),
-        key_file: read.path("key-file"),
-        client_cert_file: read.path("client-cert-file"),
-        client_key_file: read.path("client-key-file"),
-        trusted_ca_file: read.path("trusted-ca-file"),
-        crl_file: read.path("client-crl-file"),
-        client_cert_auth: read.bool("client-cert-auth"),
-        allowed_cns: value::list(read.given.get("client-cert-allowed-cn")),
-        allowed_hostnames: value::list(read.given.get("client-cert-allowed-hostname")),
-        skip_client_san_verification: read.bool("skip-client-san-verification"),
-        auto: read.bool("auto-tls"),
+        cert_file: flags.path("cert-file"),
+        key_file: flags.path("key-file"),
+        client_cert_file: flags.path("client-cert-file"),
+        client_key_file: flags.path("client-key-file"),
+        trusted_ca_file: flags.path("trusted-ca-file"),
+        crl_file: flags.path("client-crl-file"),
+        client_cert_auth: flags.bool("client-cert-auth"),
+        allowed_cns: value::list(flags.given.get("client-cert-allowed-cn")),
+        allowed_hostnames: value::list(flags.given.get("client-cert-allowed-hostname")),
+        skip_client_san_verification: flags.bool("skip-client-san-verification"),
+        auto: flags.bool("auto-tls"),
         is_self_signed: false,
         protocol: protocol.clone(),
     }
 }
 
-fn peer(read: &Reader<'_>, protocol: &Protocol) -> Options {
+fn read_peer_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
     Options {
-        cert_file: read.path("peer-cert-file"),
-        key_file: read.path("peer-key-file"),
-        client_cert_file: read.path("peer-client-cert-file"),
-        client_key_file: read.path("peer-client-key-file"),
-        trusted_ca_file: read.path("peer-trusted-ca-file"),
-        crl_file: read.path("peer-crl-file"),
-        client_cert_auth: read.bool("peer-client-cert-auth"),
-        allowed_cns: value::list(read.given.get("peer-cert-allowed-cn")),
-        allowed_hostnames: value::list(read.given.get("peer-cert-allowed-hostname")),
-        skip_client_san_verification: read.bool("peer-skip-client-san-verification"),
-        auto: read.bool("peer-auto-tls"),
+        cert_file: flags.path("peer-cert-file"),
+        key_file: flags.path("peer-key-file"),
+        client_cert_file: flags.path("peer-client-cert-file"),
+        client_key_file: flags.path("peer-client-key-file"),
+        trusted_ca_file: flags.path("peer-trusted-ca-file"),
+        crl_file: flags.path("peer-crl-file"),
+        client_cert_auth: flags.bool("peer-client-cert-auth"),
+        allowed_cns: value::list(flags.given.get("peer-cert-allowed-cn")),
+        allowed_hostnames: value::list(flags.given.get("peer-cert-allowed-hostname")),
+        skip_client_san_verification: flags.bool("peer-skip-client-san-verification"),
+        auto: flags.bool("peer-auto-tls"),
         is_self_signed: false,
         protocol: protocol.clone(),
     }

@@ -25,27 +25,27 @@ const HEADERS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_
 /// The port of OTLP over gRPC.
 const PORT: u16 = 4317;
 
-/// Adds the variables to the settings from the flags. Notes each variable that cannot be used.
+/// Adds the variables to the settings from the flags. Warns about each variable that cannot be used.
 pub(crate) fn apply(
     traces: &mut traces::Settings,
     given: &mut Assignments,
     environment: &Environment,
 ) {
     if let Some(list) = read_variable(environment, ATTRIBUTES) {
-        match pairs(list) {
+        match parse_pairs(list) {
             Some(attributes) => traces.attributes = attributes,
-            None => ignore(given, ATTRIBUTES, "expected a list such as a=1,b=2"),
+            None => warn_ignored(given, ATTRIBUTES, "expected a list such as a=1,b=2"),
         }
     }
     if let Some((name, list)) = read_first(environment, HEADERS) {
-        match pairs(list).and_then(headers) {
+        match parse_pairs(list).and_then(headers) {
             Some(headers) => traces.headers = headers,
-            None => ignore(given, name, "expected a list of headers such as a=1,b=2"),
+            None => warn_ignored(given, name, "expected a list of headers such as a=1,b=2"),
         }
     }
     let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
     let endpoint = read_first(environment, ENDPOINT)
-        .map(|(name, url)| (name, if is_grpc { address(url) } else { None }));
+        .map(|(name, url)| (name, if is_grpc { parse_address(url) } else { None }));
     let service = read_variable(environment, SERVICE_NAME).cloned().or_else(|| {
         traces
             .attributes
@@ -58,7 +58,7 @@ pub(crate) fn apply(
             Some((_, Some(address))) => traces.address = address,
             Some((name, None)) => {
                 let reason = "kvd exports traces only over gRPC without TLS: use http://HOST:PORT";
-                ignore(given, name, reason);
+                warn_ignored(given, name, reason);
             }
             None => {}
         }
@@ -74,7 +74,7 @@ fn read_variable<'a>(environment: &'a Environment, name: &str) -> Option<&'a Str
     environment.get(name).filter(|value| !value.is_empty())
 }
 
-/// The variable for traces wins over the one for all signals.
+/// Returns the first of `names` that is set, so that the trace-specific variable overrides the general one.
 fn read_first<'a>(
     environment: &'a Environment,
     names: [&'static str; 2],
@@ -82,14 +82,14 @@ fn read_first<'a>(
     names.into_iter().find_map(|name| Some((name, read_variable(environment, name)?)))
 }
 
-fn ignore(given: &mut Assignments, variable: &'static str, reason: &'static str) {
-    given.note(move || {
+fn warn_ignored(given: &mut Assignments, variable: &'static str, reason: &'static str) {
+    given.defer_log(move || {
         warn!("environment-variable" = variable, reason, "the environment variable is ignored");
     });
 }
 
 /// Reads a list of names and values. Returns `None` if it is malformed.
-fn pairs(list: &str) -> Option<Vec<(String, String)>> {
+fn parse_pairs(list: &str) -> Option<Vec<(String, String)>> {
     list.split(',').filter(|part| !part.trim().is_empty()).map(parse_pair).collect()
 }
 
@@ -111,7 +111,7 @@ fn headers(pairs: Vec<(String, String)>) -> Option<HeaderMap> {
 }
 
 /// Returns the host and port of an endpoint.
-fn address(url: &str) -> Option<String> {
+fn parse_address(url: &str) -> Option<String> {
     let url: Uri = url.parse().ok()?;
     if url.scheme_str() != Some("http") {
         return None;
@@ -134,11 +134,11 @@ mod tests {
         };
         let settings = resolve(&mut given, false).expect("settings");
         let mut traces = settings.monitoring.traces.expect("enabled");
-        given.take_notes();
+        given.take_deferred_logs();
         let pairs = variables.iter();
         let environment = pairs.map(|(name, value)| (name.to_string(), value.to_string()));
         apply(&mut traces, &mut given, &environment.collect());
-        (traces, given.take_notes().len())
+        (traces, given.take_deferred_logs().len())
     }
 
     #[test]

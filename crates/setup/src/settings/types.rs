@@ -18,7 +18,7 @@ use crate::misspelled::Misspelled;
 /// All settings of the process.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The member's own configuration. URLs, the first members and the dialer are filled in when it
+    /// The member's own configuration. URLs, the initial members and the dialer are filled in when it
     /// starts.
     pub member: kvd_server::Config,
     /// `--quota-backend-bytes=auto`. The quota is filled in when the member starts.
@@ -47,7 +47,7 @@ pub struct Settings {
     pub advertise_client_urls: Vec<Url>,
     /// `--initial-cluster`, or a placeholder until `discovery` is done.
     pub initial_cluster: Members,
-    /// The source of the first members, if `--initial-cluster` does not list them.
+    /// The source of the initial members, if `--initial-cluster` does not list them.
     pub discovery: Discovery,
     /// `--initial-cluster-state`.
     pub initial_cluster_state: ClusterState,
@@ -63,7 +63,7 @@ pub struct Settings {
     pub socket_reuse_port: bool,
     /// `--enable-grpc-gateway`.
     pub grpc_gateway: bool,
-    /// Metrics, traces and the page.
+    /// The settings for metrics, traces and the web UI.
     pub monitoring: Monitoring,
     /// `--enable-v2`.
     pub v2: bool,
@@ -105,7 +105,7 @@ pub enum ClusterState {
     New,
     /// This member joins members that run.
     Existing,
-    /// This member finds out which of the two applies.
+    /// Autopilot decides whether this member founds a cluster or joins one.
     Auto,
 }
 
@@ -173,7 +173,7 @@ fn is_terminal(output: &LogOutput) -> bool {
     }
 }
 
-/// Metrics, traces and the page.
+/// The settings for metrics, traces and the web UI.
 #[derive(Clone, Debug)]
 pub struct Monitoring {
     /// `--enable-ui`.
@@ -193,13 +193,13 @@ pub struct Monitoring {
 /// `--log-level`. With `panic` or `fatal`, only the line that ends the process is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
-    /// All lines of kvd, and information of libraries.
+    /// Everything from kvd, plus informational lines from libraries.
     Debug,
-    /// Changes of state, and all below.
+    /// State changes, warnings and errors.
     Info,
-    /// Unexpected events, and all below.
+    /// Warnings and errors.
     Warn,
-    /// Failures, and all below.
+    /// Errors only.
     Error,
     /// Only the line that ends the process.
     Fatal,
@@ -212,7 +212,7 @@ pub enum LogFormat {
     Json,
     /// Columns, separated by tabs.
     Console,
-    /// For a person at a terminal. No value of `--log-format`.
+    /// Human-readable text. It is the default on a terminal, and cannot be selected with `--log-format`.
     Plain,
 }
 

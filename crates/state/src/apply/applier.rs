@@ -35,7 +35,7 @@ pub trait Answers: Send + Sync {
 
     /// Returns false if no caller on this member is waiting for the request. The applier then skips the reads
     /// that only the response needs, such as the ranges of a transaction.
-    fn is_awaited(&self, request_id: u64) -> bool {
+    fn has_waiter(&self, request_id: u64) -> bool {
         let _ = request_id;
         true
     }
@@ -111,12 +111,12 @@ impl Applier {
         };
         let time = command.time;
         let before = self.parts.store.current_revision();
-        let is_awaited = request_id != 0 && self.parts.answers.is_awaited(request_id);
+        let has_waiter = request_id != 0 && self.parts.answers.has_waiter(request_id);
         let started = Stopwatch::start();
         let row = commands::row(&request);
         let ApplierParts { auth, leases, .. } = &self.parts;
         let authorization = auth::admit(auth, leases, &request, command.caller);
-        let (reads, is_brief) = self.plan(&request, is_awaited);
+        let (reads, is_brief) = self.plan(&request, has_waiter);
         let result = if is_brief {
             self.request(request, authorization, entry, reads)
         } else {
@@ -142,7 +142,7 @@ impl Applier {
         if let Ok(applied) = &result {
             count(&self.parts.metrics, applied);
         }
-        if is_awaited {
+        if has_waiter {
             let revision = self.parts.store.current_revision();
             let reply = result.map(|applied| Reply { revision, applied });
             self.results.push((request_id, reply));
@@ -152,12 +152,12 @@ impl Applier {
 
     /// Decides how to run a command, based on how many keys and bytes it touches. Returns when to read the
     /// data for its response, and whether the command is quick enough to run on the Raft thread.
-    fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
+    fn plan(&mut self, request: &Request, has_waiter: bool) -> (Reads, bool) {
         let ApplierParts { store, leases, .. } = &self.parts;
         let mut work =
-            if is_awaited { Workload::with_response() } else { Workload::without_response() };
+            if has_waiter { Workload::with_response() } else { Workload::without_response() };
         let is_small = commands::is_small(store, leases, request, &mut work);
-        let reads = match (is_awaited, is_small) {
+        let reads = match (has_waiter, is_small) {
             (false, _) => Reads::Never,
             (true, true) => Reads::Now,
             (true, false) => Reads::Later,

@@ -20,7 +20,7 @@ use crate::limits;
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     /// Whether to include reads that only the response needs, such as ranges and previous values.
-    is_awaited: bool,
+    has_waiter: bool,
     /// Number of keys visited in the index, including deleted ones.
     pub keys: usize,
     /// Total size of the key-value pairs that are read.
@@ -30,12 +30,12 @@ pub struct Workload {
 impl Workload {
     /// Starts an empty estimate that includes the reads needed to build the response, such as `prev_kv`.
     pub fn with_response() -> Workload {
-        Workload { is_awaited: true, keys: 0, bytes: 0 }
+        Workload { has_waiter: true, keys: 0, bytes: 0 }
     }
 
     /// Starts an estimate that leaves out the reads that only a response would need.
     pub fn without_response() -> Workload {
-        Workload { is_awaited: false, keys: 0, bytes: 0 }
+        Workload { has_waiter: false, keys: 0, bytes: 0 }
     }
 
     /// Adds to the request's key and byte counts. Returns true if the request is still small enough to stay
@@ -89,12 +89,12 @@ impl Workload {
     }
 
     pub(super) fn put(&mut self, store: &Store, put: &PutRequest) -> bool {
-        let reads_value = keeps_value_or_lease(put) || (put.prev_kv && self.is_awaited);
+        let reads_value = keeps_value_or_lease(put) || (put.prev_kv && self.has_waiter);
         self.keys(store, &put.key, &[], reads_value)
     }
 
     pub(super) fn delete(&mut self, store: &Store, delete: &DeleteRangeRequest) -> bool {
-        let reads_values = delete.prev_kv && self.is_awaited;
+        let reads_values = delete.prev_kv && self.has_waiter;
         self.keys(store, &delete.key, &delete.range_end, reads_values)
     }
 
@@ -109,7 +109,7 @@ impl Workload {
         let mut ops = txn.success.iter().chain(&txn.failure);
         is_small
             && ops.all(|op| match &op.request {
-                Some(Request::RequestRange(range)) if self.is_awaited => self.range(store, range),
+                Some(Request::RequestRange(range)) if self.has_waiter => self.range(store, range),
                 Some(Request::RequestPut(put)) => self.put(store, put),
                 Some(Request::RequestDeleteRange(delete)) => self.delete(store, delete),
                 Some(Request::RequestTxn(txn)) => self.add(1, 0) && self.txn(store, txn),

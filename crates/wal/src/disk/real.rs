@@ -47,7 +47,7 @@ impl Disk for RealDisk {
             .read(true)
             .write(true)
             .create_new(true)
-            // A separate directory for the log may be open to other accounts.
+            // Restrict the file itself, because a separate `--wal-dir` may be readable by other users.
             .mode(0o600)
             .open(path)?;
         Ok(self.file(file))
@@ -76,7 +76,7 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
-            // A name that is not UTF-8 is not a name of kvd.
+            // Skip names that are not UTF-8, which kvd never creates.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn an_unsynced_disk_never_syncs() {
-        // Linux cannot sync a device without storage, nor a directory that is missing.
+        // A real sync would fail on `/dev/null` and on a missing directory.
         let device = Path::new("/dev/null");
         let missing = Path::new("/missing");
         let sync = |disk: RealDisk| {

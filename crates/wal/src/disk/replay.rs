@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 /// Size of the blocks in which an un-synced write is kept or lost.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A change of the disk. Its number is its position in the order.
+/// One recorded change to the disk. Events are numbered in the order in which they happened.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
     Create { path: PathBuf, file: u64 },
@@ -28,15 +28,15 @@ pub(super) enum Event {
 pub(super) struct Replay {
     names: BTreeMap<PathBuf, u64>,
     files: HashMap<u64, Vec<u8>>,
-    waiting_names: Vec<Event>,
-    waiting: BTreeMap<u64, Vec<Event>>,
+    unsynced_names: Vec<Event>,
+    unsynced: BTreeMap<u64, Vec<Event>>,
     /// Files with a failed sync, as the page cache has them.
-    cached: HashMap<u64, Cached>,
+    cached: HashMap<u64, CachedFile>,
 }
 
 /// A file in the page cache.
 #[derive(Default)]
-struct Cached {
+struct CachedFile {
     content: Vec<u8>,
     /// Blocks that count as clean although the disk has other content.
     lost: BTreeSet<u64>,
@@ -44,7 +44,7 @@ struct Cached {
 
 impl Replay {
     pub(super) fn new(base: &BTreeMap<PathBuf, Vec<u8>>) -> Replay {
-        // The same numbers as in `with_files`.
+        // Number the files in the same way as `SimDisk::with_files`.
         Replay {
             names: base.iter().zip(0..).map(|((path, _), file)| (path.clone(), file)).collect(),
             files: base
@@ -52,8 +52,8 @@ impl Replay {
                 .zip(0..)
                 .map(|((_, content), file)| (file, content.clone()))
                 .collect(),
-            waiting_names: Vec::new(),
-            waiting: BTreeMap::new(),
+            unsynced_names: Vec::new(),
+            unsynced: BTreeMap::new(),
             cached: HashMap::new(),
         }
     }
@@ -65,10 +65,10 @@ impl Replay {
                     Some(cached) => cached.change(event),
                     None => event.clone(),
                 };
-                self.waiting.entry(*file).or_default().push(event);
+                self.unsynced.entry(*file).or_default().push(event);
             }
             Event::Sync { file } => {
-                for event in self.waiting.remove(file).unwrap_or_default() {
+                for event in self.unsynced.remove(file).unwrap_or_default() {
                     apply_content(self.files.entry(*file).or_default(), &event, &mut || true);
                 }
             }
@@ -79,16 +79,16 @@ impl Replay {
                 }
             }
             Event::SyncDir { dir } => {
-                for event in std::mem::take(&mut self.waiting_names) {
+                for event in std::mem::take(&mut self.unsynced_names) {
                     if parent(&event) == Some(dir) {
                         apply_name(&mut self.names, &event);
                     } else {
-                        self.waiting_names.push(event);
+                        self.unsynced_names.push(event);
                     }
                 }
             }
             Event::Create { .. } | Event::Rename { .. } | Event::Remove { .. } => {
-                self.waiting_names.push(event.clone());
+                self.unsynced_names.push(event.clone());
             }
         }
     }
@@ -97,17 +97,17 @@ impl Replay {
     /// file is metadata and continues to wait for a sync.
     fn fail_sync(&mut self, file: u64, number: u64) {
         let durable = self.files.entry(file).or_default();
-        let waiting = self.waiting.remove(&file).unwrap_or_default();
+        let unsynced = self.unsynced.remove(&file).unwrap_or_default();
         let cached = self.cached.entry(file).or_insert_with(|| {
             let mut content = durable.clone();
-            for event in &waiting {
+            for event in &unsynced {
                 apply_content(&mut content, event, &mut || true);
             }
-            Cached { content, lost: BTreeSet::new() }
+            CachedFile { content, lost: BTreeSet::new() }
         });
         // The same event always loses the same blocks, because a reader may have seen the result.
         let mut rng = StdRng::seed_from_u64(number);
-        let dirty: BTreeSet<u64> = waiting.iter().flat_map(blocks).collect();
+        let dirty: BTreeSet<u64> = unsynced.iter().flat_map(blocks).collect();
         for block in dirty {
             if rng.random_bool(0.5) {
                 apply_content(durable, &cached.block(block, file), &mut || true);
@@ -116,7 +116,7 @@ impl Replay {
             }
         }
         let bytes = cached.content.len() as u64;
-        self.waiting.insert(file, vec![Event::Resize { file, bytes }]);
+        self.unsynced.insert(file, vec![Event::Resize { file, bytes }]);
     }
 
     /// Returns the files with a failed sync, as readers see them.
@@ -125,19 +125,20 @@ impl Replay {
         cached.map(|(file, cached)| (file, cached.content))
     }
 
-    /// Keeps or loses each waiting change at random. Returns the remaining files.
-    pub(super) fn cut(mut self, rng: &mut StdRng) -> BTreeMap<PathBuf, Vec<u8>> {
-        let kept_share = [0.0, 0.5, 0.95, 1.0][rng.random_range(0..4)];
-        for event in &self.waiting_names {
+    /// Simulates a power cut, which keeps or loses each unsynced change at random. Returns the surviving
+    /// files.
+    pub(super) fn cut_power(mut self, rng: &mut StdRng) -> BTreeMap<PathBuf, Vec<u8>> {
+        let survival_rate = [0.0, 0.5, 0.95, 1.0][rng.random_range(0..4)];
+        for event in &self.unsynced_names {
             // A rename is kept or lost as a whole.
-            if rng.random_bool(kept_share) {
+            if rng.random_bool(survival_rate) {
                 apply_name(&mut self.names, event);
             }
         }
-        for (file, events) in &self.waiting {
+        for (file, events) in &self.unsynced {
             let content = self.files.entry(*file).or_default();
             for event in events {
-                apply_content(content, event, &mut || rng.random_bool(kept_share));
+                apply_content(content, event, &mut || rng.random_bool(survival_rate));
             }
         }
         let files = &mut self.files;
@@ -148,8 +149,9 @@ impl Replay {
     }
 }
 
-impl Cached {
-    /// Makes a change. Returns it as the cache will write it: in whole blocks.
+impl CachedFile {
+    /// Applies a change to the cached content. Returns it widened to whole blocks, as the page cache would
+    /// write it.
     fn change(&mut self, event: &Event) -> Event {
         apply_content(&mut self.content, event, &mut || true);
         let Event::Write { file, .. } = event else {
@@ -162,14 +164,14 @@ impl Cached {
         let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
             return event.clone();
         };
-        self.piece(*file, *first, *last)
+        self.write_of_blocks(*file, *first, *last)
     }
 
     fn block(&self, block: u64, file: u64) -> Event {
-        self.piece(file, block, block)
+        self.write_of_blocks(file, block, block)
     }
 
-    fn piece(&self, file: u64, first: u64, last: u64) -> Event {
+    fn write_of_blocks(&self, file: u64, first: u64, last: u64) -> Event {
         let end = self.content.len().min(((last + 1) * BLOCK_BYTES) as usize);
         let start = end.min((first * BLOCK_BYTES) as usize);
         Event::Write {
@@ -226,16 +228,20 @@ pub(super) fn apply_name(names: &mut BTreeMap<PathBuf, u64>, event: &Event) {
     }
 }
 
-/// Applies a write block by block, if `kept` returns true for the block. A resize is one step.
-pub(super) fn apply_content(content: &mut Vec<u8>, event: &Event, kept: &mut dyn FnMut() -> bool) {
+/// Applies a write block by block, if `survives` returns true for the block. A resize is one step.
+pub(super) fn apply_content(
+    content: &mut Vec<u8>,
+    event: &Event,
+    survives: &mut dyn FnMut() -> bool,
+) {
     match event {
-        Event::Resize { bytes, .. } if kept() => content.resize(*bytes as usize, 0),
+        Event::Resize { bytes, .. } if survives() => content.resize(*bytes as usize, 0),
         Event::Write { offset, bytes, .. } => {
             let mut at = *offset;
             let end = *offset + bytes.len() as u64;
             while at < end {
                 let stop = end.min((at / BLOCK_BYTES + 1) * BLOCK_BYTES);
-                if kept() {
+                if survives() {
                     let piece = &bytes[(at - offset) as usize..(stop - offset) as usize];
                     if content.len() < stop as usize {
                         content.resize(stop as usize, 0);

@@ -65,12 +65,12 @@ struct Recording {
     names: BTreeMap<PathBuf, u64>,
     files: HashMap<u64, Vec<u8>>,
     next_file: u64,
-    faults: Vec<Armed>,
+    faults: Vec<InjectedFault>,
     space_left: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Armed {
+struct InjectedFault {
     point: FaultPoint,
     skip: usize,
     fault: Fault,
@@ -115,7 +115,7 @@ impl SimDisk {
     pub fn crash_image(&self, events: usize, seed: u64) -> SimDisk {
         let recording = self.recording.lock();
         let mut rng = StdRng::seed_from_u64(seed);
-        SimDisk::with_files(recording.replay(events).cut(&mut rng))
+        SimDisk::with_files(recording.replay(events).cut_power(&mut rng))
     }
 
     /// Returns the disk as a process killed right after the first `events` events leaves it. All
@@ -158,7 +158,7 @@ impl SimDisk {
     /// Injects a fault after `skip` calls of the operation. It affects every later call until
     /// [`SimDisk::heal`].
     pub fn inject(&self, point: FaultPoint, skip: usize, fault: Fault) {
-        self.recording.lock().faults.push(Armed { point, skip, fault });
+        self.recording.lock().faults.push(InjectedFault { point, skip, fault });
     }
 
     /// Limits the growth of all files together. `None` lifts the limit. A write beyond the limit
@@ -172,15 +172,17 @@ impl SimDisk {
         self.recording.lock().faults.clear();
     }
 
-    fn strike(&self, point: FaultPoint) -> io::Result<()> {
+    fn apply_faults(&self, point: FaultPoint) -> io::Result<()> {
         let mut pause = Duration::ZERO;
         let mut errno = None;
-        for armed in self.recording.lock().faults.iter_mut().filter(|armed| armed.point == point) {
-            if armed.skip > 0 {
-                armed.skip -= 1;
+        for injected in
+            self.recording.lock().faults.iter_mut().filter(|injected| injected.point == point)
+        {
+            if injected.skip > 0 {
+                injected.skip -= 1;
                 continue;
             }
-            match armed.fault {
+            match injected.fault {
                 Fault::Errno(number) => errno = Some(number),
                 Fault::Stall(length) => pause += length,
             }
@@ -217,7 +219,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.strike(FaultPoint::Rename)?;
+        self.apply_faults(FaultPoint::Rename)?;
         let mut recording = self.recording.lock();
         let file = recording.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         recording.names.insert(to.to_owned(), file);
@@ -233,7 +235,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.strike(FaultPoint::SyncDir)?;
+        self.apply_faults(FaultPoint::SyncDir)?;
         self.recording.lock().events.push(Event::SyncDir { dir: dir.to_owned() });
         Ok(())
     }
@@ -278,8 +280,8 @@ impl SimFile {
 
     fn resize(&self, bytes: u64) -> io::Result<()> {
         let mut recording = self.disk.recording.lock();
-        let reached = SimFile::grow(&mut recording, self.file, bytes);
-        if reached < bytes {
+        let new_length = SimFile::grow(&mut recording, self.file, bytes);
+        if new_length < bytes {
             return Err(io::Error::from_raw_os_error(28));
         }
         let file = self.file;
@@ -291,21 +293,21 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.strike(FaultPoint::Write)?;
+        self.disk.apply_faults(FaultPoint::Write)?;
         let mut recording = self.disk.recording.lock();
         let end = offset + bytes.len() as u64;
-        let reached = SimFile::grow(&mut recording, self.file, end);
-        let fits = bytes.len().min(reached.saturating_sub(offset) as usize);
+        let new_length = SimFile::grow(&mut recording, self.file, end);
+        let written_bytes = bytes.len().min(new_length.saturating_sub(offset) as usize);
         let content = recording.files.entry(self.file).or_default();
         let start = (offset as usize).min(content.len());
-        content[start..start + fits].copy_from_slice(&bytes[..fits]);
-        let bytes = Bytes::copy_from_slice(&bytes[..fits]);
+        content[start..start + written_bytes].copy_from_slice(&bytes[..written_bytes]);
+        let bytes = Bytes::copy_from_slice(&bytes[..written_bytes]);
         recording.events.push(Event::Write { file: self.file, offset, bytes });
-        if reached < end { Err(io::Error::from_raw_os_error(28)) } else { Ok(()) }
+        if new_length < end { Err(io::Error::from_raw_os_error(28)) } else { Ok(()) }
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.disk.strike(FaultPoint::Read)?;
+        self.disk.apply_faults(FaultPoint::Read)?;
         let recording = self.disk.recording.lock();
         let content = recording.files.get(&self.file).map_or(&[][..], Vec::as_slice);
         let start = content.len().min(offset as usize);
@@ -315,7 +317,7 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let outcome = self.disk.strike(FaultPoint::Sync);
+        let outcome = self.disk.apply_faults(FaultPoint::Sync);
         let file = self.file;
         self.disk.recording.lock().events.push(match outcome {
             Ok(()) => Event::Sync { file },
@@ -339,7 +341,7 @@ impl DiskFile for SimFile {
     }
 
     fn preallocate(&self, bytes: u64) -> io::Result<()> {
-        self.disk.strike(FaultPoint::Preallocate)?;
+        self.disk.apply_faults(FaultPoint::Preallocate)?;
         if self.size()? >= bytes { Ok(()) } else { self.resize(bytes) }
     }
 }
@@ -437,7 +439,7 @@ mod tests {
         let lost = old_blocks(&killed.crash_image(killed.event_count(), 1));
         assert!((10..70).contains(&lost), "{lost} of 80 blocks are lost");
 
-        // A byte written into a block writes the whole block with the next sync.
+        // Writing one byte makes its whole block dirty again, so the next sync persists all of it.
         let file = killed.open(&path("a")).expect("open");
         for block in 0..40 {
             file.write_at(&[2], block * 4096).expect("write");

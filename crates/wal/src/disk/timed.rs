@@ -1,4 +1,5 @@
-//! Lists the calls that change a disk in [`kvd_base::disk_calls`], so that the member notices a hung one.
+//! Times every modifying disk call through [`kvd_base::disk_calls`], so that the member notices one that
+//! hangs.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ pub(crate) struct TimedDisk(pub(crate) Arc<dyn Disk>);
 #[derive(Debug)]
 struct TimedFile {
     file: Arc<dyn DiskFile>,
-    /// The directory, because the log renames its open files.
+    /// Calls are reported under the directory's name, because the log renames files while they are open.
     dir: PathBuf,
 }
 

@@ -29,7 +29,7 @@ use crate::bounds::list;
 /// Time for which clients begin new rounds after the fault.
 pub(super) const LENGTH: Duration = Duration::from_secs(8);
 /// Time after which a client gives a round up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of the pairs that a list must have.
 pub(super) const LISTED: usize = 2_000;
 
@@ -130,7 +130,7 @@ impl Work {
                 let key = format!("{prefix}/{number}/{place}/{}", rounds.len());
                 let began = Instant::now();
                 let attempts = self.attempts(&channel, &key, retries, &mut keys);
-                let result = timeout(PATIENCE, attempts).await;
+                let result = timeout(ROUND_TIMEOUT, attempts).await;
                 rounds.push((began.elapsed(), result.context("no answer").flatten()));
                 sleep(Duration::from_millis(200)).await;
             }

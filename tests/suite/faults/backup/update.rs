@@ -232,7 +232,7 @@ async fn serve_under_each_leader(cluster: &Cluster, earlier: &Histories) -> Resu
         seed: 1,
         operations: 1_000,
         pause: Duration::from_millis(2),
-        patience: workload::SHORT_PATIENCE,
+        patience: workload::SHORT_TIMEOUT,
     };
     let running = Workload::start(&cluster.client_urls(), &options)?;
     for member in &cluster.members {

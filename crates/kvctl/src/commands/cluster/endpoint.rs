@@ -65,7 +65,7 @@ async fn forwarding_hint(session: &Session, cluster: bool) -> String {
         return String::new();
     }
     // The command has printed its own failures.
-    let client = session.client.with_timeout(roster::PATIENCE);
+    let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);
     let contacts = roster::contacts(&client).await.unwrap_or_default();
     let hidden = (contacts.iter()).filter(|it| it.is_running() && it.url.is_none());
     match &hidden.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {

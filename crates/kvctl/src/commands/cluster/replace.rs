@@ -19,7 +19,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time for which a refused change is repeated. Members must have been connected for 5 s before one.
-const PATIENCE: Duration = Duration::from_secs(15);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(250);
 const UNSTARTED: &str = "A replaced member has no name until it starts. `kvctl doctor` prints its \
     flags again, so that you can start it.\n";
@@ -129,7 +129,7 @@ fn refuse<T>(why: String) -> Result<T, Failure> {
 async fn repeat<T, F: Future<Output = Result<T, Error>>>(
     change: impl Fn() -> F,
 ) -> Result<T, Error> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     let attempts = async {
         loop {
             match change().await {

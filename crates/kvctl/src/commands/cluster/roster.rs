@@ -28,7 +28,7 @@ use crate::commands::daily::{Metrics, excerpt};
 use crate::failure::{self, Failure};
 
 /// Time limit of each question. A member waits 2 s for another one.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a member's URL has after the member has answered through another one.
 const GRACE: Duration = Duration::from_millis(500);
 pub(crate) const KNOWN_PEERS: &str = "etcd_network_known_peers";

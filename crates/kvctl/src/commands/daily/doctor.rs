@@ -62,7 +62,7 @@ struct Examination {
 pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
     let mut session = Session::open(globals, to).await?;
-    let patience = globals.given_command_timeout().unwrap_or(roster::PATIENCE);
+    let patience = globals.given_command_timeout().unwrap_or(roster::REQUEST_TIMEOUT);
     let endpoints = Endpoints::query(&session.client.with_timeout(patience)).await?;
     if let Some(finding) = endpoints.separate_clusters() {
         // Any other finding or repair would mix up the clusters.

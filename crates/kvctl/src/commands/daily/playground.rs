@@ -16,7 +16,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time for the cluster to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two checks for a certificate, or for a member that has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MEMBERS_MAX: i64 = 9;
@@ -106,7 +106,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     }
     let authorities = args.tls.then(|| folder.path().join("ca.crt"));
     let ready = async {
-        let mut client = Client::builder(clients).request_timeout(PATIENCE);
+        let mut client = Client::builder(clients).request_timeout(STARTUP_TIMEOUT);
         if let Some(authorities) = &authorities {
             trust(folder.path(), clients.len(), authorities).await?;
             client = client.tls(TlsOptions::new().ca(authorities));
@@ -138,7 +138,7 @@ async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), 
     let mut all = Vec::new();
     for number in 0..members {
         let certificate = folder.join(format!("m{number}/fixtures/client/cert.pem"));
-        let reading = tokio::time::timeout(PATIENCE, async {
+        let reading = tokio::time::timeout(STARTUP_TIMEOUT, async {
             loop {
                 match std::fs::read(&certificate) {
                     Ok(pem) if pem.ends_with(b"-----END CERTIFICATE-----\n") => return pem,

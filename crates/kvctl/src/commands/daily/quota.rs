@@ -31,7 +31,8 @@ pub(crate) async fn quota(
                 ));
             }
             let client = Session::open(globals, to).await?.client;
-            let client = client.with_timeout(globals.given_command_timeout().unwrap_or(PATIENCE));
+            let client =
+                client.with_timeout(globals.given_command_timeout().unwrap_or(QUOTA_TIMEOUT));
             let usage = client.quota_set(quota).await.map_err(needs_newer)?;
             if !usage.warning.is_empty() {
                 notify(to, &format!("warning: {}", usage.warning))?;
@@ -66,7 +67,7 @@ pub(crate) async fn quota(
 }
 
 /// Time limit of `quota set` unless one is given. The members count the keys in steps.
-pub(crate) const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+pub(crate) const QUOTA_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
     match words {

@@ -22,7 +22,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time limit of a page unless one is given. Counting a million keys takes a part of a second.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const PAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The keys to count.
 struct Scope<'w> {
@@ -49,7 +49,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
         with_sizes,
     };
     let session = Session::open(globals, to).await?;
-    let patience = globals.given_command_timeout().unwrap_or(PATIENCE);
+    let patience = globals.given_command_timeout().unwrap_or(PAGE_TIMEOUT);
     let client = session.client.with_timeout(patience);
     let counting = async {
         match counted_by_server(&client, &scope).await? {

@@ -1,8 +1,8 @@
 //! Connects to both clusters, and starts the subcommand.
 
+use super::cluster::{Cluster, Role};
 use super::go_back::go_back;
 use super::run::mirror;
-use super::side::{Role, Side};
 use crate::args::{Files, Globals, MirrorCommand};
 use crate::commands::child::Signals;
 use crate::commands::session::{Identity, Session};
@@ -42,7 +42,7 @@ pub(crate) async fn run(
         key: args.dest_key.as_deref(),
         cacert: args.dest_cacert.as_deref(),
     };
-    // Only etcd decides whether a revision is too large.
+    // Lift the client's size limits, so that only etcd decides whether a revision is too large.
     let mut unlimited = globals.clone();
     unlimited.max_request_bytes = i32::MAX.into();
     unlimited.max_recv_bytes = 0;
@@ -52,8 +52,8 @@ pub(crate) async fn run(
         identity.as_ref(),
         files.options(true)?,
     )?;
-    let etcd = Side::new(Role::Etcd, etcd, false)?;
-    let kvd = Side::new(Role::Kvd, session.client, globals.tls()?.is_some())?;
+    let etcd = Cluster::new(Role::Etcd, etcd, false)?;
+    let kvd = Cluster::new(Role::Kvd, session.client, globals.tls()?.is_some())?;
     match command {
         MirrorCommand::Run(_) => {
             let mut signals = Signals::new()?;

@@ -1,4 +1,4 @@
-//! The fence around kvd, and the care for clients that stay behind it.
+//! Fences kvd during a handover to etcd, and protects the leases of clients that have not moved.
 //!
 //! As in a migration, the fence is a CORRUPT alarm of a member that does not exist. The first half of that
 //! member's ID comes from etcd's cluster ID, and the second half is the [`Stage`] of the handover.
@@ -11,16 +11,16 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_health::PAUSING_FENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, warning};
 use super::leases;
-use super::side::{At as _, Side, Step, Stop, warning};
 use crate::commands::silence::notify;
 use crate::failure::Failure;
 
-/// Time between two checks of the fence, and what each lease adds to the time between checks of the leases.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between fence checks. Lease checks add `INTERVAL_PER_LEASE` for each lease.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
 /// Time that a lease is held beyond its TTL, for rounding and slow answers.
-const MARGIN: Duration = Duration::from_secs(2);
+const LEASE_MARGIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
 #[repr(u32)]
@@ -40,8 +40,8 @@ pub(super) fn alarm(cluster_id: u64, stage: Stage) -> AlarmMember {
 }
 
 /// Returns true if kvd has `alarm`.
-pub(super) async fn is_raised(kvd: &Side, alarm: &AlarmMember) -> Step<bool> {
-    let answer = kvd.client.alarm_list().await.at(kvd)?;
+pub(super) async fn is_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepResult<bool> {
+    let answer = kvd.client.alarm_list().await.on_cluster(kvd)?;
     Ok(answer.alarms.contains(alarm))
 }
 
@@ -49,13 +49,18 @@ pub(super) async fn is_raised(kvd: &Side, alarm: &AlarmMember) -> Step<bool> {
 ///
 /// The fence does not stop renewals, so a lock holder that is still connected to kvd would not notice that
 /// its lease has expired at etcd. Returns only if etcd refuses the renewals for good.
-pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: AlarmMember) -> Failure {
+pub(super) async fn guard(
+    kvd: &Cluster,
+    etcd: &Cluster,
+    cluster_id: u64,
+    alarm: AlarmMember,
+) -> Failure {
     notify(
         "etcd has taken over. Leave the mirror running until you have stopped kvd: it keeps kvd fenced, and \
          protects the leases of clients that have not moved.",
     );
     let held_until = RefCell::new(None);
-    let guard = Guard {
+    let guard = FenceGuard {
         kvd,
         etcd,
         cluster_id,
@@ -75,10 +80,11 @@ pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: Alarm
     }
 }
 
-struct Guard<'s> {
-    kvd: &'s Side,
-    etcd: &'s Side,
-    /// kvd's ID. Its endpoints may be pointed at etcd, which must not be fenced.
+struct FenceGuard<'s> {
+    kvd: &'s Cluster,
+    etcd: &'s Cluster,
+    /// kvd's cluster ID. It is checked before fencing, because kvd's endpoints may have been redirected to
+    /// etcd.
     cluster_id: u64,
     alarm: AlarmMember,
     since: Instant,
@@ -88,7 +94,7 @@ struct Guard<'s> {
     lease_report: RefCell<String>,
 }
 
-impl Guard<'_> {
+impl FenceGuard<'_> {
     async fn watch_fence(&self) -> Failure {
         let mut final_revision = None;
         let mut last_report = String::new();
@@ -96,19 +102,19 @@ impl Guard<'_> {
             let started = Instant::now();
             let report = match self.check_fence(&mut final_revision).await {
                 Ok(report) => report,
-                Err(Stop::Retry(reason)) => format!(
+                Err(StepError::Retry(reason)) => format!(
                     "Cannot reach {reason}. If you have stopped kvd, it is expected to be unreachable: stop \
                      the mirror too. Otherwise this is a fault: check the connection, and leave the mirror \
                      running. It keeps retrying."
                 ),
-                Err(Stop::Blocked(failure)) => warning(&failure),
-                Err(Stop::Fail(failure)) => return failure,
+                Err(StepError::Blocked(failure)) => warning(&failure),
+                Err(StepError::Fatal(failure)) => return failure,
             };
             if report != last_report {
                 notify(&report);
                 last_report = report;
             }
-            sleep_until(started + INTERVAL).await;
+            sleep_until(started + CHECK_INTERVAL).await;
         }
     }
 
@@ -116,33 +122,35 @@ impl Guard<'_> {
         loop {
             let report = match self.check_leases().await {
                 Ok(report) => report,
-                Err(Stop::Retry(reason)) => format!(" The leases cannot be checked: {reason}."),
-                Err(Stop::Blocked(failure)) => format!(" {}", warning(&failure)),
-                Err(Stop::Fail(failure)) => return failure,
+                Err(StepError::Retry(reason)) => {
+                    format!(" The leases cannot be checked: {reason}.")
+                }
+                Err(StepError::Blocked(failure)) => format!(" {}", warning(&failure)),
+                Err(StepError::Fatal(failure)) => return failure,
             };
             self.lease_report.replace(report);
             let count = self.held_until.borrow_mut().get_or_insert_default().len();
-            sleep(pause(count)).await;
+            sleep(lease_check_interval(count)).await;
         }
     }
 
-    fn check_cluster(&self, cluster_id: u64) -> Step {
+    fn check_cluster(&self, cluster_id: u64) -> StepResult {
         if cluster_id != self.cluster_id {
             let reason =
                 "kvd: its endpoints lead to a different cluster from the one that was mirrored";
-            return Err(Stop::Retry(reason.to_owned()));
+            return Err(StepError::Retry(reason.to_owned()));
         }
         Ok(())
     }
 
     /// Raises the fence if it is gone. Returns a description of kvd's state.
-    async fn check_fence(&self, final_revision: &mut Option<i64>) -> Step<String> {
+    async fn check_fence(&self, final_revision: &mut Option<i64>) -> StepResult<String> {
         let kvd = self.kvd;
-        let answer = kvd.client.alarm_list().await.at(kvd)?;
+        let answer = kvd.client.alarm_list().await.on_cluster(kvd)?;
         let header = answer.header.unwrap_or_default();
         self.check_cluster(header.cluster_id)?;
         if !answer.alarms.contains(&self.alarm) {
-            kvd.client.alarm_raise(&self.alarm).await.at(kvd)?;
+            kvd.client.alarm_raise(&self.alarm).await.on_cluster(kvd)?;
             notify(
                 "Somebody lifted kvd's fence, the alarm that blocks writes to kvd. The mirror has \
                 raised it again.",
@@ -158,22 +166,23 @@ impl Guard<'_> {
         Ok(report)
     }
 
-    /// Notes which leases are alive at kvd. Returns a description of those that clients renew there.
-    async fn check_leases(&self) -> Step<String> {
+    /// Records which leases are alive at kvd. Returns a description of those that clients renew there.
+    async fn check_leases(&self) -> StepResult<String> {
         let kvd = self.kvd;
-        self.check_cluster(kvd.roster().await?.cluster_id)?;
+        self.check_cluster(kvd.identity().await?.cluster_id)?;
         let ids = leases::list(kvd, &kvd.client).await?;
-        let grace = pause(ids.len()) + MARGIN;
+        let grace = lease_check_interval(ids.len()) + LEASE_MARGIN;
         let answers = leases::for_each(ids, |id| async move {
-            kvd.client.lease_time_to_live(id, false).await.at(kvd)
+            kvd.client.lease_time_to_live(id, false).await.on_cluster(kvd)
         });
         let mut deadlines = HashMap::new();
         let mut renewed = Vec::new();
         for lease in answers.await?.iter().filter(|lease| lease.ttl >= 0) {
             let ttl = Duration::from_secs(lease.granted_ttl.unsigned_abs());
+            // Assume the full TTL, because the holder may renew just before kvd is stopped.
             deadlines.insert(lease.id, Instant::now() + ttl + grace);
-            let used = ttl.saturating_sub(Duration::from_secs(lease.ttl.unsigned_abs()));
-            if self.since.elapsed() > used + grace {
+            let since_renewal = ttl.saturating_sub(Duration::from_secs(lease.ttl.unsigned_abs()));
+            if self.since.elapsed() > since_renewal + grace {
                 renewed.push(lease.id);
             }
         }
@@ -184,8 +193,8 @@ impl Guard<'_> {
             report +=
                 &format!(" Leases renewed at kvd since the handover: {count}, such as {id:016x}.");
         }
-        let copied = leases::list(self.etcd, self.etcd.current_member().await?).await?;
-        renewed.retain(|id| !copied.contains(id));
+        let etcd_leases = leases::list(self.etcd, self.etcd.up_to_date_member().await?).await?;
+        renewed.retain(|id| !etcd_leases.contains(id));
         if let Some(id) = renewed.iter().min() {
             let count = renewed.len();
             report += &format!(
@@ -197,6 +206,6 @@ impl Guard<'_> {
     }
 }
 
-fn pause(leases: usize) -> Duration {
-    INTERVAL + INTERVAL_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
+fn lease_check_interval(leases: usize) -> Duration {
+    CHECK_INTERVAL + INTERVAL_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
 }

@@ -8,10 +8,13 @@ use std::time::Duration;
 use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::cluster::{
+    Cluster, ClusterContext as _, ETCD_FENCED_REMEDY, StepError, StepResult, check_cluster_pair,
+    fatal,
+};
 use super::fence::{self, Stage};
-use super::history::{self, Comparison, Feed, OnDisconnect};
+use super::history::{self, Comparison, OnDisconnect, RevisionFeed};
 use super::leases;
-use super::side::{At as _, ETCD_IS_FENCED, Side, Step, Stop, check_pair, fail};
 use super::users::{self, Passwords};
 use crate::args::GoBackArgs;
 use crate::commands::child::Signals;
@@ -20,27 +23,27 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time after which a handover is given up, and the fence is lifted.
-const FENCED_MAX: Duration = Duration::from_secs(3);
-/// Lag up to which kvd is fenced.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// kvd is fenced only once etcd lags by no more than this.
 const LAG_MAX: Duration = Duration::from_millis(500);
 /// Time for the mirror to show that it runs, or to catch up.
-const MIRROR_WAIT: Duration = Duration::from_secs(20);
-/// Time for which a step is repeated while a cluster is unavailable.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a step is repeated while a cluster is unavailable.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
-const STILL_FENCED: &str = "kvd may still be fenced, and reject writes. To go back to etcd, fix the \
+const STILL_FENCED_ADVICE: &str = "kvd may still be fenced, and reject writes. To go back to etcd, fix the \
     reported error and run this command again. To stay on kvd, make sure that no client uses etcd, stop \
     the mirror, and run `kvctl alarm disarm` on kvd.\n";
 
 pub(super) async fn go_back(
-    kvd: &Side,
-    etcd: &Side,
+    kvd: &Cluster,
+    etcd: &Cluster,
     args: &GoBackArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let direct = kvd.bypass_load_balancer(&kvd.roster().await?).await;
-    let cluster_id = etcd.roster().await?.cluster_id;
+    let direct = kvd.bypass_load_balancer(&kvd.identity().await?).await;
+    let cluster_id = etcd.identity().await?.cluster_id;
     let handover = Handover {
         kvd: direct.as_ref().unwrap_or(kvd),
         etcd,
@@ -54,9 +57,11 @@ pub(super) async fn go_back(
     } else {
         let was_fenced = fence::is_raised(handover.kvd, &handover.pausing).await?;
         match handover.prepare(args).await {
-            Ok(tail) => handover.hand_over(tail).await?,
-            Err(stop) if was_fenced => return Err(Failure::from(stop).with_more(STILL_FENCED)),
-            Err(stop) => return Err(Failure::from(stop).with_more("kvd was not fenced.\n")),
+            Ok(comparison) => handover.hand_over(comparison).await?,
+            Err(error) if was_fenced => {
+                return Err(Failure::from(error).with_more(STILL_FENCED_ADVICE));
+            }
+            Err(error) => return Err(Failure::from(error).with_more("kvd was not fenced.\n")),
         }
     };
     notify(
@@ -71,25 +76,25 @@ pub(super) async fn go_back(
 }
 
 struct Handover<'s> {
-    kvd: &'s Side,
-    etcd: &'s Side,
+    kvd: &'s Cluster,
+    etcd: &'s Cluster,
     pausing: AlarmMember,
     handed_over: AlarmMember,
 }
 
-/// The revisions of both clusters after the hashed one.
-struct Tail {
-    kvd: Feed,
-    etcd: Feed,
+/// Compares both clusters' revisions as they arrive, starting after the revision whose hashes matched.
+struct LiveComparison {
+    kvd: RevisionFeed,
+    etcd: RevisionFeed,
     /// The last revision that is known to be the same in both.
     equal_through: i64,
     /// The revision of kvd's users and roles before they were compared.
     auth_revision: u64,
 }
 
-impl Tail {
+impl LiveComparison {
     /// Waits until both clusters have `revision`, and compares the revisions on the way. Safe to cancel.
-    async fn reach(&mut self, revision: i64) -> Step {
+    async fn compare_through(&mut self, revision: i64) -> StepResult {
         while self.equal_through < revision {
             self.kvd.fill().await?;
             self.etcd.fill().await?;
@@ -107,10 +112,10 @@ impl Tail {
 
 impl Handover<'_> {
     /// Runs the checks that need no fence. Returns when etcd is close behind kvd.
-    async fn prepare(&self, args: &GoBackArgs) -> Step<Tail> {
+    async fn prepare(&self, args: &GoBackArgs) -> StepResult<LiveComparison> {
         let Handover { kvd, etcd, .. } = *self;
-        if check_pair(kvd, etcd).await?.can_give_back {
-            return Err(fail(
+        if check_cluster_pair(kvd, etcd).await?.can_give_back {
+            return Err(fatal(
                 "the migration to kvd can still be given back (undone), which would leave both its \
                  source cluster and etcd accepting writes",
                 "Run `kvctl follow finish` first, or return to the source with `kvctl follow give-back`.",
@@ -121,22 +126,22 @@ impl Handover<'_> {
         let passwords = if args.ignore_passwords { Passwords::Ignore } else { Passwords::Compare };
         users::compare(kvd, etcd, passwords).await?;
         notify("Comparing the histories.");
-        let mut tail = patiently(async || self.compare(auth_revision).await).await?;
+        let mut comparison = with_retries(async || self.compare(auth_revision).await).await?;
         self.check_lease_ttls().await?;
         notify("Waiting for the mirror.");
         let catching_up = async {
             self.wait_for_mirror().await?;
             loop {
                 let started = Instant::now();
-                tail.reach(kvd.revision().await?).await?;
+                comparison.compare_through(kvd.revision().await?).await?;
                 if started.elapsed() <= LAG_MAX {
                     return Ok(());
                 }
             }
         };
-        match timeout(MIRROR_WAIT, catching_up).await {
-            Ok(caught_up) => caught_up.map(|()| tail),
-            Err(_) => Err(fail(
+        match timeout(MIRROR_TIMEOUT, catching_up).await {
+            Ok(caught_up) => caught_up.map(|()| comparison),
+            Err(_) => Err(fatal(
                 format!(
                     "the mirror is not running, or does not keep up: etcd is at revision {} of {}",
                     etcd.revision().await?,
@@ -148,23 +153,23 @@ impl Handover<'_> {
     }
 
     /// Refuses an etcd with an alarm, and a kvd that was fenced for another cluster.
-    async fn check_alarms(&self) -> Step {
-        let answer = self.etcd.client.alarm_list().await.at(self.etcd)?;
+    async fn check_alarms(&self) -> StepResult {
+        let answer = self.etcd.client.alarm_list().await.on_cluster(self.etcd)?;
         if let Some(alarm) = answer.alarms.first() {
-            return Err(fail(
+            return Err(fatal(
                 format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
                 match alarm.alarm() {
-                    AlarmType::Corrupt => ETCD_IS_FENCED,
+                    AlarmType::Corrupt => ETCD_FENCED_REMEDY,
                     _ => "Fix the cause of the alarm, run `etcdctl alarm disarm`, and try again.",
                 },
             ));
         }
         let client = &self.kvd.client;
-        let mut alarms = client.alarm_list().await.at(self.kvd)?.alarms;
+        let mut alarms = client.alarm_list().await.on_cluster(self.kvd)?.alarms;
         alarms.retain(|alarm| ![self.pausing, self.handed_over].contains(alarm));
-        let members = client.member_list(false).await.at(self.kvd)?.members;
+        let members = client.member_list(false).await.on_cluster(self.kvd)?.members;
         if kvd_health::fence(&alarms, &members).is_some() {
-            return Err(fail(
+            return Err(fatal(
                 "kvd is fenced for another cluster: a cutover made kvd read-only, and that cluster may be \
                  accepting writes",
                 "Use that cluster. If no client has moved to it, stop it, and run `kvctl alarm disarm` on kvd.",
@@ -173,33 +178,34 @@ impl Handover<'_> {
         Ok(())
     }
 
-    async fn auth_revision(&self) -> Step<u64> {
-        let status = self.kvd.client.auth_status().await.at(self.kvd)?;
+    async fn auth_revision(&self) -> StepResult<u64> {
+        let status = self.kvd.client.auth_status().await.on_cluster(self.kvd)?;
         Ok(status.auth_revision)
     }
 
-    async fn compare(&self, auth_revision: u64) -> Step<Tail> {
+    async fn compare(&self, auth_revision: u64) -> StepResult<LiveComparison> {
         let revision = self.etcd.revision().await?;
         match history::compare(self.kvd, self.etcd, revision).await? {
-            Comparison::Equal => Ok(Tail {
-                kvd: Feed::after(self.kvd, revision, OnDisconnect::Reconnect).await?,
-                etcd: Feed::after(self.etcd, revision, OnDisconnect::Reconnect).await?,
+            Comparison::Equal => Ok(LiveComparison {
+                kvd: RevisionFeed::after(self.kvd, revision, OnDisconnect::Reconnect).await?,
+                etcd: RevisionFeed::after(self.etcd, revision, OnDisconnect::Reconnect).await?,
                 equal_through: revision,
                 auth_revision,
             }),
-            _ => Err(Stop::Retry(format!(
+            _ => Err(StepError::Retry(format!(
                 "kvd has compacted the history at etcd's revision {revision}: is the mirror running?"
             ))),
         }
     }
 
-    /// Refuses a lease that would expire at etcd before its holder expects it.
-    async fn check_lease_ttls(&self) -> Step {
+    /// Fails if a lease has a shorter TTL in etcd than in kvd, because it would expire before its holder
+    /// expects.
+    async fn check_lease_ttls(&self) -> StepResult {
         let Handover { kvd, etcd, .. } = *self;
         let checks = leases::for_each(leases::list(kvd, &kvd.client).await?, |id| async move {
             let original = leases::granted_ttl(kvd, id).await?;
             match original.zip(leases::granted_ttl(etcd, id).await?) {
-                Some((original, copied)) if copied < original => Err(fail(
+                Some((original, copied)) if copied < original => Err(fatal(
                     format!(
                         "lease {id:016x} has a TTL of {original} s in kvd, but {copied} s in etcd"
                     ),
@@ -211,11 +217,11 @@ impl Handover<'_> {
         checks.await.map(drop)
     }
 
-    /// Waits until the mirror has revoked a lease that only etcd has, which proves that it runs.
-    async fn wait_for_mirror(&self) -> Step {
+    /// Checks that the mirror is running: grants a lease only in etcd, and waits for the mirror to revoke it.
+    async fn wait_for_mirror(&self) -> StepResult {
         let etcd = self.etcd;
-        let ttl = 2 * MIRROR_WAIT.as_secs().cast_signed();
-        let probe = etcd.client.lease_grant(ttl, 0).await.at(etcd)?;
+        let ttl = 2 * MIRROR_TIMEOUT.as_secs().cast_signed();
+        let probe = etcd.client.lease_grant(ttl, 0).await.on_cluster(etcd)?;
         while leases::granted_ttl(etcd, probe.id).await?.is_some() {
             sleep(POLL_PAUSE).await;
         }
@@ -223,76 +229,82 @@ impl Handover<'_> {
     }
 
     /// Fences kvd and completes the handover. Returns kvd's last revision.
-    async fn hand_over(&self, mut tail: Tail) -> Result<i64, Failure> {
+    async fn hand_over(&self, mut comparison: LiveComparison) -> Result<i64, Failure> {
         let mut signals = Signals::new()?;
         let started = Instant::now();
-        // Not cancelled, because an alarm that is still in flight could be raised after it was disarmed.
+        // Do not let a signal cancel this request: an alarm in flight could take effect after it was
+        // disarmed.
         let fenced = self.raise(&self.pausing).await;
         let finishing = async {
             fenced?;
-            timeout(FENCED_MAX, self.finish_copy(&mut tail)).await.unwrap_or_else(|_| {
-                Err(Stop::Retry(format!("etcd did not catch up within {FENCED_MAX:?}")))
-            })
+            timeout(HANDOVER_TIMEOUT, self.finish_copy(&mut comparison)).await.unwrap_or_else(
+                |_| {
+                    Err(StepError::Retry(format!(
+                        "etcd did not catch up within {HANDOVER_TIMEOUT:?}"
+                    )))
+                },
+            )
         };
-        let copied = tokio::select! {
-            copied = finishing => copied,
-            _ = signals.next() => Err(Stop::Retry("interrupted".to_owned())),
+        let copy_result = tokio::select! {
+            copy_result = finishing => copy_result,
+            _ = signals.next() => Err(StepError::Retry("interrupted".to_owned())),
         };
-        if let Err(stop) = copied {
-            let state = match patiently(async || self.lift(&mut tail).await).await {
+        if let Err(error) = copy_result {
+            let state = match with_retries(async || self.lift(&mut comparison).await).await {
                 Ok(()) => {
                     "The fence is lifted, and kvd accepts writes again. Leave the clients on kvd.\n"
                         .to_owned()
                 }
-                Err(why) => format!(
-                    "The fence was not lifted: {}\n{STILL_FENCED}",
-                    Failure::from(why).message
+                Err(lift_error) => format!(
+                    "The fence was not lifted: {}\n{STILL_FENCED_ADVICE}",
+                    Failure::from(lift_error).message
                 ),
             };
-            return Err(Failure::from(stop).with_more(&state));
+            return Err(Failure::from(error).with_more(&state));
         }
+        // This alarm is the point of no return: no command lifts the fence after it.
         let committed = self.raise(&self.handed_over).await;
-        committed.map_err(|stop| Failure::from(stop).with_more(STILL_FENCED))?;
-        // Somebody may have disarmed the first alarm in between.
-        let revision = patiently(async || self.kvd.revision().await).await;
-        match revision.map_err(|stop| Failure::from(stop).with_more(STILL_FENCED))? {
-            revision if revision == tail.equal_through => {
+        committed.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))?;
+        // Check that kvd has accepted no further writes, in case somebody disarmed the first alarm meanwhile.
+        let revision = with_retries(async || self.kvd.revision().await).await;
+        match revision.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))? {
+            revision if revision == comparison.equal_through => {
                 notify(&format!("kvd has been fenced for {} ms.", started.elapsed().as_millis()));
                 Ok(revision)
             }
             revision => {
-                let evidence = format!("etcd is only at revision {}", tail.equal_through);
+                let evidence = format!("etcd is only at revision {}", comparison.equal_through);
                 Err(history::lost_writes(revision, &evidence).into())
             }
         }
     }
 
-    async fn raise(&self, alarm: &AlarmMember) -> Step {
+    async fn raise(&self, alarm: &AlarmMember) -> StepResult {
         let kvd = self.kvd;
-        patiently(async || kvd.client.alarm_raise(alarm).await.map(drop).at(kvd)).await
+        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).on_cluster(kvd)).await
     }
 
     /// Waits until etcd has all revisions and leases of the fenced kvd, and nothing else.
-    async fn finish_copy(&self, tail: &mut Tail) -> Step {
+    async fn finish_copy(&self, comparison: &mut LiveComparison) -> StepResult {
         let Handover { kvd, etcd, .. } = *self;
         let last = kvd.revision().await?;
-        tail.reach(last).await?;
-        let originals = leases::list(kvd, kvd.current_member().await?).await?;
-        let copied = leases::list(etcd, etcd.current_member().await?).await?;
-        let missing = originals.difference(&copied).copied();
+        comparison.compare_through(last).await?;
+        let kvd_leases = leases::list(kvd, kvd.up_to_date_member().await?).await?;
+        let etcd_leases = leases::list(etcd, etcd.up_to_date_member().await?).await?;
+        let missing = kvd_leases.difference(&etcd_leases).copied();
         leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
         // The mirror revokes ended leases with a delay, and not at all after the handover.
-        let ended = copied.difference(&originals).copied();
+        let ended = etcd_leases.difference(&kvd_leases).copied();
         leases::for_each(ended, |id| leases::revoke_if_empty(etcd, id)).await?;
         self.check_alarms().await?;
-        if self.auth_revision().await? != tail.auth_revision {
+        if self.auth_revision().await? != comparison.auth_revision {
             let reason = "kvd's users or roles have changed since they were compared";
-            return Err(Stop::Retry(reason.to_owned()));
+            return Err(StepError::Retry(reason.to_owned()));
         }
-        self.check_no_own_write(tail).await
+        self.check_no_direct_etcd_write(comparison).await
     }
 
-    async fn check_no_own_write(&self, tail: &mut Tail) -> Step {
+    async fn check_no_direct_etcd_write(&self, comparison: &mut LiveComparison) -> StepResult {
         let revision = self.etcd.revision().await?;
         let last = self.kvd.revision().await?;
         if revision > last {
@@ -300,9 +312,9 @@ impl Handover<'_> {
                 "etcd is at revision {revision}, but kvd only at {last}"
             )));
         }
-        let compared = timeout(FENCED_MAX, tail.reach(revision)).await;
+        let compared = timeout(HANDOVER_TIMEOUT, comparison.compare_through(revision)).await;
         compared.unwrap_or_else(|_| {
-            Err(Stop::Retry(
+            Err(StepError::Retry(
                 "etcd's latest revisions could not be read in time to compare them with kvd's"
                     .to_owned(),
             ))
@@ -310,27 +322,27 @@ impl Handover<'_> {
     }
 
     /// Lifts the fence, unless a client may have used etcd.
-    async fn lift(&self, tail: &mut Tail) -> Step {
+    async fn lift(&self, comparison: &mut LiveComparison) -> StepResult {
         let kvd = self.kvd;
-        self.check_no_own_write(tail).await?;
+        self.check_no_direct_etcd_write(comparison).await?;
         if fence::is_raised(kvd, &self.handed_over).await? {
-            return Err(fail(
+            return Err(fatal(
                 "another run of `kvctl mirror go-back` has already completed the handover, and has told the \
                  clients to move to etcd. Run this command again to confirm that",
                 "",
             ));
         }
-        kvd.client.alarm_disarm(&self.pausing).await.at(kvd)?;
+        kvd.client.alarm_disarm(&self.pausing).await.on_cluster(kvd)?;
         Ok(())
     }
 }
 
-/// Repeats `step` while it may succeed later, for at most [`PATIENCE`].
-async fn patiently<T>(mut step: impl AsyncFnMut() -> Step<T>) -> Step<T> {
-    let deadline = Instant::now() + PATIENCE;
+/// Repeats `step` while it may succeed later, for at most [`RETRY_TIMEOUT`].
+async fn with_retries<T>(mut step: impl AsyncFnMut() -> StepResult<T>) -> StepResult<T> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match step().await {
-            Err(Stop::Retry(_)) if Instant::now() < deadline => sleep(POLL_PAUSE).await,
+            Err(StepError::Retry(_)) if Instant::now() < deadline => sleep(POLL_PAUSE).await,
             result => return result,
         }
     }

@@ -14,27 +14,27 @@ use kvd_client::{
 };
 use tokio::time::timeout;
 
-use super::side::{At as _, Side, Step, Stop, blocked, fail};
+use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, blocked, fatal};
 
-const RESTORE: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
+const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
     clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \
     snapshot of etcd first, because it may hold the only copy of some writes.";
 /// Time limit of a request that reads the whole store.
-const SCAN_WAIT: Duration = Duration::from_secs(600);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// kvd stores its v2 keys after this key. It hides them from v3 clients, but etcd does not.
-const V3_END: [u8; 16] = [0xff; 16];
+const V3_KEYSPACE_END: [u8; 16] = [0xff; 16];
 /// Number of keys that must match before etcd is compacted.
 const SAMPLE_KEYS: i64 = 8;
 /// Number of keys per request when all keys are compared.
 const PAGE_KEYS: i64 = 500;
 
-/// Returns the error for an etcd that cannot be brought into step.
-pub(super) fn needs_restore(cause: String) -> Stop {
-    fail(cause, RESTORE)
+/// Returns the error for an etcd that can no longer catch up, and must be restored again.
+pub(super) fn needs_restore(cause: String) -> StepError {
+    fatal(cause, RESTORE_REMEDY)
 }
 
 /// Returns the error for an etcd with a change that kvd did not make.
-pub(super) fn diverged(evidence: String) -> Stop {
+pub(super) fn diverged(evidence: String) -> StepError {
     needs_restore(format!(
         "{evidence}: a client wrote to etcd, a lease expired there while the mirror was down or \
          disconnected, or one of the clusters was restored from different data"
@@ -48,17 +48,17 @@ pub(super) struct Revision {
     pub(super) changes: Vec<(EventType, KeyValue)>,
 }
 
-/// What a [`Feed`] does when its connection breaks.
+/// What a [`RevisionFeed`] does when its connection breaks.
 #[derive(Clone, Copy)]
 pub(super) enum OnDisconnect {
     Reconnect,
-    /// Returns [`Stop::Retry`], because the cluster may come back with another history.
-    Stop,
+    /// Returns [`StepError::Retry`], because the cluster may come back with another history.
+    Abort,
 }
 
-/// The consecutive revisions of a cluster.
-pub(super) struct Feed {
-    side: Side,
+/// A watch on all keys that delivers a cluster's revisions one by one, and detects any gap.
+pub(super) struct RevisionFeed {
+    cluster: Cluster,
     stream: WatchStream,
     watch: Watch,
     on_disconnect: OnDisconnect,
@@ -67,15 +67,19 @@ pub(super) struct Feed {
     last: i64,
 }
 
-impl Feed {
+impl RevisionFeed {
     /// Starts with the revision that follows `last`.
-    pub(super) async fn after(side: &Side, last: i64, on_disconnect: OnDisconnect) -> Step<Feed> {
-        let stream = side.client.with_required_leader().watch_stream();
+    pub(super) async fn after(
+        cluster: &Cluster,
+        last: i64,
+        on_disconnect: OnDisconnect,
+    ) -> StepResult<RevisionFeed> {
+        let stream = cluster.client.with_required_leader().watch_stream();
         let options = WatchOptions::new().from_key().revision(last + 1);
-        let watch = timeout(side.client.request_timeout(), stream.watch(b"\0", options)).await;
-        Ok(Feed {
-            side: side.clone(),
-            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).at(side)?,
+        let watch = timeout(cluster.client.request_timeout(), stream.watch(b"\0", options)).await;
+        Ok(RevisionFeed {
+            cluster: cluster.clone(),
+            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).on_cluster(cluster)?,
             stream,
             on_disconnect,
             queue: VecDeque::new(),
@@ -83,19 +87,19 @@ impl Feed {
         })
     }
 
-    /// Waits until [`Feed::pop`] has a revision. Safe to cancel.
-    pub(super) async fn fill(&mut self) -> Step {
+    /// Waits until [`RevisionFeed::pop`] has a revision. Safe to cancel.
+    pub(super) async fn fill(&mut self) -> StepResult {
         while self.queue.is_empty() {
-            let update = self.watch.next_update().await.at(&self.side)?;
+            let update = self.watch.next_update().await.on_cluster(&self.cluster)?;
             let response = match (update, self.on_disconnect) {
                 (WatchUpdate::Response(response), _) => response,
                 (_, OnDisconnect::Reconnect) => continue,
-                (_, OnDisconnect::Stop) => {
-                    return Err(Stop::Retry(format!("{}: connection lost", self.side)));
+                (_, OnDisconnect::Abort) => {
+                    return Err(StepError::Retry(format!("{}: connection lost", self.cluster)));
                 }
             };
             if response.is_progress_notify() && response.header.revision > self.last {
-                return Err(self.skipped());
+                return Err(self.skipped_revision_error());
             }
             for event in response.events {
                 let kind = event.r#type();
@@ -103,7 +107,7 @@ impl Feed {
                 let number = pair.mod_revision;
                 match self.queue.back_mut() {
                     Some(last) if last.number == number => last.changes.push((kind, pair)),
-                    _ if number != self.last + 1 => return Err(self.skipped()),
+                    _ if number != self.last + 1 => return Err(self.skipped_revision_error()),
                     _ => self.queue.push_back(Revision { number, changes: vec![(kind, pair)] }),
                 }
                 self.last = number;
@@ -120,45 +124,47 @@ impl Feed {
         self.queue.pop_front()
     }
 
-    /// Makes [`Feed::fill`] notice a skipped revision even if no event follows it.
-    pub(super) async fn request_progress(&self) -> Step {
-        self.stream.request_progress().await.at(&self.side)
+    /// Makes [`RevisionFeed::fill`] notice a skipped revision even if no event follows it.
+    pub(super) async fn request_progress(&self) -> StepResult {
+        self.stream.request_progress().await.on_cluster(&self.cluster)
     }
 
-    fn skipped(&self) -> Stop {
+    fn skipped_revision_error(&self) -> StepError {
         needs_restore(format!(
             "{} skipped revision {}: it was written through the v2 API, which cannot be mirrored, or \
              the revision was bumped",
-            self.side,
+            self.cluster,
             self.last + 1
         ))
     }
 }
 
-/// Returns the oldest revision that can be read, which is not before `known`.
-pub(super) async fn oldest_revision(side: &Side, known: i64) -> Step<i64> {
-    let options = GetOptions::new().count_only().revision(known);
-    match side.client.get(b"\0", options).await {
+/// Returns the oldest revision that can be read, which is not before `lower_bound`.
+pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> StepResult<i64> {
+    let options = GetOptions::new().count_only().revision(lower_bound);
+    match cluster.client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => {}
-        answer => return answer.map(|_| known).at(side),
+        answer => return answer.map(|_| lower_bound).on_cluster(cluster),
     }
     // Only the cancellation of a watch contains the compacted revision.
-    let options = WatchOptions::new().revision(known);
-    let watching = async { side.client.watch(b"\0", options).await?.next().await };
-    match timeout(side.client.request_timeout(), watching).await {
+    let options = WatchOptions::new().revision(lower_bound);
+    let watching = async { cluster.client.watch(b"\0", options).await?.next().await };
+    match timeout(cluster.client.request_timeout(), watching).await {
         Ok(Err(Error::WatchCanceled { compact_revision, .. })) if compact_revision > 0 => {
             Ok(compact_revision)
         }
-        Ok(Err(error)) => Err(error).at(side),
-        _ => Err(Stop::Retry(format!("{side}: no answer when asked for its compacted revision"))),
+        Ok(Err(error)) => Err(error).on_cluster(cluster),
+        _ => Err(StepError::Retry(format!(
+            "{cluster}: no answer when asked for its compacted revision"
+        ))),
     }
 }
 
 /// Compacts etcd at `revision`, unless it is compacted there already.
-pub(super) async fn compact(etcd: &Side, revision: i64, physical: bool) -> Step {
+pub(super) async fn compact(etcd: &Cluster, revision: i64, physical: bool) -> StepResult {
     match etcd.client.compact(revision, physical).await {
         Err(error) if error.is_compacted() => Ok(()),
-        answer => answer.map(drop).at(etcd),
+        answer => answer.map(drop).on_cluster(etcd),
     }
 }
 
@@ -168,12 +174,16 @@ pub(super) enum Comparison {
     Equal,
     /// A compaction got in the way. A later revision can be compared.
     Postponed,
-    /// kvd is compacted at this later revision.
+    /// kvd has already compacted the requested revision. This is the oldest revision that it has.
     Compacted(i64),
 }
 
 /// Compares the histories up to `revision`, which etcd has reached.
-pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comparison> {
+pub(super) async fn compare(
+    kvd: &Cluster,
+    etcd: &Cluster,
+    revision: i64,
+) -> StepResult<Comparison> {
     let current = kvd.revision().await?;
     if current < revision {
         return Err(diverged(format!("etcd is at revision {revision}, but kvd only at {current}")));
@@ -182,7 +192,7 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
     if oldest > revision {
         return Ok(Comparison::Compacted(oldest));
     }
-    // An unrelated cluster must not lose its history to the compaction below.
+    // Compare a sample first, so that the compaction below cannot destroy an unrelated cluster's history.
     let key_count = compare_samples(kvd, etcd, revision).await?;
     let etcd_oldest = oldest_revision(etcd, oldest).await?;
     if etcd_oldest > oldest_revision(kvd, oldest).await? {
@@ -196,17 +206,21 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
         ));
     }
     if oldest > 1 {
-        // The hash of an etcd without keys depends on the progress of its compaction.
+        // If etcd has no keys, its hash depends on the compaction's progress, so wait for the compaction to
+        // finish.
         compact(etcd, oldest, key_count == 0).await?;
     }
     // For the compacted revision, servers return an error or an older hash. 0 asks for the current revision.
-    let hashed = if oldest == revision { 0 } else { revision };
-    if hashed == 0 && current != revision {
+    let hash_revision = if oldest == revision { 0 } else { revision };
+    if hash_revision == 0 && current != revision {
         return Ok(Comparison::Postponed);
     }
-    let (kvd_hash, etcd_hash) = tokio::try_join!(hash(kvd, hashed), hash(etcd, hashed))?;
+    let (kvd_hash, etcd_hash) =
+        tokio::try_join!(hash(kvd, hash_revision), hash(etcd, hash_revision))?;
+    // A compaction or a write during the hashing would make equal histories look different.
     let is_comparable = [&kvd_hash, &etcd_hash].iter().all(|answer| {
-        let has_moved = hashed == 0 && answer.header.unwrap_or_default().revision != revision;
+        let has_moved =
+            hash_revision == 0 && answer.header.unwrap_or_default().revision != revision;
         answer.compact_revision.max(1) == oldest && !has_moved
     });
     if !is_comparable {
@@ -219,10 +233,10 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
 }
 
 /// Compares the number of keys at `revision`, and the first few keys. Returns the number.
-async fn compare_samples(kvd: &Side, etcd: &Side, revision: i64) -> Step<i64> {
+async fn compare_samples(kvd: &Cluster, etcd: &Cluster, revision: i64) -> StepResult<i64> {
     let (kvd_keys, etcd_keys) = tokio::try_join!(
-        page(kvd, revision, b"\0", SAMPLE_KEYS),
-        page(etcd, revision, b"\0", SAMPLE_KEYS)
+        read_page(kvd, revision, b"\0", SAMPLE_KEYS),
+        read_page(etcd, revision, b"\0", SAMPLE_KEYS)
     )?;
     if kvd_keys != etcd_keys {
         return Err(diverged(format!("the keys differ at revision {revision}")));
@@ -232,7 +246,7 @@ async fn compare_samples(kvd: &Side, etcd: &Side, revision: i64) -> Step<i64> {
 
 /// Checks after a handover that etcd has everything that kvd has, and returns kvd's revision. Unlike
 /// [`compare`], it does not compact etcd, because clients may be using it.
-pub(super) async fn check_handover(kvd: &Side, etcd: &Side) -> Step<i64> {
+pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<i64> {
     let last = kvd.revision().await?;
     let revision = etcd.revision().await?;
     if revision < last {
@@ -240,7 +254,7 @@ pub(super) async fn check_handover(kvd: &Side, etcd: &Side) -> Step<i64> {
     }
     let oldest = oldest_revision(etcd, 1).await?;
     if oldest > last {
-        return Err(fail(
+        return Err(fatal(
             format!(
                 "kvd is fenced at revision {last}, which etcd has compacted, so kvd and etcd cannot be \
                  compared"
@@ -265,8 +279,8 @@ pub(super) async fn check_handover(kvd: &Side, etcd: &Side) -> Step<i64> {
 }
 
 /// Returns the error for a kvd that is fenced at revision `last`, with writes that etcd lacks.
-pub(super) fn lost_writes(last: i64, evidence: &str) -> Stop {
-    fail(
+pub(super) fn lost_writes(last: i64, evidence: &str) -> StepError {
+    fatal(
         format!(
             "kvd is fenced at revision {last} with writes that etcd does not have ({evidence}): the fence \
              was lifted for a while, or etcd was restored"
@@ -279,15 +293,20 @@ pub(super) fn lost_writes(last: i64, evidence: &str) -> Stop {
 }
 
 /// Compares all keys and values at `revision`.
-async fn first_different_key(kvd: &Side, etcd: &Side, revision: i64) -> Step<Option<Bytes>> {
+async fn first_different_key(
+    kvd: &Cluster,
+    etcd: &Cluster,
+    revision: i64,
+) -> StepResult<Option<Bytes>> {
     let mut start = vec![0];
     loop {
         let ((_, originals), (_, copies)) = tokio::try_join!(
-            page(kvd, revision, &start, PAGE_KEYS),
-            page(etcd, revision, &start, PAGE_KEYS)
+            read_page(kvd, revision, &start, PAGE_KEYS),
+            read_page(etcd, revision, &start, PAGE_KEYS)
         )?;
-        let equal = originals.iter().zip(&copies).take_while(|(one, other)| one == other).count();
-        let different = originals.get(equal).into_iter().chain(copies.get(equal));
+        let equal_count =
+            originals.iter().zip(&copies).take_while(|(one, other)| one == other).count();
+        let different = originals.get(equal_count).into_iter().chain(copies.get(equal_count));
         match (different.map(|pair| &pair.key).min(), originals.last()) {
             (None, Some(last)) => start = [&last.key[..], b"\0"].concat(),
             (key, _) => return Ok(key.cloned()),
@@ -296,15 +315,20 @@ async fn first_different_key(kvd: &Side, etcd: &Side, revision: i64) -> Step<Opt
 }
 
 /// Returns the number of keys from `start` at `revision`, and the first `limit` of them.
-async fn page(side: &Side, revision: i64, start: &[u8], limit: i64) -> Step<(i64, Vec<KeyValue>)> {
-    let options = GetOptions::new().range(V3_END).revision(revision);
-    let client = side.client.with_timeout(SCAN_WAIT);
-    let page = client.get(start, options.limit(limit)).await.at(side)?;
+async fn read_page(
+    cluster: &Cluster,
+    revision: i64,
+    start: &[u8],
+    limit: i64,
+) -> StepResult<(i64, Vec<KeyValue>)> {
+    let options = GetOptions::new().range(V3_KEYSPACE_END).revision(revision);
+    let client = cluster.client.with_timeout(SCAN_TIMEOUT);
+    let page = client.get(start, options.limit(limit)).await.on_cluster(cluster)?;
     Ok((page.count, page.kvs))
 }
 
-async fn hash(side: &Side, revision: i64) -> Step<HashKvResponse> {
-    let member = side.current_member().await?.with_timeout(SCAN_WAIT);
+async fn hash(cluster: &Cluster, revision: i64) -> StepResult<HashKvResponse> {
+    let member = cluster.up_to_date_member().await?.with_timeout(SCAN_TIMEOUT);
     let endpoint: String = member.endpoints().collect();
-    member.hash_kv(&endpoint, revision).await.at(side)
+    member.hash_kv(&endpoint, revision).await.on_cluster(cluster)
 }

@@ -8,94 +8,99 @@ use std::time::Duration;
 use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::cluster::{
+    Cluster, ClusterContext as _, ClusterIdentity, StepError, StepResult, check_cluster_pair,
+    fatal, warning,
+};
 use super::fence::{self, Stage};
-use super::history::{self, Comparison, Feed, OnDisconnect};
+use super::history::{self, Comparison, OnDisconnect, RevisionFeed};
 use super::leases;
-use super::replay::{Replayed, replay};
-use super::side::{At as _, Roster, Side, Step, Stop, check_pair, fail, warning};
+use super::replay::{ReplayOutcome, replay};
 use crate::commands::silence::notify;
 use crate::failure::Failure;
 
-const NOT_COPIED: &str = "The mirror copies v3 keys, leases and compactions. It cannot copy v2 keys, \
+const LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and compactions. It cannot copy v2 keys, \
     quotas, rate limits, or changes to users and roles after the snapshot. A v2 write stops the mirror.";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// Limits of the pause while the operator is needed. Each attempt hashes both stores, so the pause is
-/// [`BLOCKED_SPACING`] times the duration of the last comparison.
+/// The shortest and longest retry pause while the mirror waits for the operator. Each attempt hashes both
+/// stores, so the pause is [`BLOCKED_PAUSE_FACTOR`] times the duration of the last comparison.
 const BLOCKED_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-const BLOCKED_SPACING: u32 = 10;
-/// Time for an unreachable etcd to show that it has applied the revision that was in flight.
+const BLOCKED_PAUSE_FACTOR: u32 = 10;
+/// For this long into an outage, the mirror assumes that etcd may have applied the revision that was in
+/// flight.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(30);
-/// Time between two checks of leases, compactions and alarms.
+/// The interval between checks of leases, compactions and alarms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two comparisons. etcd may apply no writes while it hashes, so the time is also at
-/// least [`VERIFY_SPACING`] times the duration of the last comparison.
+/// least [`VERIFY_INTERVAL_FACTOR`] times the duration of the last comparison.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(30);
-const VERIFY_SPACING: u32 = 100;
-/// How often another writer may replay a revision first. A late transaction does so once.
+const VERIFY_INTERVAL_FACTOR: u32 = 100;
+/// If etcd advances unexpectedly this often, a second mirror must be running. A delayed transaction explains
+/// only one such event.
 const OVERTAKEN_MAX: u32 = 3;
 
 /// Mirrors kvd, and guards it after a handover. Returns only with the reason why it cannot continue.
-pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Result<(), Failure> {
-    notify(NOT_COPIED);
-    let mut log = Log::default();
+pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure> {
+    notify(LIMITATIONS_NOTICE);
+    let mut log = StatusPrinter::default();
     // Nothing is renewed until either cluster shows that the mirror is needed. Otherwise a forgotten mirror
     // would keep all leases alive in an etcd that has taken over.
-    let roster = tokio::select! {
-        roster = wait_for_roster(kvd, &mut log) => roster?,
-        () = leases::wait_for_marker(etcd) => Roster::default(),
+    let identity = tokio::select! {
+        identity = wait_for_identity(kvd, &mut log) => identity?,
+        () = leases::wait_for_marker(etcd) => ClusterIdentity::default(),
     };
     let mut mirror = Mirror {
         kvd: kvd.clone(),
         etcd,
-        roster,
+        identity,
         log,
         revision: 0,
         verified: None,
         verify_at: Instant::now(),
         compacted: 1,
-        overtaken: 0,
+        overtaken_count: 0,
         is_pausing: false,
         is_blocked: false,
-        verify_time: None,
+        verify_duration: None,
         outage: None,
         ended_leases: (0, Vec::new()),
     };
     let alarm = tokio::select! {
         failure = leases::keep_alive(etcd, |_| true) => return Err(failure),
-        failure = admit_late_members(etcd) => return Err(failure),
+        failure = keep_verifying_endpoints(etcd) => return Err(failure),
         handover = mirror.run(kvd) => handover?,
     };
     let recheck = async {
         // A mirror that starts after the handover has not seen whether the fence has held.
-        if mirror.verify_time.is_none()
-            && let Err(stop) = history::check_handover(&mirror.kvd, etcd).await
+        if mirror.verify_duration.is_none()
+            && let Err(error) = history::check_handover(&mirror.kvd, etcd).await
         {
-            notify(&warning(&stop.into()));
+            notify(&warning(&error.into()));
         }
         std::future::pending().await
     };
     tokio::select! {
-        failure = fence::guard(&mirror.kvd, etcd, mirror.roster.cluster_id, alarm) => Err(failure),
+        failure = fence::guard(&mirror.kvd, etcd, mirror.identity.cluster_id, alarm) => Err(failure),
         never = recheck => never,
     }
 }
 
-async fn wait_for_roster(kvd: &Side, log: &mut Log) -> Step<Roster> {
+async fn wait_for_identity(kvd: &Cluster, log: &mut StatusPrinter) -> StepResult<ClusterIdentity> {
     loop {
-        match kvd.roster().await {
-            Err(Stop::Retry(reason)) => {
+        match kvd.identity().await {
+            Err(StepError::Retry(reason)) => {
                 log.wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
                     .await;
             }
-            roster => return roster,
+            identity => return identity,
         }
     }
 }
 
-async fn admit_late_members(etcd: &Side) -> Failure {
+async fn keep_verifying_endpoints(etcd: &Cluster) -> Failure {
     loop {
-        if let Err(failure) = etcd.admit_members().await {
+        if let Err(failure) = etcd.verify_endpoints().await {
             return failure;
         }
         sleep(RETRY_PAUSE).await;
@@ -104,11 +109,11 @@ async fn admit_late_members(etcd: &Side) -> Failure {
 
 /// Prints the state of the mirror, without repeating itself.
 #[derive(Default)]
-struct Log {
+struct StatusPrinter {
     last_line: String,
 }
 
-impl Log {
+impl StatusPrinter {
     fn print(&mut self, line: String) {
         if line != self.last_line {
             notify(&line);
@@ -123,11 +128,11 @@ impl Log {
 }
 
 struct Mirror<'s> {
-    kvd: Side,
-    etcd: &'s Side,
+    kvd: Cluster,
+    etcd: &'s Cluster,
     /// kvd's members, as last seen. Empty until kvd has answered.
-    roster: Roster,
-    log: Log,
+    identity: ClusterIdentity,
+    log: StatusPrinter,
     /// The revision that etcd is known to have. 0 until etcd has answered.
     revision: i64,
     /// The last revision at which the hashes were equal.
@@ -136,13 +141,13 @@ struct Mirror<'s> {
     /// The last compaction that was copied.
     compacted: i64,
     /// How often etcd's revision has changed unexpectedly since the last outage.
-    overtaken: u32,
+    overtaken_count: u32,
     /// True if a go-back has fenced kvd, but has not completed the handover.
     is_pausing: bool,
     /// True from an error that needs the operator until the mirror makes progress.
     is_blocked: bool,
     /// The duration of the last comparison.
-    verify_time: Option<Duration>,
+    verify_duration: Option<Duration>,
     /// Since when etcd is unreachable, and the highest revision that it can have confirmed.
     outage: Option<(Instant, i64)>,
     /// Leases that only etcd has, and the revision of kvd by which their keys are deleted.
@@ -150,57 +155,59 @@ struct Mirror<'s> {
 }
 
 impl Mirror<'_> {
-    /// Returns the alarm of the handover once kvd has it.
-    async fn run(&mut self, given_kvd: &Side) -> Result<AlarmMember, Failure> {
+    /// Mirrors, restarting after each interruption, until the handover is complete. Returns the alarm that
+    /// marks the handover.
+    async fn run(&mut self, configured_kvd: &Cluster) -> Result<AlarmMember, Failure> {
         loop {
             let session = async {
-                if let Some(alarm) = self.locate(given_kvd).await? {
+                if let Some(alarm) = self.locate(configured_kvd).await? {
                     return Ok(Some(alarm));
                 }
                 self.follow().await.map(|()| None)
             };
             match session.await {
                 Ok(Some(alarm)) => {
-                    if let Some(direct) = given_kvd.bypass_load_balancer(&self.roster).await {
+                    if let Some(direct) = configured_kvd.bypass_load_balancer(&self.identity).await
+                    {
                         self.kvd = direct;
                     }
                     return Ok(alarm);
                 }
-                Ok(None) => self.overtaken += 1,
-                Err(Stop::Retry(reason)) => {
-                    self.overtaken = 0;
+                Ok(None) => self.overtaken_count += 1,
+                Err(StepError::Retry(reason)) => {
+                    self.overtaken_count = 0;
                     self.log.wait(&reason).await;
                 }
-                Err(Stop::Blocked(failure)) => {
-                    self.overtaken = 0;
+                Err(StepError::Blocked(failure)) => {
+                    self.overtaken_count = 0;
                     self.is_blocked = true;
                     self.log.print(format!(
                         "{} Until then the mirror copies nothing, but keeps retrying, and renews the \
                          leases if etcd allows it.",
                         warning(&failure)
                     ));
-                    let pause = self.verify_time.unwrap_or_default() * BLOCKED_SPACING;
+                    let pause = self.verify_duration.unwrap_or_default() * BLOCKED_PAUSE_FACTOR;
                     sleep(pause.clamp(BLOCKED_PAUSE.0, BLOCKED_PAUSE.1)).await;
                 }
-                Err(Stop::Fail(failure)) => return Err(failure),
+                Err(StepError::Fatal(failure)) => return Err(failure),
             }
         }
     }
 
     /// Finds both clusters and reads etcd's revision. Returns the alarm of the handover if kvd has it.
-    async fn locate(&mut self, given_kvd: &Side) -> Step<Option<AlarmMember>> {
+    async fn locate(&mut self, configured_kvd: &Cluster) -> StepResult<Option<AlarmMember>> {
         // Read before the alarms, so that a write after a handover is not mistaken for a divergence.
         let revision = match self.etcd.revision().await {
             Ok(revision) => revision,
-            Err(stop) => return Err(self.find_loss().await.unwrap_or(stop)),
+            Err(error) => return Err(self.detect_compacted_gap().await.unwrap_or(error)),
         };
         self.outage = None;
         if self.revision == 0 {
             self.revision = revision;
         }
-        self.kvd = match given_kvd.revision().await {
-            Ok(_) => given_kvd.clone(),
-            Err(stop) => match given_kvd.bypass_load_balancer(&self.roster).await {
+        self.kvd = match configured_kvd.revision().await {
+            Ok(_) => configured_kvd.clone(),
+            Err(error) => match configured_kvd.bypass_load_balancer(&self.identity).await {
                 Some(direct) => direct,
                 // One revision may have been in flight. More mean that etcd has replaced a lost kvd.
                 None if revision > self.revision + 1 => {
@@ -209,22 +216,22 @@ impl Mirror<'_> {
                         self.revision
                     )));
                 }
-                None => return Err(stop),
+                None => return Err(error),
             },
         };
-        self.roster = self.kvd.roster().await?;
-        let alarm = fence::alarm(self.etcd.roster().await?.cluster_id, Stage::HandedOver);
+        self.identity = self.kvd.identity().await?;
+        let alarm = fence::alarm(self.etcd.identity().await?.cluster_id, Stage::HandedOver);
         if fence::is_raised(&self.kvd, &alarm).await? {
             return Ok(Some(alarm));
         }
-        check_pair(&self.kvd, self.etcd).await?;
+        check_cluster_pair(&self.kvd, self.etcd).await?;
         self.revision = revision;
         Ok(None)
     }
 
     /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None` if it
     /// has not, or cannot be asked.
-    async fn find_loss(&mut self) -> Option<Stop> {
+    async fn detect_compacted_gap(&mut self) -> Option<StepError> {
         // An etcd that has never answered cannot be ahead of kvd.
         let highest =
             if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
@@ -240,7 +247,7 @@ impl Mirror<'_> {
     }
 
     /// Replays revisions. Returns when the state of the clusters must be read again.
-    async fn follow(&mut self) -> Step {
+    async fn follow(&mut self) -> StepResult {
         self.verified = None;
         self.verify_at = Instant::now();
         self.compacted = 1;
@@ -251,27 +258,27 @@ impl Mirror<'_> {
                 self.revision
             )));
         }
-        if self.overtaken >= OVERTAKEN_MAX {
-            return Err(fail(
+        if self.overtaken_count >= OVERTAKEN_MAX {
+            return Err(fatal(
                 "another mirror is writing to this etcd",
                 "Run only one mirror per etcd cluster.",
             ));
         }
-        let mut feed = Feed::after(&self.kvd, self.revision, OnDisconnect::Stop).await?;
+        let mut feed = RevisionFeed::after(&self.kvd, self.revision, OnDisconnect::Abort).await?;
         let mut upkeep_at = Instant::now();
         let mut report_at = Instant::now();
         loop {
             if Instant::now() >= upkeep_at {
-                let Some(current) = self.upkeep().await? else {
+                let Some(kvd_revision) = self.sync_leases_and_compactions().await? else {
                     return Ok(());
                 };
-                if current > self.revision {
+                if kvd_revision > self.revision {
                     feed.request_progress().await?;
                 } else {
                     self.is_blocked = false;
                 }
                 if Instant::now() >= report_at && !self.is_blocked {
-                    self.report(current);
+                    self.report(kvd_revision);
                     report_at = Instant::now() + REPORT_INTERVAL;
                 }
                 upkeep_at = Instant::now() + UPKEEP_INTERVAL;
@@ -282,8 +289,8 @@ impl Mirror<'_> {
             }
             if let Some(revision) = feed.pop() {
                 match replay(&self.kvd, self.etcd, &revision).await? {
-                    Replayed::Applied => self.revision = revision.number,
-                    Replayed::Overtaken => return Ok(()),
+                    ReplayOutcome::Applied => self.revision = revision.number,
+                    ReplayOutcome::Overtaken => return Ok(()),
                 }
                 self.is_blocked = false;
             }
@@ -293,29 +300,29 @@ impl Mirror<'_> {
         }
     }
 
-    async fn verify(&mut self) -> Step<Comparison> {
+    async fn verify(&mut self) -> StepResult<Comparison> {
         let started = Instant::now();
         let comparison = history::compare(&self.kvd, self.etcd, self.revision).await?;
-        self.verify_time = Some(started.elapsed());
+        self.verify_duration = Some(started.elapsed());
         self.kvd.has_accepted_user.set(true);
         self.etcd.has_accepted_user.set(true);
         if comparison == Comparison::Equal {
             self.verified = Some(self.revision);
             self.verify_at =
-                Instant::now() + VERIFY_INTERVAL.max(started.elapsed() * VERIFY_SPACING);
+                Instant::now() + VERIFY_INTERVAL.max(started.elapsed() * VERIFY_INTERVAL_FACTOR);
         }
         Ok(comparison)
     }
 
-    fn report(&mut self, current: i64) {
+    fn report(&mut self, kvd_revision: i64) {
         let revision = self.revision;
         let hashes = match self.verified {
             Some(verified) => format!("hashes equal at revision {verified}"),
             None => "hashes not compared yet".to_owned(),
         };
-        let lag = current - revision;
+        let lag = kvd_revision - revision;
         let mut line =
-            format!("mirroring: revision {revision} of {current}, {lag} behind, {hashes}");
+            format!("mirroring: revision {revision} of {kvd_revision}, {lag} behind, {hashes}");
         if self.is_pausing {
             line += ". kvd rejects writes until `kvctl mirror go-back` has finished: if that command was \
                      interrupted, run it again";
@@ -325,22 +332,22 @@ impl Mirror<'_> {
 
     /// Copies leases and compactions. Returns kvd's revision, or `None` if the state of the clusters must be
     /// read again.
-    async fn upkeep(&mut self) -> Step<Option<i64>> {
+    async fn sync_leases_and_compactions(&mut self) -> StepResult<Option<i64>> {
         let kvd = &self.kvd;
         let etcd = self.etcd;
-        let copied = leases::list(etcd, &etcd.client).await?;
-        let mut originals = leases::list(kvd, &kvd.client).await?;
-        let current = kvd.revision().await?;
-        if etcd.revision().await? != self.revision || current < self.revision {
+        let etcd_leases = leases::list(etcd, &etcd.client).await?;
+        let mut kvd_leases = leases::list(kvd, &kvd.client).await?;
+        let kvd_revision = kvd.revision().await?;
+        if etcd.revision().await? != self.revision || kvd_revision < self.revision {
             return Ok(None);
         }
         // Listing alarms writes to kvd's log, so the status is asked first.
-        let errors = kvd.client.any_status().await.at(kvd)?.errors;
+        let errors = kvd.client.any_status().await.on_cluster(kvd)?.errors;
         let corrupt = AlarmType::Corrupt.as_str_name();
         self.is_pausing = false;
         if errors.iter().any(|error| error.contains(corrupt)) {
-            let cluster_id = etcd.roster().await?.cluster_id;
-            let alarms = kvd.client.alarm_list().await.at(kvd)?.alarms;
+            let cluster_id = etcd.identity().await?.cluster_id;
+            let alarms = kvd.client.alarm_list().await.on_cluster(kvd)?.alarms;
             if alarms.contains(&fence::alarm(cluster_id, Stage::HandedOver)) {
                 return Ok(None);
             }
@@ -348,11 +355,12 @@ impl Mirror<'_> {
         }
         // A go-back revokes the marker, like every lease that kvd does not have.
         if !self.is_pausing {
-            originals.insert(leases::MARKER);
+            kvd_leases.insert(leases::MARKER_LEASE);
         }
-        let missing = originals.difference(&copied).copied();
+        let missing = kvd_leases.difference(&etcd_leases).copied();
         leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
-        // These are from an earlier round, so they cannot belong to a client that has moved since a handover.
+        // Revoke only leases found in an earlier round. A newer lease could belong to a client that has just
+        // moved to etcd.
         let (deleted_by, ended) = &self.ended_leases;
         if self.revision >= *deleted_by {
             leases::for_each(ended.iter().copied(), |id| async move {
@@ -363,14 +371,14 @@ impl Mirror<'_> {
                 Ok(())
             })
             .await?;
-            let unmatched = copied.difference(&originals);
-            self.ended_leases = (current, unmatched.copied().collect());
+            let unmatched = etcd_leases.difference(&kvd_leases);
+            self.ended_leases = (kvd_revision, unmatched.copied().collect());
         }
         let oldest = history::oldest_revision(kvd, self.compacted).await?;
         if oldest > self.compacted && oldest <= self.revision {
             history::compact(etcd, oldest, false).await?;
             self.compacted = oldest;
         }
-        Ok(Some(current))
+        Ok(Some(kvd_revision))
     }
 }

@@ -9,7 +9,7 @@ use kvd_base::go::quote::quote;
 use kvd_bbolt::Reader;
 use prost::Message;
 
-use super::side::{At as _, Side, Step, Stop, fail};
+use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, fatal};
 use crate::commands::silence::notify;
 
 /// Whether users with different password hashes count as different.
@@ -19,25 +19,25 @@ pub(super) enum Passwords {
     Ignore,
 }
 
-/// The settings of a cluster in a comparable form, by a description such as `user "ann"`.
-type Settings = BTreeMap<String, Vec<Vec<u8>>>;
+/// A cluster's authentication settings in comparable form, keyed by a description such as `user "ann"`.
+type AuthSettings = BTreeMap<String, Vec<Vec<u8>>>;
 
 /// Fails with the names of everything that differs.
-pub(super) async fn compare(kvd: &Side, etcd: &Side, passwords: Passwords) -> Step {
+pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords) -> StepResult {
     if is_empty(kvd).await? && is_empty(etcd).await? {
         return Ok(());
     }
     notify("Comparing users and roles, from a snapshot of each cluster.");
-    let ours = read(&download(kvd).await?, passwords)?;
-    let theirs = read(&download(etcd).await?, passwords)?;
-    let names: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
+    let kvd_settings = read(&download(kvd).await?, passwords)?;
+    let etcd_settings = read(&download(etcd).await?, passwords)?;
+    let names: BTreeSet<&String> = kvd_settings.keys().chain(etcd_settings.keys()).collect();
     let mut differences = String::new();
     for name in names {
-        let difference = match (ours.get(name), theirs.get(name)) {
+        let difference = match (kvd_settings.get(name), etcd_settings.get(name)) {
             (Some(one), Some(other)) if one == other => continue,
             (Some(_), Some(_)) => "differs",
-            // The missing user is reported.
-            _ if name.starts_with(PASSWORD) => continue,
+            // The missing user is already reported, so do not report its password too.
+            _ if name.starts_with(PASSWORD_LABEL) => continue,
             (Some(_), None) => "is missing in etcd",
             (None, _) => "exists only in etcd",
         };
@@ -46,7 +46,7 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, passwords: Passwords) -> St
     if differences.is_empty() {
         return Ok(());
     }
-    Err(fail(
+    Err(fatal(
         "users or roles differ between kvd and etcd",
         &format!(
             "{differences}Make the same changes in etcd, or restore it again from a new snapshot. A password \
@@ -55,35 +55,35 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, passwords: Passwords) -> St
     ))
 }
 
-const PASSWORD: &str = "the password of user";
+const PASSWORD_LABEL: &str = "the password of user";
 
-async fn is_empty(side: &Side) -> Step<bool> {
-    let users = side.client.user_list().await.at(side)?.users;
-    let roles = side.client.role_list().await.at(side)?.roles;
+async fn is_empty(cluster: &Cluster) -> StepResult<bool> {
+    let users = cluster.client.user_list().await.on_cluster(cluster)?.users;
+    let roles = cluster.client.role_list().await.on_cluster(cluster)?.roles;
     Ok(users.is_empty() && roles.is_empty())
 }
 
 /// Saves a snapshot to a file without a name, which disappears with the reader.
-async fn download(side: &Side) -> Step<Reader> {
-    let mut file = tempfile::tempfile().map_err(unreadable)?;
-    let member = side.current_member().await?;
-    let mut snapshot = member.snapshot().await.at(side)?;
-    while let Some(piece) = snapshot.next().await.at(side)? {
-        file.write_all(&piece).map_err(unreadable)?;
+async fn download(cluster: &Cluster) -> StepResult<Reader> {
+    let mut file = tempfile::tempfile().map_err(snapshot_error)?;
+    let member = cluster.up_to_date_member().await?;
+    let mut snapshot = member.snapshot().await.on_cluster(cluster)?;
+    while let Some(piece) = snapshot.next().await.on_cluster(cluster)? {
+        file.write_all(&piece).map_err(snapshot_error)?;
     }
-    Reader::open(file).map_err(unreadable)
+    Reader::open(file).map_err(snapshot_error)
 }
 
-fn read(file: &Reader, passwords: Passwords) -> Step<Settings> {
-    let mut settings = Settings::new();
-    let enabled = file.get(b"auth", b"authEnabled").map_err(unreadable)?;
+fn read(file: &Reader, passwords: Passwords) -> StepResult<AuthSettings> {
+    let mut settings = AuthSettings::new();
+    let enabled = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
     let is_enabled = enabled.is_some_and(|value| value[..] == [1]);
     let name = "whether authentication is on".to_owned();
     settings.insert(name, vec![vec![is_enabled.into()]]);
     for user in records::<User>(file, b"authUsers")? {
         let name = quote(&user.name);
         if passwords == Passwords::Compare {
-            settings.insert(format!("{PASSWORD} {name}"), vec![user.password.to_vec()]);
+            settings.insert(format!("{PASSWORD_LABEL} {name}"), vec![user.password.to_vec()]);
         }
         let roles = user.roles.into_iter().map(String::into_bytes);
         settings.insert(format!("user {name}"), roles.collect());
@@ -96,18 +96,18 @@ fn read(file: &Reader, passwords: Passwords) -> Step<Settings> {
     Ok(settings)
 }
 
-fn records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> Step<Vec<T>> {
+fn records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> StepResult<Vec<T>> {
     let mut records = Vec::new();
-    if let Some(mut cursor) = file.bucket(bucket).map_err(unreadable)? {
-        while let Some((_, record)) = cursor.next_pair().map_err(unreadable)? {
-            records.push(T::decode(record).map_err(unreadable)?);
+    if let Some(mut cursor) = file.bucket(bucket).map_err(snapshot_error)? {
+        while let Some((_, record)) = cursor.next_pair().map_err(snapshot_error)? {
+            records.push(T::decode(record).map_err(snapshot_error)?);
         }
     }
     Ok(records)
 }
 
-fn unreadable(error: impl Display) -> Stop {
-    fail(
+fn snapshot_error(error: impl Display) -> StepError {
+    fatal(
         format!("cannot read the users from a snapshot: {error}"),
         "Set TMPDIR to a directory with room for one snapshot, and try again.",
     )

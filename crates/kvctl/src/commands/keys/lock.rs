@@ -27,7 +27,7 @@ use crate::failure::{self, Failure, Outcome};
 use crate::print::{Streams, ranged};
 
 /// Time after which a waiting user learns what kvctl waits for.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>) -> Outcome {
     let [name, command @ ..] = &args.words[..] else {
@@ -74,7 +74,7 @@ async fn report_holder(client: &Client, name: &[u8]) {
     if !io::stderr().is_terminal() {
         return;
     }
-    sleep(PATIENCE).await;
+    sleep(WAIT_NOTICE_DELAY).await;
     let queue = [name, b"/"].concat();
     let oldest = GetOptions::new().prefix().limit(1).sort(SortTarget::Create, SortOrder::Ascend);
     let holder = client.get(queue, oldest).await.map(|response| response.kvs);
@@ -208,7 +208,7 @@ async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) 
         tokio::select! {
             outcome = running.wait_for_all() => return outcome,
             _ = signals.next() => running.signal(Signal::TERM),
-            () = sleep(PATIENCE), if !is_reported => {
+            () = sleep(WAIT_NOTICE_DELAY), if !is_reported => {
                 is_reported = true;
                 let ids = Vec::from_iter(running.running().iter().map(ToString::to_string));
                 notify(&format!(

@@ -31,7 +31,7 @@ const PAGE_PAIRS: i64 = 1000;
 /// Time between two prints of the number of copied keys.
 const TOLD_EVERY: Duration = Duration::from_secs(30);
 /// Time for which a write to an unavailable destination is repeated.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'_>) -> Outcome {
@@ -200,7 +200,7 @@ impl Mirror {
 
     /// Writes to the destination, and repeats that while it is unavailable.
     async fn write(&mut self, ops: &[Op]) -> Outcome {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + RETRY_TIMEOUT;
         let mut silence = Outage::default();
         silence.begins("the destination cluster does not respond");
         loop {

@@ -24,7 +24,7 @@ use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{blocking, off_thread};
 
 /// If no peer supplies any damaged record for this long, the member stops for a full repair.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between attempts to fetch intact copies of damaged records from peers. It is also how soon a leader
 /// hands over leadership if a damaged record keeps it from applying an entry.
 const RETRY: Duration = Duration::from_millis(250);
@@ -148,7 +148,7 @@ impl Fetcher {
             if !records.is_empty() {
                 store.repair_records(&records);
                 last_progress = Instant::now();
-            } else if last_progress.elapsed() < PATIENCE {
+            } else if last_progress.elapsed() < REPAIR_TIMEOUT {
                 sleep(RETRY).await;
             } else {
                 off_thread(store, |store| Ok(store.give_up()?)).await?;
@@ -205,7 +205,7 @@ impl Fetcher {
         };
         let mut client = RecordsClient::new(connect(&self.config, peer))
             .max_decoding_message_size(2 * SEGMENT_BYTES_MAX as usize);
-        let reply = timeout(PATIENCE, client.fetch(request))
+        let reply = timeout(REPAIR_TIMEOUT, client.fetch(request))
             .await
             .map_err(|_| Error::Unavailable("no answer in time"))?;
         let pairs = reply.map_err(|status| Error::Peer(Box::new(status)))?.into_inner().pairs;

@@ -13,7 +13,7 @@ use kvd_state::error::{Error, Result};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::leader::{CommittedChange, as_leader, check_quorum};
-use super::rules::VOTE_PATIENCE;
+use super::rules::PROPAGATION_TIMEOUT;
 use super::service;
 use crate::limits;
 use crate::replica::context::MemberContext;
@@ -80,6 +80,6 @@ async fn wait_until_applied(raft: &RaftView, index: LogIndex) {
         // If the member stops, the caller still gets the leader's response.
         applied = raft.wait_applied(index) => drop(applied),
         removed = status.wait_for(|status| status.removed) => drop(removed),
-        () = sleep(VOTE_PATIENCE) => {}
+        () = sleep(PROPAGATION_TIMEOUT) => {}
     }
 }

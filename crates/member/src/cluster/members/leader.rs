@@ -11,7 +11,7 @@ use kvd_state::apply;
 use kvd_state::error::{Error, Result};
 use tokio::time::{sleep, timeout};
 
-use super::rules::{self, VOTE_PATIENCE, View};
+use super::rules::{self, PROPAGATION_TIMEOUT, View};
 use super::status;
 use crate::limits;
 use crate::replica::context::MemberContext;
@@ -192,7 +192,7 @@ async fn wait_for_vote(member: &MemberContext, id: MemberId) {
     let is_voter = status::ask_until(member, id, |it| {
         it.and_then(|it| it.status).is_some_and(|it| !it.is_learner)
     });
-    if timeout(VOTE_PATIENCE, is_voter).await.is_err() {
+    if timeout(PROPAGATION_TIMEOUT, is_voter).await.is_err() {
         tracing::warn!(
             member = format!("{id:x}"),
             "a promoted member has not caught up; it will become a voter once it does"

@@ -184,7 +184,7 @@ fn quorum(members: usize) -> usize {
 
 /// How long the response to a membership change waits for the change to reach the member that was promoted,
 /// or the member that forwarded the request to the leader.
-pub(super) const VOTE_PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 /// Timeout for one periodic read of the desired number of members, such as a StatefulSet's replica count.
-const PATIENCE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the desired number of members could not be read. The text is shown to operators.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ impl Desired {
     /// Reads the desired number again. If that fails, the result has the previous number and the error.
     pub async fn refresh(&self) -> DesiredReading {
         // The error can be dropped: `record` has logged it and stored it in the result.
-        drop(self.read(PATIENCE).await);
+        drop(self.read(READ_TIMEOUT).await);
         self.last()
     }
 

@@ -17,7 +17,7 @@ use super::view::view;
 
 /// Time limit for leaving, including reading the desired number of members. After that, the member just
 /// stops, and the leader removes it later if it has a quorum.
-const PATIENCE: Duration = Duration::from_secs(20);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between a member's attempts to remove itself from the cluster. The leader refuses during another
 /// membership change, or until it has been connected to enough voters for long enough.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     if !autopilot.settings().enabled {
         return false;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + LEAVE_TIMEOUT;
     let name = &member.config.name;
     let first = autopilot.settings().policy.first_ordinal;
     let desired = match ask_until(autopilot.desired(), deadline).await {
@@ -107,7 +107,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
 async fn ask_until(desired: &Desired, deadline: Instant) -> Result<Option<u32>, DesiredError> {
     let mut requests = FuturesUnordered::new();
     let mut ticks = interval(ASK_INTERVAL);
-    let mut failure = DesiredError::Unavailable(format!("no answer within {PATIENCE:?}"));
+    let mut failure = DesiredError::Unavailable(format!("no answer within {LEAVE_TIMEOUT:?}"));
     loop {
         tokio::select! {
             biased;
@@ -116,7 +116,7 @@ async fn ask_until(desired: &Desired, deadline: Instant) -> Result<Option<u32>, 
                 answer => return answer,
             },
             () = sleep_until(deadline) => return Err(failure),
-            _ = ticks.tick() => requests.push(desired.read(PATIENCE)),
+            _ = ticks.tick() => requests.push(desired.read(LEAVE_TIMEOUT)),
         }
     }
 }

@@ -42,7 +42,7 @@ impl Answers for Kept {
         }
     }
 
-    fn is_awaited(&self, request_id: u64) -> bool {
+    fn has_waiter(&self, request_id: u64) -> bool {
         let max = self.awaited_max.load(Ordering::Relaxed);
         max == 0 || request_id <= max
     }

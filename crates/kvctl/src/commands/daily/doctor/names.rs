@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvd_base::tasks;
 use kvd_client::Endpoint;
 
-use crate::commands::cluster::roster::{Contact, PATIENCE};
+use crate::commands::cluster::roster::{Contact, REQUEST_TIMEOUT};
 
 /// Looks up the hosts of the members that do not run. Returns notes, because each member has its finding.
 pub(super) async fn find_unresolved(contacts: &[Contact]) -> Vec<String> {
@@ -35,7 +35,8 @@ fn list_hosts(contacts: &[Contact], is_running: bool) -> BTreeSet<String> {
 
 async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
     let lookups = hosts.into_iter().map(|host| async move {
-        let lookup = tokio::time::timeout(PATIENCE, tokio::net::lookup_host(host.clone())).await;
+        let lookup =
+            tokio::time::timeout(REQUEST_TIMEOUT, tokio::net::lookup_host(host.clone())).await;
         let is_found = lookup.is_ok_and(|result| result.is_ok_and(|mut all| all.next().is_some()));
         (!is_found).then_some(host)
     });

@@ -18,7 +18,7 @@ const HUNK_CHARACTERS: usize = 200;
 /// Number of hunks that are shown.
 const HUNKS_MAX: usize = 10;
 /// Time after which the comparison settles for larger hunks.
-const PATIENCE: Duration = Duration::from_millis(200);
+const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns the two sides of each difference. Short values are one hunk.
 pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
@@ -42,7 +42,7 @@ pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
 fn differing(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usize>)> {
     let old = words(before);
     let new = words(after);
-    let deadline = Some(Instant::now() + PATIENCE);
+    let deadline = Some(Instant::now() + DIFF_TIMEOUT);
     let mut ranges = Vec::<(Range<usize>, Range<usize>)>::new();
     let mut old_at = 0;
     let mut new_at = 0;

@@ -9,7 +9,7 @@ use kvd_client::{Client, Code, Error, Event, GetOptions, Span, Watch, WatchOptio
 use tokio::time::{Instant, timeout};
 
 /// Time after which progress is requested again. A server tells it only when the watch has caught up.
-const PATIENCE: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of revisions in a batch of etcd that is not the last one (`watchBatchMaxRevs`).
 const ETCD_BATCH: usize = 1000;
 /// Time in which an etcd begins to read a batch. It looks for watches that are behind every 100 ms.
@@ -98,7 +98,7 @@ async fn until_progress(
     loop {
         // The response to this comes after all events.
         stream.request_progress().await?;
-        while let Ok(response) = timeout(PATIENCE, watch.next()).await {
+        while let Ok(response) = timeout(PROGRESS_INTERVAL, watch.next()).await {
             let response = response?;
             answered = Instant::now();
             if response.is_progress_notify() && response.header.revision >= end {

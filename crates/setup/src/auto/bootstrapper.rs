@@ -1,4 +1,4 @@
-//! Asks the other members, round after round, until this member knows how it begins.
+//! Polls the other members until this one knows whether to found, restore or join a cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,36 +26,37 @@ use super::lookup;
 use crate::request::Request;
 use crate::settings::{Autopilot, Settings};
 
-/// Most time for a response. An election timeout applies if it is longer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// Most time for the leader to add this member, which may need two changes of the membership.
-const JOIN_LIMIT: Duration = Duration::from_secs(10);
-/// Time between two rounds.
-const PAUSE: Duration = Duration::from_millis(300);
-/// Time between two tries to read the backup.
-const BACKUP_PAUSE: Duration = Duration::from_secs(3);
-/// Time between two reads of the wanted number of members.
-const DESIRED_PAUSE: Duration = Duration::from_secs(2);
+/// How long to wait for a peer's response. The election timeout is used instead if it is longer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the leader has to add this member, which may take two membership changes.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two rounds of polling the peers.
+const ROUND_PAUSE: Duration = Duration::from_millis(300);
+/// The interval between tries to read the backup.
+const BACKUP_RETRY_PAUSE: Duration = Duration::from_secs(3);
+/// The interval between reads of the desired member count.
+const DESIRED_COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The way in which a member begins.
+/// How a member without data enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bootstrapped {
-    /// With these founders, in a new cluster.
+pub enum BootstrapOutcome {
+    /// It founds a new cluster, together with the other founders in this promise.
     Founders(Promise),
-    /// Alone, from a backup. The other founders join it.
+    /// It restores a backup as a single member. The other founders then join it.
     Restorer(Promise),
-    /// As a learner, in a running cluster.
+    /// It has joined a running cluster as a learner.
     Joined {
-        /// From the leader's response.
+        /// The ID of that cluster.
         cluster_id: u64,
-        /// From the leader's response.
+        /// The ID that the leader assigned to this member.
         member_id: MemberId,
-        /// Without this member's own.
+        /// The peer URLs of the other members.
         peers: Vec<String>,
     },
 }
 
-/// Asks other members on behalf of an empty disk, or of one with data.
+/// Polls the other members, either to bootstrap an empty disk or to check that existing data belongs to their
+/// cluster.
 pub struct Bootstrapper<'a> {
     settings: &'a Settings,
     auto: &'a Autopilot,
@@ -69,8 +70,8 @@ pub struct Bootstrapper<'a> {
 }
 
 impl<'a> Bootstrapper<'a> {
-    /// Begins for the disk in the data directory of `settings`. `identity`: the member of its data,
-    /// if there is any.
+    /// Creates a bootstrapper. `identity` is the member that the data directory belongs to, or `None` if it
+    /// is empty.
     pub fn new(
         settings: &'a Settings,
         auto: &'a Autopilot,
@@ -90,7 +91,7 @@ impl<'a> Bootstrapper<'a> {
             nonce: disk.nonce(),
             promise: match identity {
                 Some(identity) => {
-                    begun_with(&disk, identity, &settings.member.initial_cluster_token)
+                    founding_promise(&disk, identity, &settings.member.initial_cluster_token)
                 }
                 None => disk.promise(),
             },
@@ -128,62 +129,68 @@ impl<'a> Bootstrapper<'a> {
         &self.board
     }
 
-    /// Asks the other members until this one, whose disk is empty, knows how it begins.
+    /// Polls the other members until this one, whose disk is empty, can found, restore or join a cluster.
     ///
     /// Fails if the promise cannot be written to the disk, or a new cluster would ignore a setting.
-    pub async fn begin(&self) -> anyhow::Result<Bootstrapped> {
-        // Joining needs no wanted number of members, so a slow source must not delay the rounds.
-        let reading = async {
+    pub async fn begin(&self) -> anyhow::Result<BootstrapOutcome> {
+        // Read the desired member count concurrently. Joining does not need it, so a slow source must not
+        // delay the polling.
+        let refresh_desired_count = async {
             loop {
                 self.desired.refresh().await;
-                tokio::time::sleep(DESIRED_PAUSE).await;
+                tokio::time::sleep(DESIRED_COUNT_INTERVAL).await;
             }
         };
         tokio::select! {
-            never = reading => never,
-            began = self.run_rounds() => began,
+            never = refresh_desired_count => never,
+            outcome = self.run_rounds() => outcome,
         }
     }
 
-    async fn run_rounds(&self) -> anyhow::Result<Bootstrapped> {
+    async fn run_rounds(&self) -> anyhow::Result<BootstrapOutcome> {
         loop {
-            let round = self.ask().await;
-            self.board.note_auth(&round);
-            let this_disk = self.this_member();
-            self.board.set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
-            match bootstrap::decide(&this_disk, &round) {
+            let round = self.poll_peers().await;
+            self.board.record_auth_enabled(&round);
+            let this_member = self.this_member();
+            self.board.set_seen(bootstrap::seen(&this_member, &round), &self.desired.last());
+            match bootstrap::decide(&this_member, &round) {
                 Step::Wait(why) => self.board.set_phase(Phase::Waiting, &why),
                 Step::Refuse(why) => self.board.set_phase(Phase::Refused, &why),
                 Step::Promise(promise) => {
                     tracing::info!(
                         epoch = promise.epoch,
-                        founders = ?names(&promise),
+                        founders = ?founder_names(&promise),
                         "agreed to bootstrap a cluster with these members"
                     );
                     self.disk.set_promise(&promise)?;
-                    self.board.set_answer(|response| response.promise = Some(promise));
+                    self.board.update_identity(|response| response.promise = Some(promise));
                     continue;
                 }
                 Step::Start(promise) => {
-                    if let Some(began) = self.found(promise, &round).await? {
-                        return Ok(began);
+                    if let Some(outcome) = self.found_cluster(promise, &round).await? {
+                        return Ok(outcome);
                     }
                 }
                 Step::Join { cluster_id, leader } => {
                     let peers = peers(&round, &cluster_id);
-                    if let Some(began) = self.join(cluster_id, leader, peers).await? {
-                        return Ok(began);
+                    if let Some(outcome) = self.join(cluster_id, leader, peers).await? {
+                        return Ok(outcome);
                     }
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
 
-    /// Begins the cluster that all founders have promised. Returns `None` if this member must wait.
+    /// Founds the cluster that all founders have agreed on. Returns `None` if this member must wait.
     ///
-    /// The first founder alone looks at the backup. The others join it, or start when it has started empty.
-    async fn found(&self, promise: Promise, round: &Round) -> anyhow::Result<Option<Bootstrapped>> {
+    /// Only the first founder checks for a backup. The others wait until it has either restored the backup or
+    /// started without one.
+    async fn found_cluster(
+        &self,
+        promise: Promise,
+        round: &Round,
+    ) -> anyhow::Result<Option<BootstrapOutcome>> {
         if let Some(recovery) = &self.settings.recovery
             && !self.has_any_started(round)
         {
@@ -198,7 +205,7 @@ impl<'a> Bootstrapper<'a> {
                 Ok(true) => {
                     let why = "no founding member has data: restoring the backup";
                     self.board.set_phase(Phase::Waiting, why);
-                    return Ok(Some(Bootstrapped::Restorer(promise)));
+                    return Ok(Some(BootstrapOutcome::Restorer(promise)));
                 }
                 Ok(false) => tracing::info!(
                     "--backup-to contains no backup with this --backup-owner: starting an empty cluster"
@@ -208,7 +215,7 @@ impl<'a> Bootstrapper<'a> {
                         "cannot check whether the backup contains this cluster's data: {error}"
                     );
                     self.board.set_phase(Phase::Refused, &why);
-                    tokio::time::sleep(BACKUP_PAUSE).await;
+                    tokio::time::sleep(BACKUP_RETRY_PAUSE).await;
                     return Ok(None);
                 }
             }
@@ -221,10 +228,10 @@ impl<'a> Bootstrapper<'a> {
         }
         tracing::info!(
             epoch = promise.epoch,
-            founders = ?names(&promise),
+            founders = ?founder_names(&promise),
             "all founding members have agreed: starting the cluster"
         );
-        Ok(Some(Bootstrapped::Founders(promise)))
+        Ok(Some(BootstrapOutcome::Founders(promise)))
     }
 
     fn has_any_started(&self, round: &Round) -> bool {
@@ -235,33 +242,33 @@ impl<'a> Bootstrapper<'a> {
             .any(|(_, response)| response.token == *token && response.started.is_some())
     }
 
-    /// Waits while the data seems to belong to another cluster: members of the same set answer, all
-    /// of them from other clusters, and none from this one's.
+    /// Waits for as long as this member's data appears to be from the wrong cluster: that is, while all the
+    /// siblings that answer belong to other clusters.
     pub async fn check(&self, identity: &Identity) {
         let own_cluster = format!("{:x}", identity.cluster_id);
         loop {
-            let round = self.ask().await;
-            self.board.note_auth(&round);
-            let this_disk = self.this_member();
-            self.board.set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
-            let mut foreign = Vec::new();
-            let mut ours = 0;
+            let round = self.poll_peers().await;
+            self.board.record_auth_enabled(&round);
+            let this_member = self.this_member();
+            self.board.set_seen(bootstrap::seen(&this_member, &round), &self.desired.last());
+            let mut foreign_members = Vec::new();
+            let mut own_cluster_count = 0;
             for (_, response) in &round.answers {
                 let Some(started) = &response.started else {
                     continue;
                 };
-                if response.nonce == this_disk.founder.nonce
-                    || !is_sibling(&response.name, &this_disk.founder.name)
+                if response.nonce == this_member.founder.nonce
+                    || !is_sibling(&response.name, &this_member.founder.name)
                 {
                     continue;
                 }
                 if started.cluster_id == own_cluster {
-                    ours += 1;
+                    own_cluster_count += 1;
                 } else {
-                    foreign.push(format!("{} ({})", response.name, started.cluster_id))
+                    foreign_members.push(format!("{} ({})", response.name, started.cluster_id))
                 }
             }
-            if foreign.is_empty() || ours > 0 {
+            if foreign_members.is_empty() || own_cluster_count > 0 {
                 return;
             }
             let why = format!(
@@ -271,16 +278,16 @@ impl<'a> Bootstrapper<'a> {
                  the only copy",
                 self.settings.member.data_dir.display(),
                 identity.member_id,
-                foreign.join(", ")
+                foreign_members.join(", ")
             );
             self.board.set_phase(Phase::Refused, &why);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
 
     /// Reports that the data belongs to a cluster with another token. Never returns.
     pub async fn refuse_token(&self, identity: &Identity) {
-        self.board.note_auth(&self.ask().await);
+        self.board.record_auth_enabled(&self.poll_peers().await);
         let why = format!(
             "the data directory {} belongs to the cluster with the token {:?} (ID {:x}), but \
              --initial-cluster-token is {:?}: give this member its own disk, or move the data aside so \
@@ -294,7 +301,7 @@ impl<'a> Bootstrapper<'a> {
         std::future::pending().await
     }
 
-    fn without_own(&self, mut urls: Vec<String>) -> Vec<String> {
+    fn without_own_urls(&self, mut urls: Vec<String>) -> Vec<String> {
         urls.retain(|url| !self.peer_urls.contains(url));
         urls
     }
@@ -313,13 +320,13 @@ impl<'a> Bootstrapper<'a> {
         }
     }
 
-    /// Looks up every address and asks it once.
-    async fn ask(&self) -> Round {
+    /// Resolves the discovery addresses, and asks each one for its identity.
+    async fn poll_peers(&self) -> Round {
         let addresses = lookup::lookup(&self.auto.discovery, self.port).await;
-        let asking = addresses.hosts.into_iter().map(|(address, host)| async move {
+        let requests = addresses.hosts.into_iter().map(|(address, host)| async move {
             let peer = find::peer_address(address, &host, self.scheme);
-            let limit = ANSWER_LIMIT.max(self.settings.member.election_timeout);
-            let response = find::who(&self.dialer, &peer, limit).await;
+            let limit = RESPONSE_TIMEOUT.max(self.settings.member.election_timeout);
+            let response = find::fetch_identity(&self.dialer, &peer, limit).await;
             (address.to_string(), response)
         });
         let mut round = Round {
@@ -331,7 +338,7 @@ impl<'a> Bootstrapper<'a> {
             },
             ..Round::default()
         };
-        for (address, response) in tasks::join_all(asking).await {
+        for (address, response) in tasks::join_all(requests).await {
             match response {
                 Ok(response) => round.answers.push((address, response)),
                 Err(why) => round.silent.push((address, why)),
@@ -340,13 +347,14 @@ impl<'a> Bootstrapper<'a> {
         round
     }
 
-    /// Asks the leader to add this member. `peers`: the members' peer URLs.
+    /// Asks the leader to add this member. Returns `None` if it has not been added, so the caller must try
+    /// again.
     async fn join(
         &self,
         cluster: String,
         leader: Vec<String>,
         peers: Vec<String>,
-    ) -> anyhow::Result<Option<Bootstrapped>> {
+    ) -> anyhow::Result<Option<BootstrapOutcome>> {
         let request = JoinRequest {
             protocol_level: kvd_api::PROTOCOL_LEVEL,
             token: self.settings.member.initial_cluster_token.clone(),
@@ -358,8 +366,8 @@ impl<'a> Bootstrapper<'a> {
         let url = leader.first().cloned().unwrap_or_default();
         let request = Request::post(&url, "/autopilot/join", serde_json::to_string(&request)?);
         let dialing = self.dialer.dial(MemberId::NONE, leader);
-        let to = format!("asking the leader of cluster {cluster} at {url} to add this member");
-        match exchange::json::<JoinReply>(dialing, request, JOIN_LIMIT).await {
+        let action = format!("asking the leader of cluster {cluster} at {url} to add this member");
+        match exchange::json::<JoinReply>(dialing, request, JOIN_TIMEOUT).await {
             Ok(JoinReply::Member { cluster_id, member_id }) => {
                 if let (Some(cluster_id), Some(member_id)) =
                     (parse_id(&cluster_id), parse_id(&member_id).map(MemberId))
@@ -369,23 +377,25 @@ impl<'a> Bootstrapper<'a> {
                         local_member_id = format!("{member_id:x}"),
                         "joining the running cluster"
                     );
-                    return Ok(Some(Bootstrapped::Joined {
+                    return Ok(Some(BootstrapOutcome::Joined {
                         cluster_id,
                         member_id,
-                        peers: self.without_own(peers),
+                        peers: self.without_own_urls(peers),
                     }));
                 }
                 self.board.set_phase(
                     Phase::Joining,
-                    &format!("{to}: the response lacks the cluster ID or member ID"),
+                    &format!("{action}: the response lacks the cluster ID or member ID"),
                 );
             }
             Ok(JoinReply::Wait { reason }) => {
-                self.board.set_phase(Phase::Joining, &format!("{to}: {reason}"))
+                self.board.set_phase(Phase::Joining, &format!("{action}: {reason}"))
             }
             Ok(JoinReply::Refused { reason }) => {
-                self.board
-                    .set_phase(Phase::Refused, &format!("{to}, but the leader refuses: {reason}"));
+                self.board.set_phase(
+                    Phase::Refused,
+                    &format!("{action}, but the leader refuses: {reason}"),
+                );
             }
             Ok(JoinReply::Renew) => {
                 tracing::info!(
@@ -393,12 +403,12 @@ impl<'a> Bootstrapper<'a> {
                 );
                 self.disk.renew()?;
                 let nonce = self.disk.nonce();
-                self.board.set_answer(|response| {
+                self.board.update_identity(|response| {
                     response.nonce = nonce;
                     response.promise = None;
                 });
             }
-            Err(why) => self.board.set_phase(Phase::Joining, &format!("{to}: {why}")),
+            Err(why) => self.board.set_phase(Phase::Joining, &format!("{action}: {why}")),
         }
         Ok(None)
     }
@@ -410,10 +420,10 @@ fn parse_id(text: &str) -> Option<u64> {
 
 /// Returns the promise with which the cluster of `identity` began, if this disk was one of its
 /// founders. The disk of a member that joined may hold an older promise that was never used.
-pub fn begun_with(disk: &Disk, identity: &Identity, token: &str) -> Option<Promise> {
+pub fn founding_promise(disk: &Disk, identity: &Identity, token: &str) -> Option<Promise> {
     let promise = disk.promise()?;
-    let began = identity::founders_token(token, &promise.founders) == identity.token;
-    began.then_some(promise)
+    let is_founder = identity::founders_token(token, &promise.founders) == identity.token;
+    is_founder.then_some(promise)
 }
 
 /// Returns the peer URLs of all members that the responses from `cluster` name, each once.
@@ -426,11 +436,11 @@ fn peers(round: &Round, cluster: &str) -> Vec<String> {
     urls.into_iter().cloned().collect()
 }
 
-fn names(promise: &Promise) -> Vec<&str> {
+fn founder_names(promise: &Promise) -> Vec<&str> {
     promise.founders.iter().map(|founder| founder.name.as_str()).collect()
 }
 
-/// Reports whether two names belong to one set.
+/// Returns true if two names differ only in their ordinal, as `kvd-0` and `kvd-1` in a StatefulSet do.
 fn is_sibling(one: &str, other: &str) -> bool {
     match (name::ordinal(one), name::ordinal(other)) {
         (Some((one, _)), Some((other, _))) => one == other,

@@ -15,63 +15,64 @@ use crate::commands::session::read_report;
 use crate::failure::{self, Failure};
 
 /// Time for a member to identify itself.
-const IDENTIFY_WAIT: Duration = Duration::from_secs(1);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The remedy for a CORRUPT alarm at etcd.
-pub(super) const ETCD_IS_FENCED: &str = "If this etcd has the addresses of the cluster that kvd was \
+pub(super) const ETCD_FENCED_REMEDY: &str = "If this etcd has the addresses of the cluster that kvd was \
     migrated from, kvd has fenced it: run `kvctl follow finish` on kvd, and then `etcdctl alarm disarm` on \
     etcd. Otherwise restore etcd again from a snapshot of kvd that has no alarm.";
 
 /// The reason why a step ended early.
-pub(super) enum Stop {
+pub(super) enum StepError {
     /// The same step may succeed later.
     Retry(String),
     /// The step can succeed once the operator has followed the advice, so the mirror waits for that.
     Blocked(Failure),
-    Fail(Failure),
+    Fatal(Failure),
 }
 
-pub(super) type Step<T = ()> = Result<T, Stop>;
+pub(super) type StepResult<T = ()> = Result<T, StepError>;
 
 /// Returns the error for a `cause` that ends the mirror.
-pub(super) fn fail(cause: impl Into<String>, remedy: &str) -> Stop {
-    Stop::Fail(Failure::error(cause).with_details(format!("{remedy}\n")))
+pub(super) fn fatal(cause: impl Into<String>, remedy: &str) -> StepError {
+    StepError::Fatal(Failure::error(cause).with_details(format!("{remedy}\n")))
 }
 
 /// Returns the error for a `cause` that the operator can remove while the mirror runs.
-pub(super) fn blocked(cause: impl Into<String>, remedy: &str) -> Stop {
-    Stop::Blocked(fail(cause, remedy).into())
+pub(super) fn blocked(cause: impl Into<String>, remedy: &str) -> StepError {
+    StepError::Blocked(fatal(cause, remedy).into())
 }
 
-/// Describes an error that the mirror outlasts.
+/// Formats an error that does not stop the mirror as a warning.
 pub(super) fn warning(failure: &Failure) -> String {
     format!("WARNING: {}. {}", failure.message, failure.details.trim_end())
 }
 
-impl From<Stop> for Failure {
-    fn from(stop: Stop) -> Self {
-        match stop {
-            Stop::Retry(reason) => {
+impl From<StepError> for Failure {
+    fn from(error: StepError) -> Self {
+        match error {
+            StepError::Retry(reason) => {
                 Failure::error(reason).with_details("Check both clusters, and try again.\n")
             }
-            Stop::Blocked(failure) | Stop::Fail(failure) => failure,
+            StepError::Blocked(failure) | StepError::Fatal(failure) => failure,
         }
     }
 }
 
 /// Attributes the error of a request to the cluster that was asked.
-pub(super) trait At<T> {
-    fn at(self, side: &Side) -> Step<T>;
+pub(super) trait ClusterContext<T> {
+    fn on_cluster(self, cluster: &Cluster) -> StepResult<T>;
 }
 
-impl<T> At<T> for kvd_client::Result<T> {
-    fn at(self, side: &Side) -> Step<T> {
+impl<T> ClusterContext<T> for kvd_client::Result<T> {
+    fn on_cluster(self, cluster: &Cluster) -> StepResult<T> {
         self.map_err(|error| {
-            // A restored etcd does not refuse an earlier token, but waits for the log index in it.
+            // Log in again after a timeout. A restored etcd does not reject an old token, but hangs waiting
+            // for the log index in it.
             if matches!(error, Error::DeadlineExceeded) {
-                side.members.iter().chain([&side.client]).for_each(Client::forget_token);
+                cluster.members.iter().chain([&cluster.client]).for_each(Client::forget_token);
             }
-            side.classify(&error)
+            cluster.classify(&error)
         })
     }
 }
@@ -83,7 +84,7 @@ pub(super) enum Role {
 }
 
 #[derive(Clone)]
-pub(super) struct Side {
+pub(super) struct Cluster {
     role: Role,
     pub(super) client: Client,
     /// One client per endpoint.
@@ -93,11 +94,12 @@ pub(super) struct Side {
     requires_tls: bool,
     /// True once the credentials have proved right. Until then, a refusal ends the command.
     pub(super) has_accepted_user: Rc<Cell<bool>>,
-    /// Leases that were granted since the last round of renewals. One may replace a longer lease with its ID.
+    /// The leases granted since the last round of renewals. Their cached TTLs are invalid, because an ID may
+    /// have been reused.
     pub(super) new_leases: RefCell<BTreeSet<i64>>,
 }
 
-impl fmt::Display for Side {
+impl fmt::Display for Cluster {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         to.write_str(match self.role {
             Role::Kvd => "kvd",
@@ -108,16 +110,16 @@ impl fmt::Display for Side {
 
 /// The identity of a cluster, and the client URLs that its members advertise.
 #[derive(Default, PartialEq)]
-pub(super) struct Roster {
+pub(super) struct ClusterIdentity {
     pub(super) cluster_id: u64,
     urls: BTreeSet<Vec<String>>,
 }
 
-impl Side {
-    pub(super) fn new(role: Role, client: Client, has_tls_files: bool) -> Result<Side, Failure> {
+impl Cluster {
+    pub(super) fn new(role: Role, client: Client, has_tls_files: bool) -> Result<Cluster, Failure> {
         let members = client.endpoints().map(|endpoint| client.only(endpoint));
         let has_https = client.endpoints().any(|it| it.starts_with("https://"));
-        Ok(Side {
+        Ok(Cluster {
             role,
             members: members.collect::<Result<_, _>>()?,
             cluster_ids: RefCell::default(),
@@ -128,7 +130,7 @@ impl Side {
         })
     }
 
-    fn classify(&self, error: &Error) -> Stop {
+    fn classify(&self, error: &Error) -> StepError {
         let cause = format!("{self}: {}", failure::reason(error));
         match (self.role, error.wire()) {
             (Role::Etcd, Some(WireError::NoSpace)) => blocked(
@@ -136,7 +138,7 @@ impl Side {
                 "Raise etcd's --quota-backend-bytes or defragment it, and run `etcdctl alarm disarm`. To \
                  defragment a single member, stop it and use `etcdutl defrag`.",
             ),
-            (Role::Etcd, Some(WireError::CorruptCluster)) => blocked(cause, ETCD_IS_FENCED),
+            (Role::Etcd, Some(WireError::CorruptCluster)) => blocked(cause, ETCD_FENCED_REMEDY),
             (
                 _,
                 Some(
@@ -144,8 +146,8 @@ impl Side {
                     | WireError::TooManyRequests
                     | WireError::NotSupportedForLearner,
                 ),
-            ) => Stop::Retry(cause),
-            _ if error.is_temporary() || error.is_fate_unknown() => Stop::Retry(cause),
+            ) => StepError::Retry(cause),
+            _ if error.is_temporary() || error.is_fate_unknown() => StepError::Retry(cause),
             _ if error.is_permission_denied() || failure::is_refused_login(error) => {
                 let remedy = "The mirror requires a user with the root role on both clusters: see --user \
                               and --dest-user. If its password has changed in kvd, etcd still has the old \
@@ -154,32 +156,33 @@ impl Side {
                 if self.has_accepted_user.get() {
                     blocked(cause, remedy)
                 } else {
-                    fail(cause, remedy)
+                    fatal(cause, remedy)
                 }
             }
-            _ => Stop::Fail(Failure::error(cause).with_details(failure::advice(error))),
+            _ => StepError::Fatal(Failure::error(cause).with_details(failure::advice(error))),
         }
     }
 
     /// Returns the current revision, by a linearizable read.
-    pub(super) async fn revision(&self) -> Step<i64> {
-        revision_of(&self.client).await.at(self)
+    pub(super) async fn revision(&self) -> StepResult<i64> {
+        revision_of(&self.client).await.on_cluster(self)
     }
 
     /// Returns a member that has applied every earlier write, for requests that members answer locally.
-    pub(super) async fn current_member(&self) -> Step<&Client> {
+    pub(super) async fn up_to_date_member(&self) -> StepResult<&Client> {
         let reads = self
             .members
             .iter()
             .map(|member| async move { revision_of(member).await.map(|_| member) }.boxed());
-        Ok(select_ok(reads).await.at(self)?.0)
+        Ok(select_ok(reads).await.on_cluster(self)?.0)
     }
 
     /// Returns the leader, or `None` if no endpoint says in time that it leads.
     pub(super) async fn leader(&self) -> Option<&Client> {
         let probes = self.members.iter().map(|member| {
             async move {
-                let status = member.with_timeout(IDENTIFY_WAIT).any_status().await.map_err(drop)?;
+                let status =
+                    member.with_timeout(IDENTIFY_TIMEOUT).any_status().await.map_err(drop)?;
                 let is_leader = status.leader == status.header.unwrap_or_default().member_id;
                 if is_leader { Ok(member) } else { Err(()) }
             }
@@ -188,9 +191,9 @@ impl Side {
         Some(select_ok(probes).await.ok()?.0)
     }
 
-    pub(super) async fn roster(&self) -> Step<Roster> {
-        let list = self.client.member_list(false).await.at(self)?;
-        Ok(Roster {
+    pub(super) async fn identity(&self) -> StepResult<ClusterIdentity> {
+        let list = self.client.member_list(false).await.on_cluster(self)?;
+        Ok(ClusterIdentity {
             cluster_id: list.header.unwrap_or_default().cluster_id,
             urls: list.members.into_iter().map(|it| it.client_ur_ls).collect(),
         })
@@ -198,7 +201,7 @@ impl Side {
 
     /// Limits `client` to the endpoints that have identified themselves. Fails if they belong to different
     /// clusters. Checking the response to a write would be too late, because the write has been applied.
-    pub(super) async fn admit_members(&self) -> Result<(), Failure> {
+    pub(super) async fn verify_endpoints(&self) -> Result<(), Failure> {
         let probes = self.members.iter().map(|member| async move {
             let endpoint: String = member.endpoints().collect();
             let is_known = self.cluster_ids.borrow().contains_key(&endpoint);
@@ -209,7 +212,7 @@ impl Side {
         tasks::join_all(probes).await;
         let ids = self.cluster_ids.borrow();
         if ids.values().min() != ids.values().max() {
-            return Err(Failure::from(fail(
+            return Err(Failure::from(fatal(
                 format!("the endpoints of {self} belong to different clusters"),
                 "Correct the list, or restore all members with the same --initial-cluster.",
             )));
@@ -222,21 +225,21 @@ impl Side {
 
     /// Connects to the members' advertised URLs, because a load balancer drops members that are fenced.
     /// Returns `None` unless a majority of the members answer there.
-    pub(super) async fn bypass_load_balancer(&self, roster: &Roster) -> Option<Side> {
-        let probes = roster.urls.iter().map(|urls| async move {
+    pub(super) async fn bypass_load_balancer(&self, identity: &ClusterIdentity) -> Option<Cluster> {
+        let probes = identity.urls.iter().map(|urls| async move {
             let is_safe = |url: &&String| !self.requires_tls || url.starts_with("https://");
             let url = urls.iter().find(is_safe)?;
             let cluster_id = cluster_id_of(&self.client.only(url).ok()?).await?;
-            (cluster_id == roster.cluster_id).then_some(url)
+            (cluster_id == identity.cluster_id).then_some(url)
         });
         let urls = Vec::from_iter(tasks::join_all(probes).await.into_iter().flatten());
-        if urls.len() * 2 <= roster.urls.len() {
+        if urls.len() * 2 <= identity.urls.len() {
             return None;
         }
         let client = self.client.only(urls[0]).ok()?;
         client.set_endpoints(urls).ok()?;
-        let direct = Side::new(self.role, client, self.requires_tls).ok()?;
-        Some(Side { has_accepted_user: Rc::clone(&self.has_accepted_user), ..direct })
+        let direct = Cluster::new(self.role, client, self.requires_tls).ok()?;
+        Some(Cluster { has_accepted_user: Rc::clone(&self.has_accepted_user), ..direct })
     }
 }
 
@@ -247,35 +250,35 @@ async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
 
 /// Returns `None` if the member does not answer in time.
 async fn cluster_id_of(member: &Client) -> Option<u64> {
-    let status = member.with_timeout(IDENTIFY_WAIT).any_status().await.ok()?;
+    let status = member.with_timeout(IDENTIFY_TIMEOUT).any_status().await.ok()?;
     Some(status.header?.cluster_id)
 }
 
 /// Checks that the endpoints lead to a kvd that owns its data, and to one other cluster. Returns kvd's
 /// migration status.
-pub(super) async fn check_pair(kvd: &Side, etcd: &Side) -> Step<Status> {
+pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepResult<Status> {
     let report = match kvd.client.report(Subject::Follow).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
-            return Err(fail(
+            return Err(fatal(
                 "--endpoints does not lead to kvd members",
                 "Pass kvd's members in --endpoints, and etcd's members as the argument.",
             ));
         }
-        report => report.at(kvd)?,
+        report => report.on_cluster(kvd)?,
     };
-    let migration: Status = read_report(&report).map_err(Stop::Fail)?;
+    let migration: Status = read_report(&report).map_err(StepError::Fatal)?;
     if migration.phase != "none" && migration.taken_over_at.is_none() {
-        return Err(fail(
+        return Err(fatal(
             "kvd follows another cluster (--follow), and has not taken over from it",
             "Complete the migration first: see `kvctl follow status`.",
         ));
     }
-    if kvd.roster().await? == etcd.roster().await? {
-        return Err(fail(
+    if kvd.identity().await? == etcd.identity().await? {
+        return Err(fatal(
             "--endpoints and the etcd endpoints in the argument lead to the same cluster",
             "Pass kvd's members in --endpoints, and etcd's members as the argument.",
         ));
     }
-    etcd.admit_members().await.map_err(Stop::Fail)?;
+    etcd.verify_endpoints().await.map_err(StepError::Fatal)?;
     Ok(migration)
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 /// A log line that waits until logging works.
 #[derive(Clone)]
-pub struct Note(Arc<dyn Fn() + Send + Sync>);
+pub struct DeferredLog(Arc<dyn Fn() + Send + Sync>);
 
-impl Note {
-    /// Makes a note of `log`, which calls a macro of `tracing`.
-    pub fn new(log: impl Fn() + Send + Sync + 'static) -> Note {
-        Note(Arc::new(log))
+impl DeferredLog {
+    /// Wraps `log`, a closure that calls a `tracing` macro.
+    pub fn new(log: impl Fn() + Send + Sync + 'static) -> DeferredLog {
+        DeferredLog(Arc::new(log))
     }
 
     /// Logs the line.
@@ -19,8 +19,8 @@ impl Note {
     }
 }
 
-impl fmt::Debug for Note {
+impl fmt::Debug for DeferredLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Note")
+        f.write_str("DeferredLog")
     }
 }

@@ -1,9 +1,9 @@
-//! Stand-ins for the keys that a snapshot deletes in its compacted revision.
+//! Placeholders for the keys that a snapshot deletes in its compacted revision.
 //!
 //! A compaction keeps the tombstones of its own revision, but not the puts before them. The copy then lacks
 //! their keys, so it cannot [fold](super::runs) them, and a large deletion would become one huge log entry.
 //! So the keys are first put without values, spread over the compacted revisions. Clients cannot read the
-//! copy yet, and its compaction removes the stand-ins again.
+//! copy yet, and its compaction removes the placeholders again.
 
 use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
@@ -18,23 +18,24 @@ use crate::histories::key_of;
 /// Approximate number of bytes that a record takes in a batch, besides its key.
 const RECORD_OVERHEAD: usize = 24;
 
-pub(super) struct StandIns<'a> {
+pub(super) struct Placeholders<'a> {
     records: Cursor<'a>,
     store: &'a Store,
     compacted: i64,
-    /// The revision of the next stand-ins. There are no more once it is `compacted`.
+    /// The revision for the next placeholders. There are no more once it reaches `compacted`.
     revision: i64,
     bytes_per_revision: usize,
 }
 
-impl<'a> StandIns<'a> {
-    /// Plans the stand-ins for the revisions between the last one of `store` and `compacted`. `open` returns
-    /// the snapshot's records. Returns `None` if the deletion is small, or if there is no such revision.
+impl<'a> Placeholders<'a> {
+    /// Plans the placeholders for the revisions between the last one of `store` and `compacted`. `open`
+    /// returns the snapshot's records. Returns `None` if the deletion is small, or if there is no such
+    /// revision.
     pub(super) fn plan(
         open: impl Fn() -> Result<Cursor<'a>>,
         store: &'a Store,
         compacted: i64,
-    ) -> Result<Option<StandIns<'a>>> {
+    ) -> Result<Option<Placeholders<'a>>> {
         let revision = store.current_revision() + 1;
         let Ok(revision_count @ 1..) = usize::try_from(compacted - revision) else {
             return Ok(None);
@@ -48,10 +49,10 @@ impl<'a> StandIns<'a> {
             return Ok(None);
         }
         let bytes_per_revision = bytes.div_ceil(revision_count).max(BATCH_BYTES);
-        Ok(Some(StandIns { records: open()?, store, compacted, revision, bytes_per_revision }))
+        Ok(Some(Placeholders { records: open()?, store, compacted, revision, bytes_per_revision }))
     }
 
-    /// Returns a revision below `end` and its encoded stand-ins, or `None` if no more belong there.
+    /// Returns a revision below `end` and its encoded placeholders, or `None` if no more belong there.
     pub(super) fn next_before(&mut self, end: i64) -> Result<Option<(i64, Vec<Bytes>)>> {
         let revision = self.revision;
         if revision >= end.min(self.compacted) {
@@ -66,7 +67,7 @@ impl<'a> StandIns<'a> {
                 self.revision = self.compacted;
                 break;
             };
-            // An interrupted copy has left its stand-ins, and an older copy has the keys themselves.
+            // The key may exist already, in an older copy or as a placeholder from an interrupted attempt.
             if self.store.range(&key, b"", &count_only)?.count == 0 {
                 bytes += RECORD_OVERHEAD + key.len();
                 let pair = KeyValue {

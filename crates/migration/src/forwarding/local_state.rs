@@ -1,4 +1,4 @@
-//! This member's notes about the requests that it has forwarded, and about the copy.
+//! This member's in-memory state about the copy and about the requests that it has forwarded.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,30 +11,30 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::direct_writes::Ledger;
+use crate::direct_writes::DirectWriteLog;
 
-/// Time for which the revision of a forwarded write is remembered, and the most that are.
+/// How long the revision of a forwarded write is remembered.
 pub(crate) const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
 const FORWARDED_MAX: usize = 1 << 18;
-/// Time for which a forwarded renewal is remembered while there is room, and the most that are.
+/// How long a forwarded renewal is remembered, unless the table is filling up.
 const RENEWAL_AGE_MAX: Duration = Duration::from_secs(600);
 const RENEWALS_MAX: usize = 1 << 17;
 
 /// The part of a migration's state that is not replicated.
 #[derive(Debug, Default)]
-pub(crate) struct Notes {
+pub(crate) struct LocalState {
     /// The highest revision in a response to a write. Later reads and watches must not miss it.
     pub(crate) revision: AtomicI64,
     /// Number of forwarded writes that changed something.
     pub(crate) writes: AtomicU64,
-    /// The revisions of the last such writes, with the times of their answers.
+    /// The response time and revision of each recently forwarded write.
     forwarded: Mutex<VecDeque<(Instant, i64)>>,
-    /// The beginnings of the forwarded writes without a response, by ascending numbers.
+    /// The start time of each forwarded write that awaits its response, keyed by sequence number.
     in_flight: Mutex<BTreeMap<u64, Instant>>,
     /// The time of the last forwarded renewal of each lease.
     renewals: Mutex<HashMap<i64, Instant>>,
     /// The revisions that did not come through this cluster.
-    pub(crate) ledger: watch::Sender<Ledger>,
+    pub(crate) direct_write_log: watch::Sender<DirectWriteLog>,
     /// The bytes and the key prefix of the largest write that the source cluster has accepted.
     pub(crate) largest_write: Mutex<(usize, String)>,
     /// The number of puts and the key prefix of the transaction with most puts in the source cluster's
@@ -42,51 +42,55 @@ pub(crate) struct Notes {
     pub(crate) largest_txn: Mutex<(usize, String)>,
     /// Number of reads that have asked for the source cluster's revision.
     pub(crate) reads: AtomicU64,
-    /// The number of reads that the last response is good for, and the response.
-    pub(crate) last_answer: tokio::sync::Mutex<(u64, ResponseHeader)>,
-    /// The reason why this member, as the leader, cannot copy or guard. Empty while it can.
-    pub(crate) obstacle: Mutex<String>,
+    /// The source's last response header, with the highest read number (see `reads`) that it is fresh enough
+    /// for.
+    pub(crate) last_header: tokio::sync::Mutex<(u64, ResponseHeader)>,
+    /// Why this member, as the leader, cannot copy the source or maintain its fence. Empty if nothing is
+    /// wrong.
+    pub(crate) blocker: Mutex<String>,
     /// The size of the last snapshot of the source cluster that did not fit on the disk, and when that was.
     pub(crate) oversized_snapshot: Mutex<Option<(u64, Instant)>>,
-    /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
+    /// The divergence that this member has detected, or empty. It takes effect here even before it is
+    /// replicated.
     pub(crate) divergence: Mutex<String>,
-    /// The source cluster's revision if it has grown since the cutover, or 0. It counts before the log has
-    /// it.
+    /// The source's revision if it accepted writes after the cutover, or 0. It is reported even before it is
+    /// replicated.
     pub(crate) slipped_revision: AtomicI64,
-    /// The number of the state that the cutover made, and the time at which this member first saw it.
+    /// The `FollowState::number` after the cutover, and when this member first saw it.
     pub(crate) cutover: Mutex<Option<(u64, Instant)>>,
     /// The leases that are renewed at the fenced source cluster, with the latest deadline of each.
     pub(crate) held_leases: Mutex<HashMap<i64, Instant>>,
     /// True if the source cluster did not answer the leader's last check after the cutover.
-    pub(crate) is_source_silent: AtomicBool,
+    pub(crate) is_source_unreachable: AtomicBool,
     /// True if the source cluster had the fence of another migration at its last response.
     pub(crate) has_foreign_fence: AtomicBool,
-    /// True if it had the alarm NOSPACE at the last check.
+    /// True if the source cluster had a NOSPACE alarm at the last check.
     pub(crate) is_source_full: AtomicBool,
 }
 
-/// Counts a forwarded write until it is dropped.
+/// Marks a forwarded write as in flight until this guard is dropped.
 pub(crate) struct InFlight {
-    notes: Arc<Notes>,
+    local_state: Arc<LocalState>,
     number: u64,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.notes.in_flight.lock().remove(&self.number);
+        self.local_state.in_flight.lock().remove(&self.number);
     }
 }
 
-impl Notes {
+impl LocalState {
     /// Counts a write as forwarded and unanswered.
     pub(crate) fn begin_write(self: &Arc<Self>) -> InFlight {
         let mut in_flight = self.in_flight.lock();
         let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
         in_flight.insert(number, Instant::now());
-        InFlight { notes: Arc::clone(self), number }
+        InFlight { local_state: Arc::clone(self), number }
     }
 
-    /// Returns the age of the oldest write that would fail if the source cluster stopped, if there is one.
+    /// Returns how long the oldest forwarded write has been waiting for its response, or `None` if there is
+    /// none.
     pub(crate) fn oldest_in_flight(&self) -> Option<Duration> {
         self.in_flight.lock().values().next().map(Instant::elapsed)
     }
@@ -113,7 +117,8 @@ impl Notes {
         forwarded
     }
 
-    /// Records that this member renews a lease. Without room, the renewal looks like a direct one.
+    /// Records a forwarded renewal. If the table is full, the renewal is dropped and will look like a direct
+    /// one.
     pub(crate) fn add_renewal(&self, id: i64) {
         let mut renewals = self.renewals.lock();
         if renewals.len() < RENEWALS_MAX || renewals.contains_key(&id) {
@@ -126,7 +131,7 @@ impl Notes {
         self.renewals.lock().iter().map(|(id, time)| (*id, millis(time.elapsed()))).collect()
     }
 
-    /// Forgets old renewals, and more of them if room is short.
+    /// Forgets old renewals, sooner if the table is more than half full.
     pub(crate) fn sweep_renewals(&self) {
         let mut renewals = self.renewals.lock();
         let now = Instant::now();
@@ -137,16 +142,16 @@ impl Notes {
 
     /// Records the size of a write that the source cluster has accepted.
     pub(crate) fn add_write_size(&self, bytes: usize, prefix: impl FnOnce() -> String) {
-        raise(&mut self.largest_write.lock(), bytes, prefix);
+        keep_largest(&mut self.largest_write.lock(), bytes, prefix);
     }
 
     /// Records the number of puts in a transaction that the source cluster has accepted.
     pub(crate) fn add_txn_size(&self, puts: usize, prefix: impl FnOnce() -> String) {
-        raise(&mut self.largest_txn.lock(), puts, prefix);
+        keep_largest(&mut self.largest_txn.lock(), puts, prefix);
     }
 }
 
-fn raise(largest: &mut (usize, String), size: usize, prefix: impl FnOnce() -> String) {
+fn keep_largest(largest: &mut (usize, String), size: usize, prefix: impl FnOnce() -> String) {
     if size > largest.0 {
         *largest = (size, prefix());
     }
