@@ -17,12 +17,16 @@ mod check;
 mod child;
 mod cluster;
 mod completion;
-mod daily;
 mod datascale;
 mod diagnosis;
 pub(crate) mod discovery;
+mod doctor;
 mod etcd_mirror;
 mod keys;
+mod limits;
+mod output;
+mod past;
+mod playground;
 mod profile;
 mod progress;
 pub(crate) mod prompt;
@@ -30,11 +34,14 @@ mod session;
 mod silence;
 mod snapshot;
 mod top;
+mod transfer;
 
-use cluster::{alarm, autopilot, endpoint, maintenance, member, migration};
+use cluster::{alarm, autopilot, backup, endpoint, maintenance, member, migration, upgrade};
 pub(crate) use completion::suggest_if_asked;
-use keys::{elect, kv, lease, lock, mirror, txn, watch};
+use keys::{copy, edit, elect, find, kv, lease, lock, mirror, tree, txn, watch};
+use limits::{limit, quota};
 use session::Session;
+use transfer::{export, import};
 
 /// Carries out a command. If the endpoints are the reason of a failure, it says why.
 pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outcome {
@@ -54,7 +61,7 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     match outcome {
         Err(mut failure) => {
             if matches!(command, Command::Get(_) | Command::Diff(_) | Command::Revert(_)) {
-                failure = daily::with_backup_hint(failure);
+                failure = past::from_backup::with_backup_hint(failure);
             }
             let why = match failure.diagnosis {
                 Some(diagnosis) => runtime(1)?.block_on(diagnosis::explain(globals, diagnosis)),
@@ -106,25 +113,25 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Elect(args) => Box::pin(elect::run(globals, args, to)),
         Command::Auth(command) => Box::pin(auth::auth(globals, command, to)),
         Command::Autopilot(AutopilotCommand::Status(_)) => Box::pin(autopilot::status(globals, to)),
-        Command::Backup(command) => Box::pin(daily::backup(globals, command, to)),
+        Command::Backup(command) => Box::pin(backup::backup(globals, command, to)),
         Command::Follow(command) => Box::pin(migration::run(globals, command, to)),
         Command::Mirror(command) => Box::pin(etcd_mirror::run(globals, command, to)),
-        Command::Upgrade(command) => Box::pin(daily::upgrade(globals, command, to)),
-        Command::Quota(command) => Box::pin(daily::quota(globals, command, to)),
-        Command::Limit(command) => Box::pin(daily::limit(globals, command, to)),
-        Command::History(args) => Box::pin(daily::history(globals, args, to)),
-        Command::Diff(args) => Box::pin(daily::diff(globals, args, to)),
-        Command::Revert(args) => Box::pin(daily::revert(globals, args, to)),
-        Command::Tree(args) => Box::pin(daily::tree(globals, args, to)),
-        Command::Edit(args) => Box::pin(daily::edit(globals, args, to)),
-        Command::Find(args) => Box::pin(daily::find(globals, args, to)),
-        Command::Cp(args) => Box::pin(daily::copy(globals, args, false, to)),
-        Command::Mv(args) => Box::pin(daily::copy(globals, args, true, to)),
-        Command::Export(args) => Box::pin(daily::export(globals, args, to)),
-        Command::Import(args) => Box::pin(daily::import(globals, args, to)),
-        Command::Doctor(args) => Box::pin(daily::doctor(globals, args, to)),
+        Command::Upgrade(command) => Box::pin(upgrade::upgrade(globals, command, to)),
+        Command::Quota(command) => Box::pin(quota::quota(globals, command, to)),
+        Command::Limit(command) => Box::pin(limit::limit(globals, command, to)),
+        Command::History(args) => Box::pin(past::history::history(globals, args, to)),
+        Command::Diff(args) => Box::pin(past::changes::diff(globals, args, to)),
+        Command::Revert(args) => Box::pin(past::revert::revert(globals, args, to)),
+        Command::Tree(args) => Box::pin(tree::tree(globals, args, to)),
+        Command::Edit(args) => Box::pin(edit::edit(globals, args, to)),
+        Command::Find(args) => Box::pin(find::find(globals, args, to)),
+        Command::Cp(args) => Box::pin(copy::copy(globals, args, false, to)),
+        Command::Mv(args) => Box::pin(copy::copy(globals, args, true, to)),
+        Command::Export(args) => Box::pin(export::export(globals, args, to)),
+        Command::Import(args) => Box::pin(import::import(globals, args, to)),
+        Command::Doctor(args) => Box::pin(doctor::doctor(globals, args, to)),
         Command::Top(args) => Box::pin(top::top(globals, args, to)),
-        Command::Playground(args) => Box::pin(daily::playground(args, to)),
+        Command::Playground(args) => Box::pin(playground::playground(args, to)),
         Command::Profile(command) => return profile::profile(command, to),
         Command::Certs(command) => return certs::run(command, to),
         Command::User(command) => Box::pin(auth::user(globals, command, to)),
@@ -167,4 +174,13 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
 fn bytes(word: &OsString) -> Vec<u8> {
     use std::os::unix::ffi::OsStrExt as _;
     word.as_bytes().to_vec()
+}
+
+/// Returns the only word, a prefix. Without one it is empty, which means all keys.
+fn prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
+    match words {
+        [] => Ok(Vec::new()),
+        [prefix] => Ok(bytes(prefix)),
+        _ => Err(Failure::bad_args("only one prefix can be given")),
+    }
 }

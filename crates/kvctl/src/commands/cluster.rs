@@ -2,10 +2,13 @@
 
 pub(crate) mod alarm;
 pub(crate) mod autopilot;
+pub(crate) mod backup;
 pub(crate) mod endpoint;
 pub(crate) mod maintenance;
 pub(crate) mod member;
+pub(crate) mod metrics;
 pub(crate) mod migration;
 pub(crate) mod receiving;
 pub(crate) mod replace;
 pub(crate) mod roster;
+pub(crate) mod upgrade;

@@ -12,9 +12,9 @@ use kvd_health::Presence;
 use tokio::task::JoinSet;
 
 use super::cluster::roster::{self, Contact};
-use super::daily::Metrics;
 use super::session::anonymous;
 use crate::args::Globals;
+use crate::commands::cluster::metrics::Metrics;
 use crate::failure::{Diagnosis, Failure, Outcome};
 
 /// Time for the question to which cluster an endpoint belongs.

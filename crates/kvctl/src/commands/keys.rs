@@ -1,12 +1,17 @@
 //! The commands for keys, leases, watches and locks.
 
+pub(crate) mod copy;
+pub(crate) mod edit;
 pub(crate) mod elect;
+pub(crate) mod find;
 pub(crate) mod kv;
 pub(crate) mod lasting_watch;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod mirror;
 mod ownership;
+pub(crate) mod pages;
 mod process_tree;
+pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod watch;

@@ -27,7 +27,7 @@ use cluster::{Overview, Sample};
 const FIRST: Duration = Duration::from_secs(1);
 
 pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>) -> Outcome {
-    let json = super::daily::wants_json(globals)?;
+    let json = super::output::wants_json(globals)?;
     let interval = args.interval.max(Duration::from_millis(100));
     let session = Session::open(globals, to).await?;
     let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);

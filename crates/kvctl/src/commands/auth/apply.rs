@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use kvd_base::amounts::counted;
 use kvd_client::{Client, Code, RateLimit};
 use kvd_tls::Certificate;
 use rustls::pki_types::CertificateDer;
@@ -17,7 +18,8 @@ use super::file;
 use super::model::{Change, KeyRange};
 use super::plan::{Plan, Planner};
 use crate::args::{AuthApplyArgs, Globals};
-use crate::commands::daily::{QUOTA_TIMEOUT, counted, notify, wants_json};
+use crate::commands::limits::quota::QUOTA_TIMEOUT;
+use crate::commands::output::{notify, wants_json};
 use crate::commands::session::{Identity, Session};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;

@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use super::file::Desired;
 use super::model::{KeyRange, Permissions, limit_key};
-use crate::commands::daily::Metrics;
+use crate::commands::cluster::metrics::Metrics;
 use crate::failure::Failure;
 
 /// The state of the cluster.

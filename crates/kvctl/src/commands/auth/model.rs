@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use kvd_base::amounts::counted;
 use kvd_base::go::quote::quote;
 use kvd_base::go::size;
 use kvd_base::secret::Secret;
 use kvd_client::{PermissionType, Quota, RateLimit, prefix_end};
 
-use crate::commands::daily::{counted, describe_limit};
+use crate::commands::limits::limit::describe as describe_limit;
 
 /// The name of both the built-in role and the user who must have it.
 pub(super) const ROOT: &str = "root";

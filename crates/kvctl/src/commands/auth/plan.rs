@@ -11,7 +11,7 @@ use kvd_client::{Client, PermissionType};
 use super::current::{Current, can_log_in, has_certificate_login, is_passwordless};
 use super::file::Desired;
 use super::model::{Change, ROOT};
-use crate::commands::daily::is_shut_out;
+use crate::commands::limits::limit::is_shut_out;
 use crate::failure::{Failure, Outcome};
 
 #[derive(Default)]

@@ -24,7 +24,8 @@ use kvd_client::{Client, Error, Inspection, Subject, Task};
 use kvd_health::{Load, Presence};
 use tokio::time::timeout;
 
-use crate::commands::daily::{Metrics, excerpt};
+use super::metrics::Metrics;
+use crate::commands::output::excerpt;
 use crate::failure::{self, Failure};
 
 /// Time limit of each question. A member waits 2 s for another one.

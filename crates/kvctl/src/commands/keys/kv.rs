@@ -14,7 +14,7 @@ use kvd_viewer::Viewer;
 use prost::Message as _;
 
 use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
-use crate::commands::{Session, bytes, daily, is_serializable, progress};
+use crate::commands::{Session, bytes, is_serializable, past, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -28,7 +28,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
     if !args.at.is_empty() && args.rev != 0 {
         return Err(Failure::bad_args("`--at` and `--rev` cannot be set at the same time"));
     }
-    let mut response = match daily::range_in_backup(
+    let mut response = match past::from_backup::range_in_backup(
         &session.client,
         &args.backup,
         &request,
@@ -40,7 +40,8 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         Some(response) => response,
         None => {
             if !args.at.is_empty() {
-                request.revision = daily::revision(&session.client, &request.key, &args.at).await?;
+                request.revision =
+                    past::times::revision(&session.client, &request.key, &args.at).await?;
             }
             if args.stream {
                 session.client.range_streamed(request).await?
@@ -276,7 +277,7 @@ pub(crate) async fn compaction(
     let word = revision.to_string_lossy();
     let revision = match args::revision(&word) {
         Ok(revision) => revision,
-        Err(_) if daily::is_time(&word) => return compact_until(globals, &word, to).await,
+        Err(_) if past::times::is_time(&word) => return compact_until(globals, &word, to).await,
         Err(why) => return Err(Failure::error(why)),
     };
     let session = Session::open(globals, to).await?;
@@ -295,7 +296,7 @@ pub(crate) async fn compaction(
 /// Compacts up to a time, and waits until the revisions are removed. It can run again.
 async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let Some(revision) = daily::revision_to_compact(&session.client, time).await? else {
+    let Some(revision) = past::times::revision_to_compact(&session.client, time).await? else {
         return Ok(writeln!(to.out, "the history begins later: nothing to compact")?);
     };
     let client = session.without_default_timeout(globals);

@@ -79,7 +79,7 @@ async fn report_holder(client: &Client, name: &[u8]) {
     let oldest = GetOptions::new().prefix().limit(1).sort(SortTarget::Create, SortOrder::Ascend);
     let holder = client.get(queue, oldest).await.map(|response| response.kvs);
     if let Ok([holder, ..]) = holder.as_deref() {
-        let key = crate::commands::daily::excerpt(&holder.key);
+        let key = crate::commands::output::excerpt(&holder.key);
         let lease = holder.lease;
         let since = holder.create_revision;
         let line = format!(

@@ -16,8 +16,8 @@ use tokio::sync::{OnceCell, mpsc};
 use super::lasting_watch::Follow;
 use crate::args::{Globals, WatchArgs, watch_line};
 use crate::commands::child;
-use crate::commands::daily::EventTimes;
-use crate::commands::{Session, bytes, daily};
+use crate::commands::past::times::EventTimes;
+use crate::commands::{Session, bytes, past};
 use crate::failure::{self, Failure, Outcome};
 use crate::go_text::argify::argify;
 use crate::print::{Streams, Watched};
@@ -160,7 +160,7 @@ impl Display<'_> {
             let until = if self.replays { watched.header.revision } else { 0 };
             let reading = EventTimes::until(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
-            daily::write_events(&watched.events, times, &self.viewer, to)?;
+            past::changes::write_events(&watched.events, times, &self.viewer, to)?;
         } else {
             printer.watch(to, &watched)?;
         }

@@ -9,7 +9,7 @@ use kvd_client::pb::{Member, StatusResponse};
 use kvd_health::{Load, Presence};
 use serde::Serialize;
 
-use super::super::daily::Metrics;
+use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::{self, Contact};
 use crate::failure::Failure;
 

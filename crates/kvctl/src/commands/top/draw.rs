@@ -5,6 +5,7 @@
 
 use std::iter::once;
 
+use kvd_base::amounts::{counted, size};
 use kvd_health::LoadRow;
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -12,7 +13,6 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 
-use super::super::daily::{counted, size};
 use super::cluster::{MemberRow, Overview};
 
 /// Width of the text without a terminal, and the least width for tables side by side.

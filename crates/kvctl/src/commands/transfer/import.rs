@@ -8,13 +8,15 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 
+use kvd_base::amounts::counted;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
 
 use super::records::{Record, Records, invalid};
-use super::{Session, confirm, counted, excerpt, notify_of_keys};
 use crate::args::{Globals, ImportArgs};
+use crate::commands::Session;
+use crate::commands::output::{confirm, excerpt, notify_of_keys};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;

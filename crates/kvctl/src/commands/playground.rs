@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use kvd_base::amounts::counted;
 use kvd_client::{Client, GetOptions, TlsOptions};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::super::child::Signals;
-use super::{counted, notify};
 use crate::args::PlaygroundArgs;
+use crate::commands::child::Signals;
+use crate::commands::output::notify;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

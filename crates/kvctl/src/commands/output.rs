@@ -1,62 +1,21 @@
-//! Commands for daily work that etcdctl does not have. They use etcd's API, so they also work with an
-//! etcd.
+//! Output and prompts that are shared by the commands which etcdctl does not have.
 //!
 //! Data goes to standard output, as text or with `--write-out=json` as one JSON object a line. Questions
 //! and summaries go to standard error.
 
-mod backup;
-mod conditions;
-mod copy;
-mod doctor;
-mod edit;
-mod export;
-mod find;
-mod import;
-mod limit;
-mod metrics;
-mod pages;
-mod past;
-mod playground;
-mod quota;
-mod records;
-mod tree;
-mod upgrade;
-
-use std::ffi::OsString;
 use std::io::{BufRead as _, IsTerminal as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-pub(crate) use kvd_base::amounts::{counted, size};
+use kvd_base::amounts::{counted, size};
 use kvd_base::escape::is_special;
 use kvd_base::go::quote::quote;
 use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
 
-use super::{Session, bytes};
 use crate::args::Globals;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-
-pub(crate) use backup::backup;
-pub(crate) use copy::copy;
-pub(crate) use doctor::doctor;
-pub(crate) use edit::edit;
-pub(crate) use export::export;
-pub(crate) use find::find;
-pub(crate) use import::import;
-pub(crate) use limit::{describe as describe_limit, is_shut_out, limit};
-pub(crate) use metrics::Metrics;
-pub(crate) use past::changes::{diff, write_events};
-pub(crate) use past::from_backup::{range_in_backup, with_backup_hint};
-pub(crate) use past::history::history;
-pub(crate) use past::revert::revert;
-use past::times::past_revision;
-pub(crate) use past::times::{EventTimes, is_time, revision, revision_to_compact};
-pub(crate) use playground::playground;
-pub(crate) use quota::{QUOTA_TIMEOUT, quota};
-pub(crate) use tree::tree;
-pub(crate) use upgrade::upgrade;
 
 /// Number of characters of a value that a line shows.
 const SHOWN: usize = 60;
@@ -74,17 +33,8 @@ pub(crate) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
     }
 }
 
-/// Returns the only word, a prefix. Without one it is empty, which means all keys.
-fn prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
-    match words {
-        [] => Ok(Vec::new()),
-        [prefix] => Ok(bytes(prefix)),
-        _ => Err(Failure::bad_args("only one prefix can be given")),
-    }
-}
-
 /// Returns a hint if a key that is not there is the name of a folder without its slash.
-async fn folder_hint(client: &Client, key: &[u8]) -> String {
+pub(crate) async fn folder_hint(client: &Client, key: &[u8]) -> String {
     let folder = [key, b"/"].concat();
     let options = GetOptions::new().prefix().count_only();
     match client.get(&folder, options).await {
@@ -97,7 +47,7 @@ async fn folder_hint(client: &Client, key: &[u8]) -> String {
 }
 
 /// Returns bytes for JSON: as text, or if they are none as `{"base64": …}`.
-fn as_json(bytes: &[u8]) -> Value {
+pub(crate) fn as_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
         Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
@@ -111,12 +61,12 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
 }
 
 /// As [`excerpt`], for a key that must not be mistaken for another one.
-fn key_text(key: &[u8]) -> String {
+pub(crate) fn key_text(key: &[u8]) -> String {
     excerpt_of(key, KEY_SHOWN)
 }
 
 /// Returns true if [`excerpt`] shows all of a value.
-fn is_short(bytes: &[u8]) -> bool {
+pub(crate) fn is_short(bytes: &[u8]) -> bool {
     cut_at(bytes, SHOWN) == bytes.len()
 }
 
@@ -131,7 +81,7 @@ fn cut_at(bytes: &[u8], characters: usize) -> usize {
         .sum()
 }
 
-fn excerpt_of(bytes: &[u8], characters: usize) -> String {
+pub(crate) fn excerpt_of(bytes: &[u8], characters: usize) -> String {
     let cut = &bytes[..cut_at(bytes, characters)];
     let mut line = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains(is_special) => text[..cut.len()].to_owned(),
@@ -144,7 +94,11 @@ fn excerpt_of(bytes: &[u8], characters: usize) -> String {
 }
 
 /// Says which keys were treated in a special way, if there are any. It names the first ones.
-fn notify_of_keys(to: &mut Streams<'_>, keys: &[impl AsRef<[u8]>], what: &str) -> Outcome {
+pub(crate) fn notify_of_keys(
+    to: &mut Streams<'_>,
+    keys: &[impl AsRef<[u8]>],
+    what: &str,
+) -> Outcome {
     if keys.is_empty() {
         return Ok(());
     }
@@ -152,7 +106,7 @@ fn notify_of_keys(to: &mut Streams<'_>, keys: &[impl AsRef<[u8]>], what: &str) -
 }
 
 /// Returns `5 keys WHAT: a, b, c, …`.
-fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
+pub(crate) fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
     const NAMED: usize = 3;
     let names: Vec<String> = keys.iter().take(NAMED).map(|key| key_text(key.as_ref())).collect();
     let more = if keys.len() > NAMED { ", …" } else { "" };
@@ -168,7 +122,7 @@ pub(crate) fn notify(to: &mut Streams<'_>, line: &str) -> Outcome {
 }
 
 /// Asks a question on the terminal. Returns false without one.
-fn confirm(question: &str, to: &mut Streams<'_>) -> Result<bool, Failure> {
+pub(crate) fn confirm(question: &str, to: &mut Streams<'_>) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }

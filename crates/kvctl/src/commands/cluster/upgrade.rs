@@ -6,8 +6,9 @@ use kvd_api::PROTOCOL_LEVEL;
 use kvd_client::{Code, UpgradeStatus};
 use serde_json::json;
 
-use super::{Session, notify, wants_json};
 use crate::args::{Globals, UpgradeCommand};
+use crate::commands::Session;
+use crate::commands::output::{notify, wants_json};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

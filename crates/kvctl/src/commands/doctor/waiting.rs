@@ -12,9 +12,9 @@ use kvd_base::tasks;
 use kvd_client::{Client, Subject};
 use kvd_health::{Finding, RECOVERY_RUNBOOK, refused_member, repair_remedy};
 
-use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
 use super::{BACKUP_POLL, BACKUP_WAIT};
+use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
 use crate::failure::{Diagnosis, Failure};
 

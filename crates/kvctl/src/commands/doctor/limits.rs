@@ -1,8 +1,9 @@
 //! Gets the quotas and rate limits, and tells of them.
 
+use kvd_base::amounts::counted;
 use kvd_client::{Client, Code, QuotaUsage, RateLimit};
 
-use crate::commands::daily::{counted, limit, quota};
+use crate::commands::limits::{limit, quota};
 
 /// Returns the quotas, notes and the rate limits.
 pub(super) async fn examine(client: &Client) -> (Vec<QuotaUsage>, Vec<String>, Vec<RateLimit>) {

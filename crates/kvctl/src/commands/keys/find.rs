@@ -1,13 +1,15 @@
 //! find: the keys that contain a text in their name or their value.
 
+use kvd_base::amounts::counted;
 use kvd_client::KeyValue;
 use kvd_viewer::Viewer;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{Session, as_json, bytes, counted, excerpt, key_text, notify, prefix, wants_json};
 use crate::args::{FindArgs, Globals};
+use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
+use crate::commands::{Session, bytes, prefix};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -17,8 +17,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::excerpt;
 use crate::args::Encoding;
+use crate::commands::output::excerpt;
 use crate::failure::Failure;
 
 /// Size of a batch in bytes. A batch is checked before its first key is written.

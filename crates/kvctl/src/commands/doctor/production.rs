@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use kvd_base::amounts::counted;
 use kvd_base::escape;
 use kvd_base::urls::Url;
 use kvd_client::{Client, GetOptions};
 use kvd_health::Finding;
 
 use super::Examination;
+use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
-use crate::commands::daily::counted;
-use crate::commands::daily::metrics::Metrics;
 
 const CHECKLIST: &str = "docs/production.md#checklist";
 /// kube-apiserver writes this key each time that it compacts the store.

@@ -8,11 +8,11 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, Code};
 use kvd_health::fence;
 
+use super::conditions::QUOTA;
 use super::{Examination, MemberReport, notify};
 use crate::args::Globals;
 use crate::commands::cluster::roster::{self, Contact};
-use crate::commands::daily::conditions::QUOTA;
-use crate::commands::daily::confirm;
+use crate::commands::output::confirm;
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;

@@ -19,8 +19,8 @@ use kvd_client::pb::{ResponseHeader, StatusResponse};
 use kvd_client::{Client, Error};
 use kvd_health::Finding;
 
+use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
-use crate::commands::daily::metrics::Metrics;
 use crate::failure;
 
 const RUNBOOK: &str = "docs/runbooks.md#the-members-form-separate-clusters";

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use kvd_base::amounts::size;
 use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
 use kvd_viewer::Viewer;
 use serde_json::json;
@@ -11,10 +12,11 @@ use super::from_backup::{self, Backup, Changes, Cluster};
 use super::replay::{replay, span};
 use super::times::Times;
 use crate::args::{Globals, HistoryArgs};
-use crate::commands::daily::{
-    Session, as_json, bytes, excerpt, folder_hint, key_text, name_keys, notify, size, wants_json,
+use crate::commands::output::{
+    as_json, excerpt, folder_hint, key_text, name_keys, notify, wants_json,
 };
 use crate::commands::progress;
+use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -4,15 +4,17 @@
 //! copied in several, and the old keys are deleted at the end.
 
 use bytes::Bytes;
+use kvd_base::amounts::counted;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{
     Client, Compare, DeleteOptions, GetOptions, KeyValue, Op, PutOptions, Txn, prefix_end,
 };
 
 use super::pages::Pages;
-use super::{Session, bytes, counted, excerpt, folder_hint, notify_of_keys};
 use crate::args::{CopyArgs, Globals};
+use crate::commands::output::{excerpt, folder_hint, notify_of_keys};
 use crate::commands::progress;
+use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -7,7 +7,7 @@ use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Subject};
 use kvd_health::{Figures, WATCH_LAG, fence};
 
-use super::metrics::Metrics;
+use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
 
 /// The quota of an etcd whose status lacks it.

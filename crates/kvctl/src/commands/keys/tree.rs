@@ -7,17 +7,18 @@ use std::cmp::Reverse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_api::folders::{Folder, Folders, folder};
+use kvd_base::amounts::{counted, size};
 use kvd_client::{Client, QuotaUsage};
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{
-    Session, as_json, counted, excerpt, key_text, notify, prefix, quota, size, wants_json,
-};
 use crate::args::{Globals, TreeArgs};
+use crate::commands::limits::quota;
+use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
+use crate::commands::{Session, prefix};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -5,8 +5,9 @@ use std::ffi::OsString;
 use kvd_client::{Client, Code, Error, Quota, QuotaUsage};
 use serde_json::{Value, json};
 
-use super::{Session, as_json, bytes, key_text, notify, wants_json};
 use crate::args::{Globals, QuotaCommand};
+use crate::commands::output::{as_json, key_text, notify, wants_json};
+use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_base::amounts::counted;
 use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
 use kvd_viewer::Viewer;
 use serde_json::json;
@@ -12,14 +13,12 @@ use similar::TextDiff;
 
 use super::from_backup::{BACKUP_HINT, Backup, Cluster};
 use super::hunks::hunks;
-use super::times::past_or_oldest_revision;
+use super::times::{EventTimes, past_or_oldest_revision, revision};
 use crate::args::{DiffArgs, Globals};
-use crate::commands::daily::pages::Pages;
-use crate::commands::daily::{
-    EventTimes, Session, as_json, counted, excerpt, is_short, key_text, notify, prefix, revision,
-    wants_json,
-};
+use crate::commands::keys::pages::Pages;
+use crate::commands::output::{as_json, excerpt, is_short, key_text, notify, wants_json};
 use crate::commands::progress;
+use crate::commands::{Session, prefix};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -7,9 +7,10 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use kvd_base::amounts::size;
 use similar::{Algorithm, DiffTag, capture_diff_slices_deadline};
 
-use crate::commands::daily::{excerpt, excerpt_of, is_short, size};
+use crate::commands::output::{excerpt, excerpt_of, is_short};
 
 /// Number of equal bytes that are shown before and after a difference.
 const CONTEXT: usize = 24;

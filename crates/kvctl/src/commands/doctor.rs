@@ -3,6 +3,7 @@
 //! Exit code 0: nothing was found. A *finding* is a problem of the cluster, with its remedy. A *note* tells
 //! what was not checked, or may be of use.
 
+mod conditions;
 mod copies;
 mod endpoints;
 mod fix;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kvd_api::health::{Condition, State};
 use kvd_api::pb::kvdpb::Timing;
+use kvd_base::amounts::counted;
 use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_client::pb::Member;
@@ -27,12 +29,12 @@ use serde_json::{Value, json};
 use self::copies::Survivor;
 use self::endpoints::Endpoints;
 use self::wrap::{terminal_width, wrap};
-use super::conditions;
-use super::metrics::Metrics;
-use super::{Session, counted, wants_json};
 use crate::args::{DoctorArgs, Globals};
+use crate::commands::Session;
+use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::receiving::Receiving;
 use crate::commands::cluster::roster::{self, Contact};
+use crate::commands::output::wants_json;
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
@@ -112,7 +114,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
 
 /// Writes a note to standard error, wrapped if that is a terminal.
 fn notify(to: &mut Streams<'_>, note: &str) -> Outcome {
-    super::notify(to, &wrap(note, "", terminal_width(io::stderr())))
+    super::output::notify(to, &wrap(note, "", terminal_width(io::stderr())))
 }
 
 fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Outcome {

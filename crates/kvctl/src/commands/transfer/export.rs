@@ -7,12 +7,14 @@ use std::collections::HashMap;
 use std::io::IsTerminal as _;
 
 use indicatif::ProgressBar;
+use kvd_base::amounts::counted;
 use serde_json::json;
 
-use super::pages::Pages;
-use super::{Session, as_json, counted, notify, prefix};
 use crate::args::{ExportArgs, Globals};
+use crate::commands::keys::pages::Pages;
+use crate::commands::output::{as_json, notify};
 use crate::commands::progress;
+use crate::commands::{Session, prefix};
 use crate::failure::Outcome;
 use crate::print::Streams;
 

@@ -1,5 +1,6 @@
 //! limit set, limit list, limit delete.
 
+use kvd_base::amounts::counted;
 use kvd_base::escape::shell_word;
 use kvd_base::go;
 use kvd_client::{Client, Code, RateLimit};
@@ -7,8 +8,9 @@ use kvd_health::operator_caveat;
 use serde_json::json;
 
 use super::quota::needs_newer;
-use super::{Session, counted, key_text, notify, wants_json};
 use crate::args::{Globals, LimitCommand, Limited};
+use crate::commands::Session;
+use crate::commands::output::{key_text, notify, wants_json};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

@@ -7,8 +7,9 @@ use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
 
-use super::{Session, wants_json};
 use crate::args::{BackupCommand, Globals};
+use crate::commands::Session;
+use crate::commands::output::wants_json;
 use crate::commands::progress;
 use crate::commands::session::read_report;
 use crate::failure::{Failure, Outcome};

@@ -6,6 +6,7 @@
 
 use std::collections::hash_map::{Entry, HashMap};
 
+use kvd_base::amounts::counted;
 use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
 use kvd_viewer::Viewer;
 
@@ -13,9 +14,11 @@ use super::changes::{Change, compare, of_revision, since_backup};
 use super::from_backup::{Backup, Cluster};
 use super::hunks::hunks;
 use super::times::Point;
+use super::times::past_revision;
 use crate::args::{Globals, RevertArgs};
-use crate::commands::daily::{Session, confirm, counted, excerpt, key_text, past_revision, prefix};
+use crate::commands::output::{confirm, excerpt, key_text};
 use crate::commands::progress;
+use crate::commands::{Session, prefix};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

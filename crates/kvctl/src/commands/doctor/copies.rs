@@ -17,7 +17,7 @@ use kvd_base::escape::{self, shell_word};
 use kvd_client::pb::StatusResponse;
 use kvd_client::{Client, Subject};
 
-use super::super::metrics::Metrics;
+use crate::commands::cluster::metrics::Metrics;
 
 const END_REVISION: &str = "kvd_backup_end_revision";
 const LAST_INDEX: &str = "kvd_log_last_index";

@@ -7,8 +7,9 @@ use kvd_base::escape::shell_word;
 use kvd_client::{Compare, GetOptions, Op, PutOptions, Txn};
 use tempfile::NamedTempFile;
 
-use super::{Session, bytes, confirm, excerpt};
 use crate::args::{EditArgs, Globals};
+use crate::commands::output::{confirm, excerpt};
+use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
