@@ -304,9 +304,9 @@ fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
         )));
     }
     for table in COMPARED_TABLES {
-        let restored = (point.replay.tables.iter())
-            .filter(|((number, _), _)| *number == table as u8)
-            .map(|((_, key), value)| (key.clone(), value.clone()));
+        let restored = (point.replay.tables.entries())
+            .filter(|(number, ..)| *number == table as u8)
+            .map(|(_, key, value)| (key, value));
         if !restored.eq(checkpoint.tables.rows(table)) {
             return Err(mismatch_error(format!("the table {table:?} has different entries")));
         }

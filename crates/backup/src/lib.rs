@@ -91,7 +91,7 @@ pub use reader::Pages;
 pub use repository::{Location, Repository, is_history};
 pub use restore::history::{Choice, History, Restored, Target, describe, newest_tables};
 pub use restore::planner::{Plan, Planner, RestorableRange};
-pub use restore::replay::{Replay, Tables};
+pub use restore::replay::{Replay, TableSink, Tables};
 pub use retention::{Expired, Retention};
 pub use segment::{Kind, Segment};
 pub use stored::StoredSegment;

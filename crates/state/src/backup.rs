@@ -2,4 +2,5 @@
 
 mod compacted;
 pub mod point;
+pub mod replayed_tables;
 pub mod succession;

@@ -404,6 +404,11 @@ impl Leases {
         self.state.lock().lessor.len()
     }
 
+    /// Like [`Self::len`], but returns `None` instead of waiting while a snapshot's leases are loaded.
+    pub fn try_len(&self) -> Option<usize> {
+        (!self.is_reloading.load(Ordering::SeqCst)).then(|| self.len())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

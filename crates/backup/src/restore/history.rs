@@ -216,14 +216,15 @@ fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<
         })
 }
 
-/// Returns the metadata tables of the newest full backup, or empty tables if there is no full backup. Reads
-/// only its last chunks.
+/// Returns the table entries whose keys start with `prefix` from the newest full backup of `planner`, if it
+/// has one. Reads only the last chunks.
 ///
 /// Fails with the errors of [`Pages::next`].
 pub async fn newest_tables(
     repository: &Repository,
     history: &str,
     planner: &Planner,
+    prefix: &[u8],
 ) -> Result<Tables> {
     let mut tables = Tables::new();
     let Some(Chain { full, .. }) = planner.chains(LinkRequirement::Exact).next_back() else {
@@ -235,7 +236,10 @@ pub async fn newest_tables(
         let mut pages = Pages::new(repository, history, vec![Arc::new(stored)]);
         let mut entries = Vec::new();
         while let Some(page) = pages.next().await? {
-            entries.extend(page.into_iter().filter(|it| !matches!(it, Entry::Record { .. })));
+            entries.extend(page.into_iter().filter(|entry| match entry {
+                Entry::Edit { key, .. } => key.starts_with(prefix),
+                _ => matches!(entry, Entry::AllTables { .. }),
+            }));
         }
         for entry in entries.into_iter().rev() {
             match entry {

@@ -10,14 +10,30 @@ use crate::restore::planner::Plan;
 /// The rows of the metadata tables (leases, users and so on), keyed by table number and key.
 pub type Tables = BTreeMap<(u8, Bytes), Bytes>;
 
+/// Receives the changes that a [`Replay`] makes to the metadata tables.
+pub trait TableSink: Default {
+    /// Sets a value, or removes it if `value` is `None`.
+    fn change(&mut self, table: u8, key: &[u8], value: Option<&[u8]>);
+}
+
+impl TableSink for Tables {
+    fn change(&mut self, table: u8, key: &[u8], value: Option<&[u8]>) {
+        let key = (table, Bytes::copy_from_slice(key));
+        match value {
+            Some(value) => self.insert(key, Bytes::copy_from_slice(value)),
+            None => self.remove(&key),
+        };
+    }
+}
+
 /// The state that accumulates while a plan's entries are replayed.
 #[derive(Clone, Debug, Default)]
-pub struct Replay {
+pub struct Replay<T = Tables> {
     /// The tables at the restore point.
-    pub tables: Tables,
+    pub tables: T,
     /// The first complete table dump after the restore point. A restarted member writes such a dump, because
     /// it does not know when the tables changed.
-    pub later_tables: Tables,
+    pub later_tables: T,
     /// If `tables` may not match the restore point exactly, the revision that they do belong to.
     pub tables_of: Option<i64>,
     revision: i64,
@@ -32,9 +48,9 @@ pub struct Replay {
     later_dump_index: Option<u64>,
 }
 
-impl Replay {
+impl<T: TableSink> Replay<T> {
     /// Prepares for the entries of `plan`.
-    pub fn new(plan: &Plan) -> Replay {
+    pub fn new(plan: &Plan) -> Self {
         let deltas = plan.segments.iter().skip(1).map(|stored| stored.segment);
         Replay {
             revision: plan.revision,
@@ -63,12 +79,7 @@ impl Replay {
             Entry::AllTables { index, revision } => self.begin_table_dump(index, revision),
             Entry::Edit { index, revision, table, key, value } => {
                 if let Some(tables) = self.tables_for(index, revision) {
-                    // A copy, because a slice would keep its whole chunk in memory.
-                    let key = (table, Bytes::copy_from_slice(&key));
-                    match value {
-                        Some(value) => tables.insert(key, Bytes::copy_from_slice(&value)),
-                        None => tables.remove(&key),
-                    };
+                    tables.change(table, &key, value.as_deref());
                 }
             }
             Entry::Time { .. } | Entry::Hash(_) => {}
@@ -84,7 +95,7 @@ impl Replay {
         let is_after_target = self.is_after_target(index, revision);
         // The first dump is used even if it is too new, because there are no other tables to restore.
         if !is_after_target || self.dump_index.is_none() {
-            self.tables.clear();
+            self.tables = T::default();
             self.dump_index = Some(index);
             self.tables_of = is_after_target.then_some(revision);
         } else if self.later_dump_index.is_none() {
@@ -94,7 +105,7 @@ impl Replay {
     }
 
     /// Returns the tables that an edit changes, or `None` if it has no effect on the point.
-    fn tables_for(&mut self, index: u64, revision: i64) -> Option<&mut Tables> {
+    fn tables_for(&mut self, index: u64, revision: i64) -> Option<&mut T> {
         if let Some(later) = self.later_dump_index {
             return (later == index).then_some(&mut self.later_tables);
         }

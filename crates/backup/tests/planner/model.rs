@@ -438,7 +438,7 @@ impl Run<'_> {
 
     fn compare(&self, history: &History, plan: &Plan) -> kvd_backup::Result<()> {
         let mut pages = Pages::new(&history.repository, HISTORY, plan.segments.clone());
-        let mut replay = Replay::new(plan);
+        let mut replay: Replay = Replay::new(plan);
         let mut records = Vec::new();
         while let Some(page) = self.runtime.block_on(pages.next())? {
             records.extend(page.into_iter().filter_map(|entry| replay.apply(entry)));

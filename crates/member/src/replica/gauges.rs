@@ -31,7 +31,9 @@ impl MemberContext {
         metrics.mvcc_db_size.set(gauge(store.size()));
         metrics.mvcc_db_size_in_use.set(gauge(store.size_in_use()));
         metrics.debugging_mvcc_keys.set(gauge(store.keys_count()));
-        metrics.leases.set(gauge(self.leases.len() as u64));
+        if let Some(leases) = self.leases.try_len() {
+            metrics.leases.set(gauge(leases as u64));
+        }
         let watches = store.watch_stats();
         metrics.debugging_mvcc_watch_stream.set(watches.streams);
         metrics.debugging_mvcc_watcher.set(watches.watchers);

@@ -54,11 +54,6 @@ impl CompactedRecords {
         }
     }
 
-    /// Marks every record as removed, except for the latest put of each live key.
-    pub(super) fn keep_latest(&mut self) {
-        self.compact(i64::MAX);
-    }
-
     /// Returns one flag per put or deletion, in the order in which they were added. True means that
     /// compaction has removed the record, so that a restore can skip it.
     pub(super) fn finish(self) -> Vec<bool> {

@@ -12,6 +12,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::compacted::CompactedRecords;
+use super::replayed_tables::{ReplayedTables, is_time_row};
 use crate::apply::RESTORED_FROM;
 use crate::datadir::snapshot::{
     Copied, Entries, Restore, SCHEDULED, Source, TIME, check, decode_pair,
@@ -22,8 +23,8 @@ use crate::error::{Error, Result};
 const UNKNOWN_TTL: i64 = 10;
 
 /// Restores a continuous backup to the point in time `target`, creating the data directory that `restore`
-/// describes. Blocks, using `runtime` to download. The result contains the restored metadata, such as leases
-/// and users.
+/// describes. Blocks, using `runtime` to download. The result contains the restored metadata, except for
+/// leases and revision times.
 ///
 /// Fails with the errors of [`History::restore`] and [`Restore::run_from`].
 pub fn restore(
@@ -57,7 +58,7 @@ pub fn restore_chosen(
         }
         restore.run_from(|_, _| Ok(()), || Ok(&mut point))?;
         warnings = point.warnings();
-        Ok(point.replay.tables)
+        Ok(point.replay.tables.others)
     })?;
     restored.warnings.append(&mut warnings);
     Ok(restored)
@@ -74,13 +75,8 @@ pub fn rehearse(history: &History, target: Target, runtime: &Handle) -> Result<R
             }
         }
         point.add_tables(&mut Copied::default(), |_, _, _| {})?;
-        Ok(point.replay.tables)
+        Ok(point.replay.tables.others)
     })
-}
-
-/// A verification does not compare the times of revisions, of which there may be millions.
-fn is_time_row(entry: &Entry) -> bool {
-    matches!(entry, Entry::Edit { table, key, .. } if *table == Table::Meta as u8 && key.starts_with(TIME))
 }
 
 fn cause(error: &Error) -> Option<&kvd_backup::Error> {
@@ -104,7 +100,7 @@ pub struct Point {
     runtime: Handle,
     revision: i64,
     /// Collects the metadata, such as leases and users, and tracks progress while the backup is read.
-    pub replay: Replay,
+    pub replay: Replay<ReplayedTables>,
     /// Number of leases that had to be recreated, because restored keys refer to them but the backup had no
     /// record of them at this point.
     added_leases: usize,
@@ -144,7 +140,8 @@ impl Point {
     }
 
     /// Makes a first pass over the backup to find the records that were already compacted at this point.
-    fn find_compacted(&mut self) -> Result<CompactedRecords> {
+    /// Those that a compaction at `assumed_revision` would remove also count as compacted.
+    fn find_compacted(&mut self, assumed_revision: i64) -> Result<CompactedRecords> {
         let mut replay = self.replay.clone();
         let mut records = CompactedRecords::default();
         let scheduled = (Table::Meta as u8, Bytes::from(SCHEDULED));
@@ -157,7 +154,8 @@ impl Point {
                 let key = RevKey::decode(&key)?;
                 records.add(key, &decode_pair(key, &value)?.key);
             }
-            if let Some(revision) = replay.tables.get(&scheduled) {
+            records.compact(assumed_revision);
+            if let Some(revision) = replay.tables.others.get(&scheduled) {
                 records.compact(RevKey::decode(revision)?.revision().main);
             }
         }
@@ -176,21 +174,21 @@ impl Point {
         let compacted = own.compact_revision;
         // If nothing was ever compacted, every record is hashed. Skip the search for compacted records then,
         // because it reads the whole backup and needs memory for every key.
-        let mut records =
-            if compacted > 0 { self.find_compacted()? } else { CompactedRecords::default() };
-        let deciding = if own.has_keys {
-            records.keep_latest();
-            self.revision
+        let records = if compacted > 0 {
+            self.find_compacted(if own.has_keys { i64::MAX } else { compacted })?
         } else {
-            records.compact(compacted);
-            compacted
+            CompactedRecords::default()
         };
+        let deciding = if own.has_keys { self.revision } else { compacted };
         let mut removed = records.finish().into_iter();
         let mut deleted = BTreeSet::new();
         let mut hash = crc32c::crc32c(b"key");
         while let Some(page) = self.runtime.block_on(self.pages.next())? {
             (self.check_memory)()?;
-            let needed = page.into_iter().filter(|it| !is_time_row(it));
+            // A verification does not compare the times of revisions.
+            let needed = page.into_iter().filter(
+                |it| !matches!(it, Entry::Edit { table, key, .. } if is_time_row(*table, key)),
+            );
             for (key, value) in needed.filter_map(|it| self.replay.apply(it)) {
                 let key = RevKey::decode(&key)?;
                 let revision = key.revision().main;
@@ -224,7 +222,7 @@ impl Point {
         });
         let alarms = self
             .replay
-            .tables
+            .tables.others
             .keys()
             .filter(|(table, _)| *table == Table::Alarm as u8)
             .filter_map(|(_, key)| AlarmMember::decode(key.clone()).ok())
@@ -243,22 +241,22 @@ impl Point {
     fn add_tables(
         &self,
         copied: &mut Copied,
-        mut add: impl FnMut(Table, &[u8], &[u8]),
+        mut add: impl FnMut(Table, Bytes, Bytes),
     ) -> Result<()> {
-        for ((table, key), value) in &self.replay.tables {
-            let table = Table::from_number(*table).ok_or_else(|| {
+        for (table, key, value) in self.replay.tables.entries() {
+            let table = Table::from_number(table).ok_or_else(|| {
                 Error::Backup(format!(
                     "the backup contains table {table}, which this release does not know: use a newer release"
                 ))
             })?;
             let is_restored = match table {
                 Table::Meta => {
-                    !copied.take(key, value)?
-                        && (self.is_past_time(key) || key.starts_with(RESTORED_FROM))
+                    !copied.take(&key, &value)?
+                        && (self.is_past_time(&key) || key.starts_with(RESTORED_FROM))
                 }
                 Table::Members | Table::MembersRemoved | Table::Cluster | Table::Alarm => false,
                 _ => {
-                    check(table, key, value)?;
+                    check(table, &key, &value)?;
                     true
                 }
             };
@@ -267,7 +265,7 @@ impl Point {
             }
         }
         let origin = [RESTORED_FROM, self.history.as_bytes()].concat();
-        add(Table::Meta, &origin, self.choice.as_bytes());
+        add(Table::Meta, origin.into(), self.choice.clone().into());
         Ok(())
     }
 
@@ -280,15 +278,14 @@ impl Point {
     /// expire.
     fn add_leases(&mut self, leases: BTreeSet<i64>, entries: &mut Entries) {
         for id in leases {
-            let key = (Table::Lease as u8, Bytes::copy_from_slice(&id.to_be_bytes()));
-            if self.replay.tables.contains_key(&key) {
+            if self.replay.tables.lease(id).is_some() {
                 continue;
             }
             let unknown = LeaseRecord { id, ttl: UNKNOWN_TTL, remaining_ttl: 0 };
-            let later = self.replay.later_tables.get(&key).cloned();
+            let later = self.replay.later_tables.lease(id);
             entries.push((
                 Table::Lease,
-                key.1,
+                Bytes::copy_from_slice(&id.to_be_bytes()),
                 later.unwrap_or_else(|| unknown.encode_to_vec().into()),
             ));
             self.added_leases += 1;
@@ -300,7 +297,7 @@ impl Source for &mut Point {
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
         let mut copied = Copied::default();
         let mut leases_by_key: HashMap<Vec<u8>, i64> = HashMap::new();
-        let mut is_compacted = self.find_compacted()?.finish().into_iter();
+        let mut is_compacted = self.find_compacted(0)?.finish().into_iter();
         while let Some(page) = self.runtime.block_on(self.pages.next())? {
             for (key, value) in page.into_iter().filter_map(|entry| self.replay.apply(entry)) {
                 if is_compacted.next() == Some(true) {
@@ -318,10 +315,8 @@ impl Source for &mut Point {
         }
         self.add_leases(leases_by_key.into_values().collect(), entries);
         // Leave room for the few entries that the restore adds, so that the list is never copied.
-        entries.reserve_exact(self.replay.tables.len() + 16);
-        self.add_tables(&mut copied, |table, key, value| {
-            entries.push((table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        })?;
+        entries.reserve_exact(self.replay.tables.entries().count() + 16);
+        self.add_tables(&mut copied, |table, key, value| entries.push((table, key, value)))?;
         Ok(copied)
     }
 }

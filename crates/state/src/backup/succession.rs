@@ -94,7 +94,7 @@ impl Summary {
         let has_full = !planner.ranges().is_empty();
         let mut cause = "it has no complete full backup".to_owned();
         let tables = loop {
-            match newest_tables(repository, &name, &planner).await {
+            match newest_tables(repository, &name, &planner, RESTORED_FROM).await {
                 Ok(tables) => break tables,
                 Err(error) => {
                     let unusable = error.segment().ok_or_else(|| error.clone())?;

@@ -237,7 +237,7 @@ async fn pairs(
     plan: Plan,
     bounds: &(Bytes, Bytes),
 ) -> kvd_backup::Result<BTreeMap<Bytes, KeyValue>> {
-    let mut replay = Replay::new(&plan);
+    let mut replay: Replay = Replay::new(&plan);
     let mut pairs = BTreeMap::new();
     let mut pages = Pages::new(&history.repository, &history.name, plan.segments);
     while let Some(entries) = pages.next().await? {
