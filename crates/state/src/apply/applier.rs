@@ -75,6 +75,8 @@ pub struct Applier {
     /// The keys and bytes that the current batch of entries has touched so far. When these counts grow large,
     /// the remaining commands run off the Raft thread, so that they do not delay heartbeats.
     work: Workload,
+    /// True once a command of the current batch has run off the Raft thread.
+    has_long_command: bool,
     /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
     results: Vec<(u64, Result<Reply, Error>)>,
 }
@@ -91,6 +93,7 @@ impl Applier {
             forced_seconds: 0,
             durations,
             work: Workload::without_response(),
+            has_long_command: false,
             results: Vec::new(),
         }
     }
@@ -120,6 +123,7 @@ impl Applier {
         let result = if is_brief {
             self.request(request, authorization, entry, reads)
         } else {
+            self.has_long_command = true;
             kvd_raft::let_others_run(|| self.request(request, authorization, entry, reads))
         };
         let result = match result {
@@ -180,6 +184,21 @@ impl Applier {
         commands::apply(parts, request, entry, reads)
     }
 
+    /// Returns true if the rest of the batch must run off the Raft thread. Many quick commands would delay
+    /// heartbeats too. The rest moves in one step, because on a busy machine each step can start another
+    /// thread, for which the allocator keeps memory.
+    fn is_long_batch(&self) -> bool {
+        self.has_long_command || !self.work.is_brief(&self.parts.store)
+    }
+
+    fn entries(&mut self, entries: &[Committed]) -> Result<(), Fault> {
+        for entry in entries {
+            kvd_mvcc::patiently(|| self.entry(entry))?;
+            self.parts.writer.end_entry(entry.index.0);
+        }
+        Ok(())
+    }
+
     fn entry(&mut self, entry: &Committed) -> Result<(), Fault> {
         self.parts.leases.enter(entry.term);
         match &entry.payload {
@@ -187,8 +206,7 @@ impl Applier {
             Payload::Commands(commands) => {
                 let mut commands = commands.into_iter();
                 while let Some((request_id, command)) = commands.next() {
-                    // Each command may be quick while the batch as a whole would delay heartbeats.
-                    if !self.work.is_brief(&self.parts.store) {
+                    if self.is_long_batch() {
                         let mut rest = [(request_id, command)].into_iter().chain(commands);
                         return kvd_raft::let_others_run(|| {
                             rest.try_for_each(|(id, command)| self.command(entry, id, command))
@@ -221,9 +239,13 @@ impl StateMachine for Applier {
     fn apply(&mut self, entries: &[Committed], position: Position) -> Result<(), Fault> {
         let before = self.parts.store.current_revision();
         self.work = Workload::without_response();
-        for entry in entries {
-            kvd_mvcc::patiently(|| self.entry(entry))?;
-            self.parts.writer.end_entry(entry.index.0);
+        self.has_long_command = false;
+        for at in 0..entries.len() {
+            if self.is_long_batch() {
+                kvd_raft::let_others_run(|| self.entries(&entries[at..]))?;
+                break;
+            }
+            self.entries(&entries[at..=at])?;
         }
         let after = self.parts.store.current_revision();
         assert!(after >= before, "the store's revision went back from {before} to {after}");

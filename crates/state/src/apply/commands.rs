@@ -289,8 +289,8 @@ commands! {
 
     V2 {
         name: "V2", level: 0, scope: LocalData, timed: true,
-        // `small` is false because one change to a v2 directory may affect every node below it.
-        cost: quota::v2_cost(message), small: false, permit: view.admin(caller),
+        cost: quota::v2_cost(message), small: v2::is_small(store, message, work),
+        permit: view.admin(caller),
         apply: v2::apply_counted(writer, leases, &state.metrics, message),
     }
     Follow {

@@ -73,7 +73,13 @@ impl Workload {
 
     /// Counts the keys in a range and their bytes, including values only if `reads_values` is set. Returns
     /// true if the request is still small enough to stay on the current thread.
-    fn keys(&mut self, store: &Store, key: &[u8], range_end: &[u8], reads_values: bool) -> bool {
+    pub(super) fn keys(
+        &mut self,
+        store: &Store,
+        key: &[u8],
+        range_end: &[u8],
+        reads_values: bool,
+    ) -> bool {
         if range_end.is_empty() && !reads_values {
             return self.add(1, 0);
         }

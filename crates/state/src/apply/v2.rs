@@ -27,7 +27,7 @@ mod events;
 mod keys;
 mod tree;
 
-pub(super) use actions::{apply_counted, detach, expire};
+pub(super) use actions::{apply_counted, detach, expire, is_small};
 pub use events::{History, decode_event, history, ring};
 pub use keys::{DEPTH_MAX, PREFIX, clean, depth, hide, is_reserved, join};
 pub use tree::{Refusal, existed, get};

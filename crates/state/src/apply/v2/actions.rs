@@ -5,7 +5,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome as ReplyOutcome;
 use kvd_api::pb::kvdcommandpb::v2_request::Method;
 use kvd_api::pb::kvdcommandpb::{LeaseRecord, V2Event, V2Node, V2Reply, V2Request};
-use kvd_mvcc::{WriteTxn, Writer};
+use kvd_mvcc::{Store, WriteTxn, Writer};
 use kvd_telemetry::metrics::Metrics;
 use kvd_telemetry::metrics::v2::Kind;
 use prost::Message;
@@ -14,7 +14,23 @@ use super::tree::{self, Refusal, code, refused};
 use super::{events, keys};
 use crate::apply::lease;
 use crate::apply::outcome::{Applied, Outcome};
+use crate::apply::size::Workload;
 use crate::leases::Leases;
+
+/// Adds what a request touches to `work`. Returns true if the total is small enough for the current thread.
+pub(in crate::apply) fn is_small(store: &Store, request: &V2Request, work: &mut Workload) -> bool {
+    // Deleting a directory may visit every node below it.
+    if request.method() == Method::Delete && (request.dir || request.recursive) {
+        return false;
+    }
+    let path = keys::clean(&request.path);
+    let mut nodes = tree::ancestors(&path).chain([path.clone()]);
+    // The event takes two more keys.
+    work.add(2, request.encoded_len() as u64)
+        && nodes.all(|node| {
+            work.add(0, node.len() as u64) && work.keys(store, &keys::node_key(&node), &[], true)
+        })
+}
 
 /// Applies a request as [`apply`] does, and counts it for `/v2/stats/store`.
 pub(in crate::apply) fn apply_counted(
