@@ -22,12 +22,14 @@ const PREFIX: &str = "/sessions/";
 const BATCH: usize = 100;
 const BATCHES: usize = 5;
 /// The leases last as long as granting them takes at this rate per second, plus the time for the failover.
-const GRANT_RATE_MIN: u64 = 2000;
+const GRANT_RATE_MIN: u64 = 4000;
 const FAILOVER_TIME: Duration = Duration::from_secs(60);
 /// Time for which a client writes after the leader is killed. The new leader sets all deadlines in it.
 const AFTERMATH: Duration = Duration::from_secs(10);
 /// Pause between the puts whose latency is measured.
 const PUT_PAUSE: Duration = Duration::from_millis(10);
+/// Time between two progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The figures of one run.
 #[derive(Clone, Debug, Serialize)]
@@ -78,6 +80,7 @@ pub async fn measure(
     let (_, followers) = roles(&cluster).await?;
     fill(&followers[0], leases, deadline).await?;
     let filled_bytes = cluster.peak_memory()?;
+    eprintln!("{leases} leases are granted: peak {} MiB", filled_bytes >> 20);
 
     let (leader, followers) = roles(&cluster).await?;
     let client = &followers[0];
@@ -87,7 +90,8 @@ pub async fn measure(
     let end = Cell::new(Some(killed + AFTERMATH));
     let renewal = async { client.lease_renew(id).await.map(|_| killed.elapsed()) };
     let ((write_pause, _), renewal_pause) = tokio::join!(write(client, &end), renewal);
-    let renewal_pause = renewal_pause?;
+    let renewal_pause = renewal_pause.context("renewing a lease in the failover")?;
+    eprintln!("writes paused for {write_pause:.0?}, and renewals for {renewal_pause:.1?}");
     let process = leader.as_raw_pid().cast_unsigned();
     let number =
         cluster.process_ids().iter().position(|it| *it == process).context("the leader")?;
@@ -99,7 +103,8 @@ pub async fn measure(
     Ok(ManyLeases {
         server: kind.name(),
         leases,
-        peak_mib: [empty_bytes, filled_bytes, cluster.peak_memory()?].map(|bytes| bytes >> 20),
+        peak_mib: [empty_bytes, filled_bytes, filled_bytes.max(cluster.peak_memory()?)]
+            .map(|bytes| bytes >> 20),
         write_pause,
         renewal_pause,
         expired: leases - count_keys(client).await?,
@@ -134,12 +139,20 @@ async fn count_keys(client: &Client) -> Result<usize> {
 async fn put_p99_until(client: &Client, keys_left: usize, length: Duration) -> Result<f64> {
     let mut latencies = Vec::new();
     let begun = Instant::now();
+    let mut last_report = begun;
+    let mut reported = 0;
     while begun.elapsed() < length && count_keys(client).await? > keys_left {
         for _ in 0..100 {
             let started = Instant::now();
             client.set("other", "value").await?;
             latencies.push(started.elapsed());
             sleep(PUT_PAUSE).await;
+        }
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            let p99 = percentile_ms(&mut latencies[reported..], 99);
+            eprintln!("{} leases are left: put p99 {p99:.1} ms", count_keys(client).await?);
+            last_report = Instant::now();
+            reported = latencies.len();
         }
     }
     ensure!(!latencies.is_empty(), "the leases expired too early, because granting them was slow");
