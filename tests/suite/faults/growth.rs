@@ -1,9 +1,11 @@
 //! No workload gets a member killed for memory, whatever it makes grow.
 //!
-//! Each [row](rows) grows one thing on three members in memory cgroups. The test then kills the leader, adds
-//! a member, restarts all members, saves a snapshot, and follows the runbook back to a writable cluster.
-//! `make growth` runs every row, and prints what an item takes beside what the member has counted for it.
+//! Each [row](rows) grows one thing on three members with a backup, in memory cgroups. The test then kills
+//! the leader, adds a member, restarts all members, saves a snapshot, verifies the backup, and follows the
+//! runbook back to a writable cluster. `make growth` runs every row, and prints what an item takes beside
+//! what the member has counted for it.
 
+mod calls;
 mod clients;
 mod rows;
 mod scenario;

@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::scenario::{DEADLINE, connect, kvctl};
-use super::stored::{PREFIX, TTL, call_each, delete_all, key, lease_id, put_all, set_quota};
+use super::calls::{DEADLINE, apply_once, call_each, connect, kvctl, retry_if_busy};
+use super::stored::{PREFIX, delete_all, grant, key, put_all, set_quota};
 
 /// Number of connections over which streams are spread.
 const CHANNELS: u64 = 50;
@@ -53,12 +53,10 @@ impl Held {
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
         let client = connect(member)?;
-        let channels = call_each(0..CHANNELS, async |_| member.channel().await).await?;
+        let channels = call_each(0..CHANNELS, async |_| open_channel(member).await).await?;
         let channel = |number: u64| channels[(number % CHANNELS) as usize].clone();
         match self {
-            Held::Users => {
-                hold_each(count, async |it| Ok(client.user_add(&key(it), "secret").await?)).await
-            }
+            Held::Users => hold_each(count, async |it| add_user(&client, &key(it)).await).await,
             Held::Roles => hold_each(count, async |it| add_role(&client, key(it)).await).await,
             Held::Tokens => log_in(&client, count).await,
             Held::Quotas => hold_each(count, async |it| set_quota(&client, key(it)).await).await,
@@ -75,7 +73,7 @@ impl Held {
             Held::WatchersOfOnePrefix => watch_deletion(member, &client, count).await,
             Held::KeepAlives => {
                 hold_each(count, async |it| {
-                    let id = client.lease_grant(TTL, lease_id(it)).await?.id;
+                    let id = grant(&client, it).await?;
                     let requests =
                         stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
                     let mut responses =
@@ -85,7 +83,7 @@ impl Held {
                 })
                 .await
             }
-            Held::LockWaiters => wait_for_lock(&client, (0..count).map(channel)).await,
+            Held::LockWaiters => wait_for_lock(&client, &channels, count).await,
             Held::Connections => {
                 hold_each(count, async |it| {
                     let mut kv = wait::until("a connection", DEADLINE, || member.kv()).await?;
@@ -110,11 +108,19 @@ async fn hold_each<T: 'static>(
     count: u64,
     create: impl AsyncFn(u64) -> Result<T>,
 ) -> Result<Box<dyn Any>> {
-    Ok(Box::new(call_each(0..count, create).await?))
+    Ok(Box::new(call_each(0..count, async |it| retry_if_busy(|| create(it)).await).await?))
+}
+
+async fn open_channel(member: &Member) -> Result<Channel> {
+    wait::until("a connection", DEADLINE, || member.channel()).await
+}
+
+async fn add_user(client: &Client, name: &str) -> Result<()> {
+    apply_once("already exists", || client.user_add(name, "secret")).await
 }
 
 async fn add_role(client: &Client, name: String) -> Result<()> {
-    client.role_add(&name).await?;
+    apply_once("already exists", || client.role_add(&name)).await?;
     client.role_grant_permission(&name, Type::Read, name.clone().into(), "".into()).await?;
     Ok(())
 }
@@ -126,8 +132,8 @@ async fn limit_rate(client: &Client, user: String) -> Result<()> {
 
 async fn log_in(client: &Client, count: u64) -> Result<Box<dyn Any>> {
     const USERS: u64 = 100;
-    call_each(0..USERS, async |it| client.user_add(&key(it), "secret").await).await?;
-    client.user_add("root", "secret").await?;
+    call_each(0..USERS, async |it| add_user(client, &key(it)).await).await?;
+    add_user(client, "root").await?;
     client.user_grant_role("root", "root").await?;
     client.auth_enable().await?;
     hold_each(count, async |it| Ok(client.authenticate(&key(it % USERS), "secret").await?)).await
@@ -159,7 +165,7 @@ async fn watch_deletion(member: &Member, client: &Client, count: u64) -> Result<
             fragment: false,
             ..WatchOptions::new().prefix().into_request(PREFIX)
         });
-        watch(member.channel().await?, watchers).await
+        watch(open_channel(member).await?, watchers).await
     })
     .await?;
     delete_all(client).await?;
@@ -170,15 +176,14 @@ async fn watch_deletion(member: &Member, client: &Client, count: u64) -> Result<
     Ok(Box::new(streams))
 }
 
-async fn wait_for_lock(
-    client: &Client,
-    channels: impl Iterator<Item = Channel>,
-) -> Result<Box<dyn Any>> {
+async fn wait_for_lock(client: &Client, channels: &[Channel], count: u64) -> Result<Box<dyn Any>> {
     let mut calls = JoinSet::new();
-    for channel in channels {
-        let request =
-            LockRequest { name: "lock".into(), lease: client.lease_grant(TTL, 0).await?.id };
-        calls.spawn(async move { LockClient::new(channel).lock(request).await });
+    let leases = call_each(0..count, async |it| grant(client, it).await).await?;
+    for (lease, channel) in leases.into_iter().zip(channels.iter().cloned().cycle()) {
+        calls.spawn(retry_if_busy(move || {
+            let mut locks = LockClient::new(channel.clone());
+            async move { locks.lock(LockRequest { name: "lock".into(), lease }).await }
+        }));
     }
     wait::until("a key for each waiter", DEADLINE, || async {
         let keys = client.get("lock/", GetOptions::new().prefix().count_only()).await?.count;

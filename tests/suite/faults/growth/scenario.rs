@@ -1,56 +1,69 @@
 //! The steps that every row goes through.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use kvd_client::{Client, DeleteOptions};
+use kvd_client::DeleteOptions;
 use kvd_tests::cgroup::Cgroup;
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
 use kvd_tests::{http, shim, wait};
 use serde_json::Value;
+use tokio::task::JoinSet;
 
+use super::calls::{DEADLINE, connect, kvctl, retry_if_busy};
 use super::rows::{Growth, Row};
 use super::stored::Data;
 
-pub const DEADLINE: Duration = Duration::from_secs(300);
 pub const HEADINGS: &str =
     "| Row | Items | Measured bytes each | Counted bytes each | Peak MiB | Limit MiB |";
-const FLAGS: [&str; 8] = [
+const FLAGS: [&str; 9] = [
     LONG_ELECTION_TIMEOUT,
     "--unsafe-no-fsync",
     "--max-txn-ops=5000",
     "--quota-backend-bytes=-1",
     "--enable-v2",
+    "--warning-unary-request-duration=1m",
     "--bcrypt-cost=4",
     // A member that was down soon needs a snapshot.
     "--snapshot-count=10",
     "--snapshot-catchup-entries=10",
 ];
 
-pub fn connect(member: &Member) -> Result<Client> {
-    Ok(Client::builder([member.client_url()]).request_timeout(DEADLINE).build()?)
+/// Prints the steps of a row as they begin, so that the last line shows where it has failed.
+struct Progress {
+    started: Instant,
+    peak_bytes: Arc<AtomicU64>,
 }
 
-pub fn kvctl(member: &Member, arguments: &[&str]) -> Result<()> {
-    let output = member.kvctl(&[&["--command-timeout=300s"], arguments].concat())?;
-    ensure!(output.status.success(), "{output:?}");
-    Ok(())
+impl Progress {
+    fn peak_mib(&self) -> u64 {
+        self.peak_bytes.load(Ordering::Relaxed) >> 20
+    }
+
+    fn begin(&self, step: &str) {
+        eprintln!("  {} s, peak {} MiB: {step}", self.started.elapsed().as_secs(), self.peak_mib());
+    }
 }
 
 /// Runs a row, with another amount of memory if `mib` is set. Returns its line for [`HEADINGS`].
 pub async fn run(row: &Row, mib: Option<u64>) -> Result<String> {
     let mib = mib.unwrap_or(row.mib);
-    let cgroups = (0..4).map(|_| Cgroup::create(mib)).collect::<Result<Vec<_>>>()?;
+    let cgroups = (0..4).map(|_| Cgroup::create(mib)).collect::<Result<Arc<[_]>>>()?;
     let mut cluster = Cluster::prepare(3, &FLAGS)?;
-    let mut peak = 0;
-    let mut step = "starting";
+    let progress = Progress { started: Instant::now(), peak_bytes: Arc::default() };
+    // A separate task, because some steps block.
+    let mut sampler = JoinSet::new();
+    sampler.spawn(watch_memory(cgroups.clone(), progress.peak_bytes.clone()));
     let result = tokio::select! {
-        result = run_steps(row, &mut cluster, &cgroups, &mut step) => result,
-        result = watch_memory(&cgroups, &mut peak) => result,
+        result = run_steps(row, &mut cluster, &cgroups, &progress) => result,
+        Some(result) = sampler.join_next() => result?,
     };
-    let figures = ensure_no_kills(&cgroups).and(result).context(step)?;
-    Ok(format!("| {} | {figures} | {} | {mib} |", row.name, peak >> 20))
+    sampler.shutdown().await;
+    let figures = ensure_no_kills(&cgroups).and(result)?;
+    Ok(format!("| {} | {figures} | {} | {mib} |", row.name, progress.peak_mib()))
 }
 
 fn ensure_no_kills(cgroups: &[Cgroup]) -> Result<()> {
@@ -61,11 +74,11 @@ fn ensure_no_kills(cgroups: &[Cgroup]) -> Result<()> {
 }
 
 /// Samples the members' memory, and fails as soon as one is killed.
-async fn watch_memory<T>(cgroups: &[Cgroup], peak: &mut u64) -> Result<T> {
+async fn watch_memory<T>(cgroups: Arc<[Cgroup]>, peak_bytes: Arc<AtomicU64>) -> Result<T> {
     loop {
-        ensure_no_kills(cgroups)?;
-        for cgroup in cgroups {
-            *peak = cgroup.private_bytes()?.max(*peak);
+        ensure_no_kills(&cgroups)?;
+        for cgroup in cgroups.iter() {
+            peak_bytes.fetch_max(cgroup.private_bytes()?, Ordering::Relaxed);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -75,14 +88,17 @@ async fn run_steps(
     row: &Row,
     cluster: &mut Cluster,
     cgroups: &[Cgroup],
-    step: &mut &'static str,
+    progress: &Progress,
 ) -> Result<String> {
     start(row, cluster, cgroups).await?;
-    let leader = cluster.leader().await?;
+    let leader = find_leader(cluster).await?;
     let member = &cluster.members[leader];
+    // After the first compaction, verifying the backup takes memory for each key.
+    retry_if_busy(|| member.put("first", "value")).await?;
+    kvctl(member, &["compaction", "now"])?;
     let empty_bytes = cgroups[leader].private_bytes()?;
 
-    *step = "growing";
+    progress.begin("growing");
     let (count, _held) = match row.growth {
         Growth::Stored(data) => (data.fill(member).await?, None),
         Growth::Unlimited { held, count } => (count, Some(held.create(member, count).await?)),
@@ -93,19 +109,21 @@ async fn run_steps(
         Growth::Unlimited { held, .. } => held.allow_everybody(member).map(|()| 0)?,
     };
 
-    *step = "killing the leader";
+    progress.begin("killing the leader");
     fail_over(cluster, matches!(row.growth, Growth::Stored(_))).await?;
-    *step = "adding a member";
+    progress.begin("adding a member");
     add_member(cluster, &cgroups[3]).await?;
-    *step = "restarting all members";
+    progress.begin("restarting all members");
     cluster.members.iter_mut().try_for_each(Member::kill)?;
     start_stopped(cluster).await?;
 
-    *step = "saving a snapshot";
-    let member = &cluster.members[cluster.leader().await?];
+    progress.begin("saving a snapshot");
+    let member = &cluster.members[find_leader(cluster).await?];
     let mut snapshot = connect(member)?.snapshot().await?;
     while snapshot.next().await?.is_some() {}
-    *step = "following the runbook";
+    progress.begin("verifying the backup");
+    retry_if_busy(|| async { kvctl(member, &["backup", "verify"]) }).await?;
+    progress.begin("following the runbook");
     if let Growth::Stored(data) = row.growth {
         data.remove(member, count).await?;
         for member in &cluster.members {
@@ -119,8 +137,17 @@ async fn run_steps(
     for member in &cluster.members {
         wait::until("a write", DEADLINE, || member.put("writable", "yes")).await?;
     }
+    progress.begin("comparing the members");
     cluster.equal_hashes(DEADLINE).await?;
     Ok(format!("{count} | {} | {}", measured / count, counted / count))
+}
+
+async fn find_leader(cluster: &Cluster) -> Result<usize> {
+    wait::until("an election", DEADLINE, || cluster.leader()).await
+}
+
+fn backup_flag(cluster: &Cluster) -> String {
+    format!("--backup-to=file://{}/backup", cluster.folder().display())
 }
 
 async fn start(row: &Row, cluster: &mut Cluster, cgroups: &[Cgroup]) -> Result<()> {
@@ -128,15 +155,23 @@ async fn start(row: &Row, cluster: &mut Cluster, cgroups: &[Cgroup]) -> Result<(
     let clock = has_fast_clock
         .then(|| shim::compile(cluster.folder(), "clock", include_str!("fast_clock.c")))
         .transpose()?;
+    std::fs::create_dir(cluster.folder().join("backup"))?;
+    let backup = backup_flag(cluster);
     for (member, cgroup) in cluster.members.iter_mut().zip(cgroups) {
         member.run_under(cgroup.launcher());
         if let Some(clock) = &clock {
             member.set_variable("LD_PRELOAD", clock.display());
+        } else {
+            member.add_arguments(&[&backup]);
         }
     }
     start_stopped(cluster).await?;
-    for member in &mut cluster.members {
-        member.set_variable("LD_PRELOAD", "");
+    if has_fast_clock {
+        // The backup begins after the next start, because that clock would make it upload all the time.
+        for member in &mut cluster.members {
+            member.set_variable("LD_PRELOAD", "");
+            member.add_arguments(&[&backup]);
+        }
     }
     Ok(())
 }
@@ -176,19 +211,19 @@ fn check_warnings(cluster: &Cluster, data: Data) -> Result<u64> {
 
 /// Kills the leader and starts it again. With `needs_snapshot`, it then replaces its data with a snapshot.
 async fn fail_over(cluster: &mut Cluster, needs_snapshot: bool) -> Result<()> {
-    let former = cluster.leader().await?;
+    let former = find_leader(cluster).await?;
     cluster.members[former].kill()?;
-    let leader = &cluster.members[cluster.leader().await?];
+    let leader = &cluster.members[find_leader(cluster).await?];
     let client = connect(leader)?;
     // The answer needs the deadlines of all leases.
-    client.lease_time_to_live(1, false).await?;
+    retry_if_busy(|| client.lease_time_to_live(1, false)).await?;
     if needs_snapshot {
         // Deletions are accepted under NOSPACE. The log is cut two flushes behind them.
         let flushes = || leader.metric("etcd_disk_backend_commit_duration_seconds_count");
         for _ in 0..4 {
             let before = flushes()?;
             for _ in 0..30 {
-                client.delete("nothing", DeleteOptions::new()).await?;
+                retry_if_busy(|| client.delete("nothing", DeleteOptions::new())).await?;
             }
             wait::until("a flush", DEADLINE, || async {
                 ensure!(flushes()? > before);
@@ -209,9 +244,9 @@ async fn fail_over(cluster: &mut Cluster, needs_snapshot: bool) -> Result<()> {
 async fn add_member(cluster: &mut Cluster, cgroup: &Cgroup) -> Result<()> {
     let mut member = Member::new("m3", &cluster.folder().join("m3"))?;
     member.add_arguments(&FLAGS);
-    member.add_arguments(&["--initial-cluster-state=existing"]);
+    member.add_arguments(&["--initial-cluster-state=existing", &backup_flag(cluster)]);
     member.run_under(cgroup.launcher());
-    let client = connect(&cluster.members[cluster.leader().await?])?;
+    let client = connect(&cluster.members[find_leader(cluster).await?])?;
     wait::until("the addition", DEADLINE, || async {
         Ok(client.member_add(vec![member.peer_url()], false).await?)
     })

@@ -3,18 +3,17 @@
 use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
-use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_api::pb::kvdpb::Quota;
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn};
+use kvd_tests::http;
 use kvd_tests::member::Member;
-use kvd_tests::{http, wait};
 
-use super::scenario::{DEADLINE, connect, kvctl};
+use super::calls::{DEADLINE, apply_once, call_each, connect, kvctl, retry_if_busy};
 
 /// Number of items that are added in one step.
 const STEP: u64 = 500;
 pub const PREFIX: &str = "/things/";
-pub const TTL: i64 = 86_400;
+const TTL: i64 = 86_400;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Data {
@@ -40,17 +39,26 @@ pub fn key(number: u64) -> String {
     format!("{PREFIX}{number:036}")
 }
 
-pub fn lease_id(number: u64) -> i64 {
+fn lease_id(number: u64) -> i64 {
     number.cast_signed() + 1
 }
 
-/// Makes a call for each of `numbers`, many at a time.
-pub async fn call_each<T, E: Into<anyhow::Error>>(
-    numbers: Range<u64>,
-    call: impl AsyncFn(u64) -> Result<T, E>,
-) -> Result<Vec<T>> {
-    let calls = stream::iter(numbers).map(|number| call(number));
-    calls.buffer_unordered(250).try_collect().await.map_err(Into::into)
+pub async fn grant(client: &Client, number: u64) -> Result<i64> {
+    let id = lease_id(number);
+    apply_once("lease already exists", || client.lease_grant(TTL, id)).await?;
+    Ok(id)
+}
+
+async fn revoke(client: &Client, number: u64) -> Result<()> {
+    apply_once("lease not found", || client.lease_revoke(lease_id(number))).await
+}
+
+async fn call_v2(member: &Member, method: &'static str, path: String) -> Result<()> {
+    let address = member.client_address();
+    let request = move || http::request_within(DEADLINE, &address, method, &path, "", "");
+    let reply = tokio::task::spawn_blocking(request).await??;
+    ensure!(matches!(reply.status, 200 | 201), "{}", reply.body);
+    Ok(())
 }
 
 /// Puts keys in one transaction. Each item has the number of a key and its lease.
@@ -61,10 +69,8 @@ pub async fn put_all(client: &Client, keys: impl Iterator<Item = (u64, i64)>) ->
     Ok(())
 }
 
-/// On a busy machine, the request may time out although it is applied.
 pub async fn delete_all(client: &Client) -> Result<()> {
-    let delete = || async { Ok(client.delete(PREFIX, DeleteOptions::new().prefix()).await?) };
-    wait::until("the deletion", DEADLINE, delete).await?;
+    retry_if_busy(|| client.delete(PREFIX, DeleteOptions::new().prefix())).await?;
     Ok(())
 }
 
@@ -80,7 +86,7 @@ impl Data {
     pub async fn fill(self, member: &Member) -> Result<u64> {
         let client = connect(member)?;
         if self == Data::KeysOfOneLease {
-            client.lease_grant(TTL, 1).await?;
+            grant(&client, 0).await?;
         } else if self == Data::MeteredRevisions {
             for length in 1..key(0).len() {
                 set_quota(&client, key(0)[..length].to_owned()).await?;
@@ -88,7 +94,9 @@ impl Data {
         }
         let mut count = 0;
         loop {
-            if let Err(error) = self.add(member, &client, count..count + STEP).await {
+            if let Err(error) =
+                retry_if_busy(|| self.add(member, &client, count..count + STEP)).await
+            {
                 ensure!(error.to_string().contains("space exceeded"), "at {count} items: {error}");
                 return Ok(count);
             }
@@ -99,7 +107,7 @@ impl Data {
     async fn add(self, member: &Member, client: &Client, numbers: Range<u64>) -> Result<()> {
         match self {
             Data::Keys => put_all(client, numbers.map(|it| (it, 0))).await?,
-            Data::KeysOfOneLease => put_all(client, numbers.map(|it| (it, 1))).await?,
+            Data::KeysOfOneLease => put_all(client, numbers.map(|it| (it, lease_id(0)))).await?,
             Data::Revisions { keys } => put_all(client, numbers.map(|it| (it % keys, 0))).await?,
             Data::Tombstones => {
                 put_all(client, numbers.map(|it| (it, 0))).await?;
@@ -110,15 +118,14 @@ impl Data {
             }
             Data::Leases { keys_each } => {
                 let keys = numbers.start * keys_each..numbers.end * keys_each;
-                call_each(numbers, async |it| client.lease_grant(TTL, lease_id(it)).await).await?;
+                call_each(numbers, async |it| grant(client, it).await).await?;
                 put_all(client, keys.map(|it| (it, lease_id(it / keys_each)))).await?;
             }
             Data::V2Keys => {
-                for number in numbers {
-                    let path = format!("/v2/keys/things/{number:02000}");
-                    let reply = http::form(&member.client_address(), "PUT", &path, "value=v")?;
-                    ensure!(reply.status == 201, "{}", reply.body);
-                }
+                call_each(numbers, async |it| {
+                    call_v2(member, "PUT", format!("/v2/keys/things/{it:02000}?value=v")).await
+                })
+                .await?;
             }
         }
         Ok(())
@@ -140,18 +147,20 @@ impl Data {
             Data::Leases { keys_each: 0 } => {
                 let leases = client.leases().await?.leases;
                 ensure!(leases.len() as u64 >= count, "only {} leases are left", leases.len());
-                call_each(0..count / 3, async |it| client.lease_revoke(lease_id(it)).await).await?;
+                call_each(0..count / 3, async |it| revoke(&client, it).await).await?;
             }
-            Data::Keys | Data::Leases { .. } => {
+            Data::Keys | Data::KeysOfOneLease | Data::Leases { .. } => {
                 let keys = client.get(PREFIX, GetOptions::new().prefix().count_only()).await?.count;
                 ensure!(keys.cast_unsigned() >= count, "only {keys} keys are left");
-                delete_all(&client).await?;
+                if self == Data::KeysOfOneLease {
+                    revoke(&client, 0).await?;
+                } else {
+                    delete_all(&client).await?;
+                }
             }
-            Data::KeysOfOneLease => drop(client.lease_revoke(1).await?),
             Data::V2Keys => {
                 let path = "/v2/keys/things?recursive=true";
-                let reply = http::form(&member.client_address(), "DELETE", path, "")?;
-                ensure!(reply.status == 200, "{}", reply.body);
+                apply_once("Key not found", || call_v2(member, "DELETE", path.to_owned())).await?;
             }
             Data::DatedRevisions => {
                 let times = client.revision_times().await?.len() as u64;
@@ -159,6 +168,8 @@ impl Data {
             }
             Data::Tombstones | Data::Revisions { .. } | Data::MeteredRevisions => {}
         }
-        kvctl(member, &["compaction", "now"]).context("compacting")
+        apply_once("has been compacted", || async { kvctl(member, &["compaction", "now"]) })
+            .await
+            .context("compacting")
     }
 }
