@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::ids::{LogIndex, MemberId, Term};
@@ -21,9 +22,19 @@ pub struct Ledger {
     members: Mutex<(LogIndex, Vec<Member>)>,
     pub faults: Mutex<Vec<String>>,
     pub committed: Mutex<Committed>,
+    has_amnesia: AtomicBool,
 }
 
 impl Ledger {
+    /// Stops comparing the members' leaders and entries, because some will forget their votes and logs.
+    pub fn allow_amnesia(&self) {
+        self.has_amnesia.store(true, Ordering::Relaxed);
+    }
+
+    pub fn has_amnesia(&self) -> bool {
+        self.has_amnesia.load(Ordering::Relaxed)
+    }
+
     fn leads(&self, term: Term, member: MemberId) {
         let first = *lock(&self.leaders).entry(term).or_insert(member);
         if first != member {
@@ -34,6 +45,9 @@ impl Ledger {
 
     /// Notes the status of a member.
     pub fn observe(&self, member: &MemberContext, status: &Status) {
+        if self.has_amnesia() {
+            return;
+        }
         if status.role == Role::Leader {
             self.leads(status.term, member.member_id);
         }

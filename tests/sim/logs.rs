@@ -72,6 +72,25 @@ pub fn inspect(
     Ok(inspection?)
 }
 
+/// Fails if the log on `disk` shows that its member has led in a term for which it was no candidate.
+pub fn check_elections(disk: &SimDisk, ids: Ids, folder: &Path) -> Result<()> {
+    let mut votes = Vec::new();
+    inspect(disk, ids, folder, |record| {
+        if let Record::Vote(vote) = record {
+            votes.push(*vote);
+        }
+    })?;
+    for (previous, vote) in votes.iter().zip(votes.iter().skip(1)) {
+        let leads = vote.committed && vote.node == ids.1;
+        ensure!(
+            !leads || previous.term == vote.term,
+            "it leads term {} without an election",
+            vote.term
+        );
+    }
+    Ok(())
+}
+
 /// Committed entries of all logs that were read.
 #[derive(Default)]
 pub struct Committed {

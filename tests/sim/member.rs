@@ -163,7 +163,7 @@ impl Machine {
         }
     }
 
-    fn data_dir(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.folder.join(format!("m{}", self.number))
     }
 
@@ -423,6 +423,14 @@ impl Machine {
         Ok(())
     }
 
+    /// Kills the process, and removes all its files.
+    pub fn empty(&mut self, world: &World) -> Result<()> {
+        self.kill(world)?;
+        self.disk = SimDisk::new();
+        self.is_damaged = false;
+        Ok(std::fs::remove_dir_all(self.data_dir())?)
+    }
+
     /// Makes the data of a single member from a continuous backup.
     ///
     /// Errors: the restore fails.
@@ -464,8 +472,11 @@ impl Machine {
             return Ok(());
         };
         let folder = self.folder.join("log");
-        let mut committed = lock(&world.ledger.committed);
-        let read = committed.read(&self.disk, ids, &folder);
+        let read = if world.ledger.has_amnesia() {
+            logs::check_elections(&self.disk, ids, &folder)
+        } else {
+            lock(&world.ledger.committed).read(&self.disk, ids, &folder)
+        };
         read.with_context(|| format!("the log of m{}", self.number))
     }
 }

@@ -16,7 +16,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::net::lock;
 
 /// The name of each path, and a part of its line.
-const LOGGED: [(&str, &str); 21] = [
+const LOGGED: [(&str, &str); 22] = [
     ("installed snapshot", "installed a snapshot"),
     ("interrupted snapshot", "receiving a snapshot: interrupted"),
     ("resumed snapshot", "resuming the transfer of a snapshot"),
@@ -35,6 +35,7 @@ const LOGGED: [(&str, &str); 21] = [
     ("failed repair", "the store is not repaired"),
     ("resumed repair", "resuming the transfer of the store"),
     ("replaced store", "replaced the damaged store"),
+    ("outvoted store", "set the outvoted store aside"),
     ("full store", "raising NOSPACE"),
     ("rewrite during a snapshot", "is_streamed=true"),
     ("action of autopilot", "autopilot acted"),
@@ -47,6 +48,9 @@ pub const SECOND_CHANGE: &str = "change while a vote is pending";
 pub const SWAPPED_MAJORITY: &str = "majority that shares one member with the last";
 pub const LEADING_ARBITER: &str = "arbiter that leads";
 pub const STANDBY: &str = "standby with all data";
+pub const LONG_FAULT: &str = "long fault";
+pub const ONE_EMPTIED: &str = "one emptied directory";
+pub const LOST_WRITE: &str = "writes after others were forgotten";
 
 static REACHED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
@@ -73,6 +77,9 @@ pub fn report(events: &[String], summaries: &[String]) {
         SWAPPED_MAJORITY,
         LEADING_ARBITER,
         STANDBY,
+        LONG_FAULT,
+        ONE_EMPTIED,
+        LOST_WRITE,
     ]) {
         println!("{:6} {name}", count(name, summaries));
     }

@@ -6,10 +6,12 @@
 //! 3. [`resilience`]: under lasting faults, writes must resume after a transient one.
 //! 4. [`verdict`]: all is healed. Every member must serve, raise no false alarm, and have the same data
 //!    after a restart and a [`restore`], as must a [`standby`]. The clients must have seen nothing wrong.
+//! 5. [`amnesia`]: data directories are emptied or reverted, which voids some promises but not all.
 //!
 //! Sources: Groce et al., "Swarm Testing", 2012; the liveness mode of TigerBeetle's simulator.
 
 mod actions;
+mod amnesia;
 pub mod firewalls;
 mod freshness;
 mod harm;

@@ -1,7 +1,7 @@
 //! The context that a node's handles and tasks share.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use kvd_base::disk_calls::PendingCall;
@@ -76,8 +76,8 @@ pub(crate) struct NodeContext {
     /// Throttles repeated warnings, such as those about refused peers.
     pub(crate) refusals: LogLimit,
     pub(crate) log: LogStore,
-    /// Set by the prober as soon as it finds that the log has lost data. `Status::outdated`, which stops the
-    /// member, follows once the peer has been told.
+    /// Set as soon as a peer shows that the log has lost data. `Status::outdated`, which stops the member,
+    /// follows once the peers have been told.
     pub(crate) has_lost_data: AtomicBool,
     /// Lets concurrent readers share one check with the quorum that this member is still the leader.
     pub(crate) confirmations: Rounds<Confirmation>,
@@ -120,7 +120,11 @@ impl NodeContext {
 
     /// Returns true if this member is fit to lead: its disk is not stalled, and its log has lost no entries.
     pub(crate) fn may_lead(&self, status: &Status) -> bool {
-        status.has_whole_log() && !*self.stalled.borrow() && !self.is_stuck()
+        self.has_whole_log(status) && !*self.stalled.borrow() && !self.is_stuck()
+    }
+
+    fn has_whole_log(&self, status: &Status) -> bool {
+        status.has_whole_log() && !self.has_lost_data.load(Ordering::Relaxed)
     }
 
     /// Enables or disables campaigning according to this member's current state. The prober calls this on
@@ -135,7 +139,7 @@ impl NodeContext {
         // Runs under the status lock, so that concurrent callers cannot overwrite a newer decision.
         self.status.send_if_modified(|status| {
             let config = self.raft().runtime_config();
-            let may_campaign = is_ready && status.has_whole_log();
+            let may_campaign = is_ready && self.has_whole_log(status);
             // Skip redundant updates, because each one wakes openraft.
             if config.is_elect_enabled() != may_campaign {
                 config.elect(may_campaign);

@@ -87,7 +87,12 @@ impl LogStore {
     /// next to the Raft vote, and waits until the copy is durable.
     pub(crate) async fn save_introduction(&self, membership: &StoredMembership) -> io::Result<()> {
         self.memberships.update(|it| it.append(membership)).map_err(wal::Error::into_io)?;
-        // Changes become durable in order, so an empty append waits for the copy.
+        self.sync().await
+    }
+
+    /// Waits until all earlier changes are durable.
+    pub(crate) async fn sync(&self) -> io::Result<()> {
+        // Changes become durable in order, so an empty append waits for the others.
         durably(|done| self.wal.append(Vec::new(), done)).await
     }
 

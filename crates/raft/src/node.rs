@@ -28,7 +28,6 @@ use crate::context::{NodeContext, Raft};
 use crate::election::failover::{self, Failover};
 use crate::election::{doubt, reachability, stall, transfer};
 use crate::error::{Error, Result};
-use crate::limits::Limits;
 use crate::log_store::{LogStore, id_out};
 use crate::membership::Member;
 use crate::membership::change::{self, Basis, Change};
@@ -46,10 +45,9 @@ use crate::transport::PeerHandle;
 use crate::transport::client::Peers;
 use crate::transport::codec::{AppliedState, decode_position};
 use crate::transport::contact::Contact;
-use crate::transport::identity::Identity;
 use crate::transport::peer_service::PeerService;
-use crate::transport::prober;
 use crate::transport::sender_check::SenderCheck;
+use crate::transport::{loss, prober};
 use crate::{wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
@@ -116,7 +114,7 @@ impl Node {
             force::fork(&mut log, &mut applier).await?;
         }
         applier.replay(&mut log).await?;
-        let peers = Arc::new(peers(&options, status.clone()));
+        let peers = Arc::new(Peers::new(&options, status.clone()));
         let network =
             NetworkFactory::new(peers.clone(), log.clone(), options.protocol_level.clone());
         let config = Arc::new(config(&options)?);
@@ -259,6 +257,16 @@ impl Node {
             status.removed = true;
             is_news
         });
+    }
+
+    /// Returns true if this member has no entry besides the initial membership, and knows of no loss.
+    pub fn has_empty_log(&self) -> bool {
+        loss::has_empty_log(&self.parts.context)
+    }
+
+    /// Waits until all entries that this member has received are on its own disk. Fails on an I/O error.
+    pub async fn sync_log(&self) -> Result<()> {
+        self.parts.context.log.sync().await.map_err(|error| Error::io("cannot sync the log", error))
     }
 
     /// Marks this member as [outdated](Status::outdated). `lost` says which of its data is missing.
@@ -462,19 +470,6 @@ async fn supervise(context: Arc<NodeContext>, name: &'static str, task: BoxFutur
             format!("the Raft task {name} panicked; see the member's log output for details");
         context.status.send_modify(|status| status.fail(fault));
     }
-}
-
-/// Creates an empty table of peers. Connections are opened later.
-fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
-    let identity = Identity {
-        cluster_id: options.cluster_id,
-        member_id: options.member_id,
-        origin: options.origin,
-    };
-    let limits = Limits::new(options.heartbeat, options.election);
-    let dialer = options.dialer.clone();
-    let events = options.events.clone();
-    Peers::new(identity, limits, dialer, events, status)
 }
 
 /// Opens the write-ahead log, repairs it if necessary, and reports any damage as a warning. `position` is the

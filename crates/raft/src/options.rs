@@ -81,7 +81,11 @@ pub struct Options {
     pub force_new_cluster: Option<Member>,
     /// Returns true for members that were removed from the cluster. Their requests are refused, and
     /// the refusal tells them that they were removed.
-    pub is_removed: IsRemoved,
+    pub is_removed: MemberPredicate,
+    /// Returns true if the state machine lists both this member and the given one, and records that the given
+    /// one has started. If that member's log is empty, it has lost its disk and is told to stop. A member
+    /// must therefore call [`Node::sync_log`](crate::Node::sync_log) before it records its start.
+    pub has_started: MemberPredicate,
     /// Returns the cluster's protocol level: the version of kvd's internal protocol that all members must
     /// support. Members that do not support it are refused, and get no data.
     pub protocol_level: ProtocolLevel,
@@ -99,8 +103,8 @@ pub struct Options {
 /// reported although its command was applied before, or will be.
 pub type OnFailed = Arc<dyn Fn(&[u64], ProposeFailure) + Send + Sync>;
 
-/// Returns true if the given member was removed from the cluster. Must not block.
-pub type IsRemoved = Arc<dyn Fn(MemberId) -> bool + Send + Sync>;
+/// Asks the state machine a question about a member. Must not block.
+pub type MemberPredicate = Arc<dyn Fn(MemberId) -> bool + Send + Sync>;
 
 /// Returns the version of kvd's internal protocol that all members must support. Must not block.
 pub type ProtocolLevel = Arc<dyn Fn() -> u32 + Send + Sync>;

@@ -63,7 +63,7 @@ async fn serve_offer(
     source: Box<dyn SnapshotSource>,
     mut streams: mpsc::Receiver<Opened>,
 ) {
-    let _keeps_log = peer.transfers.begin();
+    let _keeps_log = peer.transfers.begin(peer.id);
     let (mut feed, reading) = Feed::start(source, peer.clone());
     let progress = feed.progress.clone();
     let serving = async {

@@ -29,6 +29,7 @@ mod handle;
 mod hints;
 pub(crate) mod identity;
 pub mod lookup;
+pub(crate) mod loss;
 pub(crate) mod notices;
 pub(crate) mod peer_service;
 pub(crate) mod prober;

@@ -231,6 +231,13 @@ async fn open_store(
     let applied = store.applied().map(|position| LogIndex(position.index));
     let has_peers = apply::members(&store)?.len() > 1 || !spare::peers(config).is_empty();
     log_location::check(config, applied, has_peers)?;
+    if let Some(position) = store.applied() {
+        log_location::check_restored(config, &position)?;
+    }
+    if log_location::has_begun(config) {
+        // Record a move before the log changes, or after a crash it would no longer match its original.
+        log_location::record_start(config);
+    }
     directories::create(&[&config.wal_path()])?;
     Ok((store, writer))
 }
@@ -300,7 +307,9 @@ fn raft_options(
     let is_forced = config.force_new_cluster || copied::is_pending(config) && is_alone(store);
     let failing = Arc::clone(waiters);
     let members = store.clone();
+    let starts = store.clone();
     let levels = store.clone();
+    let own_id = identity.member_id;
     kvd_raft::Options {
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
@@ -334,6 +343,9 @@ fn raft_options(
             voter: true,
         }),
         is_removed: Arc::new(move |id| apply::is_removed(&members, id)),
+        has_started: Arc::new(move |id| {
+            apply::has_started(&starts, id) && matches!(apply::member(&starts, own_id), Ok(Some(_)))
+        }),
         protocol_level: Arc::new(move || apply::protocol_level(&levels)),
         events: Arc::clone(metrics) as Arc<dyn kvd_raft::Events>,
         stall: config.wal_stall,

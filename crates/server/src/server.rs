@@ -176,6 +176,10 @@ impl Server {
         let member = &self.member;
         let config = &self.member.config;
         identity::check_place(config, member.member_id, &apply::members(&member.store)?)?;
+        if !apply::has_started(&member.store, member.member_id) {
+            // From now on, the peers take an empty log for a lost disk, so a power cut must not empty it.
+            member.node.sync_log().await?;
+        }
         let request = Request::PublishMember(PublishMember {
             member_id: member.member_id.0,
             name: config.name.clone(),

@@ -37,6 +37,7 @@ pub(crate) fn start(
         ("scrub", end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor)))),
         ("comparison", end_on_damage(supervisor, damage::compare::run(Arc::clone(monitor)))),
         ("record repair", damage::records::run(Arc::clone(monitor))),
+        ("outvoted store", Arc::clone(monitor).watch_outvoted_store()),
         ("spare file", damage::keep_spare(member())),
         ("protocol level", protocol::run(member())),
         ("metrics history", record_metrics(member()).boxed()),

@@ -186,8 +186,8 @@ pub fn wait_for_early_exclusion<'a>(
         let dialer = dialer.as_ref();
         let removal =
             join::removal::learned(dialer, &urls, cluster_id, member_id, is_blank, is_receiving);
-        let status = || server.member().status();
-        let loss = join::emptied::learned(dialer, &urls, cluster_id, member_id, status);
+        let has_empty_log = || !is_blank() && server.node().has_empty_log();
+        let loss = join::emptied::learned(dialer, &urls, cluster_id, member_id, has_empty_log);
         tokio::select! {
             () = removal => server.node().learn_removal(),
             loss = loss => server.node().learn_loss(loss),

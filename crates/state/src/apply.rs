@@ -47,8 +47,8 @@ pub use applier::{Answers, Applier, ApplierParts, Snapshot};
 pub(crate) use backup::RESTORED_FROM;
 pub use backup::{ancestors, backup};
 pub use cluster::{
-    STORAGE_VERSION, cluster_version, has_always_been_alone, is_removed, member, members,
-    storage_version,
+    STORAGE_VERSION, cluster_version, has_always_been_alone, has_started, is_removed, member,
+    members, storage_version,
 };
 pub use deferred::{Deferred, possible_reads, previous_pairs};
 pub use downgrade::{Downgrade, downgrade};

@@ -7,6 +7,7 @@ pub mod forced;
 pub mod identity;
 pub mod log_location;
 pub mod origin;
+pub mod outvoted;
 pub mod remedies;
 mod sealed;
 pub mod snapshot;

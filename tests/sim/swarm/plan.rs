@@ -24,6 +24,8 @@ pub const SEEDS: &[u64] = &[
 pub const REPLAYED_SEEDS: &[u64] = &[43, 107, 10259];
 /// Number of events in a run.
 const EVENTS: usize = 24;
+/// Longer than the limits for a hung disk, a lagging follower and the log after a snapshot.
+pub const LONG_FAULT: Duration = Duration::from_secs(35);
 /// The quota of a run that fills its store.
 pub const SMALL_QUOTA: usize = 4 << 20;
 
@@ -89,6 +91,8 @@ pub struct Plan {
     /// True if the last restart makes a new cluster of one member.
     pub forces_new_cluster: bool,
     pub events: Vec<Event>,
+    /// The turn from which the next fault lasts for [`LONG_FAULT`], if the run has such a fault.
+    pub long_fault_turn: Option<usize>,
 }
 
 fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
@@ -128,6 +132,7 @@ impl Plan {
             bad_machine: random.random_range(0..voters),
             forces_new_cluster: random.random_ratio(1, 5),
             events,
+            long_fault_turn: None,
         };
         // The check refuses most changes during faults.
         plan.settings.strict_reconfig_check = random.random_ratio(1, 3);
@@ -151,6 +156,8 @@ impl Plan {
         }
         self.settings.threads = pick(random, &[1, 1, 1, 2]);
         self.settings.timers = self.draw_timers(random);
+        self.long_fault_turn =
+            random.random_ratio(1, 5).then(|| random.random_range(0..EVENTS / 2));
     }
 
     fn draw_timers(&self, random: &mut StdRng) -> Timers {
@@ -208,6 +215,7 @@ fn the_fixed_seeds_have_every_size_engine_and_feature() {
     assert!(plans.iter().any(|it| it.has_standby));
     assert!(plans.iter().any(|it| it.settings.has_autopilot));
     assert!(plans.iter().any(|it| it.forces_new_cluster));
+    assert!(plans.iter().any(|it| it.long_fault_turn.is_some()));
     let timers = Vec::from_iter(plans.iter().map(|it| &it.settings.timers));
     assert!(timers.iter().any(|it| it.arbiter.is_some()));
     assert!(timers.iter().any(|it| it.heartbeat > Timers::default().heartbeat));

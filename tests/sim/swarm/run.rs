@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::actions::Action;
 use super::freshness::Backlogs;
-use super::plan::{Event, Plan};
+use super::plan::{Event, LONG_FAULT, Plan};
 use super::restore::backup_settings;
 use crate::clients::{self, Clients};
 use crate::cluster::Cluster;
@@ -170,13 +170,16 @@ impl Run {
         let ways = self.ways_to(&self.voters());
         let summary = self.during(clients.check(&ways)).await??;
         self.check_restart().await?;
+        if !self.plan.forces_new_cluster && self.voters().len() > 1 {
+            self.check_amnesia().await?;
+        }
         Ok(summary)
     }
 
     async fn play_events(&mut self) -> Result<()> {
         let mut events = VecDeque::from(self.plan.events.clone());
         // An event that is impossible at its turn gets further ones.
-        for _ in 0..events.len() * 5 / 4 {
+        for turn in 0..events.len() * 5 / 4 {
             let Some(event) = events.pop_front() else {
                 break;
             };
@@ -185,6 +188,15 @@ impl Run {
                 Some(leader) if self.random.random_ratio(1, 3) => leader,
                 _ => any,
             };
+            if let Event::Fault(kind) = event
+                && self.plan.long_fault_turn.take_if(|first| turn >= *first).is_some()
+            {
+                self.fault(kind, victim, LONG_FAULT)?;
+                // Later events may heal the fault, so they overlap only with its end.
+                self.during(sleep(LONG_FAULT - 3 * ELECTION)).await?;
+                paths::reach(paths::LONG_FAULT);
+                continue;
+            }
             let longest = if self.random.random_ratio(1, 4) { 12_000 } else { 3_000 };
             let time = Duration::from_millis(self.random.random_range(100..longest));
             if !self.begin(event, victim, time).await? {
@@ -377,7 +389,7 @@ impl Run {
         Lasting::begin(&mut self.cluster, one, Effect::Off, RESTART)
     }
 
-    fn start_member(&mut self, one: usize) -> Result<()> {
+    pub fn start_member(&mut self, one: usize) -> Result<()> {
         let mut first = Vec::from_iter((0..self.plan.founders).map(place));
         if one >= self.plan.founders {
             let is_new = self.cluster.machines[one].join.is_none();

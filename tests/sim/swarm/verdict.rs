@@ -59,7 +59,7 @@ impl Run {
         Ok(())
     }
 
-    async fn await_service(&mut self) -> Result<()> {
+    pub async fn await_service(&mut self) -> Result<()> {
         self.until("all voters to serve", async |run| {
             // Autopilot must promote the learners.
             let voters = if run.plan.settings.has_autopilot { run.members() } else { run.voters() };

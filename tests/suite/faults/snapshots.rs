@@ -107,6 +107,10 @@ async fn a_stalled_snapshot_ends_before_a_write_is_refused() -> Result<()> {
         let request =
             CompactionRequest { revision: put_mebibyte(member, 0).await?, physical: false };
         member.kv().await?.compact(request).await?;
+        // Further writes could outrun the rewrites that free the compacted space.
+        if member.log().contains("closed a slow client's stream") {
+            break;
+        }
     }
     let error = read_to_end(stalled).await.err().context("it is cut off")?;
     ensure!(error.to_string().contains("lacks space"), "{error}");

@@ -62,6 +62,11 @@ impl Replacement {
         }
     }
 
+    /// Returns the folder with the new files, which is inside the store's directory.
+    pub fn path(&self) -> std::path::PathBuf {
+        self.directory.replacement_dir()
+    }
+
     /// Switches to the new files, and removes the damaged ones.
     ///
     /// Fails on an I/O error, after which the replacement must be started again.

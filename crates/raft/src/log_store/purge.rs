@@ -41,9 +41,11 @@ pub(crate) async fn check(context: &NodeContext, laggards: &mut Laggards) {
     let segments = context.log.segment_count();
     let is_short = options.space_is_short.load(Ordering::Relaxed);
     let caught_up = applied.saturating_sub(options.catchup_entries);
+    let peers = &context.peers;
+    let is_transferring = peers.transfers().need_log(Instant::now(), |id| peers.disk_hangs(id));
     // `count` is the number of entries between two snapshots, and `last` is the last index that may be
     // purged.
-    let (count, last) = if !is_short && context.peers.transfers().need_log() {
+    let (count, last) = if !is_short && is_transferring {
         (options.snapshot_count, 0)
     } else if options.space_is_tight.load(Ordering::Relaxed) && segments > 1 {
         (1, applied)

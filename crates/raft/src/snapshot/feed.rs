@@ -12,7 +12,6 @@ use tonic::Status;
 use crate::snapshot::progress::TransferProgress;
 use crate::state_machine::{Fault, SnapshotSource};
 use crate::transport::client::Peer;
-use crate::transport::transfers::Transfers;
 
 /// Maximum number of chunks that have been read from the disk but not yet sent.
 const CHUNKS_AHEAD: usize = 8;
@@ -29,7 +28,6 @@ pub(crate) struct Feed {
     sent_bytes: u64,
     /// Notified whenever a part is sent for the first time.
     pub(crate) progress: Arc<Notify>,
-    transfers: Arc<Transfers>,
 }
 
 impl Feed {
@@ -39,13 +37,7 @@ impl Feed {
         peer: Arc<Peer>,
     ) -> (Feed, tasks::Task<Result<(), Fault>>) {
         let (parts, unsent) = mpsc::channel(CHUNKS_AHEAD);
-        let feed = Feed {
-            unsent,
-            sent: VecDeque::new(),
-            sent_bytes: 0,
-            progress: Arc::default(),
-            transfers: peer.transfers.clone(),
-        };
+        let feed = Feed { unsent, sent: VecDeque::new(), sent_bytes: 0, progress: Arc::default() };
         (feed, tasks::spawn_blocking(move || read_source(source, &parts, &peer)))
     }
 
@@ -64,7 +56,6 @@ impl Feed {
         loop {
             let part = self.unsent.recv().await?;
             self.progress.notify_one();
-            self.transfers.advanced();
             self.sent.push_back((self.sent_bytes, part.clone()));
             if let Part::Chunk(chunk) = &part {
                 self.sent_bytes += chunk.len() as u64;

@@ -56,7 +56,7 @@ pub(crate) async fn send(
     match (reply, read) {
         (Ok(reply), _) => {
             let vote = codec::vote_in(reply.vote).map_err(|error| NetworkError::new(&error))?;
-            Ok(SnapshotResponse::new(vote))
+            Ok(SnapshotResponse::new(codec::vote_for_reply(vote)))
         }
         (Err(_), Err(fault)) => {
             tracing::error!(peer = format!("{:x}", peer.id), %fault, "cannot read a snapshot");
@@ -113,9 +113,10 @@ impl Upload<'_> {
         // connection may keep a broken stream alive, and that must not delay the purge.
         let begun = Arc::downgrade(&self.transfer);
         let transfers = self.peer.transfers.clone();
+        let receiver = self.peer.id;
         let outgoing = ReceiverStream::new(outgoing).map(move |part| {
             if let Some(begun) = begun.upgrade() {
-                begun.get_or_init(|| transfers.begin());
+                begun.get_or_init(|| transfers.begin(receiver));
             }
             pb::SnapshotPart { part: Some(part) }
         });

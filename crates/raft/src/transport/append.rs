@@ -270,7 +270,7 @@ where
             Some(Reply::HigherVote(vote)) => match codec::vote_in(Some(vote)) {
                 Ok(vote) => {
                     self.finish();
-                    Ok(Err(AppendError::HigherVote(vote)))
+                    Ok(Err(AppendError::HigherVote(codec::vote_for_reply(vote))))
                 }
                 Err(error) => Err(self.end(NetworkError::new(&error).into())),
             },

@@ -28,7 +28,7 @@ use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadat
 use super::evidence::Evidence;
 use super::forwards::Forwards;
 use super::hints::PeerAddresses;
-use super::identity::Identity;
+use super::identity::{Identity, add_evidence};
 use super::notices::NoticeWanted;
 use super::questions::Questions;
 use super::resolve::Dialer;
@@ -37,6 +37,7 @@ use super::transfers::Transfers;
 use crate::adapter::type_config::{PeerNode, TypeConfig};
 use crate::events::Events;
 use crate::limits::{Limits, Purpose};
+use crate::options::{MemberPredicate, Options};
 
 /// The table of peers, by member ID. A peer is created on first use.
 pub(crate) struct Peers {
@@ -44,6 +45,7 @@ pub(crate) struct Peers {
     pub(crate) limits: Limits,
     dialer: Arc<dyn Dialer>,
     events: Arc<dyn Events>,
+    has_started: MemberPredicate,
     transfers: Arc<Transfers>,
     /// Used to mark this member as removed when a peer reports its removal.
     status: Arc<watch::Sender<crate::status::Status>>,
@@ -53,23 +55,22 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
+    /// Creates an empty table. Connections are opened later.
     pub(crate) fn new(
-        identity: Identity,
-        limits: Limits,
-        dialer: Arc<dyn Dialer>,
-        events: Arc<dyn Events>,
+        options: &Options,
         status: Arc<watch::Sender<crate::status::Status>>,
     ) -> Peers {
-        let by_id = Mutex::new(HashMap::new());
+        let &Options { cluster_id, member_id, origin, .. } = options;
         Peers {
-            identity,
-            limits,
-            dialer,
-            events,
+            identity: Identity { cluster_id, member_id, origin },
+            limits: Limits::new(options.heartbeat, options.election),
+            dialer: options.dialer.clone(),
+            events: options.events.clone(),
+            has_started: options.has_started.clone(),
             transfers: Arc::new(Transfers::default()),
             status,
             runtime: Handle::current(),
-            by_id,
+            by_id: Mutex::default(),
         }
     }
 
@@ -185,12 +186,6 @@ impl Peers {
         self.is_connected(id) && !self.disk_hangs(id)
     }
 
-    /// Returns the record of the votes and entries that the member `id` has acknowledged, or `None` for an
-    /// unknown member.
-    pub(crate) fn evidence(&self, id: MemberId) -> Option<Arc<Evidence>> {
-        Some(self.by_id.lock().get(&id)?.evidence.clone())
-    }
-
     pub(crate) fn has_responded_since(&self, id: MemberId, then: Instant) -> bool {
         self.current(id).is_some_and(|peer| peer.responded_since(then))
     }
@@ -221,6 +216,7 @@ pub(crate) struct Peer {
     snapshot: PeerChannel,
     pub(super) forward: PeerChannel,
     events: Arc<dyn Events>,
+    has_started: MemberPredicate,
     pub(crate) transfers: Arc<Transfers>,
     log_limit: LogLimit,
     status: Arc<watch::Sender<crate::status::Status>>,
@@ -288,6 +284,7 @@ impl Peer {
             snapshot: channel(Purpose::Snapshot),
             forward,
             events: peers.events.clone(),
+            has_started: peers.has_started.clone(),
             transfers: peers.transfers.clone(),
             log_limit: LogLimit::one_a_minute(),
             status: peers.status.clone(),
@@ -324,7 +321,15 @@ impl Peer {
 
     /// Creates a request to this peer, with the metadata that the peer checks.
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
-        with_metadata(&self.metadata, message)
+        let mut request = with_metadata(&self.metadata, message);
+        if let Some(evidence) = self.evidence_message() {
+            add_evidence(request.metadata_mut(), evidence);
+        }
+        request
+    }
+
+    pub(crate) fn evidence_message(&self) -> Option<pb::Evidence> {
+        self.evidence.message((self.has_started)(self.id))
     }
 
     pub(crate) fn events(&self) -> &dyn Events {

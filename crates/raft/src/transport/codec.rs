@@ -41,6 +41,16 @@ pub(crate) fn vote_in(vote: Option<pb::Vote>) -> Read<Vote> {
     Ok(Vote { leader_id: LeaderId::new(vote.term, MemberId(node_id)), committed: vote.committed })
 }
 
+/// Returns `vote` as the reply to an append or a snapshot must report it: not committed.
+///
+/// openraft adopts a higher vote from such a reply, and starts to lead if that vote is committed and names
+/// its own member. After the loss of its disk, a former leader would thus resume its term without an election.
+/// Both sides clear the flag, because either may run an older version. In the reply to a vote request,
+/// openraft clears the flag itself.
+pub(crate) fn vote_for_reply(vote: Vote) -> Vote {
+    Vote { committed: false, ..vote }
+}
+
 pub(crate) fn log_id_out(log_id: &LogId) -> pb::LogId {
     pb::LogId { term: log_id.leader_id.term, index: log_id.index }
 }
@@ -154,7 +164,7 @@ pub(crate) fn append_reply_out(
         // openraft stores all entries of a request, or none.
         Ok(Ok(_)) => Out::Success(true),
         Ok(Err(AppendError::Conflict { .. })) => Out::Conflict(true),
-        Ok(Err(AppendError::HigherVote(vote))) => Out::HigherVote(vote_out(&vote)),
+        Ok(Err(AppendError::HigherVote(vote))) => Out::HigherVote(vote_out(&vote_for_reply(vote))),
         Err(text) => Out::Failed(text),
     };
     pb::AppendReply { sequence, result: Some(result), in_doubt: false }

@@ -1,21 +1,8 @@
-//! Remembers data that peers have had on disk, to notice a disk that was replaced by an older copy.
+//! Remembers the data that each peer has had on disk, so that the peer can [notice its loss](super::loss).
 //!
-//! ```text
-//!   leader                                   follower
-//!     │ ── entries 10..12, term 5 ──────────▶  │
-//!     │ ◀───────────────────────── success ──  │   evidence: term 5, entry 12
-//!     │                                        ╳   its disk is replaced by a copy from yesterday
-//!     │ ◀─────────────────────────── probe ──  │
-//!     │ ── evidence: term 5, entry 12 ──────▶  │   the log ends at entry 7: the member stops
-//! ```
-//! A member's votes and acknowledged entries count towards quorums. A member that has lost one of them could
-//! help to elect a leader that lacks committed entries, or vote twice in a term. So it must stop permanently
-//! and be replaced by a new member.
-//!
-//! A member that is [in doubt](crate::election::doubt) knows of its loss, and is caught up instead.
-//!
-//! Evidence is kept only in memory. So if the disks of all members are restored together, the cluster starts
-//! as usual.
+//! Votes and acknowledged entries are remembered only in memory. So if the disks of all members are reverted
+//! together, the cluster starts as usual. That a peer has started is recorded in the state machine, and
+//! survives a restart.
 
 use kvd_api::pb::kvdpeerpb as pb;
 use parking_lot::Mutex;
@@ -65,11 +52,11 @@ impl Evidence {
         newest.term == term && newest.last.is_some_and(|last| last.index >= id.index)
     }
 
-    /// Returns the newest vote and entry that the peer is known to have stored, as a message that lets the
-    /// peer check its own log. Returns `None` if nothing is known.
-    pub(crate) fn message(&self) -> Option<pb::Evidence> {
+    /// Returns the message against which the peer checks its own log, or `None` if nothing is known.
+    pub(crate) fn message(&self, has_started: bool) -> Option<pb::Evidence> {
         let Newest { term, last } = *self.0.lock();
-        (term > 0).then(|| pb::Evidence { term, last: last.as_ref().map(codec::log_id_out) })
+        let last = last.as_ref().map(codec::log_id_out);
+        (term > 0 || has_started).then_some(pb::Evidence { term, last, has_started })
     }
 }
 
@@ -81,7 +68,7 @@ mod tests {
     #[test]
     fn only_the_newest_term_counts() {
         let evidence = Evidence::default();
-        assert_eq!(evidence.message(), None);
+        assert_eq!(evidence.message(false), None);
         evidence.acknowledged(3, Some(log_id(2, 9)));
         evidence.acknowledged(3, Some(log_id(2, 7)));
         evidence.voted(3);
@@ -90,7 +77,7 @@ mod tests {
         evidence.voted(4);
         evidence.acknowledged(3, Some(log_id(3, 20)));
         assert!(!evidence.covers(3, log_id(2, 9)));
-        let message = evidence.message().expect("of term 4");
+        let message = evidence.message(false).expect("of term 4");
         assert_eq!((message.term, message.last), (4, None));
     }
 }

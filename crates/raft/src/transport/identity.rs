@@ -7,8 +7,11 @@
 //! | `kvd-to` | the receiver's member ID, in hexadecimal |
 //! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
 //! | `kvd-origin` | the hash of the state that the sender began with; 0 if empty; absent if unknown |
+//! | `kvd-evidence-bin` | what the sender has [seen the receiver store](super::evidence), if anything |
 
+use kvd_api::pb::kvdpeerpb as pb;
 use kvd_base::ids::MemberId;
+use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 const CLUSTER: &str = "kvd-cluster-id";
@@ -17,6 +20,7 @@ pub const SENDER_HEADER: &str = "kvd-from";
 const TO: &str = "kvd-to";
 const ORIGIN: &str = "kvd-origin";
 const LEVEL: &str = "kvd-level";
+const EVIDENCE: &str = "kvd-evidence-bin";
 
 /// The IDs that identify this member and its cluster in requests between peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +86,15 @@ impl Identity {
         }
         Ok(from)
     }
+}
+
+pub(crate) fn add_evidence(metadata: &mut MetadataMap, evidence: pb::Evidence) {
+    metadata.insert_bin(EVIDENCE, MetadataValue::from_bytes(&evidence.encode_to_vec()));
+}
+
+/// Returns `None` if the request carries no readable evidence.
+pub(crate) fn read_evidence(metadata: &MetadataMap) -> Option<pb::Evidence> {
+    pb::Evidence::decode(metadata.get_bin(EVIDENCE)?.to_bytes().ok()?).ok()
 }
 
 fn read_id(metadata: &MetadataMap, key: &str) -> Result<u64, Refusal> {

@@ -149,10 +149,10 @@ impl Peer for PeerService {
         let request = codec::vote_request_in(request).map_err(malformed)?;
         // A candidate stores its own vote before it requests others, so the request shows that it has voted
         // in this term.
-        if let Some(evidence) = self.context.peers.evidence(from)
+        if let Some(peer) = self.context.peers.current(from)
             && !pre_vote
         {
-            evidence.voted(request.vote.leader_id.term);
+            peer.evidence.voted(request.vote.leader_id.term);
         }
         let is_doubt_question = request.vote.leader_id.term == 0;
         let doubt = self.context.log.doubt();
@@ -191,6 +191,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::TransferRequest>,
     ) -> Result<Response<pb::TransferReply>, Status> {
+        check_is_not_outdated(&self.context)?;
         let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
         let obstacle = match self.context.log.doubt() {
             Some(_) => Some("this member's Raft log may have lost entries"),
@@ -292,11 +293,10 @@ impl Peer for PeerService {
             let context = self.context.clone();
             tasks::spawn(prober::report_loss(context, peer, request, address));
         }
-        let evidence = self.context.peers.evidence(from);
         let unreachable = self.context.peers.unreachable();
         Ok(Response::new(pb::ProbeReply {
             process: self.context.process,
-            evidence: evidence.and_then(|evidence| evidence.message()),
+            evidence: self.context.peers.current(from).and_then(|peer| peer.evidence_message()),
             checks_terms: true,
             election_timeout_ms: Some(self.context.options.election.as_millis() as u64),
             protocol_level: Some(kvd_api::PROTOCOL_LEVEL),

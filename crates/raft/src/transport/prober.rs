@@ -6,7 +6,7 @@
 //! - the checks before a change of the membership, and the metrics of connections;
 //! - a removed member, which learns of its removal this way, because it does not get the entry that
 //!   removes it;
-//! - a member whose disk is an older copy ([`evidence`](crate::transport::evidence));
+//! - a member whose disk was emptied or reverted ([`loss`]);
 //! - [`preconnect`], which opens the other connections to a peer that responds;
 //! - the measurement of the [round trip](crate::transport::round_trip);
 //! - a leader that checks its [quorum](crate::election::quorum).
@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -31,7 +30,7 @@ use crate::limits::Purpose;
 use crate::ticks::ticks;
 use crate::transport::channel::was_refused;
 use crate::transport::client::{Peer, preconnect};
-use crate::transport::codec;
+use crate::transport::loss;
 use crate::transport::sender_check::advise_on_other_origin;
 
 /// Interval between two probes of a peer.
@@ -43,9 +42,6 @@ const INTERVAL_LOST: Duration = Duration::from_millis(100);
 
 /// Minimum timeout for a probe. The election timeout is used instead if it is longer.
 const PROBE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-
-/// Timeout for telling a peer that this member has lost data and must stop.
-const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of probes that [`reach`] sends. An exiting process closes its sockets one by one, so a
 /// probe may still get a connection that then breaks.
@@ -128,7 +124,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 }
 
 /// Returns all other members. Forgets peers that are no longer members.
-fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
+pub(super) fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
     let membership = metrics.membership_config.membership();
@@ -146,7 +142,7 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
 
 /// Probes a peer on the connection for heartbeats. Returns true if it responded, and its version of kvd
 /// supports the cluster's protocol level.
-async fn probe(context: &NodeContext, peer: &Peer) -> bool {
+async fn probe(context: &Arc<NodeContext>, peer: &Peer) -> bool {
     let started = Instant::now();
     let patience = context.limits.response_timeout().max(PROBE_TIMEOUT_MIN);
     let outcome = timeout(patience, peer.probe(context.process)).await;
@@ -163,7 +159,9 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
         Ok(Ok(reply)) => {
             let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
-            check_own_log(context, peer, reply.evidence).await;
+            if let Some(evidence) = reply.evidence {
+                loss::check(context, peer.id, evidence);
+            }
             peer.note_response();
             peer.measured(took);
             return true;
@@ -181,27 +179,6 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
         }
     }
     false
-}
-
-/// Checks that this member's log still has the vote and entries that `peer` saw it store (`evidence`). If
-/// data is missing, stops voting and campaigning, tells the peer, and sets `Status::outdated` to the reason
-/// why this member must stop.
-async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::Evidence>) {
-    let Some(pb::Evidence { term, last }) = evidence else {
-        return;
-    };
-    let Some(lost) = context.log.lost(term, last.map(codec::log_id_in)) else {
-        return;
-    };
-    context.has_lost_data.store(true, Ordering::Relaxed);
-    context.log.vote_pause.extend(2 * LOSS_REPORT_TIMEOUT);
-    context.allow_elections();
-    let message = pb::ProbeRequest { process: context.process, lost: lost.clone() };
-    let mut client = peer.client(Purpose::Control);
-    // Tell the peer, so that it logs the loss too. If the call fails, the reason appears only in this
-    // member's log.
-    drop(timeout(LOSS_REPORT_TIMEOUT, client.probe(peer.request(message))).await);
-    context.status.send_if_modified(|status| status.note_loss(lost));
 }
 
 /// Logs a report, received from the address `sender`, that `peer` has lost data. If a different process

@@ -20,7 +20,8 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::context::NodeContext;
-use crate::transport::identity::{Refusal, SENDER_HEADER, check_level};
+use crate::transport::identity::{Refusal, SENDER_HEADER, check_level, read_evidence};
+use crate::transport::loss;
 
 /// The member that has sent a request. [`SenderCheck`] puts it into the request's extensions.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +60,7 @@ where
     }
 }
 
-fn check(context: &NodeContext, request: &mut Request<Body>) -> Result<(), Status> {
+fn check(context: &Arc<NodeContext>, request: &mut Request<Body>) -> Result<(), Status> {
     if !request.headers().contains_key(SENDER_HEADER)
         && may_be_anonymous(context, request.uri().path())
     {
@@ -72,6 +73,9 @@ fn check(context: &NodeContext, request: &mut Request<Body>) -> Result<(), Statu
     }
     check_level(&metadata, from, (context.options.protocol_level)())
         .map_err(|it| refuse(context, &it))?;
+    if let Some(evidence) = read_evidence(&metadata) {
+        loss::check(context, from, evidence);
+    }
     *request.headers_mut() = metadata.into_headers();
     request.extensions_mut().insert(Sender(from));
     Ok(())

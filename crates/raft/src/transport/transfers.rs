@@ -3,71 +3,64 @@
 //!
 //! A member that has received a snapshot needs the entries after it. If those were purged during the
 //! transfer, it would need another snapshot, and this would repeat for as long as there are writes. But a
-//! receiver whose disk hangs never finishes, so the log is kept only while a transfer makes progress.
+//! receiver whose disk hangs never finishes, so the log is not kept for it. The receiver reports that
+//! itself: silence proves nothing, because installing a large snapshot takes long.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvd_base::ids::MemberId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Time for which purging the Raft log is postponed after a peer accepts a part of a snapshot or installs it.
+/// Time for which purging the Raft log is postponed after a peer has installed a snapshot.
 /// The peer will need the entries that follow the snapshot. Source: etcd `releaseDelayAfterSnapshot`.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
 /// Tracks outgoing snapshot transfers, to decide whether purging the log must wait.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
-    counts: Mutex<TransferCounts>,
+    receivers: Mutex<Vec<MemberId>>,
+    installed_at: Mutex<Option<Instant>>,
     /// Tells the senders to cancel their transfers and release their snapshots.
     pub(crate) cancelled: Notify,
 }
 
-#[derive(Debug, Default)]
-struct TransferCounts {
-    in_flight: usize,
-    /// When a peer last accepted a part of a snapshot.
-    advanced_at: Option<Instant>,
-    installed_at: Option<Instant>,
-}
-
 /// A guard that counts one snapshot transfer as in progress until it is dropped.
-pub(crate) struct Transfer(Arc<Transfers>);
+pub(crate) struct Transfer {
+    transfers: Arc<Transfers>,
+    receiver: MemberId,
+}
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        self.0.counts.lock().in_flight -= 1;
+        let mut receivers = self.transfers.receivers.lock();
+        // A peer is listed twice if its next transfer has already begun.
+        if let Some(position) = receivers.iter().position(|id| *id == self.receiver) {
+            receivers.swap_remove(position);
+        }
     }
 }
 
 impl Transfers {
     /// Counts a transfer as in progress. Call this only when the peer accepts the first bytes, so that the
     /// log is not kept for an unreachable peer.
-    pub(crate) fn begin(self: &Arc<Self>) -> Transfer {
-        self.counts.lock().in_flight += 1;
-        Transfer(self.clone())
-    }
-
-    /// Records that a peer is accepting another part of its snapshot.
-    pub(crate) fn advanced(&self) {
-        self.counts.lock().advanced_at = Some(Instant::now());
+    pub(crate) fn begin(self: &Arc<Self>, receiver: MemberId) -> Transfer {
+        self.receivers.lock().push(receiver);
+        Transfer { transfers: self.clone(), receiver }
     }
 
     /// Records that a peer has installed a snapshot.
     pub(crate) fn installed(&self) {
-        self.counts.lock().installed_at = Some(Instant::now());
+        *self.installed_at.lock() = Some(Instant::now());
     }
 
-    /// Returns true if purging the log must wait, because a transfer has recently made progress or completed.
-    pub(crate) fn need_log(&self) -> bool {
-        self.need_log_at(Instant::now())
-    }
-
-    fn need_log_at(&self, now: Instant) -> bool {
-        let counts = self.counts.lock();
-        let is_recent = |at| now.saturating_duration_since(at) < RELEASE_DELAY;
-        counts.in_flight > 0 && counts.advanced_at.is_some_and(is_recent)
-            || counts.installed_at.is_some_and(is_recent)
+    /// Returns true if purging the log must wait, because a transfer has just completed, or is in progress to
+    /// a peer whose disk does not hang.
+    pub(crate) fn need_log(&self, now: Instant, disk_hangs: impl Fn(MemberId) -> bool) -> bool {
+        let receivers = self.receivers.lock().clone();
+        !receivers.into_iter().all(disk_hangs)
+            || self.installed_at.lock().is_some_and(|at| now < at + RELEASE_DELAY)
     }
 }
 
@@ -78,24 +71,22 @@ mod tests {
     #[test]
     fn the_log_is_kept_while_a_snapshot_is_sent_and_for_a_while_after() {
         let transfers = Arc::new(Transfers::default());
-        assert!(!transfers.need_log());
-        let first = transfers.begin();
-        let second = transfers.begin();
-        transfers.advanced();
+        let later = Instant::now() + 100 * RELEASE_DELAY;
+        let first = transfers.begin(MemberId(1));
+        let second = transfers.begin(MemberId(1));
         drop(first);
-        assert!(transfers.need_log(), "one transfer is still in progress");
-        assert!(!transfers.need_log_at(Instant::now() + RELEASE_DELAY), "it has stalled");
+        assert!(transfers.need_log(later, |id| id != MemberId(1)), "the receiver is only slow");
+        assert!(!transfers.need_log(later, |id| id == MemberId(1)), "its disk hangs");
         transfers.installed();
         drop(second);
-        assert!(transfers.need_log());
-        assert!(!transfers.need_log_at(Instant::now() + 2 * RELEASE_DELAY));
+        assert!(transfers.need_log(Instant::now(), |_| false));
+        assert!(!transfers.need_log(later, |_| false));
     }
 
     #[test]
     fn the_log_is_not_kept_for_a_transfer_that_failed() {
         let transfers = Arc::new(Transfers::default());
-        drop(transfers.begin());
-        transfers.advanced();
-        assert!(!transfers.need_log());
+        drop(transfers.begin(MemberId(1)));
+        assert!(!transfers.need_log(Instant::now(), |_| false));
     }
 }

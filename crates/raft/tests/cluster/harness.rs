@@ -129,6 +129,7 @@ impl TestMember {
             force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id.0, true)),
             origin: None,
             protocol_level: Arc::new(move || level),
+            has_started: Arc::new(|_| false),
             is_removed: {
                 let state = self.state.clone();
                 Arc::new(move |id| state.removed.lock().contains(&id))

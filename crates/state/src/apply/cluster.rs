@@ -40,6 +40,11 @@ pub fn member(store: &Store, id: MemberId) -> Result<Option<Member>> {
     member_record(store, id)
 }
 
+/// Returns true if the member has published its client URLs, which it does at every start.
+pub fn has_started(store: &Store, id: MemberId) -> bool {
+    matches!(member(store, id), Ok(Some(record)) if !record.client_ur_ls.is_empty())
+}
+
 /// Returns true if the member was removed from the cluster. Member IDs are never reused.
 pub fn is_removed(store: &Store, id: MemberId) -> bool {
     store.table_get(Table::MembersRemoved, &key(id)).is_some()

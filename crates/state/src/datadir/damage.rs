@@ -95,6 +95,9 @@ pub struct Marker {
     pub repairs: u32,
     /// True if a repair has replaced the damaged store, and the new store has not failed any check.
     pub is_replaced: bool,
+    /// True once this repair has [claimed](super::outvoted::claim) the folder for an outvoted store.
+    #[serde(default)]
+    pub owns_outvoted_folder: bool,
 }
 
 impl Marker {
@@ -210,7 +213,7 @@ pub fn record(
     let marker = Marker {
         damage: damage.clone(),
         repairs: Marker::load(&config.member_dir()).map_or(0, |marker| marker.repairs),
-        is_replaced: false,
+        ..Marker::default()
     };
     marker.save(config)
 }

@@ -214,10 +214,19 @@ pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
 /// restored from an old image. `lost` describes what is missing. The message explains how to replace the
 /// member.
 pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
+    // A member that rejoins by itself has usually moved its data before anyone reads this.
+    let revival = if config.rejoins_by_itself {
+        "revert each of them again".to_owned()
+    } else {
+        format!("delete {} on each one that has this file", removed_path(config).display())
+    };
     format!(
         "{OUTDATED}: {lost}. Its latest votes and acknowledgements are gone, so it must not \
-         take part any more. If this is a clone of a member that runs elsewhere, only delete the clone; \
-         otherwise {}",
+         take part any more. If its volume was not mounted, mount it and start the member again. If this is \
+         a clone of a member that runs elsewhere, only delete the clone; otherwise {}. That needs a quorum. \
+         If you are reverting all members to images of the same moment, finish that instead: stop all \
+         members, {revival}, and start them. This is safe only if no member keeps newer data, and it loses \
+         all writes since the images were taken",
         replacement(config, member_id)
     )
 }

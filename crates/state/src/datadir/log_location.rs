@@ -4,6 +4,9 @@
 //! continue with an empty log or an older copy, which could happen if `--wal-dir` has changed or its disk is
 //! not mounted.
 //!
+//! A restore writes a new log, but usually keeps the IDs. So a log from before the restore would pass for the
+//! member's own, and its entries would be applied to the restored store.
+//!
 //! A log that was deleted from its usual location is different: if the cluster has other members, they send
 //! the entries again.
 //!
@@ -130,8 +133,29 @@ pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
     identity::write_durably(&path, &line)
 }
 
-/// Fails if the write-ahead log in the configured directory is an outdated copy. Called when that directory
-/// differs from the one that the last start used (`before`).
+/// At the first start after a restore, fails unless the log is the empty one that the restore wrote. This
+/// finds a log from before the restore even if the new log is gone, or hidden under a mount.
+pub fn check_restored(config: &Config, position: &kvd_mvcc::Position) -> Result<()> {
+    // A restore writes no copy of the vote, but every start does.
+    let is_first_start = kvd_raft::is_seeded(position.bytes.clone())
+        && !config.member_dir().join(VOTE_COPY).exists();
+    if is_first_start
+        && has_log(config, &config.wal_path())?
+        && let Some(identity) = identity::load(&config.data_dir)?
+        && read_log_end(&identity, &config.wal_path())
+            .is_none_or(|(_, last)| last.0 != position.index)
+    {
+        let what = format!(
+            "this write-ahead log predates the restore of {}, or is unreadable. Move both away, and \
+             repeat the restore as in docs/backup.md#restore-a-cluster-from-a-snapshot. Nothing was changed",
+            config.data_dir.display()
+        );
+        return Err(StartError::Identity { path: config.wal_path(), what }.into());
+    }
+    Ok(())
+}
+
+/// Fails if the configured directory holds any other log than the one that was last used, in `before`.
 fn check_moved(
     config: &Config,
     identity: &Identity,
@@ -139,24 +163,30 @@ fn check_moved(
     applied: Option<LogIndex>,
 ) -> Result<()> {
     let here = config.wal_path();
-    // Skip this check if the write-ahead log is unreadable: opening it later will report the damage.
-    let Some(end_here) = read_log_end(identity, &here) else {
-        return Ok(());
-    };
-    // Ignore an unreadable log in the old location: it belongs to another member, or is in use.
-    let newer = read_log_end(identity, before).filter(|end| *end > end_here);
-    let what = match (newer, applied) {
-        (Some(_), _) => format!(
+    let what = match (read_log_end(identity, before), read_log_end(identity, &here), applied) {
+        (Some(end_before), Some(end_here), _) if end_before > end_here => format!(
             "this is an older copy of the member's write-ahead log. The newest one is in {}: {}",
             before.display(),
             advice_for(before, config)
         ),
-        (None, Some(applied)) if applied > end_here.1 => format!(
-            "this is an older copy of the member's write-ahead log: it ends at entry {}, but the store \
+        // A copy cannot be longer than its original.
+        (Some(end_before), end_here, _)
+            if end_before.1 > LogIndex(0) && end_here != Some(end_before) =>
+        {
+            format!(
+                "this write-ahead log differs from the store's own log in {}, and may predate a restore. If \
+                 you have restored the store, move the files in {} away, and then {}",
+                before.display(),
+                here.display(),
+                advice_for(before, config)
+            )
+        }
+        (_, Some((_, last)), Some(applied)) if applied > last => format!(
+            "this is an older copy of the member's write-ahead log: it ends at entry {last}, but the store \
              has entry {applied}. The last start used the log in {}: is its disk mounted?",
-            end_here.1,
             before.display()
         ),
+        // If the log is unreadable, opening it will report the damage.
         _ => return Ok(()),
     };
     Err(StartError::Identity {

@@ -126,6 +126,10 @@ impl Room {
 }
 
 impl Disk {
+    fn of_store(dir: &Path) -> Disk {
+        Disk { path: dir.to_owned(), divisor: STORE_DIVISOR, reserve_max: STORE_RESERVE_MAX }
+    }
+
     /// Returns how many bytes to keep free for deletions and compactions on a disk of `total` bytes.
     fn reserve(&self, total: u64) -> u64 {
         (total / self.divisor).min(self.reserve_max)
@@ -141,6 +145,11 @@ impl Disk {
     }
 }
 
+/// Returns the bytes that are reserved on the disk that holds the store in `dir`.
+pub fn store_reserve(dir: &Path) -> io::Result<u64> {
+    Ok(Disk::of_store(dir).room()?.reserve)
+}
+
 fn device(path: &Path) -> Option<u64> {
     fs::metadata(path).map(|metadata| metadata.dev()).ok()
 }
@@ -149,11 +158,7 @@ impl Space {
     /// Finds the disks that hold `member_dir` and `wal_dir`, which may be the same. If one is nearly full,
     /// logs a warning and deletes the placeholder file `member/reserve` to make room.
     pub fn new(member_dir: &Path, wal_dir: &Path) -> Space {
-        let mut disks = vec![Disk {
-            path: member_dir.to_owned(),
-            divisor: STORE_DIVISOR,
-            reserve_max: STORE_RESERVE_MAX,
-        }];
+        let mut disks = vec![Disk::of_store(member_dir)];
         if device(member_dir) != device(wal_dir) {
             disks.push(Disk {
                 path: wal_dir.to_owned(),

@@ -6,7 +6,7 @@
 //!
 //! | If the member's digest has | then the member |
 //! |---|---|
-//! | fewer votes than another | stops and repairs itself |
+//! | fewer votes than another | stops, sets its store aside, and fetches the majority's |
 //! | more votes than any other | continues |
 //! | as many votes as another (a *tie*) | serves no data, checks its files, and raises CORRUPT if all pass |
 //!
@@ -122,10 +122,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                 DigestVerdict::Unknown => {}
                 DigestVerdict::Same { is_complete: true } => agreed_index = index,
                 DigestVerdict::Same { .. } | DigestVerdict::Majority => {}
-                DigestVerdict::Minority => {
-                    let detail = format!("the members' data hashes differ after log entry {index}");
-                    return Damage::new(DamageKind::Minority, detail);
-                }
+                DigestVerdict::Minority => return concede(member, index).await,
                 DigestVerdict::Tie { .. } => {
                     if let Err(error) = handle_tie(&monitor, ties).await {
                         match finding(&error) {
@@ -143,6 +140,19 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
             }
         }
     })
+}
+
+/// Returns the damage of a member that was outvoted at the log entry `index`.
+async fn concede(member: &MemberContext, index: LogIndex) -> Damage {
+    // The repair keeps the store, but not the log. The member serves until this returns, hence the timeout.
+    let flush = timeout(INTERVAL, off_thread(&member.store, |store| Ok(store.flush()?))).await;
+    if !matches!(flush, Ok(Ok(()))) {
+        tracing::warn!(?flush, "cannot flush the outvoted store, so it may lack its last writes");
+    }
+    Damage::new(
+        DamageKind::Minority,
+        format!("the members' data hashes differ after log entry {index}"),
+    )
 }
 
 async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {

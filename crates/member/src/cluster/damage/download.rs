@@ -40,6 +40,8 @@ pub(super) struct Download<'a> {
     pub(super) config: &'a Config,
     pub(super) peer: &'a Peer,
     pub(super) request: FetchStoreRequest,
+    /// Bytes of the disk that the download must leave free.
+    pub(super) reserve: u64,
     /// Called with the bytes received so far, and the approximate total if the peer reports it.
     pub(super) on_progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
 }
@@ -53,7 +55,8 @@ impl Download<'_> {
         let (mut replacement, space) =
             blocking(move || Ok((Replacement::begin(&dir, &options)?, DiskSpace::of(&dir))))
                 .await?;
-        self.request.free_bytes = space.ok().map(|space| space.free);
+        let free = space.ok().map(|space| space.free);
+        self.request.free_bytes = free.map(|free| free.saturating_sub(self.reserve));
         self.request.transfer_id = repair::new_transfer_id();
         let replies = self.open().await?;
         let first = replies.0.as_ref().ok_or_else(silent)?;
@@ -62,7 +65,8 @@ impl Download<'_> {
             let what = "the member was removed from the cluster while its store was damaged";
             return Err(StartError::Unrepairable(what.to_owned()).into());
         }
-        if let Some((needed, free)) = first.wanted_bytes.zip(self.request.free_bytes) {
+        if let Some((wanted, free)) = first.wanted_bytes.zip(free) {
+            let needed = wanted.saturating_add(self.reserve);
             let action = "fetch the store";
             return Err(kvd_mvcc::Error::NoRoom { action, needed, free }.into());
         }

@@ -5,13 +5,14 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
 use kvd_api::health::{Condition, TIE_REMEDY};
-use kvd_base::amounts::counted;
+use kvd_base::amounts::{counted, size};
 use kvd_base::clock::unix_seconds;
 use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::datadir::damage::Checks;
+use kvd_state::datadir::outvoted;
 use kvd_state::datadir::spare::{self, Peer};
 use kvd_state::error::Result;
 use kvd_telemetry::metrics::Metrics;
@@ -28,6 +29,8 @@ const RECENT: i64 = 3600;
 const SCRUB_GRACE: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between checks for a change in the members' URLs.
 const SPARE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between checks whether the operator has removed an outvoted store.
+const OUTVOTED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Collects the results of file verification, data comparisons with peers, and repairs, and reports them as
 /// health conditions.
@@ -37,6 +40,8 @@ pub struct Monitor {
     pub(super) verdict: Mutex<DigestVerdict>,
     /// When all files were last verified (scrubbed), or when the process started if they have not been yet.
     pub(super) scrubbed: Mutex<Instant>,
+    /// The size of the store that was set aside, or 0 if there is none.
+    outvoted_bytes: Mutex<Result<u64>>,
 }
 
 impl Monitor {
@@ -46,8 +51,37 @@ impl Monitor {
             checks: Mutex::new(checks),
             verdict: Mutex::new(DigestVerdict::Unknown),
             scrubbed: Mutex::new(Instant::now()),
+            outvoted_bytes: Mutex::new(outvoted::size(&member.config)),
             member,
         })
+    }
+
+    /// Notices when the operator removes the store that was set aside. Never returns.
+    pub fn watch_outvoted_store(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while !matches!(*self.outvoted_bytes.lock(), Ok(0)) {
+                tokio::time::sleep(OUTVOTED_INTERVAL).await;
+                let member = Arc::clone(&self.member);
+                let bytes = blocking(move || outvoted::size(&member.config)).await;
+                *self.outvoted_bytes.lock() = bytes;
+            }
+            std::future::pending().await
+        })
+    }
+
+    fn outvoted_store(&self) -> Option<Condition> {
+        let config = &self.member.config;
+        let size = match &*self.outvoted_bytes.lock() {
+            Ok(0) => return None,
+            Ok(bytes) => size(*bytes),
+            Err(error) => error.to_string(),
+        };
+        let cause = format!(
+            "the data of {} differed from the majority's, and was set aside in {} ({size})",
+            config.name,
+            outvoted::path(config).display()
+        );
+        Some(Condition::bad("outvoted_store", cause, outvoted::remedy(config) + "."))
     }
 
     /// Updates the record of damage found and repairs made, in memory and in the `member/checks` file, and
@@ -163,6 +197,7 @@ impl Reporter for Monitor {
         if conditions.is_empty() || self.checks.lock().last_finding.is_some() {
             conditions.push(self.damage());
         }
+        conditions.extend(self.outvoted_store());
         if let Some(interval) = self.member.config.scrub_interval {
             conditions.push(self.scrub(interval));
             let has_peers = !peers(&self.member.store, self.member.member_id).is_empty();

@@ -2,7 +2,7 @@
 //!
 //! 1. After a failed read or checksum, the member checks its own files again.
 //! 2. It fetches the records that are still damaged from other members.
-//! 3. It replaces the whole store with another member's.
+//! 3. It replaces the whole store with another member's. A store that was only [`outvoted`] is kept.
 //!
 //! The new store may be older or newer than the damaged one. An older one is safe because a peer refuses to
 //! send a store that predates this member's log, so the missing entries can be replayed. A newer one is safe
@@ -24,7 +24,7 @@ use kvd_raft::wal;
 use kvd_state::config::Config;
 use kvd_state::datadir::damage::{self, Checks, Marker};
 use kvd_state::datadir::spare::{self, Peer};
-use kvd_state::datadir::{identity, origin, remedies};
+use kvd_state::datadir::{identity, origin, outvoted, remedies, space};
 use kvd_state::error::{Error, Result, StartError};
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
@@ -96,17 +96,19 @@ pub fn peer_routes(config: &Config) -> Result<Routes> {
 /// Repairs the store if that [is needed](is_needed), without a time limit. Fetched records are added to
 /// `config`, for the store to use when it opens.
 ///
-/// Fails with [`StartError::Unrepairable`] if the disk keeps corrupting the store, or the member was removed.
+/// Fails with [`StartError::Unrepairable`] if the disk keeps corrupting the store, the member was removed, or
+/// an outvoted store cannot be kept.
 pub fn repair<'a>(
     config: &'a mut Config,
     metrics: &'a Metrics,
     progress: &'a Progress,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        if let Some(marker) = Marker::load(&config.member_dir())
+        if let Some(mut marker) = Marker::load(&config.member_dir())
             && let Some(identity) = identity::load(&config.data_dir)?
             && is_needed(config)
         {
+            outvoted::claim(config, &mut marker)?;
             let checks = Checks::load(config);
             set_metrics(metrics, &checks);
             let repair = Repair::begin(config, marker, &identity, progress).await?;
@@ -257,6 +259,17 @@ impl<'a> Repair<'a> {
                 Err(error) => error,
             };
             lacks_room = is_lack_of_room(&error);
+            if lacks_room && self.marker.owns_outvoted_folder {
+                return Err(StartError::Unrepairable(format!(
+                    "{}. It may hold the only copy of acknowledged writes, and there is no room to keep it \
+                     beside a new one: {error}. Nothing was removed. Free some space, or move {} to \
+                     DIR/member/store on another disk, where `kvutl snapshot save --data-dir=DIR` can read it. \
+                     Then start the member again",
+                    self.marker.damage,
+                    self.fetcher.config.member_dir().join("store").display()
+                ))
+                .into());
+            }
             if lacks_room {
                 failures = vec![format!("{}: {error}", NotServing::LacksRoom.message())];
                 break;
@@ -315,12 +328,23 @@ impl<'a> Repair<'a> {
         )).into())
     }
 
+    /// Returns the bytes that a download must leave free. A store that is set aside frees no space, so the
+    /// member would otherwise start on a full disk.
+    fn reserve(&self) -> Result<u64> {
+        if !self.marker.owns_outvoted_folder {
+            return Ok(0);
+        }
+        let path = self.fetcher.config.member_dir();
+        space::store_reserve(&path).map_err(|source| Error::Io { path, source })
+    }
+
     async fn replace_from(&mut self, peer: &Peer) -> Result<()> {
         let begun = OnceLock::new();
         let download = Download {
             config: &self.fetcher.config,
             peer,
             request: self.request,
+            reserve: self.reserve()?,
             on_progress: &|bytes, total| {
                 begun.get_or_init(Instant::now);
                 let total = total.map(|total| format!(" of about {}", size(total)));
@@ -356,6 +380,9 @@ impl<'a> Repair<'a> {
             marker.repairs += 1;
             match replacement.check(&position) {
                 Ok(()) => {
+                    if marker.owns_outvoted_folder {
+                        outvoted::set_aside(&config, &replacement.path())?;
+                    }
                     replacement.install()?;
                     marker.is_replaced = true;
                 }
@@ -379,7 +406,7 @@ impl<'a> Repair<'a> {
 fn is_lack_of_room(error: &Error) -> bool {
     match error {
         Error::Store(kvd_mvcc::Error::NoRoom { .. }) => true,
-        Error::Store(kvd_mvcc::Error::Io { source, .. }) => {
+        Error::Store(kvd_mvcc::Error::Io { source, .. }) | Error::Io { source, .. } => {
             matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         }
         _ => false,

@@ -53,6 +53,11 @@ impl Memberships {
         self.all().map(|it| *it.log_id()).collect()
     }
 
+    /// Returns true if no membership is known besides the one with which the cluster was founded.
+    pub(crate) fn is_initial(&self) -> bool {
+        self.all().all(|it| it.log_id().is_none_or(|id| id.index == 0))
+    }
+
     /// Returns true if an entry of `term` or a later term is known to be committed.
     pub(crate) fn has_commit_since(&self, term: u64) -> bool {
         self.committed.is_some_and(|entry| entry.leader_id.term >= term)
