@@ -32,8 +32,6 @@ pub async fn connect(way: &Way) -> Result<Channel> {
 }
 
 /// Waits until a write through any of the members succeeds, and returns the time.
-///
-/// Errors: when that takes too long.
 pub async fn writes_succeed(ways: &[Way], when: &str) -> Result<Duration> {
     let begun = Instant::now();
     let writes = ways.iter().map(|way| {
@@ -58,8 +56,6 @@ pub async fn writes_succeed(ways: &[Way], when: &str) -> Result<Duration> {
 }
 
 /// Waits until all members have the same data, and returns the revision.
-///
-/// Errors: when they differ for too long.
 pub async fn same_hashes(ways: &[Way]) -> Result<i64> {
     let end = Instant::now() + AGREEMENT;
     loop {
@@ -83,8 +79,6 @@ pub async fn same_hashes(ways: &[Way]) -> Result<i64> {
 }
 
 /// Writes and reads through one member.
-///
-/// Errors: it fails or takes too long.
 pub async fn serves(way: &Way) -> Result<()> {
     let put = PutRequest { key: Bytes::from_static(b"progress"), ..PutRequest::default() };
     let get = requests::get(put.key.clone());

@@ -162,7 +162,7 @@ impl Run {
         for alarm in old.alarm_list().await?.alarms {
             old.alarm_disarm(&alarm).await?;
         }
-        wait::until("the fence", TTL, || async {
+        wait::closely_until("the fence", TTL, || async {
             // A lease without keys makes no revision.
             let refusal = old.lease_grant(3600, 0).await.err().and_then(|error| error.wire());
             ensure!(refusal == Some(WireError::CorruptCluster), "{refusal:?}");
@@ -175,7 +175,7 @@ impl Run {
             "the lock is free, but its holder still renews it"
         );
         holder.abort();
-        wait::until("the end of the lock", 3 * TTL, || async {
+        wait::closely_until("the end of the lock", 3 * TTL, || async {
             ensure!(new.value("lock/holder").await?.is_none());
             Ok(())
         })
@@ -206,7 +206,7 @@ impl Run {
 
     /// Repeats a command until its refusal names `cause`. It must never succeed.
     async fn refuses(&self, member: Place, command: Command, cause: &str) -> Result<()> {
-        wait::until(cause, 2 * AGREEMENT, || async {
+        wait::closely_until(cause, 2 * AGREEMENT, || async {
             match self.command(member, command).await {
                 Err(error) if !error.to_string().contains(cause) => Err(error),
                 answer => Ok(answer),
@@ -218,7 +218,7 @@ impl Run {
 
     async fn refuses_reads(&self, member: Place, cause: &str) -> Result<()> {
         let client = self.client(member)?;
-        wait::until(cause, AGREEMENT, || async {
+        wait::closely_until(cause, AGREEMENT, || async {
             let answer = client.value("progress").await;
             ensure!(
                 answer.as_ref().is_err_and(|error| error.to_string().contains(cause)),

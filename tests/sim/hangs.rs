@@ -57,6 +57,38 @@ pub async fn play(random: StdRng) -> Result<String> {
     Ok(format!("a log of {log_bytes} bytes, {summary}"))
 }
 
+/// Plays a run in which a follower takes a minute to install a snapshot, although no single call hangs. The
+/// leader must keep the entries that follow the snapshot.
+pub async fn play_slow_installation(random: StdRng) -> Result<String> {
+    let mut run = Run::start(random).await?;
+    let leader = run.cluster.leader().context("a write has succeeded")?;
+    let follower = (leader + 1) % run.ways.len();
+    Lasting::begin(&mut run.cluster, follower, Effect::Paused, 2 * HUNG_AFTER)?;
+    write_for(&run, leader, 2 * HUNG_AFTER - TICK).await?;
+    let mut snapshot_bound = None;
+    for _ in 0..7 {
+        // One call gets through in each round.
+        run.cluster.end_effects(|_| true)?;
+        Lasting::begin(
+            &mut run.cluster,
+            follower,
+            Effect::Store(StoreFault::Hung, 1),
+            UNTIL_WOKEN,
+        )?;
+        write_for(&run, leader, HUNG_AFTER / 2).await?;
+        ensure!(
+            run.cluster.machines[follower].is_receiving_snapshot(),
+            "the follower receives no snapshot"
+        );
+        let status = run.cluster.machines[leader].status().context("the leader runs")?;
+        let bound = *snapshot_bound.get_or_insert(status.applied_index);
+        ensure!(status.purged_index <= bound, "the leader has purged entries after the snapshot");
+    }
+    run.cluster.heal(&mut run.random)?;
+    run.all_agree().await?;
+    run.cluster.check_logs()
+}
+
 /// Plants `bug`, and plays a run.
 ///
 /// Errors: the checks do not notice it.

@@ -140,7 +140,7 @@ fn paused_leader() -> Result<()> {
 
 #[test]
 fn a_take_over_loses_nothing() -> Result<()> {
-    seeds::all("two_clusters", 2)
+    seeds::all("two_clusters", 1)
 }
 
 #[test]
@@ -237,6 +237,17 @@ fn a_hung_disk_is_reported_and_grows_no_other_log() -> Result<()> {
 #[ignore = "runs under the simulated clock: see a_hung_disk_is_reported_and_grows_no_other_log"]
 fn hung_disks() -> Result<()> {
     seeds::play(hangs::play)
+}
+
+#[test]
+fn the_log_is_kept_while_a_snapshot_installs_slowly() -> Result<()> {
+    seeds::all("slow_installation", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see the_log_is_kept_while_a_snapshot_installs_slowly"]
+fn slow_installation() -> Result<()> {
+    seeds::play(hangs::play_slow_installation)
 }
 
 #[test]

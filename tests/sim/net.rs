@@ -452,8 +452,6 @@ impl Net {
     }
 
     /// Connects `from` to `to`. `card` wakes the tasks of `from`.
-    ///
-    /// Errors: when it takes too long, or when `to` does not accept connections.
     pub async fn connect(
         self: &Arc<Net>,
         (from, to): (Place, Place),

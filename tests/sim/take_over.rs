@@ -110,7 +110,7 @@ impl Run {
     /// Returns the answer to a give-back. Repeats one that was refused: a connection recovers after its
     /// fault ends.
     async fn give_back(&self) -> Result<Result<Standing>> {
-        wait::until("the old cluster answers", AGREEMENT, || async {
+        wait::closely_until("the old cluster answers", AGREEMENT, || async {
             match self.command(0, Command::GiveBack).await? {
                 Err(error) if error.to_string().contains("This cluster continues") => Err(error),
                 answer => Ok(answer),
@@ -250,7 +250,7 @@ impl Run {
     /// Waits until exactly one cluster takes writes. Returns the revision of the take-over, or `None` if the
     /// old cluster continues.
     async fn outcome(&self) -> Result<Option<i64>> {
-        let outcome = wait::until("one cluster takes the writes", AGREEMENT, || async {
+        let outcome = wait::closely_until("one cluster takes the writes", AGREEMENT, || async {
             let (phase, revision) = self.command(0, Command::Look).await??;
             if phase == Phase::Open as i32 {
                 let written = write(&self.old_ways[0]).await;

@@ -156,6 +156,12 @@ async fn hang_receiver(cluster: &mut Cluster) -> Result<PathBuf> {
 async fn a_receiver_of_a_snapshot_that_hangs_holds_back_no_purge() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &SHORT_LOG)?;
     let switch = hang_receiver(&mut cluster).await?;
+    wait::until("the finding", LONG_DEADLINE, || async {
+        let findings = kvd_tests::printed::at(&cluster.members[0], "! kvctl doctor")?;
+        ensure!(findings.contains("member m1 is not ready"), "{findings}");
+        Ok(())
+    })
+    .await?;
     write(&cluster.members[0], FIRST_FILE - 30).await?;
     until_first_file_is_purged(&cluster.members[0]).await?;
     std::fs::remove_file(switch)?;

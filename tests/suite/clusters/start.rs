@@ -413,6 +413,7 @@ async fn a_local_cluster_beside_a_running_member_stops_all_and_starts_later() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_start_does_not_mention_older_versions() -> Result<()> {
+    const NO_ROLLBACK: &str = "releases with a lower level can no longer join";
     let mut cluster = Cluster::start(1, &[]).await?;
     let member = &mut cluster.members[0];
     wait::until("the newest protocol level", SHORT_DEADLINE, || async {
@@ -421,6 +422,8 @@ async fn a_first_start_does_not_mention_older_versions() -> Result<()> {
     })
     .await?;
     member.terminate(SHORT_DEADLINE).await?;
-    ensure!(!member.log().contains("older versions"), "{}", member.log());
+    ensure!(!member.log().contains(NO_ROLLBACK), "{}", member.log());
+    let program = std::fs::read(kvd_tests::member::binary("kvd")?)?;
+    ensure!(String::from_utf8_lossy(&program).contains(NO_ROLLBACK), "the message was reworded");
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Damaged stores: no client, member or backup gets the damage, and the member repairs itself.
 
+mod outvoted;
 mod random;
 mod records;
 mod refusals;

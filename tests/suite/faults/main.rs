@@ -1,6 +1,7 @@
 //! Faults: members that are paused, disks that fail, and places of backups that do not do their job.
 #![allow(missing_docs)]
 
+mod amnesia;
 mod backup;
 mod cold_reads;
 mod damage;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::pauses::repeat_if_paused;
+use kvd_tests::pauses::{Timing, repeat_if_paused};
 use kvd_tests::programs;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
@@ -69,8 +69,9 @@ async fn fail_over_beside_an_arbiter() -> Result<()> {
         settle(&cluster, first).await?;
         let term = cluster.members[first].status().await?.raft_term;
         cluster.members[first].signal(signal)?;
-        let (_, leads) = next_leader(&cluster.members[second], term, DEADLINE / 2).await?;
-        ensure!(leads, "the arbiter leads after {signal:?}");
+        let (_, leads) =
+            next_leader(&cluster.members[second], term, DEADLINE / 2).await.context(Timing)?;
+        ensure!(leads, anyhow!("the arbiter leads after {signal:?}").context(Timing));
         cluster.members[first].kill()?;
         cluster.restart(first).await?;
     }
@@ -79,7 +80,7 @@ async fn fail_over_beside_an_arbiter() -> Result<()> {
     let term = cluster.members[first].status().await?.raft_term;
     cluster.members[second].kill()?;
     cluster.members[first].signal(Signal::TERM)?;
-    ensure!(next_leader(&cluster.members[arbiter], term, DEADLINE).await?.1);
+    ensure!(next_leader(&cluster.members[arbiter], term, DEADLINE).await.context(Timing)?.1);
     Ok(())
 }
 

@@ -8,9 +8,9 @@ mod elections;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::pauses::repeat_if_paused;
+use kvd_tests::pauses::{Timing, repeat_if_paused};
 use kvd_tests::relay::Network;
 use kvd_tests::requests;
 use kvd_tests::wait::{self, DEADLINE};
@@ -42,7 +42,7 @@ async fn start_program(
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<()> {
     let request = requests::get(key.to_owned());
     let mut kv = cluster.members[member].kv().await?;
-    let reply = kv.range(request).await?.into_inner();
+    let reply = kv.range(request).await.context(Timing)?.into_inner();
     ensure!(reply.count == 1, "{key} is missing at member {member}");
     Ok(())
 }
@@ -68,7 +68,11 @@ async fn serve_through_each(round_trip: Duration, rounds: usize) -> Result<Clust
             let key = format!("{round}/{member}");
             let started = Instant::now();
             let context = || format!("member {member} at {round_trip:?}");
-            cluster.members[member].put(&key, "value").await.with_context(context)?;
+            cluster.members[member]
+                .put(&key, "value")
+                .await
+                .context(Timing)
+                .with_context(context)?;
             get(&cluster, (member + 1) % 3, &key).await.with_context(context)?;
             slowest = slowest.max(started.elapsed());
         }
@@ -78,8 +82,8 @@ async fn serve_through_each(round_trip: Duration, rounds: usize) -> Result<Clust
         3 * rounds,
         begun.elapsed()
     );
-    ensure!(cluster.leader().await? == leader, "the leader changed");
-    ensure!(term(&cluster).await? == before, "there was an election");
+    ensure!(cluster.leader().await? == leader, anyhow!("the leader changed").context(Timing));
+    ensure!(term(&cluster).await? == before, anyhow!("there was an election").context(Timing));
     Ok(cluster)
 }
 

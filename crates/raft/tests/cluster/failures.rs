@@ -9,7 +9,7 @@ use kvd_raft::{Error, Role};
 use crate::harness::{
     Cluster, DEADLINE, ELECTION, HEARTBEAT, Setup, TestMember, eventually, member,
 };
-use crate::pauses::repeat_if_paused;
+use crate::pauses::{keep_writing, repeat_if_paused};
 
 #[test]
 fn writes_go_on_after_the_leader_is_killed_and_it_catches_up() {
@@ -182,14 +182,10 @@ fn a_follower_that_is_cut_off_does_not_depose_the_leader() {
         eventually("it notices", || cluster.members[away].status().leader.is_none().then_some(()));
         // Long enough for the member to ask for votes a few times.
         let until = Instant::now() + 2 * ELECTION;
-        eventually("time passes", || {
-            cluster.members[leader].write(cluster.new_id());
-            (Instant::now() > until).then_some(())
-        });
+        keep_writing(&cluster, leader, term, until)?;
         cluster.net.heal();
         cluster.converge(1);
-        assert_eq!(cluster.leader(), leader);
-        assert_eq!(cluster.members[leader].status().term, term, "no other member was elected");
+        cluster.members[leader].check_leads(term)
     });
 }
 
@@ -211,15 +207,12 @@ fn a_member_of_another_cluster_is_refused() {
         let bootstrap = (1..=3).map(|id| member(id, true)).collect();
         cluster.members[place].start(Some(bootstrap));
         let until = Instant::now() + 3 * ELECTION;
-        eventually("time passes", || {
-            cluster.members[leader].write(cluster.new_id());
-            (Instant::now() > until).then_some(())
-        });
+        let writes = keep_writing(&cluster, leader, term, until);
         let stranger = cluster.members[place].status();
         assert_eq!((stranger.leader, stranger.commit_index), (None, LogIndex(0)));
         assert_eq!(cluster.members[place].state.count(), 0);
-        assert_eq!(cluster.members[leader].status().term, term);
         cluster.members[place].kill();
+        writes
     });
 }
 
@@ -284,8 +277,8 @@ fn a_leader_whose_store_waits_for_its_disk_stays_leader() {
     repeat_if_paused(|| {
         let cluster = Cluster::start(3, Setup::default());
         let leader = &cluster.members[cluster.leader()];
-        leader.write(1);
         let term = leader.status().term;
+        leader.write_as_leader(1, term)?;
         let stall = 2 * ELECTION;
         leader.state.stall.store(stall.as_millis() as u64, Ordering::SeqCst);
         let started = Instant::now();
@@ -297,9 +290,9 @@ fn a_leader_whose_store_waits_for_its_disk_stays_leader() {
             std::thread::sleep(HEARTBEAT / 2);
         }
         leader.state.stall.store(0, Ordering::SeqCst);
-        eventually("all of it is applied", || leader.state.has(last).then_some(()));
-        assert_eq!(leader.status().term, term);
-        assert_eq!(leader.status().leader, Some(leader.id));
+        leader.write_as_leader(last + 1, term)?;
+        assert!(leader.state.has(last));
+        Ok(())
     });
 }
 

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use kvd_base::ids::MemberId;
 
-use crate::harness::{Cluster, ELECTION, Setup, eventually};
-use crate::pauses::repeat_if_paused;
+use crate::harness::{Cluster, DEADLINE, ELECTION, Setup, eventually};
+use crate::pauses::{Deposed, keep_writing, repeat_if_paused};
 
 /// Pairs of member indexes that can talk, the lower one first. The leader has index 0.
 type Links = BTreeSet<(usize, usize)>;
@@ -55,7 +55,7 @@ fn partitions(size: usize) -> Vec<Links> {
 }
 
 /// Cuts the network to `links`. A leader with a quorum must stay, and one without must be replaced.
-fn survive(cluster: &Cluster, links: &Links) {
+fn survive(cluster: &Cluster, links: &Links) -> Result<(), Deposed> {
     let size = cluster.members.len();
     let old = cluster.leader();
     let mut places: Vec<usize> = (0..size).collect();
@@ -63,18 +63,14 @@ fn survive(cluster: &Cluster, links: &Links) {
     let id = |place: usize| cluster.members[places[place]].id;
     let leader = &cluster.members[old];
     let term = cluster.members[old].status().term;
-    leader.write(cluster.new_id());
+    leader.write_as_leader(cluster.new_id(), term)?;
     let cut = pairs(size).into_iter().filter(|pair| !links.contains(pair));
     let started = Instant::now();
     cluster.net.cut_only(cut.map(|(a, b)| (id(a), id(b))));
     let followers = links.iter().filter(|(a, _)| *a == 0).count();
     if 2 * (followers + 1) > size {
         // Long enough for the others to ask for votes.
-        eventually("time passes", || {
-            leader.write(cluster.new_id());
-            (started.elapsed() > 2 * ELECTION).then_some(())
-        });
-        assert_eq!(leader.status().term, term, "the leader was deposed with {links:?}");
+        keep_writing(cluster, old, term, started + 2 * ELECTION)?;
     } else {
         let others = || cluster.members.iter().filter(|member| member.id != leader.id);
         let new = eventually("another member leads", || {
@@ -83,27 +79,40 @@ fn survive(cluster: &Cluster, links: &Links) {
                 status.term > term && status.leader == Some(member.id)
             })
         });
-        new.write(cluster.new_id());
+        // The first successor need not be the last, so only a lost proposal counts as a failure.
+        let id = cluster.new_id();
+        new.propose(id, b"x");
+        let new_term = new.status().term;
+        eventually("the command is applied", || {
+            let has_given_up =
+                started.elapsed() > DEADLINE / 2 && new.check_leads(new_term).is_err();
+            if new.state.has(id) { Some(Ok(())) } else { has_given_up.then_some(Err(Deposed)) }
+        })?;
         println!("{links:?}: a write after {:?}", started.elapsed());
     }
     cluster.net.heal();
     cluster.converge(1);
+    Ok(())
 }
 
-fn survive_all(size: u64, at_once: usize) {
+fn survive_all(size: u64, at_once: usize) -> Result<(), Deposed> {
     let left = Mutex::new(partitions(size as usize));
     println!("{} partitions of {size} members", left.lock().expect("unbroken").len());
     std::thread::scope(|scope| {
-        for _ in 0..at_once {
+        let threads = Vec::from_iter((0..at_once).map(|_| {
             scope.spawn(|| {
                 let cluster = Cluster::start(size, Setup::default());
                 let next = || left.lock().expect("unbroken").pop();
                 while let Some(links) = next() {
-                    survive(&cluster, &links);
+                    survive(&cluster, &links)
+                        .inspect_err(|_| println!("deposed with {links:?}"))?;
                 }
-            });
-        }
-    });
+                Ok(())
+            })
+        }));
+        // The scope passes on the panic of any thread that is not joined here.
+        threads.into_iter().try_for_each(|thread| thread.join().expect("no assertion fails"))
+    })
 }
 
 #[test]

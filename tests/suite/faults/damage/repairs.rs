@@ -70,21 +70,6 @@ async fn a_scrub_finds_what_no_client_reads() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_data_differs_is_outvoted_and_repairs_itself() -> Result<()> {
-    let mut cluster = filled(3, &[]).await?;
-    cluster.members[0].terminate(DEADLINE).await?;
-    damage::falsify(&cluster.members[0].data_dir())?;
-    cluster.spawn(0)?;
-    cluster.members[0].wait_log("differs from that of the majority", LONG_DEADLINE).await?;
-    cluster.members[0].wait_log("this member has repaired itself", LONG_DEADLINE).await?;
-    until_repaired(&cluster.members[0], 1).await?;
-    for other in &cluster.members[1..] {
-        ensure!(other.metric("kvd_damage_findings_total")? == 0.0);
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
     for member in &mut cluster.members {
