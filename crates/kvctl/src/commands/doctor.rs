@@ -10,6 +10,7 @@ mod fix;
 mod limits;
 mod names;
 mod production;
+mod readiness;
 mod waiting;
 mod wrap;
 
@@ -182,7 +183,8 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
         let url = copies::backup_url(client).await;
         view.recovery = Some(copies::remedy(&survivors(&contacts, &reports), url.as_deref()));
     }
-    let Judgement { findings, notes: load_notes, patience } = judge(&view);
+    let Judgement { mut findings, notes: load_notes, patience } = judge(&view);
+    findings.extend(readiness::find_unready(client, &contacts, &view).await);
     let name_notes = names::find_unresolved(&contacts).await;
     let notes =
         [notes(&contacts, &reports, &findings), name_notes, load_notes, limit_notes].concat();

@@ -1,0 +1,70 @@
+//! Finds the voters that answer questions about their status, but cannot serve clients.
+
+use kvd_api::health::State;
+use kvd_base::{escape, tasks};
+use kvd_client::{Client, Error};
+use kvd_health::{ClusterView, Finding, MemberView};
+
+use crate::commands::cluster::roster::Contact;
+
+/// The conditions whose own findings explain why a member is not ready.
+const CAUSES: [&str; 7] =
+    ["leader", "log", "disk_hang", "disk_space", "alarms", "same_data", "migration"];
+const REMEDY: &str = "It may be catching up, so run `kvctl doctor` again. If it stays unready, read its \
+    log and the leader's. Do not restart other members meanwhile.";
+
+/// Returns a finding for each voter that is not ready for any other reason than those that `view` shows.
+/// `view` must be old enough for a healthy member to have applied what was committed in it.
+pub(super) async fn find_unready(
+    client: &Client,
+    contacts: &[Contact],
+    view: &ClusterView,
+) -> Vec<Finding> {
+    if !view.has_quorum {
+        return Vec::new();
+    }
+    let leader = contacts
+        .iter()
+        .filter(|it| it.is_leader())
+        .filter_map(Contact::status)
+        .max_by_key(|it| it.raft_term);
+    let committed = leader.map_or(0, |status| status.raft_applied_index);
+    let suspects = contacts.iter().zip(&view.members).filter(|(_, member)| should_be_ready(member));
+    let checks = suspects.map(|(contact, _)| async move {
+        let reason = find_reason(client, contact, committed).await?;
+        Some(Finding::new(format!("member {} is not ready: {reason}", contact.name()), REMEDY))
+    });
+    tasks::join_all(checks).await.into_iter().flatten().collect()
+}
+
+fn should_be_ready(member: &MemberView) -> bool {
+    let mut bad_conditions = member.conditions().iter().filter(|it| it.state() == State::Bad);
+    member.votes()
+        && member.presence.status().is_some()
+        && !bad_conditions.any(|it| CAUSES.contains(&&*it.name))
+}
+
+/// Returns why the member is not ready, or `None` if it is ready or there is no way to tell.
+async fn find_reason(client: &Client, contact: &Contact, committed: u64) -> Option<String> {
+    if let Some(percent) = contact.inspection.as_ref().and_then(|it| it.received_percent) {
+        return Some(format!("it has received {percent} % of a snapshot"));
+    }
+    if let Some(url) = &contact.url {
+        match client.page(url, "/readyz").await {
+            Ok((status, _)) if status.is_success() => return None,
+            Ok((status, body)) if status.as_u16() == 503 => {
+                let body = String::from_utf8_lossy(&body);
+                let check = body.lines().find_map(|line| line.strip_prefix("[-]"));
+                return Some(escape::line(check.unwrap_or("/readyz fails")).to_string());
+            }
+            Err(Error::DeadlineExceeded { .. }) if contact.inspection.is_some() => {
+                return Some("/readyz does not respond in time".to_owned());
+            }
+            // The member may serve HTTP on another port, or be an etcd without this probe.
+            _ => {}
+        }
+    }
+    let applied = client.inspect(contact.member.id).await.ok()?.status?.raft_applied_index;
+    (applied < committed)
+        .then(|| format!("it has applied only {applied} of {committed} log entries"))
+}
