@@ -66,7 +66,7 @@ pub async fn play_slow_installation(random: StdRng) -> Result<String> {
     Lasting::begin(&mut run.cluster, follower, Effect::Paused, 2 * HUNG_AFTER)?;
     write_for(&run, leader, 2 * HUNG_AFTER - TICK).await?;
     let mut snapshot_bound = None;
-    for _ in 0..7 {
+    for round in 0..30 {
         // One call gets through in each round.
         run.cluster.end_effects(|_| true)?;
         Lasting::begin(
@@ -75,10 +75,16 @@ pub async fn play_slow_installation(random: StdRng) -> Result<String> {
             Effect::Store(StoreFault::Hung, 1),
             UNTIL_WOKEN,
         )?;
-        write_for(&run, leader, HUNG_AFTER / 2).await?;
+        write_for(&run, leader, HUNG_AFTER / 10).await?;
+        let receiver = &run.cluster.machines[follower];
+        if round < 3 {
+            continue;
+        }
+        ensure!(receiver.is_receiving_snapshot(), "the follower receives no snapshot");
         ensure!(
-            run.cluster.machines[follower].is_receiving_snapshot(),
-            "the follower receives no snapshot"
+            receiver.unready_reason()?.is_none(),
+            "its disk hangs: {:?}",
+            receiver.unready_reason()
         );
         let status = run.cluster.machines[leader].status().context("the leader runs")?;
         let bound = *snapshot_bound.get_or_insert(status.applied_index);

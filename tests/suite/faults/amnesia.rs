@@ -186,6 +186,8 @@ async fn an_emptied_leader_does_not_resume_its_term() -> Result<()> {
         let log = cluster.members[2].log();
         let terms = log.split("at term ").filter_map(|rest| rest.split_once('"')?.0.parse().ok());
         ensure!(terms.max() > Some(old.raft_term), "{log}");
+        let log = cluster.members[0].log();
+        assert!(!log.contains("panic"), "{log}");
         Ok(())
     })
     .await

@@ -16,7 +16,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::adapter::type_config::{PeerNode, TypeConfig, Vote};
+use crate::adapter::type_config::{LeaderId, PeerNode, TypeConfig, Vote};
 use crate::election::doubt::introduction;
 use crate::limits::Purpose;
 use crate::log_store::LogStore;
@@ -276,6 +276,11 @@ impl Network {
             self.log.vote_pause.extend(started.elapsed());
             self.peer.evidence.voted(request.vote.leader_id.term);
         }
-        codec::vote_reply_in(reply).map_err(|error| NetworkError::new(&error).into())
+        let mut reply = codec::vote_reply_in(reply).map_err(|error| NetworkError::new(&error))?;
+        if !reply.vote_granted {
+            let me = LeaderId { term: self.log.voted_term(), ..request.vote.leader_id };
+            reply.vote = codec::vote_for_reply(reply.vote, me);
+        }
+        Ok(reply)
     }
 }

@@ -323,7 +323,7 @@ async fn install(
         .install_full_snapshot(vote, Snapshot { meta, snapshot })
         .await
         .map_err(failed)?;
-    Ok(codec::vote_for_reply(reply.vote))
+    Ok(codec::vote_for_reply(reply.vote, vote.leader_id))
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {

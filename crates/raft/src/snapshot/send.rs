@@ -55,8 +55,9 @@ pub(crate) async fn send(
     let read = reading.await.unwrap_or_else(|error| Err(Fault::new(error.to_string())));
     match (reply, read) {
         (Ok(reply), _) => {
-            let vote = codec::vote_in(reply.vote).map_err(|error| NetworkError::new(&error))?;
-            Ok(SnapshotResponse::new(codec::vote_for_reply(vote)))
+            let peer_vote =
+                codec::vote_in(reply.vote).map_err(|error| NetworkError::new(&error))?;
+            Ok(SnapshotResponse::new(codec::vote_for_reply(peer_vote, vote.leader_id)))
         }
         (Err(_), Err(fault)) => {
             tracing::error!(peer = format!("{:x}", peer.id), %fault, "cannot read a snapshot");

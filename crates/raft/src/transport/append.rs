@@ -39,7 +39,7 @@ use tonic::{Status, Streaming};
 use super::client::{Peer, unreachable};
 use super::codec;
 use super::notices::Notices;
-use crate::adapter::type_config::{LogId, TypeConfig};
+use crate::adapter::type_config::{LeaderId, LogId, TypeConfig};
 use crate::limits::Purpose;
 use crate::planted::Bug;
 
@@ -97,8 +97,8 @@ impl Replies {
 /// A request that has been sent and is awaiting its reply.
 struct Pending {
     sequence: u64,
-    /// The term in which this member sent the request as leader.
-    term: u64,
+    /// This member, and the term in which it sent the request.
+    leader: LeaderId,
     has_entries: bool,
     prev: Option<LogId>,
     last: Option<LogId>,
@@ -190,7 +190,7 @@ where
         link.unanswered += usize::from(!notice);
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let term = request.vote.leader_id.term;
+        let leader = request.vote.leader_id;
         let has_entries = !request.entries.is_empty();
         let message = pb::AppendRequest {
             notice,
@@ -208,7 +208,7 @@ where
         self.last_sent = last;
         self.pending.push_back(Pending {
             sequence,
-            term,
+            leader,
             has_entries,
             prev,
             last,
@@ -231,7 +231,7 @@ where
                 NetworkError::from_string("the peer skipped the reply to an append request").into(),
             )));
         }
-        let Pending { term, has_entries, prev, last, bytes, sent, .. } =
+        let Pending { leader, has_entries, prev, last, bytes, sent, .. } =
             self.pending.pop_front()?;
         self.pending_bytes -= bytes;
         self.peer.note_response();
@@ -245,7 +245,7 @@ where
         Some(match reply.result {
             Some(Reply::Success(_)) => {
                 let stored = if has_entries { last } else { None };
-                self.peer.evidence.acknowledged(term, stored);
+                self.peer.evidence.acknowledged(leader.term, stored);
                 Ok(Ok(last))
             }
             Some(Reply::Partial(up_to)) => partial(self, Some(codec::log_id_in(up_to))),
@@ -253,7 +253,7 @@ where
             Some(Reply::Conflict(_)) => match prev {
                 // The peer has lost an entry that it acknowledged, and does not know it. It may have voted as
                 // if it had never had that entry, so fail instead of letting openraft resend it.
-                Some(prev) if !reply.in_doubt && self.peer.evidence.covers(term, prev) => {
+                Some(prev) if !reply.in_doubt && self.peer.evidence.covers(leader.term, prev) => {
                     let what = format!("the peer has lost acknowledged entry {}", prev.index);
                     self.peer.has_lost(&what, None);
                     Err(self.end(Unreachable::from_string(what).into()))
@@ -270,7 +270,7 @@ where
             Some(Reply::HigherVote(vote)) => match codec::vote_in(Some(vote)) {
                 Ok(vote) => {
                     self.finish();
-                    Ok(Err(AppendError::HigherVote(codec::vote_for_reply(vote))))
+                    Ok(Err(AppendError::HigherVote(codec::vote_for_reply(vote, leader))))
                 }
                 Err(error) => Err(self.end(NetworkError::new(&error).into())),
             },

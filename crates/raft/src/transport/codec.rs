@@ -41,14 +41,17 @@ pub(crate) fn vote_in(vote: Option<pb::Vote>) -> Read<Vote> {
     Ok(Vote { leader_id: LeaderId::new(vote.term, MemberId(node_id)), committed: vote.committed })
 }
 
-/// Returns `vote` as the reply to an append or a snapshot must report it: not committed.
+/// Returns `vote` as a reply must report it to `asker`, which is a member and its current term.
 ///
-/// openraft adopts a higher vote from such a reply, and starts to lead if that vote is committed and names
-/// its own member. After the loss of its disk, a former leader would thus resume its term without an election.
-/// Both sides clear the flag, because either may run an older version. In the reply to a vote request,
-/// openraft clears the flag itself.
-pub(crate) fn vote_for_reply(vote: Vote) -> Vote {
-    Vote { committed: false, ..vote }
+/// A vote for the asker in a later term dates from before the asker lost its disk. openraft would adopt it,
+/// and lead that term without an election. Clearing `committed` is not enough, because a leader steps down
+/// only for a vote that names someone else. Both ends of an append call this, as either may be an older kvd.
+pub(crate) fn vote_for_reply(vote: Vote, asker: LeaderId) -> Vote {
+    let LeaderId { term, voted_for } = vote.leader_id;
+    if voted_for == asker.voted_for && term > asker.term {
+        return crate::log_store::vote_in(crate::wal::Vote::spent(term));
+    }
+    vote
 }
 
 pub(crate) fn log_id_out(log_id: &LogId) -> pb::LogId {
@@ -156,6 +159,7 @@ pub(crate) fn append_in(pb: pb::AppendRequest) -> Read<AppendEntriesRequest<Type
 }
 
 pub(crate) fn append_reply_out(
+    leader: LeaderId,
     sequence: u64,
     result: Result<AppendResult<TypeConfig>, String>,
 ) -> pb::AppendReply {
@@ -164,7 +168,9 @@ pub(crate) fn append_reply_out(
         // openraft stores all entries of a request, or none.
         Ok(Ok(_)) => Out::Success(true),
         Ok(Err(AppendError::Conflict { .. })) => Out::Conflict(true),
-        Ok(Err(AppendError::HigherVote(vote))) => Out::HigherVote(vote_out(&vote_for_reply(vote))),
+        Ok(Err(AppendError::HigherVote(vote))) => {
+            Out::HigherVote(vote_out(&vote_for_reply(vote, leader)))
+        }
         Err(text) => Out::Failed(text),
     };
     pb::AppendReply { sequence, result: Some(result), in_doubt: false }

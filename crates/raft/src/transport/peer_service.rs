@@ -409,8 +409,8 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         let in_doubt = context.log.doubt().is_some();
         // Record that the leader was heard from before waiting for the disk, so that a slow local disk is not
         // mistaken for a silent leader.
-        let term = request.vote.leader_id.term;
-        let is_from_leader = term >= context.log.voted_term();
+        let leader = request.vote.leader_id;
+        let is_from_leader = leader.term >= context.log.voted_term();
         let is_first = is_from_leader && context.contact.note();
         let result = context.raft().append_entries(request).await;
         if is_first {
@@ -423,7 +423,7 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         }
         wants_reply.then(|| pb::AppendReply {
             in_doubt,
-            ..codec::append_reply_out(sequence, result.map_err(|error| error.to_string()))
+            ..codec::append_reply_out(leader, sequence, result.map_err(|error| error.to_string()))
         })
     }))
 }
