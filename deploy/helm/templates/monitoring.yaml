@@ -27,6 +27,7 @@ metadata:
   {{- include "kvd.metadata" (dict "values" $values "labels" (mergeOverwrite (dict "app" "etcd") $labels)) | nindent 2 }}
 spec:
   {{- .Files.Get "files/alerts.yaml"
+    | replace `absent(up{job=~".*(etcd|kvd).*"})` (printf `absent(up{job=~%q, namespace=%q})` $name $values.namespace)
     | replace ".*(etcd|kvd).*" (ternary ".*(etcd|kvd).*" $name (eq $name "etcd"))
     | replace "http://etcd.kvd.svc:2381/ui/#/runbooks?section=" $runbooks
     | nindent 2 }}

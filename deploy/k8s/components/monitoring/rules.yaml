@@ -25,7 +25,7 @@ spec:
                 sum without (instance, pod) (rate(etcd_network_peer_sent_failures_total{job=~".*(etcd|kvd).*"}[2m])) > 0.01
               )
             )
-            or absent(up{job=~".*(etcd|kvd).*"})
+            or absent(up{job=~"etcd"})
           for: 20m
           labels:
             severity: warning
