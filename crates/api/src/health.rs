@@ -33,7 +33,8 @@ pub const VERIFICATION_EXCEEDS_MEMORY: &str =
     "a backup verification does not fit into --memory-limit";
 /// The steps that make a store smaller.
 pub const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
-    need, and discard old revisions with `kvctl compaction now`";
+    need, and discard old revisions with `kvctl compaction now`. If you run a mirror to etcd, let it catch \
+    up before you compact";
 
 impl Condition {
     /// Makes a condition that was checked and holds.

@@ -2,7 +2,7 @@
 //!
 //! To a member with another key or directory, an intact backup looks damaged. Different keys alone are no
 //! fault, because they differ during a rotation. So the settings are compared only when this member cannot
-//! find the cluster's backup.
+//! find the cluster's backup, and when an operator asks for a verification.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -151,6 +151,7 @@ fn list_differences(
             names.entry(value(settings)).or_default().push(member_name(&polled.member));
         }
     }
+    names.values_mut().for_each(|group| group.sort());
     let groups = names
         .iter()
         .map(|(value, names)| format!("{} ({})", escape::line(value), names.join(", ")));

@@ -41,7 +41,8 @@ impl Backup {
 
     /// Verifies every segment in the retention window.
     ///
-    /// Fails if this member takes no part in a backup, or the verification has failed.
+    /// Fails if this member takes no part in a backup, the verification has failed, or the members' backup
+    /// settings differ.
     pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.run_on_backup_threads(|uploader| async move {
@@ -54,7 +55,9 @@ impl Backup {
                     BackupJob::Verify.name(),
                     &result,
                 );
-                result
+                result?;
+                // A member with its own key can verify what it has uploaded, but the others cannot read that.
+                uploader.check_settings_match().await
             })
             .await
         })

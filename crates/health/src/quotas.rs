@@ -34,9 +34,12 @@ pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
         "writes are refused at the limit"
     };
     let free = match tight.resource {
-        Resource::History => "Run `kvctl compaction now` and enable periodic compaction (kvd \
+        Resource::History => {
+            "Run `kvctl compaction now` (after any mirror to etcd has caught up) and \
+            enable periodic compaction (kvd \
             --auto-compaction-mode=periodic --auto-compaction-retention=5m)"
-            .to_owned(),
+                .to_owned()
+        }
         Resource::Bytes | Resource::Keys => {
             format!("Delete keys (`kvctl tree --by=size -- {prefix}` shows the largest)")
         }

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_base::urls::texts;
@@ -18,6 +19,9 @@ use tracing::warn;
 use crate::ports::{Listeners, Security};
 use crate::settings::{ClusterState, Discovery, LogOutput, Settings, SystemResolver};
 use crate::{misspelled, recovery, start};
+
+/// Longest wait for a backup directory, whose mount may hang.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks the settings and the files that they name. Returns a sentence that says which kind of start they
 /// are valid for.
@@ -55,14 +59,34 @@ pub fn run(settings: &Settings) -> Result<String> {
     Listeners::warn_if_unbindable(settings);
     Security::check(settings)?;
     config.auth.check_keys()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the async runtime")?;
+    runtime.block_on(warn_if_backup_is_unreadable(settings));
     let has_data = check_data_dir(settings, config)?;
     let data_dir = config.data_dir.display();
     if has_data {
         return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("cannot start the async runtime")?.block_on(check_first_start(settings))?;
+    runtime.block_on(check_first_start(settings))?;
     Ok(format!("The settings are valid for a first start: {data_dir} contains no member data."))
+}
+
+/// Lists a backup directory. A failure is only a warning, because a member starts without its backup.
+async fn warn_if_backup_is_unreadable(settings: &Settings) {
+    let Some(backup) = &settings.features.backup else { return };
+    if !backup.to.to_string().starts_with("file://") {
+        return;
+    }
+    let cause = match tokio::time::timeout(MOUNT_TIMEOUT, backup.repository.histories()).await {
+        Ok(Ok(_)) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no answer within {MOUNT_TIMEOUT:?}"),
+    };
+    warn!(
+        "--backup-to: {cause}; mount or create the directory, and let the member's user write to it"
+    );
 }
 
 /// Runs the checks with which a start opens the data directory. Returns true if it contains a member's data.

@@ -21,7 +21,8 @@ const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 /// Variables of `watch`, without their prefix.
 const WATCH_KEY: &str = "WATCH_KEY";
 const WATCH_RANGE_END: &str = "WATCH_RANGE_END";
-/// Variables of `mirror`, without their prefix.
+/// Variables of `mirror`, without their prefix. Other commands accept them, because operators load the
+/// mirror's environment file into their shell.
 const DEST_USER: &str = "DEST_USER";
 const DEST_PASSWORD: &str = "DEST_PASSWORD";
 
@@ -77,11 +78,13 @@ impl Environment {
         let mut recognized = vec!["ETCDCTL_API".to_owned(), "KVCTL_API".to_owned()];
         let own_names: &[&str] = match matches.subcommand_name() {
             Some("watch") => &[WATCH_KEY, WATCH_RANGE_END],
-            Some("mirror") => &[DEST_USER, DEST_PASSWORD],
             _ => &[],
         };
         recognized.extend(
-            own_names.iter().flat_map(|name| PREFIXES.map(|prefix| format!("{prefix}{name}"))),
+            own_names
+                .iter()
+                .chain(&[DEST_USER, DEST_PASSWORD])
+                .flat_map(|name| PREFIXES.map(|prefix| format!("{prefix}{name}"))),
         );
         let mut flags = Vec::new();
         for arg in root.get_arguments().filter(|arg| arg.is_global_set()) {

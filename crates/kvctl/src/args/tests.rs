@@ -223,8 +223,10 @@ fn negative_revisions_are_refused() {
 
 #[test]
 fn variables_that_make_no_sense_are_told() {
-    let (unknown, warnings) =
-        parsed(&["get", "a"], &[("ETCDCTL_FOO", "1"), ("ETCDCTL_API", "3"), ("OTHER", "x")]);
+    let (unknown, warnings) = parsed(
+        &["get", "a"],
+        &[("ETCDCTL_FOO", "1"), ("ETCDCTL_API", "3"), ("KVCTL_DEST_PASSWORD", "x"), ("OTHER", "x")],
+    );
     unknown.expect("a warning only");
     assert_eq!(warnings, ["Warning: unrecognized environment variable ETCDCTL_FOO"]);
     let (bad, _) = parsed(&["get", "a"], &[("ETCDCTL_DIAL_TIMEOUT", "abc")]);

@@ -159,7 +159,9 @@ impl FenceGuard<'_> {
         let mut report = format!("kvd is fenced.{}", self.lease_report.borrow());
         let first = *final_revision.get_or_insert(header.revision) + 1;
         let last = header.revision;
-        if last >= first {
+        if last == first {
+            report += &format!(" kvd accepted revision {last}, which etcd does not have.");
+        } else if last > first {
             report +=
                 &format!(" kvd accepted revisions {first} to {last}, which etcd does not have.");
         }

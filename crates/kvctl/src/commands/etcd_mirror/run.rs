@@ -235,6 +235,15 @@ impl Mirror<'_> {
         // An etcd that has never answered cannot be ahead of kvd.
         let highest =
             if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
+        if self.revision == 0 && self.outage.is_none() {
+            let oldest = history::oldest_revision(&self.kvd, 1).await.ok()?;
+            if oldest > 1 {
+                notify(&format!(
+                    "kvd's history begins at revision {oldest}. If etcd stopped before that \
+                     revision, its copy is lost. Start etcd to find out."
+                ));
+            }
+        }
         let (since, highest) = *self.outage.get_or_insert((Instant::now(), highest));
         let oldest = history::oldest_revision(&self.kvd, highest).await.ok()?;
         let in_flight = i64::from(since.elapsed() < IN_FLIGHT_WAIT);
