@@ -398,12 +398,18 @@ class KeysView {
     if (!error.denied) return;
     const ranges = readable();
     if (ranges.length === 0) return;
+    // The view opens at the top, which a tenant may not list. That is not the user's mistake.
+    if (this.at.prefix.length === 0 && ranges.every((range) => range.prefix.length > 0)) {
+      this.problem.show('');
+      const outermost = ranges.find(({ prefix, key }) => !key && ranges.every((range) => startsWith(range.prefix, prefix)));
+      if (outermost) location.replace(link({ ...this.at, prefix: outermost.prefix }));
+    }
     this.hints.replaceChildren(
       h('p', {}, `${session.user} may read:`),
       h(
         'ul',
         { class: 'plain' },
-        ranges.map((range) => h('li', {}, h('a', { href: link({ prefix: range.prefix }), class: 'mono' }, range.text))),
+        ranges.map((range) => h('li', {}, h('a', { href: link(range.key ? { key: range.key } : range), class: 'mono' }, range.text))),
       ),
     );
   }

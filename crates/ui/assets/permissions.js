@@ -33,7 +33,7 @@ export function allows(permissions, what, key) {
 export function describe(permission) {
   const { key, end } = permission;
   const name = escape(key);
-  if (end.length === 0) return { text: `the key ${name}`, prefix: key };
+  if (end.length === 0) return { text: `the key ${name}`, prefix: key, key };
   const everything = isOpen(end) && (key.length === 0 || (key.length === 1 && key[0] === 0));
   if (everything) return { text: 'every key', prefix: new Uint8Array(0) };
   if (equal(prefixRange(key).end, end)) return { text: `${name}*`, prefix: key };

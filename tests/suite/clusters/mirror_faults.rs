@@ -33,6 +33,7 @@ async fn a_copy_that_is_lost_while_etcd_is_down_ends_the_mirror() -> Result<()> 
         source.compact(revision(&source).await?, false).await?;
         fails_with(running, &["kvd has compacted", RESTORE]).await?;
         running = mirror::start(&kvd, &etcd, &["run"])?;
+        running.wait_log("Start etcd to find out", LONG_DEADLINE).await?;
         running.wait_log("Waiting for etcd", LONG_DEADLINE).await?;
     }
     Ok(())

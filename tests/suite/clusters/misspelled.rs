@@ -259,12 +259,28 @@ async fn listeners_that_overlap_fail_check_config_and_a_start() -> Result<()> {
 }
 
 #[test]
+fn the_example_in_the_flag_reference_is_valid() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut blocks = include_str!("../../../docs/flags.md").split("```");
+    let example = blocks.find_map(|block| block.strip_prefix("yaml")).context("the example")?;
+    let (is_valid, output) = check_config(folder.path(), &example.replace("/var/lib/", ""))?;
+    ensure!(is_valid, "{output}");
+    Ok(())
+}
+
+#[test]
 fn check_config_finds_what_would_stop_a_start_or_weaken_it() -> Result<()> {
     let folder = tempfile::tempdir()?;
     fs::create_dir_all(folder.path().join("old/member/snap"))?;
     fs::write(folder.path().join("old/member/snap/db"), "")?;
     let (is_valid, output) = check_config(folder.path(), "data-dir: old")?;
     ensure!(!is_valid && output.contains("this is etcd data"), "{output}");
+
+    for (name, is_missing) in [("old", false), ("missing", true)] {
+        let settings = format!("backup-to: file://{}/{name}", folder.path().display());
+        let (is_valid, output) = check_config(folder.path(), &settings)?;
+        ensure!(is_valid && output.contains("No such file") == is_missing, "{output}");
+    }
 
     fs::write(folder.path().join("check.yaml"), "data-dir: new")?;
     let mut command = Command::new(binary("kvd")?);

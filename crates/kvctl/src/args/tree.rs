@@ -54,17 +54,16 @@ pub(crate) enum Command {
     /// Compacts the event history in kvd
     #[command(long_about = COMPACTION_LONG)]
     Compaction(CompactionArgs),
-    /// Alarm related commands. Use `kvctl alarm --help` to see subcommands
-    #[command(subcommand, long_about = "Alarm related commands")]
+    /// Lists and clears the alarms that block writes
+    #[command(subcommand)]
     Alarm(AlarmCommand),
-    /// Endpoint related commands. Use `kvctl endpoint --help` to see subcommands
-    #[command(long_about = "Endpoint related commands")]
+    /// Shows the health, status or data hash of each member
     Endpoint(EndpointArgs),
-    /// Membership related commands. Use `kvctl member --help` to see subcommands
-    #[command(subcommand, long_about = "Membership related commands")]
+    /// Lists, adds, replaces and removes members
+    #[command(subcommand)]
     Member(MemberCommand),
-    /// commands for checking properties of the cluster. Use `kvctl check --help` to see subcommands
-    #[command(subcommand, long_about = "commands for checking properties of the cluster")]
+    /// Measures the cluster's performance and memory use under a test load
+    #[command(subcommand)]
     Check(CheckCommand),
     /// Prints the version of kvctl
     Version(Ignored),
@@ -87,8 +86,8 @@ pub(crate) enum Command {
     MoveLeader(Ignored),
     /// Watches events stream on keys or prefixes
     Watch(WatchArgs),
-    /// Lease related commands. Use `kvctl lease --help` to see subcommands
-    #[command(subcommand, long_about = "Lease related commands")]
+    /// Grants, renews and revokes leases, which make keys expire
+    #[command(subcommand)]
     Lease(LeaseCommand),
     /// Manages etcd node snapshots
     #[command(subcommand, long_about = SNAPSHOT_LONG)]
@@ -100,38 +99,37 @@ pub(crate) enum Command {
     Lock(LockArgs),
     /// Observes and participates in leader election
     Elect(ElectArgs),
-    /// Enable or disable authentication. Use `kvctl auth --help` to see subcommands
-    #[command(subcommand, long_about = "Enable or disable authentication")]
+    /// Turns authentication on or off, and applies users and roles from a file
+    #[command(subcommand)]
     Auth(AuthCommand),
-    /// User related commands. Use `kvctl user --help` to see subcommands
-    #[command(subcommand, long_about = "User related commands")]
+    /// Manages users, their passwords and their roles
+    #[command(subcommand)]
     User(UserCommand),
-    /// Role related commands. Use `kvctl role --help` to see subcommands
-    #[command(subcommand, long_about = "Role related commands")]
+    /// Manages roles and their permissions
+    #[command(subcommand)]
     Role(RoleCommand),
-    /// Downgrade related commands. Use `kvctl downgrade --help` to see subcommands
-    #[command(subcommand, long_about = "Downgrade related commands")]
+    /// Prepares snapshots for the previous etcd version
+    #[command(subcommand)]
     Downgrade(DowngradeCommand),
-    /// Autopilot related commands. Use `kvctl autopilot --help` to see subcommands
-    #[command(subcommand, long_about = "Autopilot related commands")]
+    /// Shows how autopilot is managing the membership
+    #[command(subcommand)]
     Autopilot(AutopilotCommand),
-    /// Shows and finalizes an upgrade of kvd. Use `kvctl upgrade --help` to see subcommands
-    #[command(subcommand, long_about = "Shows and finalizes an upgrade of kvd")]
+    /// Shows and finalizes an upgrade of kvd
+    #[command(subcommand)]
     Upgrade(UpgradeCommand),
-    /// Shows, uploads and verifies the continuous backup. Use `kvctl backup --help` to see subcommands
-    #[command(subcommand, long_about = "Shows, uploads and verifies the continuous backup")]
+    /// Shows, uploads and verifies the continuous backup
+    #[command(subcommand)]
     Backup(BackupCommand),
-    /// Controls a live migration or a standby, and its cutover. Use `kvctl follow --help` to see
-    /// subcommands
+    /// Controls a live migration or a standby, and its cutover
     #[command(subcommand, long_about = FOLLOW_LONG)]
     Follow(FollowCommand),
-    /// Keeps an etcd in step with kvd, and goes back to it. Use `kvctl mirror --help` to see subcommands
+    /// Keeps an etcd in step with kvd, and goes back to it
     #[command(subcommand, long_about = MIRROR_LONG)]
     Mirror(MirrorCommand),
-    /// Manages storage quotas for key prefixes. Use `kvctl quota --help` to see subcommands
+    /// Manages storage quotas for key prefixes
     #[command(subcommand, long_about = QUOTA_LONG)]
     Quota(QuotaCommand),
-    /// Manages client rate limits. Use `kvctl limit --help` to see subcommands
+    /// Manages client rate limits
     #[command(subcommand, long_about = LIMIT_LONG)]
     Limit(LimitCommand),
     /// Shows every change to a key since the last compaction
@@ -173,10 +171,10 @@ pub(crate) enum Command {
     /// Runs a temporary local cluster until you press Ctrl-C
     #[command(long_about = PLAYGROUND_LONG)]
     Playground(PlaygroundArgs),
-    /// Manages saved connection settings. Use `kvctl profile --help` to see subcommands
+    /// Manages saved connection settings
     #[command(subcommand, long_about = PROFILE_LONG)]
     Profile(ProfileCommand),
-    /// Creates and renews TLS certificates. Use `kvctl certs --help` to see subcommands
+    /// Creates and renews TLS certificates
     #[command(subcommand, long_about = CERTS_LONG)]
     Certs(CertsCommand),
 }

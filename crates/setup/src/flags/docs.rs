@@ -4,22 +4,7 @@ use super::table::{Flag, Group, Kind, Status, all};
 
 /// Returns the whole page.
 pub fn markdown() -> String {
-    let mut text = String::from(
-        "# Flags\n\n\
-         Write a flag as `--name=value` or `--name value`, with one dash or two, and a boolean also \
-         as `--name`. Each\n\
-         flag can also be set by an environment variable: `KVD_DATA_DIR` or `ETCD_DATA_DIR` for \
-         `--data-dir`. `KVD_`\n\
-         takes precedence. Setting both a flag and its variable is an error. A config file \
-         (`--config-file`, with etcd's keys)\n\
-         replaces flags and variables. A size is a number of bytes, optionally with a unit: `500MB`, \
-         `8GiB`.\n\n\
-         A flag marked *not built* is unsupported: kvd rejects any value but the default. A flag \
-         marked *no effect*\n\
-         is accepted with a warning.\n\n\
-         This page is generated from `crates/setup/src/flags`: `KVD_BLESS=1 cargo test -p kvd-setup \
-         --test golden`.\n",
-    );
+    let mut text = String::from(include_str!("introduction.txt"));
     for group in Group::SHOWN.into_iter().chain([Group::Legacy]) {
         text.push_str(&format!(
             "\n## {}\n\n| Flag | Value | Default | What it does |\n|---|---|---|---|\n",

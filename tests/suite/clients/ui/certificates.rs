@@ -71,6 +71,8 @@ async fn charts_and_runbooks(browser: &Browser) -> Result<()> {
     browser.until("!document.body.innerText.includes('.md')").await?;
     browser.click(".manual a", "look up an error")?;
     browser.until("document.activeElement.dataset.section === 'errors'").await?;
+    browser.eval("location.hash = '#/runbooks?section=etcdnoleader'")?;
+    browser.until("document.activeElement.dataset.section === 'leader'").await?;
     let missing = browser.run(
         "const { PAGES } = await import(new URL('runbooks.js', location));
          const responses = await Promise.all(PAGES.map((page) => fetch(`${page}.md`)));

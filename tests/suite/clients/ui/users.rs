@@ -61,9 +61,16 @@ async fn users_sign_in_over_tls_and_do_what_they_may() -> Result<()> {
     what_a_reader_sees(browser).await?;
     who_am_i(browser).await?;
 
+    // With a single prefix, the view opens there.
+    Kvctl::of(member)
+        .flags(&["--cacert", &ca])
+        .succeed("--user=root:rootpw role revoke-permission readers /own")?;
+    browser.eval("location.hash = '#/keys'")?;
+
     // The session survives a reload, but only in this tab.
     browser.reload()?;
     browser.until("document.querySelector('#user').textContent === 'alice'").await?;
+    browser.until("document.querySelectorAll('.keylist li').length === 1").await?;
     ensure!(browser.eval("localStorage.length")? == json!(0), "no token is kept for ever");
 
     the_session_ends(browser, member, &ca).await?;
@@ -73,8 +80,8 @@ async fn users_sign_in_over_tls_and_do_what_they_may() -> Result<()> {
 
 async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
     browser.click("nav a", "Keys")?;
-    browser.until_shown("Permission denied: none of your roles allows this.").await?;
     browser.until_shown("alice may read:").await?;
+    browser.until("!document.body.innerText.includes('Permission denied')").await?;
     look(browser, "keys-denied")?;
     browser.click("main a", "/app/*")?;
     browser.until("document.querySelectorAll('.keylist li').length === 1").await?;

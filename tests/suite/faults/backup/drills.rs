@@ -122,9 +122,11 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     let [first, second] = commands(RUNBOOKS, ADD_OTHERS)?;
     let survivor = &production.cluster.members[0];
     wait_for(&production, survivor, &format!("! {doctor}"), "The newest copy is member m0").await?;
-    let flags = Vec::from_iter(printed::command(RUNBOOKS, "--force-new-cluster ")?.split(' '));
     production.cluster.members[0].kill()?;
-    production.cluster.members[0].add_arguments(&flags);
+    for setting in RUNBOOKS.lines().map(str::trim).filter(|line| line.starts_with("force-")) {
+        production.cluster.members[0]
+            .add_arguments(&[&format!("--{}", setting.replace(": ", "="))]);
+    }
     production.cluster.restart(0).await?;
     production.cluster.members[0].add_arguments(&["--force-new-cluster=false"]);
     add_others(&mut production, [first, second]).await?;

@@ -99,6 +99,16 @@ async fn a_member_with_another_key_or_directory_is_named_and_finds_no_damage() -
             })
             .await?;
         }
+        if cause.ends_with("keys") {
+            // With its own full backup, the odd member lacks nothing.
+            wait::until("a verification at the odd member", DEADLINE, || async {
+                let line = "kvctl backup now; ! kvctl backup verify 2>&1";
+                let text = printed::at(&cluster.members[odd], line)?;
+                ensure!(text.contains(cause), "{text}");
+                Ok(())
+            })
+            .await?;
+        }
     }
     Ok(())
 }
