@@ -25,8 +25,8 @@ impl Backup {
         if let Some(mismatch) = self.mismatch() {
             return Condition::bad(NAME, mismatch.cause, mismatch.remedy);
         }
-        // A failed action makes the condition bad immediately, even before the first audit or during the
-        // grace period.
+        // If the last audit succeeded or a new one was requested, a failed action is ignored. Otherwise the
+        // failure makes the condition bad at once, even before the first audit or during the grace period.
         let failure = self.status.failure().map(|it| it.to_string());
         let cause = match (self.status.restorability(state), failure) {
             (Restorability::Restorable, _) => return Condition::good(NAME),
@@ -81,7 +81,7 @@ impl Backup {
         let state = self.state();
         let lag = self.lag(&state).unsigned_abs();
         let is_behind = lag > LAG_SECONDS_MAX.max(settings.interval.as_secs().saturating_mul(2));
-        // In whole minutes, so that all members report the same cause.
+        // Round the lag down to whole minutes, so that all members report the same cause.
         let lag_problem = is_behind
             .then(|| format!("the backup lacks the changes of the last {} s", lag - lag % 60));
         let failure = self.status.failure();
@@ -105,7 +105,7 @@ impl Backup {
         let overdue_problem = is_overdue.then(|| {
             format!("the last full backup dates from {}", kvd_backup::time(state.full_uploaded))
         });
-        let branches = self.status.current_audit(&state).map_or(0, |audit| audit.branches);
+        let clone_count = self.status.current_audit(&state).map_or(0, |audit| audit.branches);
         let mut conditions = vec![
             self.restorable_condition(&state),
             self.predecessor_condition(settings),
@@ -114,7 +114,7 @@ impl Backup {
             Condition::checked("backup_full", overdue_problem, CHECK_DESTINATION),
             Condition::checked(
                 "backup_writers",
-                (branches > 0)
+                (clone_count > 0)
                     .then(|| "a clone of this cluster is writing to the same backup".to_owned()),
                 "Give the clone a different --backup-to. A restore will require --branch: `kvctl \
                  backup status` shows this cluster's branch.",

@@ -15,7 +15,7 @@ use crate::uploader::Uploader;
 /// The settings of the continuous backup.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The URL, for logs and the status.
+    /// The destination's URL (`--backup-to`), as shown in logs and in the status.
     pub to: Location,
     /// Access to the objects at that URL, together with the encryption keys.
     pub repository: Repository,
@@ -42,7 +42,7 @@ pub struct Backup {
     /// The uploader of the running task.
     uploader: Mutex<Weak<Uploader>>,
     /// Locked from the start of [`Backup::run`] until its last thread has ended.
-    running: Arc<tokio::sync::Mutex<()>>,
+    run_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Backup {
@@ -54,7 +54,7 @@ impl Backup {
             settings,
             status: Status::default(),
             uploader: Mutex::default(),
-            running: Arc::default(),
+            run_lock: Arc::default(),
         })
     }
 
@@ -73,9 +73,9 @@ impl Backup {
             let Some(settings) = self.settings.clone() else {
                 return std::future::pending().await;
             };
-            let running = Arc::clone(&self.running).lock_owned().await;
+            let run_lock = Arc::clone(&self.run_lock).lock_owned().await;
             tracing::info!(to = %settings.to, interval = ?settings.interval, "continuous backup is enabled on this member");
-            let threads = match Threads::start(running) {
+            let threads = match Threads::start(run_lock) {
                 Ok(threads) => threads,
                 Err(error) => return tracing::error!(%error, "cannot start the backup threads"),
             };

@@ -23,62 +23,69 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 impl Uploader {
     /// Refreshes `Status::ends` for as long as the member has no leader. Never returns.
     pub(crate) async fn monitor_history_ends(&self) {
-        let mut next_listing: Option<Instant> = None;
+        let mut next_listing_at: Option<Instant> = None;
         loop {
             let now = Instant::now();
             if self.member.raft.leader().is_some() {
                 self.backup.status.ends.lock().clear();
-                next_listing = None;
-            } else if *next_listing.get_or_insert(now) < now {
+                next_listing_at = None;
+            } else if *next_listing_at.get_or_insert(now) < now {
                 // This is at least the second consecutive check without a leader, so it is no ordinary
                 // election.
                 let state = self.backup.state();
-                let ends = self.read_history_ends(&state).await.unwrap_or_else(|error| {
+                let history_ends = self.read_history_ends(&state).await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot determine the newest revision in the backup");
                     vec![HistoryEnd::new(&state.history, 0, EndState::Unreadable)]
                 });
-                *self.backup.status.ends.lock() = ends;
-                next_listing = Some(Instant::now() + (now.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                *self.backup.status.ends.lock() = history_ends;
+                next_listing_at =
+                    Some(Instant::now() + (now.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
             }
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 
-    /// Returns the end of this cluster's history, and of those that may have continued it.
+    /// Returns the newest revision of this cluster's backup history, and of each history whose cluster may
+    /// have replaced this cluster.
     async fn read_history_ends(&self, state: &BackupState) -> Result<Vec<HistoryEnd>> {
-        let mut ends = Vec::new();
+        let mut history_ends = Vec::new();
         for name in self.repository.histories().await? {
             if name == state.history {
-                ends.push(self.read_own_history_end(state).await?);
+                history_ends.push(self.read_own_history_end(state).await?);
                 continue;
             }
             let summary = Summary::read(&self.settings.to, &self.repository, name).await?;
             if summary.may_continue(&state.history, state.uploaded) {
-                ends.push(HistoryEnd::new(&summary.name, summary.revision, EndState::Diverged));
+                history_ends.push(HistoryEnd::new(
+                    &summary.name,
+                    summary.revision,
+                    EndState::Diverged,
+                ));
             }
         }
-        if ends.is_empty() {
-            ends.push(HistoryEnd::new(&state.history, 0, EndState::Unreadable));
+        if history_ends.is_empty() {
+            history_ends.push(HistoryEnd::new(&state.history, 0, EndState::Unreadable));
         }
-        Ok(ends)
+        Ok(history_ends)
     }
 
     async fn read_own_history_end(&self, state: &BackupState) -> Result<HistoryEnd> {
         let catalog = Catalog::read(&self.repository, &state.history).await?;
         let planner = Planner::new(&catalog, None);
-        let Some(newest) = planner.newest().map(|stored| stored.segment) else {
+        let Some(newest_segment) = planner.newest().map(|stored| stored.segment) else {
             return Ok(HistoryEnd::new(&state.history, 0, EndState::Unreadable));
         };
-        let head = Head { id: newest.id, index: newest.index };
+        let head = Head { id: newest_segment.id, index: newest_segment.index };
         let mut auditor = Auditor::new(&self.repository, &state.history);
-        // After `--force-new-cluster`, the state refers to the old cluster's history until a new one starts.
+        // After `--force-new-cluster`, `state` refers to the old cluster's history until this cluster starts
+        // its own. That history counts as diverged too.
         let end_state = if !planner.branches().is_empty() || !self.has_started_history(state) {
             EndState::Diverged
         } else if auditor.audit(&catalog, head).await?.problem.is_some() {
             EndState::Unreadable
         } else {
-            EndState::Restorable { index: newest.index }
+            EndState::Restorable { index: newest_segment.index }
         };
-        Ok(HistoryEnd::new(&state.history, newest.revision, end_state))
+        Ok(HistoryEnd::new(&state.history, newest_segment.revision, end_state))
     }
 }

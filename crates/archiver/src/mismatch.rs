@@ -30,10 +30,10 @@ pub(crate) struct SettingsMismatch {
 
 impl From<&Settings> for BackupSettings {
     fn from(settings: &Settings) -> BackupSettings {
-        let key = settings.repository.keys().current();
+        let key_id = settings.repository.keys().current();
         BackupSettings {
             destination: settings.to.to_string(),
-            key_id: if key == KeyId::NONE { String::new() } else { key.to_string() },
+            key_id: if key_id == KeyId::NONE { String::new() } else { key_id.to_string() },
         }
     }
 }
@@ -80,7 +80,8 @@ impl Uploader {
     }
 
     async fn find_mismatch(&self) -> Option<SettingsMismatch> {
-        // The condition `store` reports an unreadable member list.
+        // The error can be dropped here, because the `store` health condition reports an unreadable member
+        // list.
         let members = members::statuses(&self.member).await.ok()?;
         if let Some(destinations) = list_differences(&members, |it| it.destination.clone()) {
             return Some(SettingsMismatch {
@@ -98,26 +99,27 @@ impl Uploader {
         self.find_unshared_directory(&members)
     }
 
-    /// Detects one path that leads to a separate directory on each machine. For a short time after objects
-    /// are lost, a shared directory looks the same, because the members do not audit it simultaneously.
+    /// Detects a `file://` destination that is a separate directory on each machine: this member finds
+    /// objects missing, while another member can restore the backup. A shared directory that has just lost
+    /// objects is reported too, until the other members audit it again.
     fn find_unshared_directory(&self, members: &[PolledMember]) -> Option<SettingsMismatch> {
         let destination = self.settings.to.to_string();
         let status = &self.backup.status;
         // Missing objects are expected until the first full backup has been uploaded.
         let state = self.backup.state();
-        let is_missing = state.full_uploaded > 0
+        let lacks_objects = state.full_uploaded > 0
             && status.current_audit(&state).is_some_and(|audit| audit.problem.is_some());
-        if !destination.starts_with("file:") || !is_missing {
+        if !destination.starts_with("file:") || !lacks_objects {
             return None;
         }
-        let mut others = members.iter().filter(|it| it.member.id != self.member.member_id.0);
-        let other = others.find(|it| can_restore(it))?;
+        let mut other_members = members.iter().filter(|it| it.member.id != self.member.member_id.0);
+        let healthy_member = other_members.find(|it| can_restore(it))?;
         Some(SettingsMismatch {
             cause: format!(
                 "the members see different files in {destination}: {} lacks some that {} found at its \
                  last check",
                 escape::line(&self.member.config.name),
-                member_name(&other.member)
+                member_name(&healthy_member.member)
             ),
             remedy: "Make sure that --backup-to is one directory that all members share, and that it is \
                      mounted on every machine.",
@@ -143,17 +145,17 @@ fn list_differences(
     members: &[PolledMember],
     value: fn(&BackupSettings) -> String,
 ) -> Option<String> {
-    let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut members_by_value: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for polled in members {
         if let Ok(answer) = &polled.answer
             && let Some(settings) = &answer.backup_settings
         {
-            names.entry(value(settings)).or_default().push(member_name(&polled.member));
+            members_by_value.entry(value(settings)).or_default().push(member_name(&polled.member));
         }
     }
-    names.values_mut().for_each(|group| group.sort());
-    let groups = names
+    members_by_value.values_mut().for_each(|group| group.sort());
+    let groups = members_by_value
         .iter()
         .map(|(value, names)| format!("{} ({})", escape::line(value), names.join(", ")));
-    (names.len() > 1).then(|| Vec::from_iter(groups).join(", "))
+    (members_by_value.len() > 1).then(|| Vec::from_iter(groups).join(", "))
 }

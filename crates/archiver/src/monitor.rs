@@ -28,9 +28,10 @@ const AUDIT_PERIOD_MIN: Duration = Duration::from_secs(2);
 const AUDIT_PERIOD_MAX: Duration = Duration::from_secs(60);
 /// Lengthens the audit period of a large history, because a listing costs one request per 1,000 objects.
 const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
-/// Number of audits after which the older deltas are listed again.
+/// One audit in this many lists the whole history. The others may list only the newest chain of deltas.
 const AUDITS_PER_FULL_LISTING: u32 = 120;
-/// With fewer old segments than this, one listing of everything takes the fewest requests.
+/// An audit skips listing the segments before the newest full backup only if there are at least this many. A
+/// partial listing needs one request per subfolder, so a smaller history is cheaper to list in full.
 const OLD_SEGMENTS_MIN: usize = 3000;
 /// How long to wait for a missing object to appear in listings before repairing the backup. The delay doubles
 /// after each repair that does not help.
@@ -54,20 +55,20 @@ struct Monitor<'a> {
     auditor: Auditor,
     /// Identifies the full backup that was the newest at the last audit.
     epoch: Option<FullBackupEpoch>,
-    next_audit: Instant,
+    next_audit_at: Instant,
     /// The last audit's catalog, and the log index from which the next audit must list deltas. `None` forces
     /// a complete listing.
     cached_catalog: Option<(Catalog, u64)>,
     /// Number of audits since the last one that listed everything.
-    partial_listings: u32,
+    partial_listing_count: u32,
     has_cleanup_failed: bool,
-    unrestorable: Option<UnrestorableHead>,
+    unrestorable_head: Option<UnrestorableHead>,
     /// The number of full backups in a row that have not repaired the backup.
     failed_repairs: u32,
     /// The timestamp of the newest object, and when this member first saw it in a listing.
     newest_object: Option<(i64, Instant)>,
     ancestors: Ancestors,
-    next_parent_listing: Instant,
+    next_parent_listing_at: Instant,
     warned_at: Option<Instant>,
     /// True once this process has labelled the history with `--backup-owner`, which may have been set after
     /// the history began.
@@ -93,31 +94,31 @@ impl Uploader {
 
     /// The time between two audits of a small history.
     fn audit_period(&self) -> Duration {
-        let intervals = self.settings.interval.saturating_mul(UPLOAD_INTERVALS_PER_AUDIT);
-        intervals.clamp(AUDIT_PERIOD_MIN, AUDIT_PERIOD_MAX)
+        let unclamped_period = self.settings.interval.saturating_mul(UPLOAD_INTERVALS_PER_AUDIT);
+        unclamped_period.clamp(AUDIT_PERIOD_MIN, AUDIT_PERIOD_MAX)
     }
 }
 
 impl<'a> Monitor<'a> {
     fn new(uploader: &'a Uploader, history: &str) -> Monitor<'a> {
-        let answer_time = 2 * uploader.audit_period() + AUDIT_PERIOD_MIN;
+        let notice_timeout = 2 * uploader.audit_period() + AUDIT_PERIOD_MIN;
         Monitor {
             uploader,
             auditor: Auditor::new(&uploader.repository, history),
             epoch: None,
-            next_audit: Instant::now(),
+            next_audit_at: Instant::now(),
             cached_catalog: None,
-            partial_listings: 0,
+            partial_listing_count: 0,
             has_cleanup_failed: false,
-            unrestorable: None,
+            unrestorable_head: None,
             failed_repairs: 0,
             newest_object: None,
             ancestors: Ancestors::new(
                 &uploader.repository,
                 history,
-                answer_time.as_secs().cast_signed(),
+                notice_timeout.as_secs().cast_signed(),
             ),
-            next_parent_listing: Instant::now(),
+            next_parent_listing_at: Instant::now(),
             warned_at: None,
             has_set_owner: false,
         }
@@ -128,26 +129,30 @@ impl<'a> Monitor<'a> {
         let epoch = FullBackupEpoch::of(state);
         if self.epoch.as_ref() != Some(&epoch) {
             // A new full backup counts as a failed repair until an audit succeeds and resets the count.
-            self.failed_repairs += u32::from(self.unrestorable.take().is_some());
+            self.failed_repairs += u32::from(self.unrestorable_head.take().is_some());
             self.epoch = Some(epoch.clone());
-        } else if Instant::now() < self.next_audit && !self.uploader.backup.status.is_audit_due() {
+        } else if Instant::now() < self.next_audit_at && !self.uploader.backup.status.is_audit_due()
+        {
             return;
         }
-        // Keep auditing the head that failed. If listings lag, the newest head would be missing every time.
-        let head = self.unrestorable.map_or(head(state), |unrestorable| unrestorable.head);
+        // After a failed audit, check the same upload again instead of the newest one. If the destination's
+        // listings lag, the newest upload would be missing at every audit.
+        let head =
+            self.unrestorable_head.map_or(head(state), |unrestorable_head| unrestorable_head.head);
         let (catalog, mut audit) = self.audit(head).await;
         // Ignore a full backup that is ahead of the deltas. It looks like a gap, but the next delta will
         // close it.
         if let Ok(Audit { ranges, .. }) = &mut audit
-            && let Some(current) = ranges.iter().position(|it| it.last >= state.revision)
-            && ranges[current].first <= state.revision
+            && let Some(current_range_index) =
+                ranges.iter().position(|it| it.last >= state.revision)
+            && ranges[current_range_index].first <= state.revision
         {
-            ranges.truncate(current + 1);
+            ranges.truncate(current_range_index + 1);
         }
         let is_restorable = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
         let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
-        let segments = catalog.as_ref().map_or(0, |catalog| catalog.segments().len());
-        self.publish_audit(epoch, head, audit, segments);
+        let segment_count = catalog.as_ref().map_or(0, |catalog| catalog.segments().len());
+        self.publish_audit(epoch, head, audit, segment_count);
         self.set_owner().await;
         if let Ok(catalog) = &catalog
             && let Err(error) = self.uploader.find_predecessor(&state.history, catalog).await
@@ -159,12 +164,13 @@ impl<'a> Monitor<'a> {
                 --force-new-cluster lost");
         }
         // The remaining steps write to the destination, so only one member performs them.
-        let (Ok(catalog), Some(preceding)) = (catalog, self.uploader.preceding_uploaders(state))
+        let (Ok(catalog), Some(preceding_members)) =
+            (catalog, self.uploader.preceding_uploaders(state))
         else {
             return;
         };
         let retention = self.retention(&catalog);
-        if !self.uploader.are_all_absent(&preceding).await {
+        if !self.uploader.are_all_absent(&preceding_members).await {
             return;
         }
         if needs_delta || retention.idle_seconds > 0 && self.has_expiry_notice(&catalog).await {
@@ -187,10 +193,10 @@ impl<'a> Monitor<'a> {
         head: Head,
     ) -> (kvd_backup::Result<Catalog>, kvd_backup::Result<Audit>) {
         let (catalog, audit) = if let Some((catalog, audit)) = self.audit_newest_chain(head).await {
-            self.partial_listings += 1;
+            self.partial_listing_count += 1;
             (catalog, Ok(audit))
         } else {
-            self.partial_listings = 0;
+            self.partial_listing_count = 0;
             let catalog =
                 match Catalog::read(&self.uploader.repository, self.auditor.history()).await {
                     Ok(catalog) => catalog,
@@ -200,11 +206,13 @@ impl<'a> Monitor<'a> {
             (catalog, audit)
         };
         if let Ok(Audit { chain_start: Some(start), .. }) = audit {
-            // A delta that precedes the full backup may still be on its way.
-            let first = start.min(head.index);
-            let old_segments = catalog.segments().partition_point(|it| it.segment.index < first);
+            // Start the next listing no later than the last recorded upload, because a delta that is older
+            // than the full backup may not have arrived yet.
+            let first_index = start.min(head.index);
+            let old_segment_count =
+                catalog.segments().partition_point(|it| it.segment.index < first_index);
             self.cached_catalog =
-                (old_segments >= OLD_SEGMENTS_MIN).then(|| (catalog.clone(), first));
+                (old_segment_count >= OLD_SEGMENTS_MIN).then(|| (catalog.clone(), first_index));
         }
         (Ok(catalog), audit)
     }
@@ -212,32 +220,34 @@ impl<'a> Monitor<'a> {
     /// Audits with a partial listing. Returns `None` if a complete listing is due, or after any error or
     /// problem, which the complete audit then reports.
     async fn audit_newest_chain(&mut self, head: Head) -> Option<(Catalog, Audit)> {
-        let (previous, first) = self.cached_catalog.take()?;
-        if self.partial_listings + 1 >= AUDITS_PER_FULL_LISTING
+        let (previous_catalog, first_index) = self.cached_catalog.take()?;
+        if self.partial_listing_count + 1 >= AUDITS_PER_FULL_LISTING
             || self.uploader.backup.status.is_audit_due()
         {
             return None;
         }
         let history = self.auditor.history();
-        let catalog =
-            previous.refresh_from(&self.uploader.repository, history, first).await.ok()??;
+        let catalog = previous_catalog
+            .refresh_from(&self.uploader.repository, history, first_index)
+            .await
+            .ok()??;
         let audit = self.auditor.audit(&catalog, head).await.ok()?;
-        (audit.chain_start >= Some(first)).then_some((catalog, audit))
+        (audit.chain_start >= Some(first_index)).then_some((catalog, audit))
     }
 
     fn list_everything_now(&mut self) {
         self.cached_catalog = None;
-        self.next_audit = Instant::now();
+        self.next_audit_at = Instant::now();
     }
 
     /// Periodically checks for writes that `--force-new-cluster` lost. Between those checks, it only drops
     /// findings about histories that have been deleted.
     async fn find_lost_writes(&mut self) -> Result<()> {
-        if Instant::now() < self.next_parent_listing {
+        if Instant::now() < self.next_parent_listing_at {
             return self.uploader.forget_deleted_parents().await;
         }
         self.uploader.find_lost_writes().await?;
-        self.next_parent_listing =
+        self.next_parent_listing_at =
             Instant::now() + self.uploader.audit_period() * AUDITS_PER_PARENT_LISTING;
         Ok(())
     }
@@ -271,7 +281,7 @@ impl<'a> Monitor<'a> {
         let state = self.uploader.state()?;
         if state.link == head.id {
             self.uploader.upload_delta(&state, false).await?;
-            self.next_audit = self.next_audit.min(Instant::now() + AUDIT_PERIOD_MIN);
+            self.next_audit_at = self.next_audit_at.min(Instant::now() + AUDIT_PERIOD_MIN);
         }
         Ok(())
     }
@@ -282,25 +292,28 @@ impl<'a> Monitor<'a> {
         epoch: FullBackupEpoch,
         head: Head,
         audit: kvd_backup::Result<Audit>,
-        segments: usize,
+        segment_count: usize,
     ) {
         let base_period = self.uploader.audit_period();
         let mut period =
-            base_period.max(PERIOD_PER_SEGMENT * u32::try_from(segments).unwrap_or(u32::MAX));
+            base_period.max(PERIOD_PER_SEGMENT * u32::try_from(segment_count).unwrap_or(u32::MAX));
         let mut needs_full_backup = audit.as_ref().is_ok_and(|audit| audit.needs_old_key);
         if audit.as_ref().is_ok_and(|audit| audit.problem.is_none()) {
-            (self.unrestorable, self.failed_repairs) = (None, 0);
+            (self.unrestorable_head, self.failed_repairs) = (None, 0);
         } else {
             // The listing may just be lagging. Audit again soon, and request a full backup only if the
             // problem persists.
             let since = Instant::now();
-            let elapsed =
-                self.unrestorable.get_or_insert(UnrestorableHead { head, since }).since.elapsed();
-            let delay = LISTING_DELAY * (1 << self.failed_repairs.min(DELAY_DOUBLINGS_MAX));
-            needs_full_backup = audit.is_ok() && elapsed >= delay;
+            let elapsed = self
+                .unrestorable_head
+                .get_or_insert(UnrestorableHead { head, since })
+                .since
+                .elapsed();
+            let repair_delay = LISTING_DELAY * (1 << self.failed_repairs.min(DELAY_DOUBLINGS_MAX));
+            needs_full_backup = audit.is_ok() && elapsed >= repair_delay;
             period = period.min((elapsed / 4).max(Duration::from_secs(1)));
         }
-        self.next_audit = Instant::now() + period;
+        self.next_audit_at = Instant::now() + period;
         let is_displaced = audit.as_ref().is_ok_and(|audit| audit.is_displaced);
         self.uploader.backup.status.record_audit(AuditOutcome {
             needs_new_history: needs_full_backup && is_displaced && self.failed_repairs > 0,
@@ -311,9 +324,12 @@ impl<'a> Monitor<'a> {
     }
 
     fn retention(&mut self, catalog: &Catalog) -> Retention {
-        let written = catalog.last_written().unwrap_or(0);
-        let unchanged = self.newest_object.filter(|(newest_object, _)| *newest_object == written);
-        let (_, since) = *self.newest_object.insert(unchanged.unwrap_or((written, Instant::now())));
+        let last_written_at = catalog.last_written().unwrap_or(0);
+        let earlier_sighting =
+            self.newest_object.filter(|(newest_object, _)| *newest_object == last_written_at);
+        let (_, since) = *self
+            .newest_object
+            .insert(earlier_sighting.unwrap_or((last_written_at, Instant::now())));
         Retention {
             keep: self.uploader.retention_seconds(),
             clock: unix_seconds(),
@@ -328,8 +344,9 @@ impl<'a> Monitor<'a> {
         retention: Retention,
         is_restorable: bool,
     ) -> Result<()> {
-        // Delete only on the basis of a complete listing. A partial listing can merely request one.
-        if self.partial_listings == 0 {
+        // Delete objects only after a complete listing. If a partial listing shows expired objects, schedule
+        // a complete listing instead.
+        if self.partial_listing_count == 0 {
             let result = self.auditor.clean_up(catalog, head, retention).await;
             self.has_cleanup_failed = result.is_err();
             if let objects @ 1.. = result? {

@@ -16,24 +16,27 @@ use kvd_state::error::Result;
 use crate::feature::{Backup, Settings};
 use crate::uploader::Uploader;
 
-/// Seconds for which a cluster with keys counts as new.
+/// For how many seconds after its first upload a cluster counts as new, even though clients have written
+/// keys.
 const NEW_CLUSTER_SECONDS: i64 = 24 * 3600;
-/// A history whose first segment is below this log index is assumed to be as old as its cluster.
+/// If a history's first segment has a log index below this, the backup is assumed to have been enabled when
+/// the cluster was created.
 const STARTUP_ENTRIES_MAX: u64 = 10_000;
 
 impl Uploader {
     /// Returns true if the cluster started without data, and either remains empty or is less than a day old.
     fn is_new_cluster(&self, catalog: &Catalog) -> bool {
         let store = &self.member.store;
-        let Some(first) = catalog.segments().first() else {
+        let Some(first_segment) = catalog.segments().first() else {
             return false;
         };
-        // Clients may have written before the first full backup.
-        let began_empty = first.segment.revision <= 1
-            || self.backup.started_empty && first.segment.index < STARTUP_ENTRIES_MAX;
+        // A first full backup that contains keys does not prove that the cluster started with data, because
+        // clients may have written them just after the start.
+        let began_empty = first_segment.segment.revision <= 1
+            || self.backup.started_empty && first_segment.segment.index < STARTUP_ENTRIES_MAX;
         began_empty
             && (store.current_revision() <= 1
-                || unix_seconds() - first.written < NEW_CLUSTER_SECONDS)
+                || unix_seconds() - first_segment.written < NEW_CLUSTER_SECONDS)
             && apply::ancestors(store).is_empty()
     }
 
@@ -44,30 +47,31 @@ impl Uploader {
         own_history: &str,
         catalog: &Catalog,
     ) -> Result<()> {
-        let names = if self.is_new_cluster(catalog) && !apply::has_followed(&self.member.store)? {
-            self.repository.histories().await?
-        } else {
-            Vec::new()
-        };
+        let history_names =
+            if self.is_new_cluster(catalog) && !apply::has_followed(&self.member.store)? {
+                self.repository.histories().await?
+            } else {
+                Vec::new()
+            };
         let known_predecessors = self.backup.status.predecessors.lock().clone();
         if !known_predecessors.is_empty()
-            && known_predecessors.iter().all(|(name, _)| names.contains(name))
+            && known_predecessors.iter().all(|(name, _)| history_names.contains(name))
         {
             return Ok(());
         }
         // History names start with a timestamp that ends in `Z`. Keep those that are not newer than this
         // cluster's.
-        let mut names = Vec::from_iter(names.into_iter().filter(|name| {
+        let mut history_names = Vec::from_iter(history_names.into_iter().filter(|name| {
             name != own_history && name.split('Z').next() <= own_history.split('Z').next()
         }));
         if let Some(owner) = &self.settings.owner
-            && !names.is_empty()
+            && !history_names.is_empty()
         {
             let owners = self.repository.owners().await?;
-            names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
+            history_names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
         }
         let mut earlier_histories = Vec::new();
-        for name in names {
+        for name in history_names {
             earlier_histories.push(Summary::read(&self.settings.to, &self.repository, name).await?);
         }
         earlier_histories.retain(|history| history.has_full);
@@ -87,9 +91,9 @@ impl Uploader {
         let mut lost_writes = Vec::new();
         for (name, fork) in apply::ancestors(&self.member.store) {
             let Some(fork) = fork else { continue };
-            let last = Catalog::read(&self.repository, &name).await?.last_revision();
-            if last > fork.revision {
-                lost_writes.push((name, fork.revision + 1, last));
+            let last_revision = Catalog::read(&self.repository, &name).await?.last_revision();
+            if last_revision > fork.revision {
+                lost_writes.push((name, fork.revision + 1, last_revision));
             }
         }
         *self.backup.status.lost_writes.lock() = lost_writes;
@@ -103,8 +107,8 @@ impl Uploader {
     pub(crate) async fn forget_deleted_parents(&self) -> Result<()> {
         let lost_writes = &self.backup.status.lost_writes;
         if !lost_writes.lock().is_empty() {
-            let names = self.repository.histories().await?;
-            lost_writes.lock().retain(|(name, ..)| names.contains(name));
+            let history_names = self.repository.histories().await?;
+            lost_writes.lock().retain(|(name, ..)| history_names.contains(name));
         }
         Ok(())
     }
@@ -113,22 +117,24 @@ impl Uploader {
 impl Backup {
     pub(crate) fn lost_writes_condition(&self, settings: &Settings) -> Condition {
         const NAME: &str = "backup_lost_writes";
-        let Some((history, first, last)) = self.status.lost_writes.lock().last().cloned() else {
+        let Some((history, first_revision, last_revision)) =
+            self.status.lost_writes.lock().last().cloned()
+        else {
             return Condition::good(NAME);
         };
         let url = shell_word(settings.to.to_string());
-        let choice = format!("{url} --history={}", shell_word(&history));
+        let history_args = format!("{url} --history={}", shell_word(&history));
         Condition::bad(
             NAME,
             format!(
-                "this cluster was created with --force-new-cluster from a member that lacked revisions {first} to {last} of the \
+                "this cluster was created with --force-new-cluster from a member that lacked revisions {first_revision} to {last_revision} of the \
                  backup history {history}"
             ),
             format!(
                 "That backup history may be the last copy of these writes, so it does not expire, and a \
-                 restore asks which history to use. Save it with `kvutl restore {choice} \
+                 restore asks which history to use. Save it with `kvutl restore {history_args} \
                  --to-file=lost.db`, and put back what you need. Once that file is safe, `kvutl backup \
-                 delete {choice}` clears this finding. If the old cluster is still running, give this \
+                 delete {history_args}` clears this finding. If the old cluster is still running, give this \
                  cluster a different --backup-to instead."
             ),
         )
@@ -136,9 +142,9 @@ impl Backup {
 
     pub(crate) fn predecessor_condition(&self, settings: &Settings) -> Condition {
         const NAME: &str = "backup_predecessor";
-        let (names, descriptions): (Vec<_>, Vec<_>) =
+        let (history_names, descriptions): (Vec<_>, Vec<_>) =
             self.status.predecessors.lock().iter().cloned().unzip();
-        let (history, owner) = match &names[..] {
+        let (history, subject) = match &history_names[..] {
             [] => return Condition::good(NAME),
             [only] => (only.as_str(), "the backup history of another cluster"),
             _ => ("HISTORY", "backup histories of other clusters to choose from"),
@@ -148,7 +154,7 @@ impl Backup {
         // Released versions of `restore-cluster.sh` delete volumes if `doctor` prints "has started empty".
         // Keep these words, and use them in no other finding.
         let cause =
-            format!("this cluster has started empty, but {url} has {owner}: {descriptions}");
+            format!("this cluster has started empty, but {url} has {subject}: {descriptions}");
         let url = shell_word(url.to_string());
         let history = shell_word(history);
         let flags = remedies::restore_flags(&self.member.config, remedies::Members::InitialCluster);

@@ -22,7 +22,8 @@ const STAGING_DIR: &str = "restoring";
 /// The subdirectory of a separate `--wal-dir` in which the restored log is assembled.
 const WAL_STAGING_DIR: &str = "restoring-log";
 
-/// The backup from which a new cluster starts. Nothing in it is opened unless a restore runs.
+/// Describes the backup that a new cluster restores at its first start. The destination and the key file are
+/// opened only if the restore runs.
 #[derive(Clone, Debug)]
 pub struct Recovery {
     /// The destination of the backup.
@@ -71,20 +72,21 @@ impl Recovery {
     pub fn run(&self, config: &Config) -> Result<()> {
         self.check_not_following()?;
         let member_dir = config.member_dir();
-        let staging = config.data_dir.join(STAGING_DIR);
+        let staging_dir = config.data_dir.join(STAGING_DIR);
         let wal_dir = config.wal_path();
         // A separate log directory may be on another file system. Stage the log there, so that it can be
         // renamed into place.
-        let staged_wal = match make_absolute(&wal_dir)?.strip_prefix(make_absolute(&member_dir)?) {
-            Ok(relative_path) => staging.join("member").join(relative_path),
-            Err(_) => wal_dir.join(WAL_STAGING_DIR),
-        };
-        prepare_directories(config, &staging, &staged_wal)?;
+        let staged_wal_dir =
+            match make_absolute(&wal_dir)?.strip_prefix(make_absolute(&member_dir)?) {
+                Ok(relative_path) => staging_dir.join("member").join(relative_path),
+                Err(_) => wal_dir.join(WAL_STAGING_DIR),
+            };
+        prepare_directories(config, &staging_dir, &staged_wal_dir)?;
         let restore = Restore {
             snapshot: PathBuf::new(),
             skip_hash_check: false,
-            data_dir: staging.clone(),
-            wal_dir: Some(staged_wal.clone()),
+            data_dir: staging_dir.clone(),
+            wal_dir: Some(staged_wal_dir.clone()),
             name: config.name.clone(),
             initial_cluster: config.initial_cluster.clone(),
             token: config.initial_cluster_token.clone(),
@@ -92,20 +94,20 @@ impl Recovery {
             engine: config.store.engine,
         };
         if let Err(error) = self.restore(config, &restore) {
-            return remove(&staged_wal).and(remove(&staging)).and(Err(error));
+            return remove(&staged_wal_dir).and(remove(&staging_dir)).and(Err(error));
         }
-        log_location::record(&staging.join("member"), config.wal_dir.as_deref())?;
-        if !staged_wal.starts_with(&staging) {
-            for file in list_directory(&staged_wal)? {
+        log_location::record(&staging_dir.join("member"), config.wal_dir.as_deref())?;
+        if !staged_wal_dir.starts_with(&staging_dir) {
+            for file in list_directory(&staged_wal_dir)? {
                 let target_path = wal_dir.join(file.file_name());
                 fs::rename(file.path(), &target_path).map_err(io_error_at(&target_path))?;
             }
-            remove(&staged_wal)?;
+            remove(&staged_wal_dir)?;
             kvd_base::directory::sync(&wal_dir).map_err(io_error_at(&wal_dir))?;
         }
         // This rename commits the restore.
-        fs::rename(staging.join("member"), &member_dir).map_err(io_error_at(&member_dir))?;
-        remove(&staging)?;
+        fs::rename(staging_dir.join("member"), &member_dir).map_err(io_error_at(&member_dir))?;
+        remove(&staging_dir)?;
         kvd_base::directory::sync(&config.data_dir).map_err(io_error_at(&config.data_dir))
     }
 
@@ -115,10 +117,10 @@ impl Recovery {
     pub fn rehearse(&self) -> Result<()> {
         let runtime = new_runtime()?;
         let (history, _) = runtime.block_on(self.open())?;
-        let point = point::rehearse(&history, self.target, runtime.handle())
+        let outcome = point::rehearse(&history, self.target, runtime.handle())
             .map_err(with_server_flag_names)?;
-        check_login_possible(&point.output)?;
-        for note in &point.warnings {
+        check_login_possible(&outcome.output)?;
+        for note in &outcome.warnings {
             tracing::warn!(
                 note,
                 "before you restore this backup, check the warning in the note field"
@@ -126,7 +128,7 @@ impl Recovery {
         }
         tracing::info!(
             history = history.name,
-            revision = point.revision,
+            revision = outcome.revision,
             "the backup can be restored"
         );
         Ok(())
@@ -162,7 +164,7 @@ impl Recovery {
             restore.bump_revision = 0;
         }
         tracing::info!(from = %self.from, history = history.name, "restoring the backup");
-        let restored = point::restore_chosen(
+        let outcome = point::restore_chosen(
             &history,
             self.target,
             &restore,
@@ -172,17 +174,17 @@ impl Recovery {
         )
         .map_err(with_server_flag_names)?;
         if !self.all_are_empty && self.history.is_none() {
-            check_no_peers_may_survive(config, &history.name, &restored.output)?;
+            check_no_peers_may_survive(config, &history.name, &outcome.output)?;
         }
-        check_login_possible(&restored.output)?;
-        for note in &restored.warnings {
+        check_login_possible(&outcome.output)?;
+        for note in &outcome.warnings {
             tracing::warn!(
                 note,
                 "a warning about the restored state of the cluster: see the note field"
             );
         }
         tracing::info!(
-            revision = restored.revision,
+            revision = outcome.revision,
             bump = restore.bump_revision,
             "restored the backup"
         );
@@ -196,7 +198,7 @@ impl Recovery {
         let repository = self.repository()?;
         let keys = repository.keys().clone();
         let mut histories = succession::summaries(&self.from, &repository).await?;
-        let newest = if self.owner.is_some() {
+        let default_history = if self.owner.is_some() {
             histories.retain(|history| history.owner == self.owner);
             Some(succession::choose_own(&histories)?.ok_or_else(|| {
                 StartError::Config(
@@ -211,7 +213,7 @@ impl Recovery {
             None
         };
         let choice = Choice {
-            history: self.history.as_deref().or(newest),
+            history: self.history.as_deref().or(default_history),
             branch: self.branch.as_deref(),
             flag_prefix: "restore-",
         };
@@ -235,7 +237,8 @@ impl Recovery {
         if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
             match succession::summaries(to, &Repository::new(to.open()?, keys)).await {
                 Ok(summaries) => histories.extend(summaries),
-                // The user may restore from a replica because that destination is down.
+                // This is only a warning: the user may be restoring from a second copy of the backup
+                // precisely because `--backup-to` is down.
                 Err(error) => {
                     tracing::warn!(%error, "cannot check whether --backup-to has a newer backup; continuing")
                 }
@@ -331,7 +334,7 @@ fn is_local(member: &Member, config: &Config) -> bool {
 }
 
 /// Checks that the member has no data, and removes what an interrupted restore has left.
-fn prepare_directories(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
+fn prepare_directories(config: &Config, staging_dir: &Path, staged_wal_dir: &Path) -> Result<()> {
     let member_dir = config.member_dir();
     let wal_dir = config.wal_path();
     if !list_directory(&member_dir)?.is_empty() {
@@ -343,12 +346,12 @@ fn prepare_directories(config: &Config, staging: &Path, staged_wal: &Path) -> Re
     }
     // If the staging directory holds a complete member, the log files are from a restore that was interrupted
     // while moving them, and can be deleted.
-    let is_own_log = staging.join("member").join("identity").exists();
+    let is_interrupted_restore = staging_dir.join("member").join("identity").exists();
     for path in list_directory(&wal_dir)?.iter().map(fs::DirEntry::path) {
         if path.extension() != Some("wal".as_ref()) {
             continue;
         }
-        if !is_own_log {
+        if !is_interrupted_restore {
             return Err(StartError::Config(format!(
         "{} has the log of an earlier member. Check that the disk of --data-dir is mounted. If that \
          member's data is lost, move this write-ahead log away before restoring",
@@ -357,8 +360,8 @@ fn prepare_directories(config: &Config, staging: &Path, staged_wal: &Path) -> Re
         }
         fs::remove_file(&path).map_err(io_error_at(&path))?;
     }
-    remove(staged_wal)?;
-    remove(staging)?;
+    remove(staged_wal_dir)?;
+    remove(staging_dir)?;
     directories::create_durably(&[&config.data_dir])
 }
 

@@ -55,7 +55,8 @@ fn last_success(state: &BackupState, action: &str) -> i64 {
 }
 
 impl Backup {
-    /// Returns the replicated state. An unreadable one counts as missing, and uploads report the error.
+    /// Returns the replicated backup state, or the default if it cannot be read. The uploader reports that
+    /// error.
     pub(crate) fn state(&self) -> BackupState {
         apply::backup(&self.member.store).unwrap_or_default()
     }
@@ -104,8 +105,9 @@ impl Backup {
             let is_current = failure.seconds >= last_success(&state, &failure.action);
             Some((is_current, failure, &peer.member))
         });
-        let newest = failures.max_by_key(|(is_current, failure, _)| (*is_current, failure.seconds));
-        Ok(newest.map(|(_, failure, member)| FailedAction {
+        let newest_failure =
+            failures.max_by_key(|(is_current, failure, _)| (*is_current, failure.seconds));
+        Ok(newest_failure.map(|(_, failure, member)| FailedAction {
             action: failure.action.clone(),
             error: failure.error.clone(),
             time: failure.seconds,
@@ -124,13 +126,13 @@ impl Backup {
             _ => None,
         };
         let ranges = self.status.ranges(&state);
-        let key = settings.repository.keys().current();
+        let key_id = settings.repository.keys().current();
         Report {
             enabled: true,
             to: settings.to.to_string(),
             history: omit_empty(&state.history),
             branch: has_forked.then(|| format!("{:016x}", state.link)),
-            key: (key != KeyId::NONE).then(|| key.to_string()),
+            key: (key_id != KeyId::NONE).then(|| key_id.to_string()),
             waits_for_take_over: !self.member.upstream.has_complete_data(),
             age_seconds: self.age(&state),
             is_checked: Some(is_checked),
@@ -165,13 +167,13 @@ impl Backup {
 
     fn set_end_gauges(&self) {
         let metrics = &self.member.metrics;
-        let ends = self.status.ends.lock();
-        let mut own_index = 0;
+        let history_ends = self.status.ends.lock();
+        let mut restorable_log_index = 0;
         metrics.backup_end_revision.reset();
-        for end in ends.iter() {
+        for end in history_ends.iter() {
             let state = match end.state {
                 EndState::Restorable { index } => {
-                    own_index = index.cast_signed();
+                    restorable_log_index = index.cast_signed();
                     "restorable"
                 }
                 EndState::Unreadable => "unreadable",
@@ -180,7 +182,7 @@ impl Backup {
             let labels = [end.history.as_str(), state];
             metrics.backup_end_revision.with_label_values(&labels).set(end.revision);
         }
-        metrics.backup_end_index.set(own_index);
+        metrics.backup_end_index.set(restorable_log_index);
     }
 
     /// Sets the metrics of the backup.

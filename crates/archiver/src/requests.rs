@@ -13,7 +13,8 @@ use crate::status::Restorability;
 use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
-/// Leaves most of Kubernetes' 30 s grace period for the other shutdown steps.
+/// How long a stopping member may spend on its last upload. This leaves most of Kubernetes' 30 s grace period
+/// for the other shutdown steps.
 const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an audit to confirm a new full backup.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -115,7 +116,8 @@ impl Uploader {
     /// Waits until this member has all acknowledged writes, and begins the history if there is none.
     async fn catch_up(&self) -> Result<()> {
         self.member.read_barrier().await?;
-        // A new history would move the whole cluster's backup to this member's destination.
+        // If this member's `--backup-to` differs from the others', fail here. Starting a new history below
+        // would move the whole cluster's backup to this member's destination.
         if self.backup.has_different_destination() {
             self.check_settings_match().await?;
         }

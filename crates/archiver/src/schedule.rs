@@ -11,13 +11,15 @@ use tokio::time::Instant;
 use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
-/// Longest time between two polls for changes, so that a compaction does not wait long.
-const POLL_MAX: Duration = Duration::from_millis(500);
+/// The longest interval between checks for changes to upload. It is short because a compaction may be waiting
+/// for the upload.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Shortest time between two polls.
-const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The longest time between two full backups, in seconds.
 pub(crate) const FULL_BACKUP_AGE_MAX: u64 = 24 * 3600;
-/// Large deltas trigger an early full backup, but only after this many seconds and the number of bytes below.
+/// Large deltas trigger an early full backup, but only if the last one is this many seconds old and the
+/// deltas since then exceed `DELTA_BYTES_PER_FULL_MIN`.
 const FULL_BACKUP_AGE_MIN: u64 = 3600;
 const DELTA_BYTES_PER_FULL_MIN: u64 = 256 << 20;
 /// A failed verification is retried within this time.
@@ -67,14 +69,14 @@ impl Uploader {
 
     /// The time between two polls of the state.
     pub(crate) fn poll_interval(&self) -> Duration {
-        (self.settings.interval / 10).clamp(POLL_MIN, POLL_MAX)
+        (self.settings.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
 
     /// Uploads the changes every interval, when it is this member's turn.
     async fn upload_deltas(&self) {
         let store = &self.member.store;
         let mut last_attempt: Option<Instant> = None;
-        let mut pending: Option<(u64, Instant)> = None;
+        let mut current_wait: Option<(u64, Instant)> = None;
         loop {
             tokio::time::sleep(self.poll_interval()).await;
             let Ok(state) = self.state() else { continue };
@@ -88,32 +90,33 @@ impl Uploader {
             let has_changed = store.has_changed(state.revision, state.index);
             self.backup.status.record_pending_changes(has_changed, state.index);
             if !has_changed {
-                pending = None;
+                current_wait = None;
                 continue;
             }
-            // Any member's upload changes the state's number, which restarts the wait.
-            let unchanged = pending.filter(|(number, _)| *number == state.number);
+            // Measure how long the changes have waited. An upload by any member increments `state.number`,
+            // which restarts the measurement.
+            let ongoing_wait = current_wait.filter(|(number, _)| *number == state.number);
             let (_, pending_since) =
-                *pending.insert(unchanged.unwrap_or((state.number, Instant::now())));
+                *current_wait.insert(ongoing_wait.unwrap_or((state.number, Instant::now())));
             let is_compaction_waiting = store.is_compaction_waiting_for_backup();
             let is_due =
                 |start: Instant| is_compaction_waiting || start.elapsed() >= self.upload_delay();
-            let Some(preceding) = self.preceding_uploaders(&state) else { continue };
+            let Some(preceding_members) = self.preceding_uploaders(&state) else { continue };
             if !last_attempt.is_none_or(is_due) {
                 continue;
             }
-            let turns_expired = self.have_turns_expired(&preceding, pending_since);
+            let turns_expired = self.have_turns_expired(&preceding_members, pending_since);
             if !turns_expired {
                 // Step in early only if the upload is due and no preceding member can perform it.
                 let must_step_in =
-                    is_due(pending_since) && self.are_all_absent_or_stuck(&preceding).await;
+                    is_due(pending_since) && self.are_all_absent_or_stuck(&preceding_members).await;
                 if !must_step_in {
                     continue;
                 }
             }
             last_attempt = Some(Instant::now());
             let is_last_candidate =
-                turns_expired && preceding.len() + 1 == self.member.status().voters.len();
+                turns_expired && preceding_members.len() + 1 == self.member.status().voters.len();
             let result = self.upload_delta(&state, is_last_candidate).await;
             if result.is_err() {
                 self.backup.status.mark_stuck(&state);
@@ -125,14 +128,14 @@ impl Uploader {
     /// Makes full backups and verifies the backup, when it is this member's turn.
     async fn run_full_backups(&self) {
         let started = Instant::now();
-        let mut pause = self.settings.interval;
+        let mut retry_pause = self.settings.interval;
         loop {
-            tokio::time::sleep(POLL_MAX).await;
+            tokio::time::sleep(POLL_INTERVAL_MAX).await;
             let Ok(state) = self.state() else { continue };
             if apply::cluster_version(&self.member.store).is_none() {
                 continue;
             }
-            let Some(preceding) = self.preceding_uploaders(&state) else { continue };
+            let Some(preceding_members) = self.preceding_uploaders(&state) else { continue };
             let job = if !self.has_started_history(&state)
                 || self.backup.status.needs_new_history(&state)
             {
@@ -147,8 +150,8 @@ impl Uploader {
             // A preceding member may be running but unable to reach the destination, so do not wait for it
             // indefinitely.
             let is_first_backup_overdue =
-                state.number == 0 && self.have_turns_expired(&preceding, started);
-            if !is_first_backup_overdue && !self.are_all_absent(&preceding).await {
+                state.number == 0 && self.have_turns_expired(&preceding_members, started);
+            if !is_first_backup_overdue && !self.are_all_absent(&preceding_members).await {
                 continue;
             }
             let result = match job {
@@ -158,10 +161,10 @@ impl Uploader {
             };
             self.backup.status.record_outcome(&self.member.metrics, job.name(), &result);
             if result.is_err() {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(RETRY_PAUSE_MAX);
+                tokio::time::sleep(retry_pause).await;
+                retry_pause = (retry_pause * 2).min(RETRY_PAUSE_MAX);
             } else {
-                pause = self.settings.interval;
+                retry_pause = self.settings.interval;
             }
         }
     }
@@ -192,7 +195,7 @@ impl Uploader {
         if !state.proof_failure.is_empty() {
             interval = interval.min(VERIFICATION_RETRY_SECONDS);
         }
-        // A backup that the audit has found broken is repaired first.
+        // Verify only after a successful audit. A backup that is known to be broken must be repaired first.
         let audit = self.backup.status.current_audit(state);
         age(state.proved) >= interval && audit.is_some_and(|audit| audit.problem.is_none())
     }

@@ -22,14 +22,14 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct FullBackupEpoch {
     history: String,
     /// The upload time, revision and size of the newest full backup.
-    full: (i64, i64, u64),
+    full_backup: (i64, i64, u64),
 }
 
 impl FullBackupEpoch {
     pub(crate) fn of(state: &BackupState) -> FullBackupEpoch {
         FullBackupEpoch {
             history: state.history.clone(),
-            full: (state.full_uploaded, state.full_revision, state.full_bytes),
+            full_backup: (state.full_uploaded, state.full_revision, state.full_bytes),
         }
     }
 }
@@ -68,12 +68,12 @@ pub(crate) struct HistoryEnd {
 /// Whether an operator could recover this cluster from a [`HistoryEnd`].
 #[derive(Clone, Copy)]
 pub(crate) enum EndState {
-    /// It restores this cluster's log up to `index`.
+    /// The history can restore this cluster's state up to the log index `index`.
     Restorable {
         index: u64,
     },
     Unreadable,
-    /// Another cluster has written it, so log indexes cannot be compared.
+    /// Another cluster has written to the history, so its log indexes cannot be compared with this member's.
     Diverged,
 }
 
@@ -118,7 +118,8 @@ pub(crate) struct Status {
     pending_changes: Mutex<Option<(u64, Instant)>>,
     /// The `BackupState::number` at which this member last failed to upload a delta, or 0.
     stuck_state_number: AtomicU64,
-    /// The histories of earlier clusters that this new one may have to restore, with their descriptions.
+    /// The name and description of each earlier cluster's history that this cluster, which started empty,
+    /// should perhaps have restored.
     pub(crate) predecessors: Mutex<Vec<(String, String)>>,
     /// The histories that contain writes lost by `--force-new-cluster`, each with the first and last lost
     /// revision.
@@ -173,8 +174,8 @@ impl Status {
     /// Records whether changes await upload. Their wait restarts whenever the backup's log `index` advances.
     pub(crate) fn record_pending_changes(&self, has_changed: bool, index: u64) {
         let mut pending_changes = self.pending_changes.lock();
-        let previous = pending_changes.filter(|(recorded_index, _)| *recorded_index == index);
-        *pending_changes = has_changed.then(|| previous.unwrap_or((index, Instant::now())));
+        let ongoing_wait = pending_changes.filter(|(recorded_index, _)| *recorded_index == index);
+        *pending_changes = has_changed.then(|| ongoing_wait.unwrap_or((index, Instant::now())));
     }
 
     /// The time since which this member has seen changes that the backup lacks.
@@ -200,17 +201,18 @@ impl Status {
         result: &Result<()>,
     ) {
         let mut failure = self.failure.lock();
-        let previous = failure.take_if(|failure| failure.action == action);
+        let previous_failure = failure.take_if(|failure| failure.action == action);
         let Err(error) = result else {
-            if previous.is_some() {
+            if previous_failure.is_some() {
                 tracing::info!(action, "the backup works again");
             }
             return;
         };
         metrics.backup_failures.inc();
         let text = error.to_string();
-        let logged_at =
-            previous.map(|previous| previous.logged_at).filter(|at| at.elapsed() < LOG_INTERVAL);
+        let logged_at = previous_failure
+            .map(|previous_failure| previous_failure.logged_at)
+            .filter(|at| at.elapsed() < LOG_INTERVAL);
         if logged_at.is_none() {
             tracing::warn!(action, error = text, "the backup failed; trying again");
         }
@@ -244,17 +246,20 @@ impl Status {
 
     /// Stores an audit's outcome, and warns when a new full backup first becomes necessary.
     pub(crate) fn record_audit(&self, audit_outcome: AuditOutcome) {
-        let mut last = self.audit_outcome.lock();
+        let mut last_audit = self.audit_outcome.lock();
         if audit_outcome.needs_full_backup
-            && !last.as_ref().is_some_and(|(last, _)| last.needs_full_backup)
+            && !last_audit.as_ref().is_some_and(|(last_audit, _)| last_audit.needs_full_backup)
         {
             let cause = audit_outcome.problem().unwrap_or_else(|| "the key has changed".to_owned());
             tracing::warn!(cause, "a new full backup is needed");
         }
-        let previous = last
-            .take()
-            .filter(|(last, _)| last.problem().is_some() == audit_outcome.problem().is_some());
-        *last = Some((audit_outcome, previous.map_or_else(Instant::now, |(_, since)| since)));
+        let audit_with_same_verdict = last_audit.take().filter(|(last_audit, _)| {
+            last_audit.problem().is_some() == audit_outcome.problem().is_some()
+        });
+        *last_audit = Some((
+            audit_outcome,
+            audit_with_same_verdict.map_or_else(Instant::now, |(_, since)| since),
+        ));
         self.is_audit_due.store(false, Ordering::Relaxed);
     }
 
@@ -293,7 +298,8 @@ impl Status {
         audit_outcome.audit.clone().ok()
     }
 
-    /// Returns true if the last audit asks for a full backup, and none has come since.
+    /// Returns true if the last audit found that a new full backup is needed, and none has been uploaded
+    /// since that audit.
     pub(crate) fn needs_full_backup(&self, state: &BackupState) -> bool {
         let audit_outcome = self.audit_outcome.lock();
         audit_outcome.as_ref().is_some_and(|(audit_outcome, _)| {
@@ -301,7 +307,8 @@ impl Status {
         })
     }
 
-    /// Returns true if the last audit asks for another history, and no full backup has come since.
+    /// Returns true if the last audit found that a new history must be started, and no full backup has been
+    /// uploaded since that audit.
     pub(crate) fn needs_new_history(&self, state: &BackupState) -> bool {
         let audit_outcome = self.audit_outcome.lock();
         audit_outcome.as_ref().is_some_and(|(audit_outcome, _)| {
@@ -309,8 +316,8 @@ impl Status {
         })
     }
 
-    /// Returns the restorable ranges: those of the last audit, with the deltas that have continued them
-    /// since.
+    /// Returns the restorable revision ranges that the last audit found, with the newest range extended by
+    /// the deltas uploaded since then.
     pub(crate) fn ranges(&self, state: &BackupState) -> Vec<RestorableRange> {
         let audit_outcome = self.audit_outcome.lock();
         let Some((AuditOutcome { epoch, audit: Ok(audit), .. }, _)) = audit_outcome

@@ -1,6 +1,6 @@
 //! The threads of the backup.
 //!
-//! They have a priority of their own, so that puts do not wait for compression and encryption.
+//! They run at a reduced priority, so that compression and encryption do not delay client requests.
 
 use std::io;
 
@@ -19,14 +19,14 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    /// Starts the threads. `running` is released when the last one has ended.
-    pub(crate) fn start(running: OwnedMutexGuard<()>) -> io::Result<Threads> {
+    /// Starts the threads. `run_guard` is released when the last one has ended.
+    pub(crate) fn start(run_guard: OwnedMutexGuard<()>) -> io::Result<Threads> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("backup")
             .on_thread_start(move || {
                 // Every thread holds this closure, so the lock is released only when the last thread exits.
-                let _running = &running;
+                let _run_guard = &run_guard;
                 if let Err(error) = kvd_os::set_thread_niceness(NICENESS) {
                     tracing::debug!(%error, "cannot lower the priority of the backup threads");
                 }
@@ -52,7 +52,8 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // Cancel the requests first, because their timers must not outlive the runtime.
+        // Cancel the requests to the destination before shutting down, because their timers must not outlive
+        // the runtime.
         self.stop.cancel();
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();

@@ -1,7 +1,8 @@
 //! Writes segments of the continuous backup from the store. Everything here blocks.
 //!
-//! An upload holds compactions back while it reads the store, and a full backup may occupy a temporary file.
-//! The upload fails rather than let either of them stop the cluster's writes.
+//! An upload delays compactions while it reads the store, and a full backup may use disk space for a
+//! temporary file. If the member is about to run out of space for one of these reasons, the upload is
+//! cancelled.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ impl Sink {
     }
 }
 
-/// A full backup that is ready to be uploaded. It holds compactions back.
+/// A full backup that is ready to be uploaded. Compactions wait until it is dropped.
 pub(crate) struct FullBackup {
     content: Content,
     hash: HashKv,
@@ -103,10 +104,10 @@ pub(crate) struct FullBackup {
 /// Fails with the errors of the store.
 pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
     for _ in 0..ATTEMPTS_MAX {
-        let compacted = store.compacted_revision();
+        let compacted_revision = store.compacted_revision();
         let content = store.content()?;
         match store.hash_history(content.revision()) {
-            Ok(hash) if hash.compact_revision == compacted => return Ok((content, hash)),
+            Ok(hash) if hash.compact_revision == compacted_revision => return Ok((content, hash)),
             Ok(_) | Err(kvd_mvcc::Error::Compacted { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -134,9 +135,11 @@ impl FullBackup {
         let (content, hash) = hashed_content(store)?;
         let later_times =
             store.times_after(earlier_times.clone().last().map_or(0, |(revision, _)| revision));
-        let last = content.revision();
+        let last_revision = content.revision();
         let times = Box::new(
-            earlier_times.chain(later_times).take_while(move |(revision, _)| *revision <= last),
+            earlier_times
+                .chain(later_times)
+                .take_while(move |(revision, _)| *revision <= last_revision),
         );
         let segment = Segment {
             kind: Kind::Full,

@@ -26,7 +26,7 @@ use crate::uploader::Uploader;
 
 /// After this many intervals without an upload, the next member takes over.
 const INTERVALS_PER_TURN: u32 = 3;
-/// Shortest time of a turn.
+/// The minimum time that a member is given to upload before the next member takes over.
 const TURN_MIN: Duration = Duration::from_secs(5);
 
 impl Uploader {
@@ -48,9 +48,9 @@ impl Uploader {
 
     /// Returns true if enough time has passed since `since` for each preceding member to have had its turn.
     pub(crate) fn have_turns_expired(&self, preceding: &[MemberId], since: Instant) -> bool {
-        let turns = u32::try_from(preceding.len()).unwrap_or(u32::MAX);
-        let turn = (self.settings.interval * INTERVALS_PER_TURN).max(TURN_MIN);
-        since.elapsed() >= turn.saturating_mul(turns)
+        let turn_count = u32::try_from(preceding.len()).unwrap_or(u32::MAX);
+        let turn_duration = (self.settings.interval * INTERVALS_PER_TURN).max(TURN_MIN);
+        since.elapsed() >= turn_duration.saturating_mul(turn_count)
     }
 
     /// Returns true if each of these members is unreachable or has no backup configured.

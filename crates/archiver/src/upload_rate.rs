@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct ThrottledStore {
     objects: Arc<dyn Objects>,
     /// Limits the bytes per second. `None` means no limit.
-    bucket: Option<Mutex<TokenBucket>>,
+    token_bucket: Option<Mutex<TokenBucket>>,
     stop: CancellationToken,
 }
 
@@ -29,20 +29,20 @@ impl ThrottledStore {
     ) -> ThrottledStore {
         ThrottledStore {
             objects,
-            bucket: (rate > 0).then(|| Mutex::new(TokenBucket::new(rate, Duration::ZERO))),
+            token_bucket: (rate > 0).then(|| Mutex::new(TokenBucket::new(rate, Duration::ZERO))),
             stop,
         }
     }
 
     /// Charges `bytes` to the rate limit, and returns how long their upload must wait.
     fn reserve_bandwidth(&self, bytes: usize) -> Duration {
-        let Some(bucket) = &self.bucket else {
+        let Some(token_bucket) = &self.token_bucket else {
             return Duration::ZERO;
         };
-        let mut bucket = bucket.lock();
+        let mut token_bucket = token_bucket.lock();
         let now = Instant::now();
-        bucket.charge(bytes as u64, now);
-        bucket.delay(now)
+        token_bucket.charge(bytes as u64, now);
+        token_bucket.delay(now)
     }
 
     fn until_stopped<'a, T: Send + 'a>(

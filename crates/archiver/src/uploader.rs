@@ -5,8 +5,8 @@
 //!
 //! Concurrent uploads by two members are harmless; see [`kvd_backup`].
 //!
-//! A member that ran an older release, or that was restored from a snapshot of one, does not know the state.
-//! It asks the others before it begins a history.
+//! A member that ran an older release, or received a snapshot from one, has no backup state. It asks the
+//! other members for the state before it starts a new history.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,11 +51,12 @@ pub(crate) struct Uploader {
     pub(crate) backup: Arc<Backup>,
     pub(crate) member: Arc<MemberContext>,
     pub(crate) settings: Settings,
-    /// The destination, with the limits of [`ThrottledStore`].
+    /// The destination, wrapped in a [`ThrottledStore`] that limits the upload rate.
     pub(crate) repository: Repository,
     pub(crate) runtime: Handle,
     pub(crate) stop: CancellationToken,
-    /// Locked while this member uploads a delta, uploads a full backup, or verifies.
+    /// One lock per kind of job, so that this member runs at most one delta upload, one full backup and one
+    /// verification at a time.
     delta_upload: Mutex<()>,
     pub(crate) full_upload: Mutex<()>,
     pub(crate) verification: Mutex<()>,
@@ -80,7 +81,7 @@ fn state_after_upload(state: &BackupState, segment: &Segment, member: MemberId) 
 }
 
 impl Uploader {
-    /// Creates an uploader whose requests end with `threads`.
+    /// Creates an uploader. Its requests to the destination are cancelled when `threads` is dropped.
     pub(crate) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
         let stop = threads.stop.clone();
         let repository = &settings.repository;
@@ -144,8 +145,9 @@ impl Uploader {
         if self.state()?.link != state.link {
             return Ok(()); // another upload was faster
         }
-        // A `file://` destination may be a separate disk on each member, which would scatter one history's
-        // deltas.
+        // Before continuing another member's history, check that this member can see it. A `file://`
+        // destination may be a separate disk on each member, and deltas spread over several disks could not
+        // be restored.
         if MemberId(state.member) != self.member.member_id
             && !self.has_history(&state.history).await?
         {
@@ -158,7 +160,8 @@ impl Uploader {
             );
             return self.begin_chain(state, true).await;
         }
-        // No member has the revisions that a cutover has skipped.
+        // If a forced cutover from etcd skipped revisions, no member has them, so there is no point in
+        // leaving the upload to another member.
         let is_last_candidate =
             is_last_candidate || apply::has_skipped_after(&self.member.store, state.revision)?;
         let (segment, bytes) = match self.write_delta(state).await {
@@ -311,21 +314,22 @@ impl Uploader {
         if self.state()?.link != previous_state.link {
             return Ok(()); // another upload was faster
         }
-        // Use a new name, because after a split the other members may continue the old history.
+        // A new history gets a new name, because members that were split off from this cluster may continue
+        // to write under the old name.
         let (history, parent) = if is_new_history {
             (Repository::new_history(), 0)
         } else {
             (previous_state.history.clone(), previous_state.link)
         };
         self.set_owner(&history).await?;
-        let full = self.begin_full(previous_state, parent).await?;
-        let segment = full.segment;
+        let full_backup = self.begin_full_backup(previous_state, parent).await?;
+        let segment = full_backup.segment;
         let own_id = self.member.member_id;
         let has_begun = self
             .update_state(|state| {
                 let mut next = state_after_upload(state, &segment, own_id);
-                // The last verification applied to another destination, or to the cluster before
-                // `--force-new-cluster`.
+                // Discard the last verification's result, which concerned another destination, or the cluster
+                // before `--force-new-cluster`.
                 if !self.has_started_history(state) {
                     next.proved = 0;
                     next.proved_revision = 0;
@@ -351,11 +355,11 @@ impl Uploader {
             revision = segment.revision,
             "starting the continuous backup with a full backup"
         );
-        self.finish_full(full, &history).await
+        self.finish_full_backup(full_backup, &history).await
     }
 
-    /// Uploads an additional full backup without interrupting the deltas. Skips it if another one has
-    /// finished since the state `scheduled_from`.
+    /// Uploads an additional full backup without interrupting the deltas. `scheduled_from` is the state in
+    /// which the backup became due: if another full backup has finished since then, this does nothing.
     pub(crate) async fn upload_full(&self, scheduled_from: Option<&BackupState>) -> Result<()> {
         let _guard = self.full_upload.lock().await;
         let state = self.state()?;
@@ -364,36 +368,40 @@ impl Uploader {
         {
             return Ok(());
         }
-        let full = self.begin_full(&state, state.link).await?;
-        self.finish_full(full, &state.history).await
+        let full_backup = self.begin_full_backup(&state, state.link).await?;
+        self.finish_full_backup(full_backup, &state.history).await
     }
 
-    async fn begin_full(&self, previous_state: &BackupState, parent: u64) -> Result<FullBackup> {
+    async fn begin_full_backup(
+        &self,
+        previous_state: &BackupState,
+        parent: u64,
+    ) -> Result<FullBackup> {
         // Check that the destination responds before reading the whole store, which is expensive.
         self.repository.histories().await?;
         self.member.store.set_backup_paused(false);
         let store = self.member.store.clone();
         let previous_state = previous_state.clone();
-        let key = self.repository.keys().current();
-        blocking(move || FullBackup::begin(&store, &previous_state, parent, key)).await
+        let key_id = self.repository.keys().current();
+        blocking(move || FullBackup::begin(&store, &previous_state, parent, key_id)).await
     }
 
-    async fn finish_full(&self, full: FullBackup, history: &str) -> Result<()> {
-        let segment = full.segment;
+    async fn finish_full_backup(&self, full_backup: FullBackup, history: &str) -> Result<()> {
+        let segment = full_backup.segment;
         let sink = self.sink(history);
         let space = &self.member.space;
-        let size = self.member.store.size_in_use();
+        let store_bytes = self.member.store.size_in_use();
         let folder = self.member.config.member_dir();
         // Without a spool file, compactions must wait for the whole upload. A large store skips the file only
         // if its quota leaves room for the history that builds up meanwhile.
         let has_spare_quota =
-            u64::try_from(self.member.config.quota()).map_or(true, |it| size < it / 2);
-        let should_spool = (size <= SPOOL_BYTES_MAX || !has_spare_quota)
-            && space.lacks_for_copy(size).is_none()
-            && !space.is_near_reserve(size + self.member.store.waiting_bytes());
-        let file = should_spool.then(|| tempfile::tempfile_in(folder).ok()).flatten();
-        let _reservation = file.as_ref().map(|_| space.copying(size));
-        let bytes = self.run_upload(move || full.upload(&sink, file)).await?;
+            u64::try_from(self.member.config.quota()).map_or(true, |it| store_bytes < it / 2);
+        let should_spool = (store_bytes <= SPOOL_BYTES_MAX || !has_spare_quota)
+            && space.lacks_for_copy(store_bytes).is_none()
+            && !space.is_near_reserve(store_bytes + self.member.store.waiting_bytes());
+        let spool_file = should_spool.then(|| tempfile::tempfile_in(folder).ok()).flatten();
+        let _reservation = spool_file.as_ref().map(|_| space.copying(store_bytes));
+        let bytes = self.run_upload(move || full_backup.upload(&sink, spool_file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
         self.update_state(|state| {
@@ -406,7 +414,8 @@ impl Uploader {
                 full_uploaded: now + i64::from(now == state.full_uploaded),
                 full_bytes: bytes,
                 part_bytes: 0,
-                // Members of earlier versions report this time.
+                // Keep the earliest restorable time up to date for members of earlier releases, which report
+                // it.
                 oldest: ranges.last().map_or(segment.seconds, |range| range.from),
                 ..state.clone()
             })
@@ -422,12 +431,12 @@ impl Uploader {
         next: impl Fn(&BackupState) -> Option<BackupState>,
     ) -> Result<bool> {
         for _ in 0..ATTEMPTS_MAX {
-            let current = self.state()?;
-            let Some(new_state) = next(&current) else {
+            let current_state = self.state()?;
+            let Some(new_state) = next(&current_state) else {
                 return Ok(false);
             };
             let new_state =
-                BackupState { number: current.number.max(new_state.number) + 1, ..new_state };
+                BackupState { number: current_state.number.max(new_state.number) + 1, ..new_state };
             let reply = self.member.propose(self.command(new_state)).await?;
             if matches!(reply.applied, Applied::BackupNoted { is_next: true }) {
                 return Ok(true);

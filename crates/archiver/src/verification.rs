@@ -24,11 +24,12 @@ use crate::status::Restorability;
 use crate::upload;
 use crate::uploader::{LISTING_RETRY_DELAYS, Uploader, head};
 
-/// Number of tries to find a state that can be compared.
+/// How often a verification tries to find a log index at which the backup and this member's store can be
+/// compared.
 const ATTEMPTS_MAX: usize = 3;
 /// The limit on a verification's wait for memory, and the time between its checks.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
-const MEMORY_PAUSE: Duration = Duration::from_millis(100);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The scratch directory that kvd 0.2.0 left behind if it was killed during a verification.
 const LEGACY_SCRATCH_DIR: &str = "proof";
 /// The tables that are compared.
@@ -81,8 +82,8 @@ impl Checkpoint {
 /// Fails if the backup is damaged or differs, or could not be read.
 pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     let _guard = uploader.verification.lock().await;
-    // A verification first uploads the latest changes. With mismatched settings, that would break the other
-    // members' backup.
+    // A verification first uploads the latest changes. If this member had a different key or destination, the
+    // other members could not read that upload, so compare the settings first.
     if uploader.backup.status.restorability(&uploader.state()?) != Restorability::Restorable {
         uploader.check_settings_match().await?;
     }
@@ -154,7 +155,7 @@ fn check_memory(member: &MemberContext) -> Result<()> {
                 source: io::Error::new(io::ErrorKind::OutOfMemory, text),
             });
         }
-        std::thread::sleep(MEMORY_PAUSE);
+        std::thread::sleep(MEMORY_POLL_INTERVAL);
     }
     Ok(())
 }
@@ -179,24 +180,26 @@ async fn scrub(
     compared: Option<&Plan>,
 ) -> Result<Vec<String>> {
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
-    let bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
-    let count = catalog.segments().len() as u64;
+    let total_bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
+    let segment_count = catalog.segments().len() as u64;
     let sample_count = match (scope, compared) {
-        (Scope::Sample, Some(_)) => {
-            bytes.div_ceil(SAMPLE_SIZE.0).max(count.div_ceil(SAMPLE_SIZE.1)).clamp(1, SAMPLES_MAX)
-        }
+        (Scope::Sample, Some(_)) => total_bytes
+            .div_ceil(SAMPLE_SIZE.0)
+            .max(segment_count.div_ceil(SAMPLE_SIZE.1))
+            .clamp(1, SAMPLES_MAX),
         _ => 1,
     };
     let interval =
         uploader.settings.verify_interval.map_or(1, |interval| interval.as_secs().max(1));
     // Derive the sample from the clock, so that it rotates whichever member verifies.
-    let sample = unix_seconds().unsigned_abs() / interval % sample_count;
-    let compared: HashSet<u64> =
+    let sample_index = unix_seconds().unsigned_abs() / interval % sample_count;
+    let compared_ids: HashSet<u64> =
         compared.iter().flat_map(|plan| &plan.segments).map(|stored| stored.segment.id).collect();
     let is_due = |stored: &StoredSegment| {
         let segment = stored.segment;
-        !compared.contains(&segment.id)
-            && (segment.revision > state.proved_revision || segment.id % sample_count == sample)
+        !compared_ids.contains(&segment.id)
+            && (segment.revision > state.proved_revision
+                || segment.id % sample_count == sample_index)
     };
     let window_start = uploader
         .retention_seconds()
@@ -205,7 +208,8 @@ async fn scrub(
     Ok(auditor.scrub(&catalog, head(state), window_start, is_due).await?)
 }
 
-/// Compares this member's current state with the backup. Returns the plan that has rebuilt it.
+/// Replays the backup and compares the result with this member's current state. Returns the restore plan that
+/// was replayed.
 async fn compare_current(uploader: &Uploader) -> Result<Plan> {
     use kvd_backup::Error::{Missing, Unreachable};
     for _ in 0..ATTEMPTS_MAX {
@@ -216,14 +220,14 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
         })
         .await?;
         let state = uploader.upload_through(checkpoint.index).await?;
-        let mut result = rebuild(uploader, &state, &checkpoint).await;
+        let mut result = replay_and_compare(uploader, &state, &checkpoint).await;
         // The delta that was just uploaded may not be listed yet.
         for pause in LISTING_RETRY_DELAYS {
             if !matches!(result, Err(Error::Repository(Missing(_) | Unreachable(_)))) {
                 break;
             }
             tokio::time::sleep(pause).await;
-            result = rebuild(uploader, &state, &checkpoint).await;
+            result = replay_and_compare(uploader, &state, &checkpoint).await;
         }
         if let Some(plan) = result? {
             return Ok(plan);
@@ -236,15 +240,16 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
     ))
 }
 
-/// Rebuilds the state of `checkpoint`, and compares it. Returns `None` if the backup has only a later one.
-async fn rebuild(
+/// Replays the backup up to `checkpoint`, and fails if the result differs from the checkpoint. Returns the
+/// replayed plan, or `None` if the backup can only reproduce a later state.
+async fn replay_and_compare(
     uploader: &Uploader,
     state: &BackupState,
     checkpoint: &Checkpoint,
 ) -> Result<Option<Plan>> {
     let member = Arc::clone(&uploader.member);
-    let leftover = member.config.member_dir().join(LEGACY_SCRATCH_DIR);
-    blocking(move || remove(&leftover)).await?;
+    let scratch_dir = member.config.member_dir().join(LEGACY_SCRATCH_DIR);
+    blocking(move || remove(&scratch_dir)).await?;
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
     let index = state.index.min(checkpoint.index);
@@ -304,10 +309,10 @@ fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
         )));
     }
     for table in COMPARED_TABLES {
-        let restored = (point.replay.tables.entries())
+        let restored_rows = (point.replay.tables.entries())
             .filter(|(number, ..)| *number == table as u8)
             .map(|(_, key, value)| (key, value));
-        if !restored.eq(checkpoint.tables.rows(table)) {
+        if !restored_rows.eq(checkpoint.tables.rows(table)) {
             return Err(mismatch_error(format!("the table {table:?} has different entries")));
         }
     }

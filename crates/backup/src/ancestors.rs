@@ -10,7 +10,8 @@
 //!                     notice             removal, if the notice has had no answer
 //! ```
 //!
-//! The first notice follows the restore at once. Its answer shows that the restored cluster is a copy.
+//! The first notice is written right after the restore. If it is answered, the original cluster is alive, and
+//! the restored cluster is only a copy.
 
 use std::collections::HashMap;
 
@@ -26,10 +27,11 @@ use crate::retention::Retention;
 /// A history may be in use for this many seconds after its last upload, because an idle cluster uploads only
 /// once a day.
 pub const IN_USE: i64 = 25 * 3600;
-/// Any live cluster answers a notice within this time, whatever its flags.
+/// A running cluster answers an expiry notice with an upload within this many seconds, however it is
+/// configured.
 const ANSWER_SECONDS_MAX: i64 = 600;
 
-/// The next step for an ancestor.
+/// What to do next about an ancestor history: nothing, write an expiry notice, or delete the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpiryStep {
     Wait,
@@ -42,7 +44,8 @@ enum ExpiryStep {
 pub struct Ancestors {
     repository: Repository,
     history: String,
-    /// How many seconds a cluster with the same flags as this one needs to answer a notice.
+    /// How many seconds a running cluster needs to answer an expiry notice, assuming that it is configured
+    /// like this cluster.
     answer_time: i64,
     /// The time of each ancestor's newest segment when it was last listed. `None` if the ancestor is gone or
     /// must be kept.
@@ -50,7 +53,8 @@ pub struct Ancestors {
 }
 
 impl Ancestors {
-    /// Watches the ancestors of `history`. A notice waits at least `answer_time` seconds for its answer.
+    /// Creates a tracker for the ancestors of `history`. An ancestor's cluster is given at least
+    /// `answer_time` seconds to answer an expiry notice.
     pub fn new(repository: &Repository, history: &str, answer_time: i64) -> Ancestors {
         Ancestors {
             repository: repository.clone(),
@@ -63,8 +67,9 @@ impl Ancestors {
     /// Writes an expiry notice for `ancestor` or deletes the ancestor, whichever is due. Returns the number
     /// of deleted objects.
     ///
-    /// An ancestor is kept if it may contain changes that this cluster lacks: changes after `fork`, or after
-    /// `successor`, the next ancestor, began.
+    /// An ancestor is kept if it may contain changes that this cluster lacks. That is the case if it
+    /// continues past `fork`, or if it was written to after the next history in the line, `successor`, was
+    /// created.
     ///
     /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn expire(
@@ -76,28 +81,39 @@ impl Ancestors {
         retention: Retention,
     ) -> Result<usize> {
         let now = retention.now(own_catalog);
-        let notice = own_catalog.notices.get(ancestor).copied();
-        let keep = retention.keep.unwrap_or(i64::MAX);
+        let notice_time = own_catalog.notices.get(ancestor).copied();
+        let keep_seconds = retention.keep.unwrap_or(i64::MAX);
         let answer_time = self.answer_time;
-        let step = |written: Option<i64>| {
-            written.map_or(ExpiryStep::Wait, |written| {
-                next_step(now - written, notice.map(|notice| now - notice), keep, answer_time)
+        let step_for = |last_written_at: Option<i64>| {
+            last_written_at.map_or(ExpiryStep::Wait, |last_written_at| {
+                next_step(
+                    now - last_written_at,
+                    notice_time.map(|notice_time| now - notice_time),
+                    keep_seconds,
+                    answer_time,
+                )
             })
         };
-        if self.last_written.get(ancestor).is_some_and(|written| step(*written) == ExpiryStep::Wait)
+        if self
+            .last_written
+            .get(ancestor)
+            .is_some_and(|last_written_at| step_for(*last_written_at) == ExpiryStep::Wait)
         {
             return Ok(0);
         }
         let catalog = Catalog::read(&self.repository, ancestor).await?;
         let name = format!("{NOTICES_FOLDER}/{ancestor}");
-        // A history's name starts with its creation time, so the two can be compared as text.
-        let has_ended =
-            |written: &i64| successor.is_none_or(|name| *time(*written).replace(':', "-") <= *name);
-        let written = catalog.last_written().filter(|written| {
-            has_ended(written) && fork.is_none_or(|fork| fork.includes_all_changes_of(&catalog))
+        // Check that the last upload precedes the successor's creation. A history's name starts with its
+        // creation time, so a formatted time can be compared with the name.
+        let has_ended = |last_written_at: &i64| {
+            successor.is_none_or(|name| *time(*last_written_at).replace(':', "-") <= *name)
+        };
+        let last_written_at = catalog.last_written().filter(|last_written_at| {
+            has_ended(last_written_at)
+                && fork.is_none_or(|fork| fork.includes_all_changes_of(&catalog))
         });
-        self.last_written.insert(ancestor.to_owned(), written);
-        match step(written) {
+        self.last_written.insert(ancestor.to_owned(), last_written_at);
+        match step_for(last_written_at) {
             ExpiryStep::Wait => Ok(0),
             ExpiryStep::Notify => {
                 let path = format!("{}/{name}", self.history);
@@ -105,9 +121,9 @@ impl Ancestors {
                 Ok(0)
             }
             ExpiryStep::Remove => {
-                let objects = self.repository.delete_history(ancestor, &catalog).await?;
+                let deleted_count = self.repository.delete_history(ancestor, &catalog).await?;
                 self.repository.delete(&self.history, &[name]).await?;
-                Ok(objects)
+                Ok(deleted_count)
             }
         }
     }
@@ -132,14 +148,15 @@ fn next_step(age: i64, notice_age: Option<i64>, keep: i64, answer_time: i64) -> 
 ///
 /// Fails with [`Error::Store`](crate::Error::Store).
 pub async fn last_notice(repository: &Repository, history: &str) -> Result<Option<i64>> {
-    let mut newest = None;
+    let mut newest_notice_time = None;
     for other in repository.histories().await? {
         if other != history {
             let listing = repository.objects.list(&format!("{other}/{NOTICES_FOLDER}")).await?;
-            newest = newest.max(Catalog::of(&other, listing).notices.get(history).copied());
+            newest_notice_time =
+                newest_notice_time.max(Catalog::of(&other, listing).notices.get(history).copied());
         }
     }
-    Ok(newest)
+    Ok(newest_notice_time)
 }
 
 #[cfg(test)]

@@ -44,8 +44,8 @@ pub struct Audit {
     pub branches: usize,
     /// True if the history has several branches, so that a restore must name one.
     pub has_forked: bool,
-    /// True if a restore could take another cluster's segments for the continuation of the head. A delta
-    /// repairs that, even an empty one.
+    /// True if a restore could mistake a clone's segments for this cluster's latest uploads. Uploading a
+    /// delta, even an empty one, removes the ambiguity.
     pub needs_delta: bool,
     /// The log index of the full backup from which the head is restored, or `None` if there is a problem.
     pub chain_start: Option<u64>,
@@ -59,10 +59,10 @@ pub struct Auditor {
     /// The IDs of the full backups whose last chunk was read successfully with the current key.
     decrypted_full_backups: HashSet<u64>,
     /// The segments that an audit could not read.
-    unreadable: HashSet<u64>,
+    unreadable_ids: HashSet<u64>,
     legacy_keys: LegacyKeys,
     /// The ID of the last full backup that a cleanup verified before deleting older ones.
-    checked_base: Option<u64>,
+    verified_base_id: Option<u64>,
 }
 
 impl Auditor {
@@ -72,9 +72,9 @@ impl Auditor {
             repository: repository.clone(),
             history: history.to_owned(),
             decrypted_full_backups: HashSet::new(),
-            unreadable: HashSet::new(),
+            unreadable_ids: HashSet::new(),
             legacy_keys: LegacyKeys::new(repository, history),
-            checked_base: None,
+            verified_base_id: None,
         }
     }
 
@@ -86,7 +86,7 @@ impl Auditor {
     /// Returns a planner that uses only undamaged segments which this member can decrypt.
     pub fn planner(&self, catalog: &Catalog, head: Head) -> Planner {
         let planner = Planner::new(catalog, Some(head.id)).without_marked(catalog);
-        planner.with_keys(self.repository.keys()).without(self.unreadable.iter().copied())
+        planner.with_keys(self.repository.keys()).without(self.unreadable_ids.iter().copied())
     }
 
     /// Determines what can be restored from `catalog`. It also reads from the first and last segment of the
@@ -94,11 +94,11 @@ impl Auditor {
     ///
     /// Fails with [`Error::Store`].
     pub async fn audit(&mut self, catalog: &Catalog, head: Head) -> Result<Audit> {
-        let listed: HashSet<u64> =
+        let listed_ids: HashSet<u64> =
             catalog.segments.iter().map(|stored| stored.segment.id).collect();
-        self.decrypted_full_backups.retain(|id| listed.contains(id));
-        self.unreadable.retain(|id| listed.contains(id));
-        self.unreadable.extend(self.legacy_keys.undecryptable_segments(catalog).await?);
+        self.decrypted_full_backups.retain(|id| listed_ids.contains(id));
+        self.unreadable_ids.retain(|id| listed_ids.contains(id));
+        self.unreadable_ids.extend(self.legacy_keys.undecryptable_segments(catalog).await?);
         let needs_delta = needs_delta(catalog, head);
         let mut cause = None;
         let active_since = catalog.last_written().unwrap_or(0) - ACTIVE_CLONE_SECONDS;
@@ -121,26 +121,29 @@ impl Auditor {
                     Some(cause.unwrap_or_else(|| self.explain_unrestorable(catalog, head)));
                 return Ok(audit);
             };
-            let end = plan.segments.last();
-            if end.is_some_and(|end| !shares_lineage_with_head(catalog, &end.segment, head)) {
+            let last_segment = plan.segments.last();
+            if last_segment.is_some_and(|last_segment| {
+                !shares_lineage_with_head(catalog, &last_segment.segment, head)
+            }) {
                 let text = "the last upload is missing, or an upload from a clone of this cluster would be \
                      restored instead";
                 (audit.problem, audit.is_displaced) = (Some(text.to_owned()), true);
                 return Ok(audit);
             }
             match self.probe(&plan.segments).await {
-                Ok(is_current) => {
+                Ok(uses_current_key) => {
                     audit.chain_start = plan.segments.first().map(|full| full.segment.index);
-                    let current =
+                    let current_key_planner =
                         planner.with_keys(&self.repository.keys().with_current_key_only());
-                    audit.needs_old_key = !is_current || current.plan_through(head.index).is_none();
+                    audit.needs_old_key =
+                        !uses_current_key || current_key_planner.plan_through(head.index).is_none();
                     return Ok(audit);
                 }
                 // A cleanup may have deleted the object since the listing, so leave the decision to the next
                 // audit.
                 Err(error @ Error::Missing(_)) => return Err(error),
                 Err(error) => {
-                    self.unreadable.insert(error.segment().ok_or_else(|| error.clone())?.id);
+                    self.unreadable_ids.insert(error.segment().ok_or_else(|| error.clone())?.id);
                     cause = Some(error.to_string());
                 }
             }
@@ -153,19 +156,20 @@ impl Auditor {
         let [full, deltas @ ..] = segments else {
             return Ok(true);
         };
-        let read = |repository: &Repository, stored: &StoredSegment| {
+        let read_last_chunk = |repository: &Repository, stored: &StoredSegment| {
             Pages::new(repository, &self.history, vec![Arc::new(stored.last_chunk())]).check()
         };
         let was_decrypted = self.decrypted_full_backups.contains(&full.segment.id);
         if let Some(last) = deltas.last().or(was_decrypted.then_some(full)) {
-            read(&self.repository, last).await?;
+            read_last_chunk(&self.repository, last).await?;
         }
         if was_decrypted {
             return Ok(true);
         }
-        let current = self.repository.with_keys(self.repository.keys().with_current_key_only());
-        if read(&current, full).await.is_err() {
-            return read(&self.repository, full).await.map(|()| false);
+        let current_key_repository =
+            self.repository.with_keys(self.repository.keys().with_current_key_only());
+        if read_last_chunk(&current_key_repository, full).await.is_err() {
+            return read_last_chunk(&self.repository, full).await.map(|()| false);
         }
         self.decrypted_full_backups.insert(full.segment.id);
         Ok(true)
@@ -174,7 +178,7 @@ impl Auditor {
     fn explain_unrestorable(&self, catalog: &Catalog, head: Head) -> String {
         let planner_with_all_keys = Planner::new(catalog, Some(head.id)).without_marked(catalog);
         let text = match planner_with_all_keys.plan_through(head.index) {
-            Some(_) if self.unreadable.is_empty() => {
+            Some(_) if self.unreadable_ids.is_empty() => {
                 "it is not encrypted with the keys of this member"
             }
             Some(_) => "an object is damaged, or is not encrypted with the keys of this member",
@@ -207,19 +211,20 @@ impl Auditor {
                     .push(format!("some objects of backup segment {:016x} are missing", mark.id));
             }
         }
-        let undecryptable: HashSet<u64> = self.uncheckable_segments(catalog).await?;
+        let undecryptable_ids: HashSet<u64> = self.uncheckable_segments(catalog).await?;
         let mut due_segments: Vec<Arc<StoredSegment>> = Vec::new();
         for stored in
-            planner.segments().filter(|stored| !undecryptable.contains(&stored.segment.id))
+            planner.segments().filter(|stored| !undecryptable_ids.contains(&stored.segment.id))
         {
             if stored.has_all_chunks() && (is_due(stored) || is_marked(catalog, stored.segment.id))
             {
                 due_segments.push(Arc::clone(stored));
             }
         }
-        let damaged = self.find_damage(due_segments.clone()).await?;
-        for (mark, error) in &damaged {
-            // A cleanup may have removed it since the listing.
+        let damaged_segments = self.find_damage(due_segments.clone()).await?;
+        for (mark, error) in &damaged_segments {
+            // A segment that is older than the retention window is not lost if it is missing: a cleanup may
+            // have deleted it since the listing.
             let has_expired = matches!(error, Error::Missing(_))
                 && due_segments
                     .iter()
@@ -231,7 +236,7 @@ impl Auditor {
         }
         let is_intact = |mark: &&DamageMark| {
             due_segments.iter().any(|stored| stored.segment.id == mark.id)
-                && !damaged.iter().any(|(other, _)| other.id == mark.id)
+                && !damaged_segments.iter().any(|(other, _)| other.id == mark.id)
         };
         let stale_marks: Vec<String> =
             catalog.marks.iter().filter(is_intact).map(DamageMark::name).collect();
@@ -249,7 +254,7 @@ impl Auditor {
     /// Returns the IDs of the segments that cannot be checked, because this member lacks their key.
     async fn uncheckable_segments(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
         let repository = self.repository_for_checks();
-        let legacy =
+        let legacy_ids =
             LegacyKeys::new(&repository, &self.history).undecryptable_segments(catalog).await?;
         Ok(catalog
             .segments
@@ -257,7 +262,7 @@ impl Auditor {
             .map(|stored| stored.segment)
             .filter(|segment| segment.key().is_some_and(|key| !repository.keys().accepts(key)))
             .map(|segment| segment.id)
-            .chain(legacy)
+            .chain(legacy_ids)
             .collect())
     }
 
@@ -267,18 +272,18 @@ impl Auditor {
         mut segments: Vec<Arc<StoredSegment>>,
     ) -> Result<Vec<(DamageMark, Error)>> {
         let repository = self.repository_for_checks();
-        let mut damaged = Vec::new();
+        let mut damaged_segments = Vec::new();
         while let Err(error) = Pages::in_member(&repository, &self.history, &segments).check().await
         {
             let position = error
                 .segment()
                 .and_then(|bad| segments.iter().position(|stored| stored.segment == bad))
                 .ok_or_else(|| error.clone())?;
-            damaged.push((DamageMark::of(&segments[position].segment), error));
+            damaged_segments.push((DamageMark::of(&segments[position].segment), error));
             // Everything before the damaged segment was intact, so resume after it.
             segments.drain(..=position);
         }
-        Ok(damaged)
+        Ok(damaged_segments)
     }
 
     /// Returns true if a cleanup has objects to remove.
@@ -290,27 +295,29 @@ impl Auditor {
         head: Head,
         retention: Retention,
     ) -> Result<bool> {
-        let undecryptable = self.legacy_keys.undecryptable_segments(catalog).await?;
+        let undecryptable_ids = self.legacy_keys.undecryptable_segments(catalog).await?;
         Ok(!retention
-            .expired(catalog, head.id, self.repository.keys(), &undecryptable)
+            .expired(catalog, head.id, self.repository.keys(), &undecryptable_ids)
             .names
             .is_empty())
     }
 
-    /// Removes the expired objects. Returns their number. A full backup is read before it replaces an older
-    /// one. If it is damaged, it gets a mark, and nothing is removed this time.
+    /// Deletes the expired objects and returns their number. Before an old full backup is deleted, the full
+    /// backup that replaces it is verified. If the replacement is damaged, it is marked as such, and nothing
+    /// is deleted.
     ///
-    /// Fails with [`Error::Store`], and that of the damaged full backup.
+    /// Fails with [`Error::Store`], or with the error from reading the damaged full backup.
     pub async fn clean_up(
         &mut self,
         catalog: &Catalog,
         head: Head,
         retention: Retention,
     ) -> Result<usize> {
-        let undecryptable = self.legacy_keys.undecryptable_segments(catalog).await?;
-        let expired = retention.expired(catalog, head.id, self.repository.keys(), &undecryptable);
+        let undecryptable_ids = self.legacy_keys.undecryptable_segments(catalog).await?;
+        let expired =
+            retention.expired(catalog, head.id, self.repository.keys(), &undecryptable_ids);
         if let Some(base) =
-            expired.new_base.filter(|base| self.checked_base != Some(base.segment.id))
+            expired.new_base.filter(|base| self.verified_base_id != Some(base.segment.id))
         {
             let id = base.segment.id;
             if !self.uncheckable_segments(catalog).await?.contains(&id)
@@ -319,7 +326,7 @@ impl Auditor {
                 self.repository.mark(&self.history, mark).await?;
                 return Err(error);
             }
-            self.checked_base = Some(id);
+            self.verified_base_id = Some(id);
         }
         self.repository.delete(&self.history, &expired.names).await?;
         Ok(expired.names.len())
@@ -330,20 +337,22 @@ fn is_marked(catalog: &Catalog, id: u64) -> bool {
     catalog.marks.iter().any(|mark| mark.id == id)
 }
 
-/// Returns true if `end`, which is not older than the head, was written by the same cluster. Log indexes
-/// cannot show that, because a clone continues from the same index.
+/// Returns true if the segment `end` and `head` were written by the same cluster, judging by their parent
+/// links. Log indexes cannot show that, because a clone uses the same indexes. `end` must not be older than
+/// `head`.
 fn shares_lineage_with_head(catalog: &Catalog, end: &Segment, head: Head) -> bool {
-    let parents: HashMap<u64, u64> =
+    let parent_by_id: HashMap<u64, u64> =
         catalog.segments.iter().map(|it| (it.segment.id, it.segment.parent)).collect();
-    // The head may have been in flight when a full backup began.
-    descends_from(&parents, end.id, head.id)
-        || end.kind == Kind::Full && descends_from(&parents, head.id, end.parent)
+    // A full backup that began while `head` was being uploaded does not descend from `head`. In that case,
+    // both descend from the full backup's parent.
+    descends_from(&parent_by_id, end.id, head.id)
+        || end.kind == Kind::Full && descends_from(&parent_by_id, head.id, end.parent)
 }
 
-fn descends_from(parents: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bool {
-    std::iter::successors(Some(id), |id| parents.get(id).copied())
+fn descends_from(parent_by_id: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bool {
+    std::iter::successors(Some(id), |id| parent_by_id.get(id).copied())
         // The limit guards against a cycle in forged or damaged names.
-        .take(parents.len() + 1)
+        .take(parent_by_id.len() + 1)
         .any(|id| id == ancestor)
 }
 
@@ -357,8 +366,10 @@ fn needs_delta(catalog: &Catalog, head: Head) -> bool {
         return false;
     };
     let lineage = Planner::new(catalog, None).lineage;
-    let branches = lineage.branches.iter().map(|branch| &branch.end);
-    let ends: Vec<_> = lineage.head.iter().chain(branches).collect();
-    !ends.is_empty() && !ends.iter().any(is_head)
-        || ends.iter().any(|end| end.written > head_segment.written + ACTIVE_CLONE_SECONDS / 2)
+    let branch_ends = lineage.branches.iter().map(|branch| &branch.end);
+    let lineage_ends: Vec<_> = lineage.head.iter().chain(branch_ends).collect();
+    !lineage_ends.is_empty() && !lineage_ends.iter().any(is_head)
+        || lineage_ends
+            .iter()
+            .any(|end| end.written > head_segment.written + ACTIVE_CLONE_SECONDS / 2)
 }

@@ -17,7 +17,8 @@ const MARKS_FOLDER: &str = "damaged";
 /// Records that a segment is lost or damaged. It is stored as the empty object `damaged/INDEX-ID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct DamageMark {
-    /// The log index of the segment, or of the one after it if it is lost.
+    /// The segment's log index. For a lost segment, whose index is unknown, this is the index of the next
+    /// segment.
     pub index: u64,
     /// The ID of the segment.
     pub id: u64,
@@ -47,7 +48,7 @@ pub struct Catalog {
     pub(crate) segments: Vec<Arc<StoredSegment>>,
     pub(crate) marks: Vec<DamageMark>,
     /// The temporary files of unfinished writes to a `file://` destination.
-    pub(crate) temporary: Vec<ListedObject>,
+    pub(crate) temporary_files: Vec<ListedObject>,
     /// When each expiry notice was written, keyed by the ancestor history that it concerns.
     pub(crate) notices: HashMap<String, i64>,
 }
@@ -60,23 +61,27 @@ impl Catalog {
         Ok(Catalog::of(history, repository.objects.list(history).await?))
     }
 
-    /// Lists the history again, except for the deltas before the log index `first`, which are taken from this
-    /// catalog. Returns `None` if those have probably changed: a full backup is gone or a mark is new.
+    /// Lists the history again, but reuses this catalog's deltas before the log index `first_index`. Returns
+    /// `None` if the reused deltas are probably out of date, because a full backup has disappeared or the
+    /// damage marks have changed.
     ///
     /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn refresh_from(
         &self,
         repository: &Repository,
         history: &str,
-        first: u64,
+        first_index: u64,
     ) -> Result<Option<Catalog>> {
         let mut listing = Vec::new();
         for folder in [MARKS_FOLDER, NOTICES_FOLDER, Kind::Full.folder()] {
             listing.extend(repository.objects.list(&format!("{history}/{folder}")).await?);
         }
-        let deltas = format!("{history}/{}", Kind::Delta.folder());
+        let delta_folder = format!("{history}/{}", Kind::Delta.folder());
         listing.extend(
-            repository.objects.list_after(&deltas, &format!("{deltas}/{first:016}")).await?,
+            repository
+                .objects
+                .list_after(&delta_folder, &format!("{delta_folder}/{first_index:016}"))
+                .await?,
         );
         let mut catalog = Catalog::of(history, listing);
         let has_lost_full = (self.segments.iter())
@@ -86,8 +91,8 @@ impl Catalog {
             return Ok(None);
         }
         let is_old =
-            |it: &StoredSegment| it.segment.kind == Kind::Delta && it.segment.index < first;
-        // A destination that cannot skip objects has listed the old deltas too.
+            |it: &StoredSegment| it.segment.kind == Kind::Delta && it.segment.index < first_index;
+        // Add the cached old deltas, unless the destination ignored the start offset and listed them anyway.
         if !catalog.segments.iter().any(|it| is_old(it)) {
             catalog.segments.extend(self.segments.iter().filter(|it| is_old(it)).cloned());
             catalog.sort();
@@ -110,7 +115,7 @@ impl Catalog {
             let name = name.unwrap_or(&object.name).trim_start_matches('/');
             if name.ends_with(UNFINISHED_SUFFIX) {
                 let name = name.to_owned();
-                catalog.temporary.push(ListedObject { name, ..object });
+                catalog.temporary_files.push(ListedObject { name, ..object });
                 continue;
             }
             if let Some((NOTICES_FOLDER, ancestor)) = name.split_once('/') {
@@ -167,9 +172,9 @@ impl Catalog {
     /// Returns the names of all objects, deltas first.
     pub(crate) fn names(&self) -> Vec<String> {
         let mut names: Vec<String> =
-            self.segments.iter().flat_map(|stored| stored.chunks()).collect();
+            self.segments.iter().flat_map(|stored| stored.chunk_names()).collect();
         names.extend(self.marks.iter().map(DamageMark::name));
-        names.extend(self.temporary.iter().map(|object| object.name.clone()));
+        names.extend(self.temporary_files.iter().map(|object| object.name.clone()));
         names.extend(self.notices.keys().map(|name| format!("{NOTICES_FOLDER}/{name}")));
         names.sort_by(|a, b| b.cmp(a));
         names

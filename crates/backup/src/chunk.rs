@@ -183,7 +183,7 @@ fn checksum(name: &str, entries: &[u8]) -> u32 {
 pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> {
     let key = keys.first();
     let mut body = checksum(name, entries).to_be_bytes().to_vec();
-    // Writing to memory cannot fail, but the library may.
+    // Writing to a vector cannot fail, so any error comes from zstd itself.
     zstd::Encoder::new(&mut body, ZSTD_LEVEL)
         .and_then(|mut encoder| {
             encoder.write_all(entries)?;
@@ -215,7 +215,7 @@ pub(crate) fn open(
     expected_key: Option<KeyId>,
 ) -> Result<Chunk> {
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
-        return Err(damaged(name, "it is not a backup chunk"));
+        return Err(damaged_error(name, "it is not a backup chunk"));
     }
     let version = object.get_u8();
     let flags = object.get_u8();
@@ -226,7 +226,7 @@ pub(crate) fn open(
     let is_encrypted = flags & FLAG_ENCRYPTED != 0;
     let body = match expected_key {
         Some(key) if is_encrypted == (key == KeyId::NONE) => {
-            return Err(damaged(
+            return Err(damaged_error(
                 name,
                 "its header and its name disagree about whether it is encrypted",
             ));
@@ -234,13 +234,15 @@ pub(crate) fn open(
         _ if !is_encrypted && keys.accepts(KeyId::NONE) => object.to_vec(),
         _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),
         _ => keys.open(name, &object).ok_or_else(|| match expected_key {
-            Some(key) if keys.accepts(key) => damaged(name, "it is truncated or was modified"),
+            Some(key) if keys.accepts(key) => {
+                damaged_error(name, "it is truncated or was modified")
+            }
             Some(key) => Error::WrongKey { name: name.to_owned(), key },
             None => Error::Undecryptable(name.to_owned()),
         })?,
     };
     let Some((crc, compressed)) = body.split_first_chunk::<4>() else {
-        return Err(damaged(name, "it is truncated"));
+        return Err(damaged_error(name, "it is truncated"));
     };
     drop(object);
     // Preallocate for a large chunk, because growing the vector would need twice the memory.
@@ -251,21 +253,21 @@ pub(crate) fn open(
     });
     zstd::Decoder::new(compressed)
         .and_then(|decoder| {
-            let mut bounded = std::io::Read::take(decoder, DECOMPRESSED_BYTES_MAX as u64);
-            std::io::Read::read_to_end(&mut bounded, &mut entries)
+            let mut limited_decoder = std::io::Read::take(decoder, DECOMPRESSED_BYTES_MAX as u64);
+            std::io::Read::read_to_end(&mut limited_decoder, &mut entries)
         })
-        .map_err(|error| damaged(name, &format!("it cannot be decompressed: {error}")))?;
+        .map_err(|error| damaged_error(name, &format!("it cannot be decompressed: {error}")))?;
     if checksum(name, &entries) != u32::from_be_bytes(*crc) {
-        return Err(damaged(name, "its checksum does not match"));
+        return Err(damaged_error(name, "its checksum does not match"));
     }
     Ok(Chunk { name: name.to_owned(), entries: entries.into() })
 }
 
-fn damaged(name: &str, problem: &str) -> Error {
+fn damaged_error(name: &str, problem: &str) -> Error {
     Error::Damaged { name: name.to_owned(), problem: problem.to_owned() }
 }
 
-/// The entries of an object that have not been read.
+/// A decrypted and decompressed chunk, holding the entries that have not been decoded yet.
 #[derive(Default)]
 pub(crate) struct Chunk {
     name: String,

@@ -14,16 +14,16 @@ pub fn time(seconds: i64) -> String {
 /// Reads a date, with or without a time of day and seconds. It is in UTC unless it names another offset.
 fn read_date(text: &str) -> Option<i64> {
     let text = text.trim().to_uppercase().replace("UTC", "Z").replace('T', " ");
-    let in_utc = text.trim_end_matches(['Z', ' ']);
-    let with_time = ["%F %T%.f", "%F %R"].into_iter().find_map(|form| {
-        let with_offset = DateTime::parse_from_str(&text, &format!("{form} %#z"));
-        with_offset
+    let text_without_zone = text.trim_end_matches(['Z', ' ']);
+    let date_time = ["%F %T%.f", "%F %R"].into_iter().find_map(|form| {
+        let zoned_time = DateTime::parse_from_str(&text, &format!("{form} %#z"));
+        zoned_time
             .map(|time| time.naive_utc())
-            .or_else(|_| NaiveDateTime::parse_from_str(in_utc, form))
+            .or_else(|_| NaiveDateTime::parse_from_str(text_without_zone, form))
             .ok()
     });
-    let seconds = with_time
-        .or_else(|| NaiveDate::parse_from_str(in_utc, "%F").ok().map(Into::into))?
+    let seconds = date_time
+        .or_else(|| NaiveDate::parse_from_str(text_without_zone, "%F").ok().map(Into::into))?
         .and_utc()
         .timestamp();
     (seconds >= 0).then_some(seconds)

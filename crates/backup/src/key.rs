@@ -52,14 +52,14 @@ impl Key {
 
     /// Appends the nonce and the encrypted `body` to `out`. `name` must be the same for [`open`](Key::open).
     pub(crate) fn seal(&self, name: &str, mut body: Vec<u8>, out: &mut BytesMut) -> Result<()> {
-        let sealed =
+        let nonce =
             self.cipher.seal_in_place_append_tag(Aad::from(name), &mut body).map_err(|_| {
                 Error::Damaged {
                     name: name.to_owned(),
                     problem: "it cannot be encrypted".to_owned(),
                 }
             })?;
-        out.put_slice(sealed.as_ref());
+        out.put_slice(nonce.as_ref());
         out.put_slice(&body);
         Ok(())
     }
@@ -98,8 +98,9 @@ impl Keyring {
                 .map_err(|error| key_file_error(error.to_string()))?;
             let advice =
                 "each line needs 64 hexadecimal digits; generate a key with: openssl rand -hex 32";
-            let parsed = Keyring::parse(&text).ok_or_else(|| key_file_error(advice.to_owned()))?;
-            keyring.keys.extend(parsed.keys);
+            let file_keyring =
+                Keyring::parse(&text).ok_or_else(|| key_file_error(advice.to_owned()))?;
+            keyring.keys.extend(file_keyring.keys);
         }
         Ok(keyring)
     }

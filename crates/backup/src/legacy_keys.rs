@@ -1,7 +1,8 @@
 //! Finds the segments of version 0.1.0 that a keyring cannot read.
 //!
-//! Their names contain no key ID, so the only test is to read them. Keys rarely change, so this module reads
-//! each full backup and the first and last delta between them, and bisects only if the results differ.
+//! The names of these segments contain no key ID, so the only test is to try decrypting them. Keys rarely
+//! change, so this module tries each full backup, but only the first and last delta of each run of deltas. If
+//! exactly one of the two decrypts, it bisects the run.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,27 +35,34 @@ impl LegacyKeys {
     ///
     /// Fails with [`Error::Store`].
     pub(crate) async fn undecryptable_segments(&mut self, catalog: &Catalog) -> Result<Vec<u64>> {
-        let legacy: Vec<_> = catalog
+        let legacy_segments: Vec<_> = catalog
             .segments
             .iter()
             .filter(|stored| stored.segment.key().is_none() && stored.has_all_chunks())
             .collect();
-        let mut runs: Vec<_> = legacy.chunk_by(|a, b| is_delta(a) && is_delta(b)).collect();
-        let mut undecryptable = Vec::new();
-        while let Some(run) = runs.pop() {
+        let mut segment_runs: Vec<_> =
+            legacy_segments.chunk_by(|a, b| is_delta(a) && is_delta(b)).collect();
+        let mut undecryptable_ids = Vec::new();
+        while let Some(run) = segment_runs.pop() {
             let first = run[0];
             let last = run[run.len() - 1];
-            match (self.probe(first).await?, self.probe(last).await?) {
-                (true, true) => undecryptable.extend(run.iter().map(|stored| stored.segment.id)),
+            match (
+                self.probe_is_undecryptable(first).await?,
+                self.probe_is_undecryptable(last).await?,
+            ) {
+                (true, true) => {
+                    undecryptable_ids.extend(run.iter().map(|stored| stored.segment.id))
+                }
                 (false, false) => {}
-                _ => runs.extend(run.chunks(run.len().div_ceil(2))),
+                _ => segment_runs.extend(run.chunks(run.len().div_ceil(2))),
             }
         }
-        Ok(undecryptable)
+        Ok(undecryptable_ids)
     }
 
-    /// Returns true if the last chunk of a segment needs another keyring.
-    async fn probe(&mut self, stored: &StoredSegment) -> Result<bool> {
+    /// Returns true if this keyring cannot decrypt the segment. Tries the last chunk only, and caches the
+    /// result.
+    async fn probe_is_undecryptable(&mut self, stored: &StoredSegment) -> Result<bool> {
         if let Some(is_undecryptable) = self.is_undecryptable.get(&stored.segment.id) {
             return Ok(*is_undecryptable);
         }

@@ -35,7 +35,7 @@
 //! A *history* belongs to one cluster. Its name is in the replicated state, and a restored cluster begins
 //! another one. If a data directory was copied and both clusters run, both continue the same history, each
 //! with segments of its own. A restore then asks which of the [branches](Planner::branches) is meant.
-//! A quiet cluster uploads empty deltas to get a branch of its own, and to answer a notice of expiry.
+//! An idle cluster uploads empty deltas to keep its branch visible, and to show that its history is in use.
 //!
 //! # One planner
 //!

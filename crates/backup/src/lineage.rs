@@ -11,9 +11,10 @@
 //!            └─ delta ◄─ delta                                        a branch
 //! ```
 //!
-//! A segment is *committed* if another one names it, because writers name only what the cluster's log has
-//! accepted. A *dead end* is an upload that the log has not accepted. One log accepts one child of a segment,
-//! so two committed children prove two clusters: a *branch*.
+//! A segment is *committed* if it is another segment's parent, because writers choose as a parent only an
+//! upload that the Raft log has recorded. A *dead end* is an upload that the log never recorded. A log
+//! records only one child per segment, so two committed children must come from two clusters, and start a
+//! *branch*.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub struct Branch {
     pub is_candidate: bool,
 }
 
-/// The segments of one cluster, by log index. They may lack chunks.
+/// The segments that one cluster has written, sorted by log index. Some of them may have missing chunks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lineage {
     pub(crate) deltas: Vec<Arc<StoredSegment>>,
@@ -45,31 +46,31 @@ pub(crate) struct Lineage {
 /// segments.
 struct Forest<'a> {
     nodes: Vec<&'a Arc<StoredSegment>>,
-    positions: HashMap<u64, usize>,
-    committed: HashSet<u64>,
-    /// The IDs that have a child in `nodes`, with true if one of their children is committed.
+    position_by_id: HashMap<u64, usize>,
+    committed_ids: HashSet<u64>,
+    /// Maps the ID of each parent of a segment in `nodes` to whether it has a committed child.
     parents: HashMap<u64, bool>,
 }
 
 impl<'a> Forest<'a> {
-    fn new(catalog: &'a Catalog, chosen: Option<u64>) -> Forest<'a> {
+    fn new(catalog: &'a Catalog, chosen_id: Option<u64>) -> Forest<'a> {
         let segments = catalog.segments.iter();
         let parents = segments.clone().map(|stored| stored.segment.parent);
-        let committed: HashSet<u64> = parents.chain(chosen).collect();
+        let committed_ids: HashSet<u64> = parents.chain(chosen_id).collect();
         let nodes: Vec<_> = segments
             .filter(|stored| {
                 stored.segment.kind == Kind::Delta && stored.is_finished()
-                    || committed.contains(&stored.segment.id)
+                    || committed_ids.contains(&stored.segment.id)
             })
             .collect();
-        let mut positions = HashMap::new();
+        let mut position_by_id = HashMap::new();
         let mut parents = HashMap::new();
         for (position, stored) in nodes.iter().enumerate() {
             let Segment { id, parent, .. } = stored.segment;
-            positions.insert(id, position);
-            *parents.entry(parent).or_insert(false) |= committed.contains(&id);
+            position_by_id.insert(id, position);
+            *parents.entry(parent).or_insert(false) |= committed_ids.contains(&id);
         }
-        Forest { nodes, positions, committed, parents }
+        Forest { nodes, position_by_id, committed_ids, parents }
     }
 
     fn segment(&self, position: usize) -> &Segment {
@@ -77,7 +78,7 @@ impl<'a> Forest<'a> {
     }
 
     fn parent(&self, position: usize) -> Option<usize> {
-        self.positions
+        self.position_by_id
             .get(&self.segment(position).parent)
             .copied()
             .filter(|parent| *parent < position)
@@ -89,7 +90,7 @@ impl<'a> Forest<'a> {
 
     fn is_dead_end(&self, position: usize) -> bool {
         let segment = self.segment(position);
-        !self.committed.contains(&segment.id) && self.has_committed_child(segment.parent)
+        !self.committed_ids.contains(&segment.id) && self.has_committed_child(segment.parent)
     }
 
     /// Returns the IDs of a segment and of all that follow it.
@@ -105,7 +106,7 @@ impl<'a> Forest<'a> {
 
     /// Returns the position of a segment's parent. If the parent is lost, returns the newest earlier segment
     /// that could have preceded the gap.
-    fn previous(&self, position: usize) -> Option<usize> {
+    fn predecessor(&self, position: usize) -> Option<usize> {
         let segment = self.segment(position);
         let revision = match segment.kind {
             Kind::Delta => segment.since,
@@ -126,38 +127,38 @@ impl<'a> Forest<'a> {
 /// Returns true if `segment` and `trunk` can come from the same Raft log, in which revisions never decrease
 /// as the index grows.
 fn is_consistent(trunk: &[Segment], segment: &Segment) -> bool {
-    let before = trunk.partition_point(|other| other.index <= segment.index);
-    let after = trunk.partition_point(|other| other.index < segment.index);
-    trunk[..before].last().is_none_or(|other| other.revision <= segment.revision)
-        && trunk.get(after).is_none_or(|other| other.revision >= segment.revision)
+    let earlier_end = trunk.partition_point(|other| other.index <= segment.index);
+    let later_start = trunk.partition_point(|other| other.index < segment.index);
+    trunk[..earlier_end].last().is_none_or(|other| other.revision <= segment.revision)
+        && trunk.get(later_start).is_none_or(|other| other.revision >= segment.revision)
 }
 
 impl Lineage {
-    /// Selects the lineage through the segment with the ID `chosen`. Selects the newest one for `None`, and
-    /// if the catalog knows nothing of that segment.
-    pub(crate) fn select(catalog: &Catalog, chosen: Option<u64>) -> Lineage {
-        let forest = Forest::new(catalog, chosen);
-        let chosen = chosen
-            .filter(|id| forest.positions.contains_key(id) || forest.parents.contains_key(id));
-        let candidates = chosen.map(|id| forest.descendants(id));
-        let is_candidate = |id: u64| candidates.as_ref().is_none_or(|ids| ids.contains(&id));
+    /// Selects the lineage that contains the segment with the ID `chosen_id`. If `chosen_id` is `None` or
+    /// unknown to the catalog, selects the newest lineage.
+    pub(crate) fn select(catalog: &Catalog, chosen_id: Option<u64>) -> Lineage {
+        let forest = Forest::new(catalog, chosen_id);
+        let chosen_id = chosen_id
+            .filter(|id| forest.position_by_id.contains_key(id) || forest.parents.contains_key(id));
+        let candidate_ids = chosen_id.map(|id| forest.descendants(id));
+        let is_candidate = |id: u64| candidate_ids.as_ref().is_none_or(|ids| ids.contains(&id));
         // Walk back from the newest eligible segment to find the trunk.
         let head = (0..forest.nodes.len()).rev().find(|position| {
             is_candidate(forest.segment(*position).id) && !forest.is_dead_end(*position)
         });
         let mut trunk_positions: Vec<usize> =
-            std::iter::successors(head, |position| forest.previous(*position)).collect();
+            std::iter::successors(head, |position| forest.predecessor(*position)).collect();
         trunk_positions.reverse();
         let trunk: Vec<Segment> =
             trunk_positions.iter().map(|position| *forest.segment(*position)).collect();
         let is_off_trunk = |position: &usize| trunk_positions.binary_search(position).is_err();
         let mut branches = Vec::new();
-        let mut forks = HashSet::new();
+        let mut fork_ids = HashSet::new();
         for position in (0..forest.nodes.len()).rev().filter(is_off_trunk) {
             let end = forest.segment(position);
-            // A single uncommitted segment that is consistent with the trunk merely lost an upload race.
-            // Anything more shows a second cluster.
-            let is_branch = forest.committed.contains(&end.id)
+            // A single uncommitted segment that is consistent with the trunk merely lost an upload race. Any
+            // other segment off the trunk must come from a second cluster.
+            let is_branch = forest.committed_ids.contains(&end.id)
                 || forest.parent(position).filter(is_off_trunk).is_some()
                 || !is_consistent(&trunk, end)
                 || trunk.last().is_some_and(|head| end.revision > head.revision);
@@ -166,7 +167,7 @@ impl Lineage {
                 let branch_positions = std::iter::successors(Some(position), |position| {
                     forest.parent(*position).filter(is_off_trunk)
                 });
-                forks.extend(branch_positions.last().map(|first| forest.segment(first).parent));
+                fork_ids.extend(branch_positions.last().map(|first| forest.segment(first).parent));
                 branches.push(Branch {
                     end: Arc::clone(forest.nodes[position]),
                     is_candidate: is_candidate(end.id),
@@ -177,30 +178,30 @@ impl Lineage {
             trunk_positions.iter().map(|position| Arc::clone(forest.nodes[*position]));
         Lineage {
             deltas: trunk_segments.filter(|stored| stored.segment.kind == Kind::Delta).collect(),
-            fulls: select_full_backups(catalog, &forest, &trunk, &forks),
+            fulls: select_full_backups(catalog, &forest, &trunk, &fork_ids),
             head: head.map(|position| Arc::clone(forest.nodes[position])),
             branches,
         }
     }
 }
 
-/// Returns the full backups that are on `trunk` or attached to it. `forks` are the IDs at which branches
+/// Returns the full backups that are on `trunk` or attached to it. `fork_ids` are the IDs at which branches
 /// begin. A full backup attached to a fork could belong to either cluster, so it is left out.
 fn select_full_backups(
     catalog: &Catalog,
     forest: &Forest<'_>,
     trunk: &[Segment],
-    forks: &HashSet<u64>,
+    fork_ids: &HashSet<u64>,
 ) -> Vec<Arc<StoredSegment>> {
     let trunk_ids: HashSet<u64> =
         trunk.iter().flat_map(|segment| [segment.id, segment.parent]).collect();
     let belongs_to_trunk = |stored: &&Arc<StoredSegment>| {
         let full = &stored.segment;
-        if forest.positions.contains_key(&full.id) {
+        if forest.position_by_id.contains_key(&full.id) {
             return trunk_ids.contains(&full.id);
         }
-        let is_attached = trunk_ids.contains(&full.parent) && !forks.contains(&full.parent);
-        stored.is_finished() && (is_attached || forks.is_empty()) && is_consistent(trunk, full)
+        let is_attached = trunk_ids.contains(&full.parent) && !fork_ids.contains(&full.parent);
+        stored.is_finished() && (is_attached || fork_ids.is_empty()) && is_consistent(trunk, full)
     };
     catalog
         .segments

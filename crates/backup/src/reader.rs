@@ -16,7 +16,7 @@ const PREFETCH_CHUNKS: usize = 8;
 /// The entries of some segments, page by page.
 pub struct Pages {
     chunks: BoxStream<'static, Result<Chunk>>,
-    current: Chunk,
+    current_chunk: Chunk,
 }
 
 impl Pages {
@@ -24,7 +24,7 @@ impl Pages {
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
         Pages {
             chunks: fetch(repository, history, &segments, PREFETCH_CHUNKS),
-            current: Chunk::default(),
+            current_chunk: Chunk::default(),
         }
     }
 
@@ -34,13 +34,13 @@ impl Pages {
         history: &str,
         segments: &[Arc<StoredSegment>],
     ) -> Pages {
-        let runs = segments.chunk_by(|a, b| is_small(a) == is_small(b)).map(|run| {
-            let prefetch = if is_small(&run[0]) { PREFETCH_CHUNKS } else { 1 };
-            fetch(repository, history, run, prefetch)
+        let chunk_streams = segments.chunk_by(|a, b| is_small(a) == is_small(b)).map(|run| {
+            let prefetch_count = if is_small(&run[0]) { PREFETCH_CHUNKS } else { 1 };
+            fetch(repository, history, run, prefetch_count)
         });
         Pages {
-            chunks: stream::iter(Vec::from_iter(runs)).flatten().boxed(),
-            current: Chunk::default(),
+            chunks: stream::iter(Vec::from_iter(chunk_streams)).flatten().boxed(),
+            current_chunk: Chunk::default(),
         }
     }
 
@@ -49,16 +49,16 @@ impl Pages {
     /// Fails if a chunk is missing or damaged, its key was not given, or the destination does not answer.
     pub async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
         loop {
-            let page = self.current.next_page()?;
+            let page = self.current_chunk.next_page()?;
             if !page.is_empty() {
                 return Ok(Some(page));
             }
             // Free the finished chunk before decompressing the next.
-            self.current = Chunk::default();
+            self.current_chunk = Chunk::default();
             let Some(chunk) = self.chunks.try_next().await? else {
                 return Ok(None);
             };
-            self.current = chunk;
+            self.current_chunk = chunk;
         }
     }
 
@@ -75,28 +75,28 @@ fn is_small(stored: &StoredSegment) -> bool {
     stored.bytes <= SMALL_OBJECT_BYTES as u64
 }
 
-/// Fetches the chunks of `segments` in order, with up to `prefetch` requests in flight.
+/// Fetches the chunks of `segments` in order, with up to `prefetch_count` requests in flight.
 fn fetch(
     repository: &Repository,
     history: &str,
     segments: &[Arc<StoredSegment>],
-    prefetch: usize,
+    prefetch_count: usize,
 ) -> BoxStream<'static, Result<Chunk>> {
     let mut names = Vec::new();
     for stored in segments {
-        let key = stored.segment.key();
-        names.extend(stored.chunks().into_iter().map(|name| (name, key)));
+        let key_id = stored.segment.key();
+        names.extend(stored.chunk_names().into_iter().map(|name| (name, key_id)));
     }
     let keys = repository.keys().clone();
     let repository = repository.clone();
     let history = history.to_owned();
-    let objects = stream::iter(names).map(move |(name, key)| {
+    let downloads = stream::iter(names).map(move |(name, key_id)| {
         let repository = repository.clone();
         let path = format!("{history}/{name}");
-        async move { (name, key, repository.objects.get(&path).await) }
+        async move { (name, key_id, repository.objects.get(&path).await) }
     });
-    objects
-        .buffered(prefetch)
-        .map(move |(name, key, object)| chunk::open(&name, object?, &keys, key))
+    downloads
+        .buffered(prefetch_count)
+        .map(move |(name, key_id, object)| chunk::open(&name, object?, &keys, key_id))
         .boxed()
 }

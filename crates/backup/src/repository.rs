@@ -154,8 +154,8 @@ impl Repository {
 
     /// Removes objects of a history, in batches.
     ///
-    /// Fails with [`Error::Store`], for example if the bucket keeps objects for a time. Later batches are
-    /// then left alone.
+    /// Fails with [`Error::Store`], for example if the bucket has a retention lock. The remaining batches are
+    /// then not attempted.
     pub async fn delete(&self, history: &str, names: &[String]) -> Result<()> {
         for batch in names.chunks(DELETE_BATCH) {
             let paths: Vec<String> = batch.iter().map(|name| format!("{history}/{name}")).collect();

@@ -40,11 +40,11 @@ pub struct Expired {
 }
 
 impl Retention {
-    /// Returns a time that both the member and the destination have reached, so that one clock that is ahead
-    /// does not make everything old.
+    /// Returns the current time for expiry decisions: the earlier of the member's and the destination's
+    /// clock. A single clock that runs ahead therefore cannot make everything expire.
     pub fn now(&self, catalog: &Catalog) -> i64 {
-        let written = catalog.last_written().unwrap_or(0);
-        self.clock.min(written.saturating_add(self.idle_seconds))
+        let written_at = catalog.last_written().unwrap_or(0);
+        self.clock.min(written_at.saturating_add(self.idle_seconds))
     }
 
     /// Returns the objects that are not needed to restore any moment in the window. `head` is the ID of the
@@ -58,11 +58,12 @@ impl Retention {
     ) -> Expired {
         let now = self.now(catalog);
         let planner = Planner::new(catalog, Some(head)).without_marked(catalog);
-        let readable = planner.clone().with_keys(keys).without(undecryptable.iter().copied());
+        let decryptable_planner =
+            planner.clone().with_keys(keys).without(undecryptable.iter().copied());
         let window_start = self.keep.map(|keep| now.saturating_sub(keep));
         let mut expired = window_start
             .map(|window_start| {
-                expired_before_window(catalog, &planner, &readable, window_start, now)
+                expired_before_window(catalog, &planner, &decryptable_planner, window_start, now)
             })
             .unwrap_or_default();
         expired.names.extend(failed_uploads(catalog, &planner, now));
@@ -79,20 +80,21 @@ fn is_older_than(stored: &StoredSegment, window_start: i64) -> bool {
 /// Returns the base of the window that begins at `window_start`, or `None` if no full backup is that old.
 fn find_base(planner: &Planner, window_start: i64) -> Option<&Arc<StoredSegment>> {
     let mut base = None;
-    let mut furthest = (0, 0);
+    let mut furthest_chain_ends = (0, 0);
     for (exact, records) in
         planner.chains(LinkRequirement::Exact).zip(planner.chains(LinkRequirement::Records))
     {
         let chain_ends = (exact.end().segment.index, records.end().segment.index);
-        furthest = (furthest.0.max(chain_ends.0), furthest.1.max(chain_ends.1));
-        if chain_ends == furthest && is_older_than(exact.full, window_start) {
+        furthest_chain_ends =
+            (furthest_chain_ends.0.max(chain_ends.0), furthest_chain_ends.1.max(chain_ends.1));
+        if chain_ends == furthest_chain_ends && is_older_than(exact.full, window_start) {
             base = Some(exact.full);
         }
     }
     base
 }
 
-/// Returns the IDs of the segments that the plans of the window need.
+/// Returns the IDs of the segments that are needed to restore any moment since `window_start`.
 fn needed_segments(planner: &Planner, window_start: i64) -> Vec<u64> {
     let Some(base) = find_base(planner, window_start)
         .or_else(|| planner.chains(LinkRequirement::Exact).next().map(|chain| chain.full))
@@ -102,22 +104,24 @@ fn needed_segments(planner: &Planner, window_start: i64) -> Vec<u64> {
     };
     let deltas = &planner.lineage.deltas;
     let first_after_base = deltas.partition_point(|delta| delta.segment.index <= base.index);
-    // The deltas that were in flight when the base began link it to the later ones.
-    let in_flight =
+    // Also keep the deltas that were being uploaded when the base full backup began. Their parent links
+    // connect the base to the later deltas.
+    let first_in_flight =
         deltas[..first_after_base].iter().position(|delta| delta.segment.parent == base.parent);
     let is_linked =
         |delta: &Arc<StoredSegment>| [base.id, base.parent].contains(&delta.segment.parent);
-    let first = match in_flight {
-        Some(first) => first,
+    let first_needed = match first_in_flight {
+        Some(first_needed) => first_needed,
         None if deltas.get(first_after_base).is_none_or(is_linked) => first_after_base,
         None => first_after_base.saturating_sub(1),
     };
-    let fulls = planner.lineage.fulls.iter().filter(|full| full.segment.index >= base.index);
-    fulls.chain(&deltas[first..]).map(|stored| stored.segment.id).collect()
+    let full_backups = planner.lineage.fulls.iter().filter(|full| full.segment.index >= base.index);
+    full_backups.chain(&deltas[first_needed..]).map(|stored| stored.segment.id).collect()
 }
 
-/// Returns the IDs of the deltas that only one of two lineages has, and of their parents. Without them, one
-/// lineage could pass for the older part of the other one.
+/// Returns the IDs of the deltas that belong to only one of the two lineages, and the IDs of their parents.
+/// If these segments were deleted, the fork would be invisible, and one branch could look like the
+/// continuation of the other.
 fn links_since_fork(one: &Planner, other: &Planner) -> Vec<u64> {
     let [one, other] = [one, other].map(|planner| {
         let deltas = planner.lineage.deltas.iter();
@@ -129,7 +133,7 @@ fn links_since_fork(one: &Planner, other: &Planner) -> Vec<u64> {
 fn expired_before_window(
     catalog: &Catalog,
     planner: &Planner,
-    readable: &Planner,
+    decryptable_planner: &Planner,
     window_start: i64,
     now: i64,
 ) -> Expired {
@@ -139,23 +143,27 @@ fn expired_before_window(
     // Keep what a restore needs with all keys, with only this member's keys, and for each clone that may be
     // running.
     let mut kept_ids: HashSet<u64> = needed_segments(planner, window_start).into_iter().collect();
-    kept_ids.extend(needed_segments(readable, window_start));
+    kept_ids.extend(needed_segments(decryptable_planner, window_start));
     for branch in planner
         .branches()
         .iter()
         .filter(|branch| !is_older_than(&branch.end, window_start.min(now - IN_USE)))
     {
-        let other = Planner::new(catalog, Some(branch.end.segment.id));
-        kept_ids.extend(links_since_fork(planner, &other));
-        kept_ids.extend(needed_segments(&other.without_marked(catalog), window_start));
+        let branch_planner = Planner::new(catalog, Some(branch.end.segment.id));
+        kept_ids.extend(links_since_fork(planner, &branch_planner));
+        kept_ids.extend(needed_segments(&branch_planner.without_marked(catalog), window_start));
     }
     let is_expired = |stored: &&Arc<StoredSegment>| {
         stored.segment.index <= base.segment.index
             && is_older_than(stored, window_start)
             && !kept_ids.contains(&stored.segment.id)
     };
-    let mut names: Vec<String> =
-        catalog.segments.iter().filter(is_expired).flat_map(|stored| stored.chunks()).collect();
+    let mut names: Vec<String> = catalog
+        .segments
+        .iter()
+        .filter(is_expired)
+        .flat_map(|stored| stored.chunk_names())
+        .collect();
     let replaces_full_backup = planner.lineage.fulls.iter().any(|full| is_expired(&full));
     // A damage mark is deleted one cleanup later than its segment.
     let first_index = catalog.segments.first().map_or(0, |first| first.segment.index);
@@ -166,7 +174,7 @@ fn expired_before_window(
 
 /// Returns the chunks of uploads that will never finish, because they were superseded or abandoned.
 fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String> {
-    let failed = catalog.segments.iter().filter(|stored| {
+    let failed_segments = catalog.segments.iter().filter(|stored| {
         // Keep an incomplete delta that has children: it did finish once, and its name links them to the
         // chain.
         !stored.is_finished()
@@ -174,16 +182,16 @@ fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String>
                 || planner.segments().any(|other| replaces(other, stored)))
             && (stored.segment.kind == Kind::Full || !has_children(catalog, stored.segment.id))
     });
-    let temporary = catalog
-        .temporary
+    let stale_file_names = catalog
+        .temporary_files
         .iter()
         .filter(|object| is_abandoned(object.written, now))
         .map(|object| object.name.clone());
-    failed.flat_map(|stored| stored.chunks()).chain(temporary).collect()
+    failed_segments.flat_map(|stored| stored.chunk_names()).chain(stale_file_names).collect()
 }
 
-fn is_abandoned(written: i64, now: i64) -> bool {
-    now.saturating_sub(written) > ABANDONED_UPLOAD_SECONDS
+fn is_abandoned(written_at: i64, now: i64) -> bool {
+    now.saturating_sub(written_at) > ABANDONED_UPLOAD_SECONDS
 }
 
 fn replaces(other: &StoredSegment, stored: &StoredSegment) -> bool {

@@ -4,8 +4,8 @@ use std::fmt;
 
 use crate::key::KeyId;
 
-/// The bits of an ID: 20 random ones, 16 with the ID of the key, and 28 with a checksum of the name. Earlier
-/// versions chose all bits at random. The checksum tells their IDs apart.
+/// A segment ID consists of 20 random bits, the 16-bit ID of the encryption key, and a checksum of this many
+/// bits. Early releases chose all 64 bits at random, so an ID with an invalid checksum contains no key ID.
 const CHECKSUM_BITS: u32 = 28;
 const CHECKSUM_MASK: u64 = (1 << CHECKSUM_BITS) - 1;
 
@@ -33,12 +33,12 @@ impl Kind {
 pub struct Segment {
     /// The kind.
     pub kind: Kind,
-    /// The log index of its end.
+    /// The Raft log index up to which the segment contains changes.
     pub index: u64,
-    /// The revision of its end.
+    /// The store's revision at the end of the segment.
     pub revision: i64,
-    /// A delta has all revisions after this one. A full backup can be rewound to this one: it is the
-    /// compacted revision.
+    /// Where the segment's revisions start. A delta contains the revisions `since + 1..=revision`. For a full
+    /// backup, this is the store's compacted revision, the oldest that the backup can restore.
     pub since: i64,
     /// The time of its last revision, in seconds since 1970.
     pub seconds: i64,
@@ -96,8 +96,8 @@ impl Segment {
 
     /// Returns the name of a chunk, with the folder.
     pub(crate) fn chunk(&self, number: u32, is_last: bool) -> String {
-        let last = if is_last { ".last" } else { "" };
-        format!("{self}.{number:06}{last}")
+        let suffix = if is_last { ".last" } else { "" };
+        format!("{self}.{number:06}{suffix}")
     }
 }
 

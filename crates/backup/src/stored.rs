@@ -49,7 +49,7 @@ impl StoredSegment {
     }
 
     /// Returns the names of its objects.
-    pub(crate) fn chunks(&self) -> Vec<String> {
+    pub(crate) fn chunk_names(&self) -> Vec<String> {
         self.chunks.iter().map(|(number, is_last)| self.segment.chunk(*number, *is_last)).collect()
     }
 }

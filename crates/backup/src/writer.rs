@@ -15,12 +15,12 @@ pub struct SegmentWriter {
     repository: Repository,
     history: String,
     segment: Segment,
-    entries: BytesMut,
-    chunks: u32,
+    encoded_entries: BytesMut,
+    chunk_count: u32,
     /// Bytes of the chunks so far.
     written_bytes: u64,
     /// The chunks that are in the destination.
-    uploaded: Vec<String>,
+    uploaded_names: Vec<String>,
     spool: Option<SpooledChunks>,
 }
 
@@ -44,10 +44,10 @@ impl SegmentWriter {
             repository: repository.clone(),
             history: history.to_owned(),
             segment,
-            entries: BytesMut::new(),
-            chunks: 0,
+            encoded_entries: BytesMut::new(),
+            chunk_count: 0,
             written_bytes: 0,
-            uploaded: Vec::new(),
+            uploaded_names: Vec::new(),
             spool: file.map(|file| SpooledChunks { file, chunks: Vec::new() }),
         }
     }
@@ -56,18 +56,18 @@ impl SegmentWriter {
     ///
     /// Fails with [`Error::Store`]. The segment is then useless.
     pub async fn add(&mut self, entry: &Entry) -> Result<()> {
-        chunk::encode(entry, &mut self.entries);
-        if self.entries.len() < CHUNK_BYTES {
+        chunk::encode(entry, &mut self.encoded_entries);
+        if self.encoded_entries.len() < CHUNK_BYTES {
             return Ok(());
         }
-        self.put(false).await
+        self.flush_chunk(false).await
     }
 
     /// Completes the upload, which makes the segment visible to restores. Returns its stored size in bytes.
     ///
     /// Fails with [`Error::Store`], in which case the upload may nevertheless have completed.
     pub async fn finish(mut self) -> Result<u64> {
-        self.put(true).await?;
+        self.flush_chunk(true).await?;
         if let Some(mut spool) = self.spool.take() {
             spool.file.rewind().map_err(spool_error)?;
             for (name, length) in spool.chunks {
@@ -79,11 +79,11 @@ impl SegmentWriter {
         Ok(self.written_bytes)
     }
 
-    async fn put(&mut self, is_last: bool) -> Result<()> {
-        let name = self.segment.chunk(self.chunks, is_last);
-        let object = chunk::seal(&name, &self.entries, self.repository.keys())?;
-        self.entries.clear();
-        self.chunks += 1;
+    async fn flush_chunk(&mut self, is_last: bool) -> Result<()> {
+        let name = self.segment.chunk(self.chunk_count, is_last);
+        let object = chunk::seal(&name, &self.encoded_entries, self.repository.keys())?;
+        self.encoded_entries.clear();
+        self.chunk_count += 1;
         self.written_bytes += object.len() as u64;
         let Some(spool) = &mut self.spool else {
             return self.upload(name, object).await;
@@ -97,16 +97,16 @@ impl SegmentWriter {
     async fn upload(&mut self, name: String, object: Bytes) -> Result<()> {
         let path = format!("{}/{name}", self.history);
         let Err(error) = self.repository.objects.put(&path, object).await else {
-            self.uploaded.push(name);
+            self.uploaded_names.push(name);
             return Ok(());
         };
         // A failed write of the last chunk may still take effect, and the segment then needs its earlier
         // chunks.
-        let is_last = name == self.segment.chunk(self.chunks - 1, true);
+        let is_last = name == self.segment.chunk(self.chunk_count - 1, true);
         let may_arrive = self.segment.kind == Kind::Delta || matches!(error, Error::Timeout { .. });
         if !(is_last && may_arrive) {
             // Report the upload's error rather than this one. A later cleanup removes any leftovers.
-            let _ = self.repository.delete(&self.history, &self.uploaded).await;
+            let _ = self.repository.delete(&self.history, &self.uploaded_names).await;
         }
         Err(error)
     }

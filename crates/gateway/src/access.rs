@@ -54,8 +54,8 @@ impl Access {
         is_listed.then(|| origin.clone())
     }
 
-    /// Returns true if the client's certificate alone may give access. `/v3` needs a token while
-    /// authentication is on.
+    /// Returns true if the client's certificate could authorise this request without a token. That is never
+    /// the case for `/v3` while authentication is on.
     fn trusts_certificate(&self, request: &Request) -> bool {
         request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.common_name.is_some())
             && !(request.uri().path().starts_with("/v3") && self.member.auth_enabled())
@@ -136,8 +136,8 @@ pub(crate) async fn middleware(
 
 /// Returns the host name that the client used, without port and brackets.
 fn host_name(request: &Request) -> String {
-    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = header.or_else(|| request.uri().authority().map(|a| a.as_str())).unwrap_or("");
+    let host_header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = host_header.or_else(|| request.uri().authority().map(|a| a.as_str())).unwrap_or("");
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
             match name.strip_prefix('[').and_then(|name| name.strip_suffix(']')) {

@@ -25,18 +25,18 @@ tokio::task_local! {
 
 /// Records that the client has logged in as root.
 pub(crate) fn record_root_login() {
-    let _audit_disabled = AUDIT_ENTRY.try_with(|report| report.is_root.set(true));
+    let _audit_disabled = AUDIT_ENTRY.try_with(|audit_entry| audit_entry.is_root.set(true));
 }
 
 /// Records the token that was issued for the request's password, so that the audit log can identify the user.
 pub(crate) fn record_login_token(headers: &HeaderMap) {
-    let _audit_disabled =
-        AUDIT_ENTRY.try_with(|report| report.metadata.set(metadata::from_headers(headers)));
+    let _audit_disabled = AUDIT_ENTRY
+        .try_with(|audit_entry| audit_entry.metadata.set(metadata::from_headers(headers)));
 }
 
 /// Records that the request has reached an RPC.
 pub(crate) fn record_rpc_call() {
-    let _audit_disabled = AUDIT_ENTRY.try_with(|report| report.has_called_rpc.set(true));
+    let _audit_disabled = AUDIT_ENTRY.try_with(|audit_entry| audit_entry.has_called_rpc.set(true));
 }
 
 /// Writes a request's audit entry when dropped, so that it is written even if the client disconnects.
@@ -83,7 +83,7 @@ pub(crate) async fn record(
     let method = request.method();
     let path = request.uri().path();
     let is_gateway = path.starts_with("/v3") || path.starts_with(KV_PATH);
-    let report = PendingAuditEntry {
+    let audit_entry = PendingAuditEntry {
         member,
         route: format!("{method} {path}"),
         began: Instant::now(),
@@ -96,24 +96,25 @@ pub(crate) async fn record(
         has_called_rpc: Cell::new(false),
     };
     AUDIT_ENTRY
-        .scope(report, async {
+        .scope(audit_entry, async {
             let response = next.run(request).await;
-            AUDIT_ENTRY
-                .with(|report| report.outcome.set(Some((response.status(), grpc_code(&response)))));
+            AUDIT_ENTRY.with(|audit_entry| {
+                audit_entry.outcome.set(Some((response.status(), grpc_code(&response))))
+            });
             response
         })
         .await
 }
 
 fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
-    let escaped = path.strip_prefix("/v2/keys")?.as_bytes();
+    let escaped_key = path.strip_prefix("/v2/keys")?.as_bytes();
     let op = match *method {
         Method::GET | Method::HEAD => "range",
         Method::PUT | Method::POST => "put",
         Method::DELETE => "delete",
         _ => return None,
     };
-    Some((op, form::unescape(escaped, false).ok()?.into()))
+    Some((op, form::unescape(escaped_key, false).ok()?.into()))
 }
 
 /// Returns gRPC's code in a response, or else the one that is closest to its status.

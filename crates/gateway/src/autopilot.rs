@@ -41,7 +41,7 @@ pub trait Waiting: Send + Sync + 'static {
     /// The JSON of `/v1/autopilot`.
     fn status(&self) -> String;
 
-    /// The reason why it waits, in one line.
+    /// Returns a one-line explanation of why the process is not a member yet.
     fn reason(&self) -> String;
 
     /// The text of `/metrics`, if it has any.
@@ -98,7 +98,8 @@ pub(crate) async fn status(State(login_checker): State<LoginChecker>, head: Part
     }
     let status = login_checker.member.autopilot().await;
     let summary = AutopilotSummary::of(&status);
-    // Also check the leader's status, because this member may not have learned that authentication is on.
+    // Also consult `summary`, which normally comes from the leader, because this member may not have learned
+    // yet that authentication is on.
     let is_private = login_checker.member.requires_login() || summary.auth_enabled;
     if is_private && !login_checker.is_user(&head).await {
         json(summary.public())
@@ -174,8 +175,10 @@ async fn waiting_metrics(process: State<Arc<dyn Waiting>>, head: Parts) -> Respo
 
 /// Answers all other requests.
 async fn not_ready(State(process): State<Arc<dyn Waiting>>, head: Parts) -> Response {
-    let kind = head.headers.get(header::CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    let content_type = head.headers.get(header::CONTENT_TYPE);
+    if content_type
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
+    {
         return process.refusal().into_http::<Body>();
     }
     rest::defer_event_source(&head).unwrap_or_else(|| error::unhealthy(&process.reason()))

@@ -22,9 +22,10 @@ pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The member's RPCs.
 pub trait Rpcs: Send + Sync + 'static {
-    /// Calls the RPC at `path` for the client at `peer`. Each reply carries a memory reservation that also
-    /// covers its JSON, so keep the reply until the JSON is sent. In a stream, a large reply arrives in
-    /// pieces between two [marks](kvd_api::call::PIECES_MARK).
+    /// Calls the RPC at `path` on behalf of the client at `peer`. Each reply holds a memory reservation that
+    /// is large enough for its JSON too, so keep the reply alive until the JSON is sent. In a stream, a large
+    /// reply is split into several messages, with a [marker message](kvd_api::call::PIECES_MARK) before and
+    /// after them.
     ///
     /// Fails if the RPC fails before its first reply.
     fn call(
@@ -47,8 +48,8 @@ pub trait Rpcs: Send + Sync + 'static {
         Box::pin(async { Ok(Box::new(()) as Reserved) })
     }
 
-    /// Returns a long `text` as a stream whose memory the member may reclaim. The stream then ends with an
-    /// error. That happens only if the client stops reading while memory is short.
+    /// Wraps a large response in a stream that the member can abort to free its memory. That happens only if
+    /// the client stops reading while memory is short. The stream then ends with an error.
     fn reclaimable(&self, peer: &PeerInfo, text: Bytes) -> Messages {
         self.reclaimable_pieces(peer, text.len(), single_message(text))
     }
@@ -59,8 +60,8 @@ pub trait Rpcs: Send + Sync + 'static {
         pieces
     }
 
-    /// Waits until the member reclaims the `bytes` that are held for a slow client. Returns the error to send
-    /// to that client.
+    /// Completes if the member runs short of memory and wants back the `bytes` that are held for this slow
+    /// client. Returns the error to send to the client.
     fn reclaimed(&self, _peer: &PeerInfo, _bytes: usize) -> BoxFuture<'static, Status> {
         Box::pin(std::future::pending())
     }

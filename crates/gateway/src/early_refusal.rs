@@ -30,16 +30,16 @@ pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
     if request.version() != Version::HTTP_2 || length.is_none_or(|it| it > BODY_BYTES_MAX) {
         return next.run(request).await;
     }
-    let (sender, mut unread) = oneshot::channel();
+    let (sender, mut unread_body) = oneshot::channel();
     let return_to = Some(sender);
     let response =
         next.run(request.map(|body| Body::new(RecoverableBody { body, return_to }))).await;
     if !response.status().is_success()
-        && let Ok(mut body) = unread.try_recv()
+        && let Ok(mut body) = unread_body.try_recv()
     {
-        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+        let drain_body = async { while let Some(Ok(_)) = body.frame().await {} };
         // Send the error response even if the body never arrives.
-        let _ = tokio::time::timeout(WAIT_MAX, discard).await;
+        let _ = tokio::time::timeout(WAIT_MAX, drain_body).await;
     }
     response
 }

@@ -19,9 +19,9 @@ impl Form {
             if part.is_empty() {
                 continue;
             }
-            let mut sides = part.splitn(2, |byte| *byte == b'=');
-            let name = unescape(sides.next().unwrap_or_default(), true)?;
-            let value = unescape(sides.next().unwrap_or_default(), true)?;
+            let mut name_and_value = part.splitn(2, |byte| *byte == b'=');
+            let name = unescape(name_and_value.next().unwrap_or_default(), true)?;
+            let value = unescape(name_and_value.next().unwrap_or_default(), true)?;
             self.0.push((name, value.into()));
         }
         Ok(())
@@ -43,7 +43,7 @@ impl Form {
 ///
 /// Fails with Go's error text if an escape is invalid.
 pub(crate) fn unescape(text: &[u8], is_form: bool) -> Result<Vec<u8>, String> {
-    let mut plain = Vec::with_capacity(text.len());
+    let mut decoded_bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {
         match byte {
@@ -56,20 +56,20 @@ pub(crate) fn unescape(text: &[u8], is_form: bool) -> Result<Vec<u8>, String> {
                     let escape = String::from_utf8_lossy(&rest[..rest.len().min(3)]);
                     return Err(format!("invalid URL escape {escape:?}"));
                 };
-                plain.push(value);
+                decoded_bytes.push(value);
                 rest = &after[2..];
             }
             b'+' if is_form => {
-                plain.push(b' ');
+                decoded_bytes.push(b' ');
                 rest = after;
             }
             byte => {
-                plain.push(byte);
+                decoded_bytes.push(byte);
                 rest = after;
             }
         }
     }
-    Ok(plain)
+    Ok(decoded_bytes)
 }
 
 #[cfg(test)]

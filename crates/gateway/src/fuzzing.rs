@@ -21,8 +21,9 @@ pub fn json_body(data: &[u8]) {
     };
     let descriptor = &MESSAGES[usize::from(*kind) % MESSAGES.len()];
     if let Ok(message) = json::decode(descriptor, data) {
-        let mut written = Vec::new();
-        json::encode(descriptor, message.into(), &mut written).expect("a decoded message encodes");
+        let mut json_bytes = Vec::new();
+        json::encode(descriptor, message.into(), &mut json_bytes)
+            .expect("a decoded message encodes");
     }
     let mut scanner = ObjectScanner::default();
     let mut buffer = data.to_vec();
@@ -37,13 +38,13 @@ pub fn protobuf_body(data: &[u8]) {
         return;
     };
     let descriptor = &MESSAGES[usize::from(*kind) % MESSAGES.len()];
-    let mut written = Vec::new();
+    let mut json_bytes = Vec::new();
     // Invalid input may return an error. Only a panic is a failure.
-    let _refused = json::encode(descriptor, Bytes::copy_from_slice(data), &mut written);
+    let _refused = json::encode(descriptor, Bytes::copy_from_slice(data), &mut json_bytes);
 }
 
-/// Decodes a request of the v2 API: `PATH?QUERY`, a newline and a form. Or writes a stored event,
-/// in protobuf, as JSON. The first byte selects the method or the event.
+/// Fuzzes the v2 API. The first byte selects what the remaining bytes are: a request with one of the HTTP
+/// methods, which is parsed, or a protobuf event, which is converted to JSON.
 pub fn v2_request(data: &[u8]) {
     crate::v2::fuzzing::v2_request(data);
 }

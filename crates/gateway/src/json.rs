@@ -34,14 +34,14 @@ use serde::de::{Unexpected, Visitor};
 
 use crate::error::{Error, Result};
 
-/// Accepts any trailing bits, as Go's decoders do.
+/// A base64 configuration that ignores the unused bits of the last character, as Go's decoders do.
 const LENIENT: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
 const PADDED: GeneralPurposeConfig =
     LENIENT.with_decode_padding_mode(DecodePaddingMode::RequireCanonical);
 const UNPADDED: GeneralPurposeConfig =
     LENIENT.with_decode_padding_mode(DecodePaddingMode::RequireNone);
-/// Both alphabets, each with and without padding.
+/// Decoders for the standard and the URL-safe base64 alphabets, each as `[padded, unpadded]`.
 static STANDARD_BASE64: [GeneralPurpose; 2] =
     [GeneralPurpose::new(&STANDARD, PADDED), GeneralPurpose::new(&STANDARD, UNPADDED)];
 static URL_SAFE_BASE64: [GeneralPurpose; 2] =
@@ -59,7 +59,7 @@ pub(crate) fn decode(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Vec<
     let mut deserializer = serde_json::Deserializer::from_slice(body);
     let message = MessageSeed(descriptor.clone())
         .deserialize(&mut deserializer)
-        .map_err(|error| Error::BadJson(describe(&error)))?;
+        .map_err(|error| Error::BadJson(describe_error(&error)))?;
     Ok(message.encode_to_vec())
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn encode(
 }
 
 /// Returns the error's text in etcd's form.
-fn describe(error: &serde_json::Error) -> String {
+fn describe_error(error: &serde_json::Error) -> String {
     if error.is_eof() {
         return "unexpected EOF".into();
     }
@@ -218,7 +218,7 @@ impl<'de> DeserializeSeed<'de> for SingularSeed<'_> {
 
 impl SingularSeed<'_> {
     /// Creates the error for a value of the wrong type or out of range.
-    fn invalid<E: serde::de::Error>(&self, value: impl fmt::Display) -> E {
+    fn invalid_value_error<E: serde::de::Error>(&self, value: impl fmt::Display) -> E {
         let field = self.0.name();
         E::custom(format_args!("invalid value for {} field {field}: {value}", self.kind_name()))
     }
@@ -234,7 +234,7 @@ impl SingularSeed<'_> {
 
     /// Converts an integer, no matter how it was written. Returns `None` if this type cannot hold
     /// it.
-    fn integer(&self, value: i128) -> Option<Value> {
+    fn convert_integer(&self, value: i128) -> Option<Value> {
         match self.0.kind() {
             Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => value.try_into().ok().map(Value::I32),
             Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => value.try_into().ok().map(Value::I64),
@@ -249,12 +249,12 @@ impl SingularSeed<'_> {
 
     /// Converts a number with a fraction or an exponent. An integer field accepts it if it is
     /// whole.
-    fn float(&self, value: f64) -> Option<Value> {
+    fn convert_float(&self, value: f64) -> Option<Value> {
         match self.0.kind() {
             Kind::Float => Some(Value::F32(value as f32)),
             Kind::Double => Some(Value::F64(value)),
             // Above 2^127 the cast saturates, but no integer type holds such a number anyway.
-            _ if value.fract() == 0.0 => self.integer(value as i128),
+            _ if value.fract() == 0.0 => self.convert_integer(value as i128),
             _ => None,
         }
     }
@@ -275,11 +275,11 @@ impl SingularSeed<'_> {
         }
         let number: serde_json::Number = serde_json::from_str(text).ok()?;
         if let Some(value) = number.as_i64() {
-            self.integer(value.into())
+            self.convert_integer(value.into())
         } else if let Some(value) = number.as_u64() {
-            self.integer(value.into())
+            self.convert_integer(value.into())
         } else {
-            self.float(number.as_f64()?)
+            self.convert_float(number.as_f64()?)
         }
     }
 }
@@ -294,20 +294,20 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
     fn visit_bool<E: serde::de::Error>(self, value: bool) -> std::result::Result<Option<Value>, E> {
         match self.0.kind() {
             Kind::Bool => Ok(Some(Value::Bool(value))),
-            _ => Err(self.invalid(value)),
+            _ => Err(self.invalid_value_error(value)),
         }
     }
 
     fn visit_i64<E: serde::de::Error>(self, value: i64) -> std::result::Result<Option<Value>, E> {
-        self.integer(value.into()).map(Some).ok_or_else(|| self.invalid(value))
+        self.convert_integer(value.into()).map(Some).ok_or_else(|| self.invalid_value_error(value))
     }
 
     fn visit_u64<E: serde::de::Error>(self, value: u64) -> std::result::Result<Option<Value>, E> {
-        self.integer(value.into()).map(Some).ok_or_else(|| self.invalid(value))
+        self.convert_integer(value.into()).map(Some).ok_or_else(|| self.invalid_value_error(value))
     }
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> std::result::Result<Option<Value>, E> {
-        self.float(value).map(Some).ok_or_else(|| self.invalid(value))
+        self.convert_float(value).map(Some).ok_or_else(|| self.invalid_value_error(value))
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> std::result::Result<Option<Value>, E> {
@@ -315,8 +315,9 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
             Kind::String => Some(Value::String(text.to_string())),
             Kind::Bytes => {
                 let advice = "/v3 takes base64; /v1/kv/KEY takes plain keys and values";
-                let bytes = from_base64(text)
-                    .ok_or_else(|| self.invalid::<E>(format_args!("{text:?} ({advice})")))?;
+                let bytes = from_base64(text).ok_or_else(|| {
+                    self.invalid_value_error::<E>(format_args!("{text:?} ({advice})"))
+                })?;
                 Some(Value::Bytes(bytes.into()))
             }
             Kind::Enum(descriptor) => {
@@ -327,7 +328,7 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
             Kind::Bool | Kind::Message(_) => None,
             _ => self.parse_quoted_number(text),
         };
-        value.map(Some).ok_or_else(|| self.invalid(format_args!("{text:?}")))
+        value.map(Some).ok_or_else(|| self.invalid_value_error(format_args!("{text:?}")))
     }
 
     fn visit_unit<E: serde::de::Error>(self) -> std::result::Result<Option<Value>, E> {
@@ -337,8 +338,8 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
 
 /// Decodes base64 of either alphabet. Line breaks inside are skipped, as Go's decoder does.
 ///
-/// The length decides if padding is required, and line breaks count in it. This follows etcd
-/// exactly: a text that etcd refuses must not be accepted as another key here.
+/// As in etcd, the text is decoded as padded if its length, including line breaks, is a multiple of 4. Being
+/// more lenient could turn a text that etcd rejects into an unintended key.
 fn from_base64(text: &str) -> Option<Vec<u8>> {
     let [padded, unpadded] =
         if text.contains(['-', '_']) { &URL_SAFE_BASE64 } else { &STANDARD_BASE64 };
@@ -356,10 +357,10 @@ fn from_base64(text: &str) -> Option<Vec<u8>> {
 #[derive(Default)]
 pub(crate) struct ObjectScanner {
     /// Number of bytes of the buffer that were read.
-    scanned: usize,
+    scanned_bytes: usize,
     depth: usize,
     in_string: bool,
-    escaped: bool,
+    is_after_backslash: bool,
 }
 
 impl ObjectScanner {
@@ -368,11 +369,11 @@ impl ObjectScanner {
     ///
     /// Fails with [`Error::BadJson`] if the buffer begins with something other than an object.
     pub(crate) fn next_end(&mut self, buffer: &[u8]) -> Result<Option<usize>> {
-        while let Some(byte) = buffer.get(self.scanned) {
-            self.scanned += 1;
+        while let Some(byte) = buffer.get(self.scanned_bytes) {
+            self.scanned_bytes += 1;
             if self.in_string {
-                self.in_string = self.escaped || *byte != b'"';
-                self.escaped = !self.escaped && *byte == b'\\';
+                self.in_string = self.is_after_backslash || *byte != b'"';
+                self.is_after_backslash = !self.is_after_backslash && *byte == b'\\';
                 continue;
             }
             match byte {
@@ -389,7 +390,7 @@ impl ObjectScanner {
                 _ => {}
             }
             if self.depth == 0 && matches!(byte, b'}' | b']') {
-                let end = self.scanned;
+                let end = self.scanned_bytes;
                 *self = ObjectScanner::default();
                 return Ok(Some(end));
             }

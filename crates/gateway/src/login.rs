@@ -1,8 +1,8 @@
 //! Decides who sees the pages that have no RPC and describe members: `/v1/autopilot`, `/v2/machines`,
 //! `/v2/stats` and the command line.
 //!
-//! While auth is enabled, they are for users, like `MemberList`. Other callers learn only whether the cluster
-//! is healthy.
+//! While authentication is on, these pages require a login, as the `MemberList` RPC does. Anonymous callers
+//! learn only whether the cluster is healthy.
 
 pub(crate) mod token_cache;
 
@@ -35,10 +35,11 @@ pub(crate) struct LoginChecker {
 }
 
 impl LoginChecker {
-    /// Reports whether the request comes from a user.
+    /// Returns true if the request comes from an authenticated user.
     ///
-    /// A certificate counts only over HTTP/2, which kvctl uses. There it also counts for gRPC, while a proxy
-    /// for HTTP/1 may use one certificate for all its clients.
+    /// A client certificate identifies a user only over HTTP/2, which kvctl uses, and where gRPC accepts the
+    /// certificate anyway. An HTTP/1 request may come from a proxy that uses one certificate for all its
+    /// clients.
     pub(crate) async fn is_user(&self, head: &Parts) -> bool {
         if !head.headers.contains_key(header::AUTHORIZATION) {
             let peer = head.extensions.get::<PeerInfo>();
@@ -68,8 +69,8 @@ pub(crate) fn basic_credentials(headers: &HeaderMap) -> Option<(String, String)>
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
     }
-    let decoded = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
-    let (name, password) = decoded.split_once(':')?;
+    let credentials = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    let (name, password) = credentials.split_once(':')?;
     Some((name.to_owned(), password.to_owned()))
 }
 

@@ -128,10 +128,11 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if this member has no vote.
     fn is_learner(&self) -> bool;
 
-    /// Reads one key as root, confirmed by a quorum. The probe prints the error.
+    /// Tests that a linearizable read of one key succeeds. Health probes show the error to the caller.
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), MemberError>>;
 
-    /// Reads one key of local state as root. The probe prints the error.
+    /// Tests that a read of one key from the local store succeeds. Health probes show the error to the
+    /// caller.
     fn serializable_read(&self) -> BoxFuture<'_, Result<(), MemberError>>;
 
     /// Every metric in Prometheus' text format.
@@ -194,8 +195,8 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if the certificate of `peer` stands for a user.
     fn is_certified_user(&self, peer: &PeerInfo) -> bool;
 
-    /// Returns true if the password matches this member's copy of the user. It waits in the same queue as a
-    /// login, but asks no other member and issues no token.
+    /// Returns true if the password is correct according to this member's local state. The check queues for
+    /// password hashing like a login does, but contacts no other member and issues no token.
     fn accepts_password<'a>(
         &'a self,
         peer: &'a PeerInfo,

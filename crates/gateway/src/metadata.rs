@@ -33,7 +33,7 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> HeaderMap {
 
 /// Returns true for names that gRPC or HTTP/2 use themselves.
 fn is_reserved(name: &HeaderName) -> bool {
-    let hop_by_hop = [
+    let transport_headers = [
         header::CONNECTION,
         header::CONTENT_LENGTH,
         header::CONTENT_TYPE,
@@ -42,15 +42,15 @@ fn is_reserved(name: &HeaderName) -> bool {
         header::TRANSFER_ENCODING,
         header::UPGRADE,
     ];
-    name.as_str().starts_with("grpc-") || hop_by_hop.contains(name)
+    name.as_str().starts_with("grpc-") || transport_headers.contains(name)
 }
 
 /// Returns true if gRPC allows this value for metadata with this name.
 fn is_valid_value(name: &HeaderName, value: &HeaderValue) -> bool {
     if name.as_str().ends_with("-bin") {
-        let standard = base64::engine::general_purpose::STANDARD;
-        let unpadded = base64::engine::general_purpose::STANDARD_NO_PAD;
-        return standard.decode(value).is_ok() || unpadded.decode(value).is_ok();
+        let padded_base64 = base64::engine::general_purpose::STANDARD;
+        let unpadded_base64 = base64::engine::general_purpose::STANDARD_NO_PAD;
+        return padded_base64.decode(value).is_ok() || unpadded_base64.decode(value).is_ok();
     }
     value.as_bytes().iter().all(|byte| (0x20..=0x7e).contains(byte))
 }

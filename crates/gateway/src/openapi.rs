@@ -32,7 +32,7 @@ fn document() -> Value {
         .and_then(|fields| fields.remove("summaries"))
         .unwrap_or_default();
     for (path, rpc) in routes::rpcs() {
-        let mut operation = operation(&rpc);
+        let mut operation = describe_operation(&rpc);
         operation["summary"] = summaries[rpc.name()].clone();
         if is_alias(path, &rpc) {
             operation["operationId"] = format!("{}Alias", rpc.name()).into();
@@ -48,23 +48,24 @@ fn document() -> Value {
 
 /// Reports whether an earlier route leads to the same RPC.
 fn is_alias(path: &str, rpc: &MethodDescriptor) -> bool {
-    let first = ROUTES.iter().find(|(_, _, method)| *method == rpc.name());
-    first.is_some_and(|(first, ..)| *first != path)
+    let first_route = ROUTES.iter().find(|(_, _, method)| *method == rpc.name());
+    first_route.is_some_and(|(first_route, ..)| *first_route != path)
 }
 
-fn operation(rpc: &MethodDescriptor) -> Value {
-    let reply = reference(rpc.output().full_name());
+fn describe_operation(rpc: &MethodDescriptor) -> Value {
+    let reply_schema = schema_reference(rpc.output().full_name());
     let (description, schema, failure) = if rpc.is_server_streaming() {
-        let line = json!({ "result": reply, "error": reference("Error") });
+        let line_properties = json!({ "result": reply_schema, "error": schema_reference("Error") });
         (
             "A stream with one JSON object per line. If it fails, the last line has `error`.",
-            json!({ "type": "object", "properties": line }),
+            json!({ "type": "object", "properties": line_properties }),
             "#/components/responses/StreamError",
         )
     } else {
-        ("The reply.", reply, "#/components/responses/Error")
+        ("The reply.", reply_schema, "#/components/responses/Error")
     };
-    let mut request = json!({ "content": describe_content(reference(rpc.input().full_name())) });
+    let mut request =
+        json!({ "content": describe_content(schema_reference(rpc.input().full_name())) });
     if rpc.is_client_streaming() {
         request["description"] = "One or more JSON objects, each of them a request.".into();
     }
@@ -83,7 +84,7 @@ fn describe_content(schema: Value) -> Value {
     json!({ "application/json": { "schema": schema } })
 }
 
-fn reference(name: &str) -> Value {
+fn schema_reference(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
@@ -107,9 +108,9 @@ fn field_schema(field: &FieldDescriptor) -> Value {
     let mut schema = match field.kind() {
         Kind::Bool => json!({ "type": "boolean" }),
         Kind::String => json!({ "type": "string" }),
-        Kind::Bytes => reference("Bytes"),
-        Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => reference("Int64"),
-        Kind::Uint64 | Kind::Fixed64 => reference("Uint64"),
+        Kind::Bytes => schema_reference("Bytes"),
+        Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => schema_reference("Int64"),
+        Kind::Uint64 | Kind::Fixed64 => schema_reference("Uint64"),
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => {
             json!({ "type": "integer", "format": "int32" })
         }
@@ -121,7 +122,7 @@ fn field_schema(field: &FieldDescriptor) -> Value {
             let names = values.values().map(|value| value.name().to_owned());
             json!({ "type": "string", "enum": Value::from_iter(names) })
         }
-        Kind::Message(message) => reference(message.full_name()),
+        Kind::Message(message) => schema_reference(message.full_name()),
     };
     if let Some(oneof) = field.containing_oneof() {
         let names: Vec<String> = oneof.fields().map(|it| it.name().to_owned()).collect();

@@ -41,18 +41,18 @@ pub(crate) fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
             element => elements.push(element),
         }
     }
-    let mut clean = format!("/{}", elements.join("/"));
+    let mut clean_path = format!("/{}", elements.join("/"));
     if path.ends_with('/') && !elements.is_empty() {
-        clean.push('/');
+        clean_path.push('/');
     }
-    if clean == path {
+    if clean_path == path {
         return None;
     }
     if let Some(query) = uri.query() {
-        clean.push('?');
-        clean.push_str(query);
+        clean_path.push('?');
+        clean_path.push_str(query);
     }
-    HeaderValue::from_str(&clean).ok()
+    HeaderValue::from_str(&clean_path).ok()
 }
 
 #[cfg(test)]

@@ -69,22 +69,23 @@ impl RestApi {
     }
 }
 
-/// Adds the `/v1/kv` routes to `others`, and enables Basic authentication for everything under `/v1`.
+/// Adds the `/v1/kv` routes to `other_routes`, and enables Basic authentication for everything under `/v1`.
 /// `origins` lists the allowed CORS origins.
 pub(crate) fn add_to(
-    others: Router,
+    other_routes: Router,
     gateway: Arc<Gateway>,
     member: Arc<dyn Member>,
     origins: BTreeSet<String>,
 ) -> Router {
-    let rest = Arc::new(RestApi { gateway, member, origins, tokens: Arc::default() });
-    let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
+    let rest_api = Arc::new(RestApi { gateway, member, origins, tokens: Arc::default() });
+    let other_routes =
+        other_routes.layer(from_fn_with_state(Arc::clone(&rest_api), accept_password));
     Router::new()
         .route("/v1/kv", any(serve))
         .route(&format!("{KV_PATH}/"), any(serve))
         .route("/v1/kv/{*key}", any(serve))
-        .with_state(rest)
-        .merge(others)
+        .with_state(rest_api)
+        .merge(other_routes)
 }
 
 /// Replaces the password of a request under `/v1` with a token.
@@ -129,9 +130,9 @@ async fn serve(State(rest): State<Arc<RestApi>>, request: Request) -> Response {
     }
 }
 
-/// Returns the response that keeps an `EventSource` reconnecting while this process joins a cluster or
-/// repairs its store, or `None` for any other request. It reveals nothing, so pages of every origin may read
-/// it.
+/// Answers a browser's `EventSource` while this process is joining a cluster or repairing its store, in a way
+/// that makes the browser retry. Returns `None` for any other request. The response reveals nothing, so any
+/// origin may read it.
 pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
     if !head.uri.path().starts_with(KV_PATH) || !watch::is_event_source(head) {
         return None;
@@ -145,8 +146,8 @@ async fn respond(rest: &RestApi, request: Request) -> Response {
         return StatusCode::NO_CONTENT.into_response();
     }
     let (head, transcoder, body) = rest.gateway.open(request);
-    let event_source = watch::is_event_source(&head).then(|| head.clone());
-    match (execute(rest, head, transcoder, body).await, event_source) {
+    let event_source_head = watch::is_event_source(&head).then(|| head.clone());
+    match (execute(rest, head, transcoder, body).await, event_source_head) {
         (Err(problem), Some(head)) => watch::refuse_event_source(&head, problem),
         (outcome, _) => outcome.into_response(),
     }

@@ -30,8 +30,8 @@ pub struct Options {
     pub host_whitelist: BTreeSet<String>,
     /// Enables `/v3/*` and `/v1/kv` (`--enable-grpc-gateway`).
     pub gateway_enabled: bool,
-    /// Maximum size of a request (`--max-request-bytes`). The gateway accepts 512 KiB more for the
-    /// message around it, and twice that size as JSON.
+    /// The maximum size of a request (`--max-request-bytes`). The protobuf message may be 512 KiB larger, for
+    /// its overhead, and the JSON body may be twice as large as that message.
     pub max_request_bytes: usize,
     /// True if the common name of a client's certificate names a user in gRPC calls
     /// (`--client-cert-auth`).
@@ -70,7 +70,7 @@ pub fn client_router(
         .route("/version", any(info::version))
         .route("/debug/vars", any(info::vars).with_state(login_checker.clone()))
         .with_state(member.clone())
-        .merge(monitoring(&login_checker));
+        .merge(monitoring_routes(&login_checker));
     router = router.merge(v1::router(rpcs.clone(), member.clone(), options.gateway_enabled));
     if options.ui_enabled {
         router = router.merge(kvd_ui::router(&kvd_ui::Port {
@@ -114,8 +114,8 @@ pub fn client_router(
 
 /// Redirects browsers from `/` to the web UI. Other clients get a 404, as in etcd.
 async fn redirect_to_ui(headers: HeaderMap) -> Response {
-    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    if accepted.is_some_and(|accepted| accepted.contains("text/html")) {
+    let accept_header = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    if accept_header.is_some_and(|accept_header| accept_header.contains("text/html")) {
         error::temporary_redirect(HeaderValue::from_static("ui/"))
     } else {
         error::page_not_found()
@@ -139,7 +139,8 @@ async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Resp
 ///
 /// `rpcs` decide if a caller may see the state of the members.
 pub fn metrics_router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, ui_enabled: bool) -> Router {
-    let mut router = monitoring(&LoginChecker { rpcs: rpcs.clone(), member: member.clone() });
+    let mut router =
+        monitoring_routes(&LoginChecker { rpcs: rpcs.clone(), member: member.clone() });
     if ui_enabled {
         let port = kvd_ui::Port { gateway: false, autopilot: true };
         router = router
@@ -163,7 +164,7 @@ pub fn peer_router(member: Arc<dyn Member>) -> Router {
 }
 
 /// Metrics, the state of autopilot, and probes.
-fn monitoring(login_checker: &LoginChecker) -> Router {
+fn monitoring_routes(login_checker: &LoginChecker) -> Router {
     let member = &login_checker.member;
     Router::new()
         .route("/metrics", any(metrics::metrics))

@@ -4,7 +4,7 @@
 //! | Path | Response | Needs the permission for |
 //! |---|---|---|
 //! | `/v1/members` | the state of every member | `Maintenance.Status` |
-//! | `/v1/history` | the metrics of every member in the last hour | the same; else only its own |
+//! | `/v1/history` | the metrics of every member in the last hour | `Maintenance.Status` (for others) |
 //! | `/v1/defragment` | defragments any member | `Operations.Relay` |
 //! | `/v1/conditions` | the health conditions of this member | `Operations.Conditions` |
 //! | `/v1/times` | the times of revisions | `Operations.Times` |

@@ -27,8 +27,8 @@ use crate::error::{Error, Result};
 use crate::login::basic_credentials;
 use crate::routes;
 
-/// Bytes that a member accepts beyond the largest request, for the rest of the message. Source:
-/// etcd `embed.grpcOverheadBytes`.
+/// How far an encoded message may exceed `--max-request-bytes`, to allow for gRPC overhead. Source: etcd
+/// `embed.grpcOverheadBytes`.
 const OVERHEAD_BYTES: usize = 512 * 1024;
 /// Limit for the size of a request's JSON, relative to its protobuf form. Base64 needs a third
 /// more.
@@ -49,8 +49,8 @@ pub(crate) struct Rpc {
     input: MessageDescriptor,
     /// The reply's type.
     output: MessageDescriptor,
-    client_streams: bool,
-    server_streams: bool,
+    has_request_stream: bool,
+    has_reply_stream: bool,
 }
 
 impl Gateway {
@@ -109,7 +109,7 @@ impl Gateway {
 
     /// Returns true if the RPC for `path` takes a stream of requests.
     pub(crate) fn takes_stream(&self, path: &str) -> bool {
-        self.find_rpc(path).is_some_and(|rpc| rpc.client_streams)
+        self.find_rpc(path).is_some_and(|rpc| rpc.has_request_stream)
     }
 
     /// Returns the RPC for a request, if the request uses POST.
@@ -146,9 +146,10 @@ impl Gateway {
     /// Handles an RPC with a stream of requests and a stream of replies.
     async fn bidi_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
         let (parts, transcoder, mut requests) = self.open(request);
-        // An invalid first request is answered like that of an RPC with one request.
-        let first = requests.message(&rpc.input).await?;
-        let messages = stream::messages(rpc.input.clone(), first, requests);
+        // Decode the first request before the call starts, so that an invalid one gets an ordinary error
+        // response.
+        let first_request = requests.message(&rpc.input).await?;
+        let messages = stream::messages(rpc.input.clone(), first_request, requests);
         let replies = self.call(rpc, &parts, messages).await;
         Ok(stream::respond(transcoder, rpc.output.clone(), replies).await)
     }
@@ -160,8 +161,8 @@ impl Rpc {
             path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
             input: method.input(),
             output: method.output(),
-            client_streams: method.is_client_streaming(),
-            server_streams: method.is_server_streaming(),
+            has_request_stream: method.is_client_streaming(),
+            has_reply_stream: method.is_server_streaming(),
         }
     }
 }
@@ -170,8 +171,8 @@ impl Rpc {
 pub(crate) async fn respond(gateway: Arc<Gateway>, request: Request) -> Response {
     let path = request.uri().path().to_string();
     let outcome = match gateway.rpc(&request) {
-        Ok(rpc) if rpc.client_streams => gateway.bidi_stream(rpc, request).await,
-        Ok(rpc) if rpc.server_streams => gateway.server_stream(rpc, request).await,
+        Ok(rpc) if rpc.has_request_stream => gateway.bidi_stream(rpc, request).await,
+        Ok(rpc) if rpc.has_reply_stream => gateway.server_stream(rpc, request).await,
         Ok(rpc) => gateway.unary(rpc, request).await,
         Err(error) => Err(error),
     };

@@ -1,7 +1,7 @@
 //! The command line: every flag defined once, for parsing, environment, help and completions.
 //!
 //! - `globals`: the flags of every command
-//! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `daily`, `limits`, `certs` and `common`:
+//! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `extensions`, `limits`, `certs` and `common`:
 //!   their arguments
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
 //! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`
@@ -12,8 +12,8 @@ mod auth;
 mod certs;
 mod cluster;
 mod common;
-mod daily;
 mod environment;
+mod extensions;
 mod globals;
 mod habits;
 pub(crate) mod help;
@@ -37,11 +37,11 @@ pub(crate) use cluster::{
     MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs, UpgradeCommand,
 };
 pub(crate) use common::{revision, time_to_live};
-pub(crate) use daily::{
+pub(crate) use environment::{Environment, variable};
+pub(crate) use extensions::{
     BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
     HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
-pub(crate) use environment::{Environment, variable};
 pub(crate) use globals::{Discovery, Files, Globals};
 pub(crate) use kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LineOp, LockArgs, PutArgs, TxnArgs,

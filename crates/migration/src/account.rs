@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use crate::source::{SourceCluster, header_of};
 use crate::steps::failed;
 
-/// Pause before a client retries a refused password, because each attempt costs the source a password hash.
-/// A new password in the file is tried immediately.
+/// How long to wait before logging in again with a password that the source has rejected. Each attempt makes
+/// the source compute a slow password hash. A new password in the file is tried immediately.
 const LOGIN_RETRY_PAUSE: Duration = Duration::from_secs(15);
 
 /// A user of the source cluster, whose password is in a file.
@@ -92,8 +92,8 @@ pub(crate) async fn is_locked_out(source: &SourceCluster) -> bool {
 
 async fn is_refused(client: &Client) -> bool {
     let refusal = match client.user_list().await {
-        // With a JWT from before a password change, etcd allows listing users but not reading keys, so try
-        // both.
+        // Try a read too: with a JWT that predates a password change, etcd still lists users but refuses to
+        // read keys.
         Ok(_) => header_of(client).await.err(),
         Err(error) => Some(error),
     };

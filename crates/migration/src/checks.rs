@@ -6,12 +6,12 @@
 //! | `phase` | the copy is complete, and no cutover is under way | checked |
 //! | `room` | this cluster has no alarm, and is below its quota | checked |
 //! | `old_cluster` | the source cluster answers, and no divergence is known | checked |
-//! | `old_alarms` | it has no alarm, and is below its quota | checked |
+//! | `old_alarms` | the source has no alarm, and is below its quota | checked |
 //! | `lag` | the copy lags only slightly behind the source | |
 //! | `history` | both histories are equal | |
-//! | `direct_writes` | no client has written there directly for a while | |
-//! | `direct_leases` | no client has renewed a lease there directly for a while | |
-//! | `endpoints` | all endpoints of `--follow` lead there | |
+//! | `direct_writes` | no client has written directly to the source for a while | |
+//! | `direct_leases` | no client has renewed a lease directly at the source for a while | |
+//! | `endpoints` | all endpoints of `--follow` lead to the source | |
 //! | `request_size` | this cluster would accept the largest write that it has seen | |
 
 use std::time::Duration;
@@ -35,8 +35,8 @@ use crate::status::reaches_soon;
 use crate::steps::{failed, last_copied_revision, source_error};
 use crate::{Migration, direct_leases, direct_writes, divergence, fence};
 
-/// Both clusters must stay below this share of their quota. In some etcd releases, a NOSPACE alarm would lift
-/// the fence.
+/// Both clusters must use less than this percentage of their quota. If the source reached its quota, it would
+/// raise a NOSPACE alarm, which in some etcd releases overrides the fence.
 const QUOTA_USAGE_PERCENT_MAX: i64 = 95;
 const MOVE_CLIENTS_REMEDY: &str = "first point the remaining clients at this cluster";
 /// The advice for an endpoint of `--follow` that does not lead to the source cluster.
@@ -57,13 +57,15 @@ pub fn check(
         migration.member.read_barrier().await?;
         let mut conditions = vec![phase(migration)];
         if migration.following.state().phase() == Phase::Following {
-            let mut collect = |condition| {
+            let mut collect_result = |condition| {
                 conditions.push(condition);
                 Ok(())
             };
             let source = migration.source()?;
-            if let Some(start_revision) = run_essential(migration, source, &mut collect).await? {
-                run_skippable(migration, source, start_revision, quiet_for_ms, &mut collect)
+            if let Some(start_revision) =
+                run_essential(migration, source, &mut collect_result).await?
+            {
+                run_skippable(migration, source, start_revision, quiet_for_ms, &mut collect_result)
                     .await?;
             }
         }
@@ -71,7 +73,8 @@ pub fn check(
     })
 }
 
-/// Runs the checks of a cutover. Returns the source cluster's revision at their beginning.
+/// Runs the checks that precede a cutover. Returns the revision that the source cluster had when the checks
+/// began.
 ///
 /// Fails with the cause and remedy of the first check that does not pass.
 pub(crate) async fn require(
@@ -160,19 +163,23 @@ async fn run_skippable(
 ) -> Result<()> {
     let quiet_for = quiet_for_ms.map_or(QUIET_FOR, Duration::from_millis);
     on_result(check_lag(migration, &source.client).await)?;
-    let writes = async {
+    let direct_write_check = async {
         sleep(direct_writes::OBSERVATION_TIME_MIN).await;
         check_direct_writes(migration, source, start_revision, quiet_for).await
     };
-    let leases = direct_leases::wait_until_quiet(migration, &source.client, quiet_for)
+    let direct_lease_check = direct_leases::wait_until_quiet(migration, &source.client, quiet_for)
         .map(|cause| to_condition("direct_leases", cause, MOVE_CLIENTS_REMEDY));
-    let slow_checks = [check_history(migration, source).boxed(), writes.boxed(), leases.boxed()];
+    let slow_checks = [
+        check_history(migration, source).boxed(),
+        direct_write_check.boxed(),
+        direct_lease_check.boxed(),
+    ];
     let mut slow_checks = FuturesUnordered::from_iter(slow_checks);
     while let Some(condition) = slow_checks.next().await {
         on_result(condition)?;
     }
-    let skipped = source.identity.skipped_endpoints();
-    let cause = (!skipped.is_empty()).then(|| skipped.join("; "));
+    let skipped_endpoints = source.identity.skipped_endpoints();
+    let cause = (!skipped_endpoints.is_empty()).then(|| skipped_endpoints.join("; "));
     on_result(Condition::checked("endpoints", cause, CORRECT_FOLLOW_REMEDY))?;
     // This must follow the history check, which finds the largest write while it reads all records.
     on_result(check_request_size(migration).await)
@@ -273,9 +280,10 @@ async fn check_source_alarms(
 async fn check_lag(migration: &Migration, client: &Client) -> Condition {
     let measurement = async {
         let revision = revision_of(client).await.map_err(source_error)?;
-        let is_close = reaches_soon(migration, revision).await;
-        let behind = revision - migration.member.store.current_revision();
-        Ok((!is_close).then(|| format!("the copy is {behind} revisions behind the source cluster")))
+        let catches_up_soon = reaches_soon(migration, revision).await;
+        let revisions_behind = revision - migration.member.store.current_revision();
+        Ok((!catches_up_soon)
+            .then(|| format!("the copy is {revisions_behind} revisions behind the source cluster")))
     };
     to_condition("lag", measurement.await, "try again later")
 }

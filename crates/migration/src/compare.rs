@@ -1,7 +1,8 @@
 //! Compares the copy with a snapshot of the source cluster, record by record.
 //!
-//! `HashKV` would avoid the download, but an etcd member applies no writes while it hashes. That takes
-//! seconds for a million keys, so requests would fail. A snapshot blocks nothing.
+//! Comparing `HashKV` results would avoid the download, but an etcd member applies no writes while it
+//! computes the hash. That takes seconds for a million keys, so client requests would time out. A snapshot
+//! blocks nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,21 +91,22 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     ))
 }
 
-/// Clears the record of an oversized transaction if a probe shows that the source's `--max-txn-ops` is no
-/// higher than this member's. The transaction must then have been nested, and would be accepted here too.
+/// Forgets the largest transaction seen in the source's history if it only appears to exceed this member's
+/// `--max-txn-ops`. To find out, this sends the source a read-only transaction just above the limit. If the
+/// source rejects that, the large transaction must have been nested, so this member would accept it too.
 async fn forget_nested_txn(migration: &Migration, client: &Client) {
-    let largest = &migration.local_state.largest_txn;
-    let limit = migration.member.config.txn_ops_max;
-    if largest.lock().0 <= limit {
+    let largest_txn = &migration.local_state.largest_txn;
+    let txn_ops_max = migration.member.config.txn_ops_max;
+    if largest_txn.lock().0 <= txn_ops_max {
         return;
     }
-    let reads = (0..=limit).map(|_| Op::get(b"\0", GetOptions::new()));
+    let probe_ops = (0..=txn_ops_max).map(|_| Op::get(b"\0", GetOptions::new()));
     if client
-        .txn(Txn::new().and_then(reads))
+        .txn(Txn::new().and_then(probe_ops))
         .await
         .is_err_and(|error| error.wire() == Some(WireError::TooManyOps))
     {
-        *largest.lock() = Default::default();
+        *largest_txn.lock() = Default::default();
     }
 }
 
@@ -112,8 +114,8 @@ async fn forget_nested_txn(migration: &Migration, client: &Client) {
 fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Result<HistoryMatch> {
     let mut pairs = snapshot::records(file)?;
     let mut revision = 0;
-    let mut puts = 0;
-    let original = History {
+    let mut put_count = 0;
+    let source_history = History {
         compacted: snapshot::compacted_revision(file)?,
         next_record: &mut || match pairs.next_pair()? {
             Some((key, pair)) => {
@@ -124,9 +126,9 @@ fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Resul
                     .add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
                 // Count only puts. Tombstones, which have version 0, can all come from a single range delete.
                 if put.version > 0 {
-                    puts = if put.mod_revision == revision { puts + 1 } else { 1 };
+                    put_count = if put.mod_revision == revision { put_count + 1 } else { 1 };
                     revision = put.mod_revision;
-                    local_state.add_txn_size(puts, || key_prefix(&put.key));
+                    local_state.add_txn_size(put_count, || key_prefix(&put.key));
                 }
                 Ok(Some((RevKey::decode(&key)?, pair)))
             }
@@ -135,8 +137,9 @@ fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Resul
     };
     let mut content = store.content()?;
     let mut page = Vec::new().into_iter();
-    let copy = History {
-        // `content` is a fixed view, which a later compaction does not affect.
+    let copied_history = History {
+        // The store may have been compacted beyond `content`'s revision since that view was opened. The view
+        // is unaffected, so cap the value.
         compacted: store.compacted_revision().min(content.revision()),
         next_record: &mut || {
             if page.len() == 0 {
@@ -145,7 +148,7 @@ fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Resul
             Ok(page.next())
         },
     };
-    histories::compare(original, copy)
+    histories::compare(source_history, copied_history)
 }
 
 /// Returns a member of the source cluster that answers, if possible not the leader.
@@ -155,10 +158,10 @@ async fn pick_source_member(source: &SourceCluster) -> Result<&Client> {
         let status = client.any_status().await.ok()?;
         Some((status.header?.member_id == status.leader, client))
     });
-    let best = tasks::join_all(requests)
+    let preferred_member = tasks::join_all(requests)
         .await
         .into_iter()
         .flatten()
         .min_by_key(|(is_leader, _)| *is_leader);
-    Ok(best.ok_or_else(|| failed("no member of the source cluster answers"))?.1)
+    Ok(preferred_member.ok_or_else(|| failed("no member of the source cluster answers"))?.1)
 }

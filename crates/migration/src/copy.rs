@@ -49,8 +49,8 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
 const USERS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the watched source member is polled to check that it is healthy.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
-/// The `FollowState::number` at which a new cluster first reaches the following phase. No fence can exist
-/// until later.
+/// The value of `FollowState::number` when a new cluster first enters the following phase. A cutover, and
+/// thus a fence, is only possible at a higher number.
 const FIRST_FOLLOWING_STATE: u64 = 2;
 
 type PendingProposal<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
@@ -74,14 +74,14 @@ pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Checks the password file, the endpoints and the fence on every member, because each forwards requests.
-/// Never returns.
+/// Periodically reloads the password file and checks the source's alarms. Every member runs this, because
+/// every member forwards requests to the source. Never returns.
 async fn check_source(migration: &Migration, source: &SourceCluster) {
     loop {
         sleep(USERS_INTERVAL).await;
         let state = migration.following.state();
         if state.phase() == Phase::None {
-            for client in &source.unverified {
+            for client in &source.unverified_clients {
                 account::reload_password(source, client).await;
             }
         } else if !state.is_finished {
@@ -108,7 +108,7 @@ async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
             return;
         };
         tokio::select! {
-            () = lead(migration, source) => {}
+            () = run_leader_tasks(migration, source) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
         migration.local_state.blocker.lock().clear();
@@ -117,7 +117,7 @@ async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
 }
 
 /// Runs the leader's tasks. Never returns, but is dropped when this member loses leadership.
-async fn lead(migration: &Migration, source: &SourceCluster) {
+async fn run_leader_tasks(migration: &Migration, source: &SourceCluster) {
     let abort_stalled = async {
         while let Err(error) = abort_stalled_cutovers(migration, source).await {
             tracing::debug!(%error, "cannot abort a stalled cutover; trying again");
@@ -130,18 +130,19 @@ async fn lead(migration: &Migration, source: &SourceCluster) {
 /// Runs the copy tasks, and suspends them while the clusters have diverged. Never returns.
 async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
     loop {
-        let diverged = async {
+        let wait_for_divergence = async {
             while divergence::detected(migration).is_none() {
                 sleep(RETRY_PAUSE).await;
             }
         };
         tokio::select! {
             biased;
-            () = diverged => {}
+            () = wait_for_divergence => {}
             () = run_tasks(migration, source) => {}
         }
         migration.local_state.blocker.lock().clear();
-        // Only a cutover ends a divergence.
+        // Stay suspended until a forced cutover clears the divergence. Meanwhile, make sure that the
+        // divergence is recorded in the Raft log.
         while divergence::detected(migration).is_some() {
             if let Err(error) = divergence::replicate(migration).await {
                 tracing::debug!(%error, "cannot record in the Raft log that this cluster differs from \
@@ -154,7 +155,7 @@ async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
 
 /// Copies keys, users and leases, and compares the result. Never returns.
 async fn run_tasks(migration: &Migration, source: &SourceCluster) {
-    let copying = async {
+    let copy_loop = async {
         loop {
             let Err(error) = run_phase(migration, source).await else {
                 continue;
@@ -172,7 +173,7 @@ async fn run_tasks(migration: &Migration, source: &SourceCluster) {
         }
     };
     tokio::join!(
-        copying,
+        copy_loop,
         sync_users(migration, source),
         lease_copy::run(migration, source),
         compare::run(migration, source)
@@ -182,16 +183,16 @@ async fn run_tasks(migration: &Migration, source: &SourceCluster) {
 /// Aborts cutovers that do not finish in time, and lifts the fences of aborted ones. Client writes are
 /// blocked until then, so this runs independently of the copy. Returns only with an error.
 async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -> Result<()> {
-    let mut states = migration.following.subscribe();
+    let mut state_updates = migration.following.subscribe();
     migration.member.read_barrier().await?;
     // A new leader aborts an unfinished cutover immediately, because writes have already waited through an
     // election.
     let mut wait_limit = Duration::ZERO;
     loop {
-        let state = states.borrow_and_update().clone();
+        let state = state_updates.borrow_and_update().clone();
         match state.phase() {
             Phase::Fencing => {
-                if timeout(wait_limit, states.changed()).await.is_err() {
+                if timeout(wait_limit, state_updates.changed()).await.is_err() {
                     abort_cutover(
                         migration,
                         state,
@@ -205,8 +206,9 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
                 fence::lift(migration, client, state.number).await?;
                 advance_phase(migration, state, Phase::Following).await?;
             }
-            // `migration` has the sender, so this cannot fail.
-            _ => drop(states.changed().await),
+            // Wait for the next state. This cannot fail, because `migration` keeps the channel's sender
+            // alive.
+            _ => drop(state_updates.changed().await),
         }
         wait_limit = fence::CUTOVER_TIMEOUT;
     }
@@ -223,7 +225,7 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
     }
     divergence::check(migration)?;
     if state.phase() == Phase::None {
-        return begin(migration, source, state).await;
+        return begin_migration(migration, source, state).await;
     }
     let (client, header) = source.first_responding_member().await.map_err(source_error)?;
     divergence::check_response_header(migration, &header, revision_floor).await?;
@@ -244,17 +246,19 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
 }
 
 /// Starts the migration, after checking that every member supports its log entries.
-async fn begin(
+async fn begin_migration(
     migration: &Migration,
     source: &SourceCluster,
     mut state: FollowState,
 ) -> Result<()> {
-    state.cluster_id = identity::choose_cluster(&source.unverified).await?;
-    let mut level = lease_copy::PROTOCOL_LEVEL;
+    state.cluster_id = identity::choose_cluster(&source.unverified_clients).await?;
+    let mut common_level = lease_copy::PROTOCOL_LEVEL;
     for peer in members::statuses(&migration.member).await?.iter() {
         let name = &peer.member.name;
         match &peer.answer {
-            Ok(answer) if answer.can_follow => level = level.min(answer.protocol_level),
+            Ok(answer) if answer.can_follow => {
+                common_level = common_level.min(answer.protocol_level)
+            }
             Ok(answer) => {
                 let version = &answer.kvd_version;
                 return Err(failed(format!("member {name:?} runs kvd {version}: update it first")));
@@ -264,11 +268,11 @@ async fn begin(
     }
     // Assign a migration ID only if all members support it. An older member would raise a fence without the
     // ID, which the others would never lift.
-    if level == lease_copy::PROTOCOL_LEVEL {
-        migration.member.require_level("a migration", level).await?;
-        let random =
+    if common_level == lease_copy::PROTOCOL_LEVEL {
+        migration.member.require_level("a migration", common_level).await?;
+        let random_bytes =
             datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
-        state.id = u64::from_be_bytes(std::array::from_fn(|index| random[index]));
+        state.id = u64::from_be_bytes(std::array::from_fn(|index| random_bytes[index]));
     }
     if advance_phase(migration, state, Phase::Copying).await? {
         Ok(())
@@ -280,47 +284,47 @@ async fn begin(
 /// Watches the source and copies each new revision. Returns when the watch must be restarted.
 async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
     let copied_revision = migration.member.store.current_revision();
-    // A watch could begin at the compacted revision, but old releases of etcd leave out its deletions.
+    // Do not watch from exactly the compacted revision, because old etcd releases omit its deletions.
     if is_compacted(client, copied_revision).await? {
         return copy_snapshot(migration, client).await;
     }
     // Start at the last copied revision, so that its events show whether the source has the same history.
     let options = WatchOptions::new().from_key().revision(copied_revision);
-    let mut monitoring = pin!(monitor_source_member(migration, client));
+    let mut monitor = pin!(monitor_source_member(migration, client));
     let mut watch = tokio::select! {
         watch = client.watch_fragments("", options) => match watch {
             Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
             watch => watch.map_err(source_error)?,
         },
-        failure = &mut monitoring => return failure,
+        failure = &mut monitor => return failure,
     };
     let store = &migration.member.store;
     let mut batches = Batches::after(copied_revision);
     let mut repeated_events = RevisionEffects::default();
-    // False while the rest of the last revision may still come.
+    // False while more events of the last received revision may arrive in the next watch fragment.
     let mut is_revision_complete = true;
-    let mut proposing: Option<PendingProposal<'_>> = None;
+    let mut proposal: Option<PendingProposal<'_>> = None;
     loop {
         // Only one proposal is in flight. Events that arrive meanwhile accumulate into the next batch.
-        if proposing.is_none() {
+        if proposal.is_none() {
             if batches.full_count() == 0 && batches.needs_folding(store) {
                 kvd_raft::let_others_run(|| batches.fold(store))?;
             }
             if let Some(copy) =
                 if is_revision_complete { batches.take() } else { batches.take_full() }
             {
-                proposing = Some(Box::pin(async move {
+                proposal = Some(Box::pin(async move {
                     lease_copy::copy_attached(migration, client, &copy).await?;
                     propose_copy(migration, &copy).await
                 }));
             }
         }
-        // Apply backpressure. Folding reads the store, so it must also wait until the earlier batches are
-        // applied.
-        let should_read = proposing.is_none()
+        // Pause the watch while too many batches wait, or while deletions must be run-length encoded
+        // (folded). Folding reads the store, so the earlier batches must be applied first.
+        let should_read = proposal.is_none()
             || batches.full_count() < BATCHES_MAX && !batches.needs_folding(store);
         tokio::select! {
-            failure = &mut monitoring => return failure,
+            failure = &mut monitor => return failure,
             fragment = watch.next(), if should_read => match fragment {
                 Ok(mut fragment) => {
                     let is_copied =
@@ -339,8 +343,8 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
                 // repeat its checks.
                 Err(error) => return Err(source_error(error)),
             },
-            Some(accepted) = OptionFuture::from(proposing.as_mut()) => {
-                proposing = None;
+            Some(accepted) = OptionFuture::from(proposal.as_mut()) => {
+                proposal = None;
                 if !accepted? {
                     return Ok(());
                 }
@@ -357,8 +361,8 @@ async fn monitor_source_member(migration: &Migration, client: &Client) -> Result
         let revision_floor = divergence::revision_floor(migration);
         let header = header_of(client).await.map_err(source_error)?;
         divergence::check_response_header(migration, &header, revision_floor).await?;
-        let behind = header.revision - migration.member.store.current_revision();
-        migration.member.metrics.follow_behind.set(behind.max(0));
+        let revisions_behind = header.revision - migration.member.store.current_revision();
+        migration.member.metrics.follow_behind.set(revisions_behind.max(0));
         migration.local_state.blocker.lock().clear();
     }
 }
@@ -387,18 +391,18 @@ fn add_events(batches: &mut Batches, events: Vec<Event>) -> Result<()> {
     for event in events {
         let is_deletion = event.r#type == EventType::Delete as i32;
         let pair = event.kv.unwrap_or_default();
-        let last = batches.last();
-        let next = pair.mod_revision;
-        let revision = match next - last.main {
+        let last_revision = batches.last();
+        let event_revision = pair.mod_revision;
+        let revision = match event_revision - last_revision.main {
             // Another event of the same revision. The caller has removed the events that were already copied.
-            0 => Revision::new(next, last.sub + 1),
-            1 => Revision::new(next, 0),
+            0 => Revision::new(event_revision, last_revision.sub + 1),
+            1 => Revision::new(event_revision, 0),
             _ => {
                 let hint =
                     "the gap suggests a write to keys of the v2 API, which cannot be migrated";
-                let last = last.main;
+                let last_revision = last_revision.main;
                 return Err(failed(format!(
-                    "the source cluster sent revision {next} after {last}: {hint}"
+                    "the source cluster sent revision {event_revision} after {last_revision}: {hint}"
                 )));
             }
         };
@@ -428,10 +432,11 @@ async fn sync_users(migration: &Migration, source: &SourceCluster) {
 /// Copies the source's compactions, and lifts the fences of aborted cutovers. Returns after a cutover, or
 /// when the copy restarts.
 async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()> {
-    let mut states = migration.following.subscribe();
+    let mut state_updates = migration.following.subscribe();
     loop {
-        let ended = states.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
-        if timeout(COMPACTION_INTERVAL, ended).await.is_ok() {
+        let following_ends =
+            state_updates.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
+        if timeout(COMPACTION_INTERVAL, following_ends).await.is_ok() {
             return Ok(());
         }
         let state = migration.following.state();
@@ -440,7 +445,8 @@ async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()
         }
         follow_compaction(migration, client).await?;
         if state.number > FIRST_FOLLOWING_STATE {
-            // An aborted cutover's alarm may have taken effect only after it was supposed to be lifted.
+            // Lift old fences again: the alarm request of an aborted cutover may have reached the source only
+            // after the abort tried to lift it.
             fence::lift(migration, client, state.number).await?;
         }
     }

@@ -43,9 +43,10 @@ const USER_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 /// The TTL in seconds for leases that keys refer to but that were never copied. They occur only below
 /// protocol level 2.
 const UNKNOWN_LEASE_TTL: i64 = 60;
-/// Number of revisions by which a lost source cluster may have been ahead of the copy. Each restore or
-/// forced start of the source usually adds a billion, and this clears hundreds of them. Revisions stay far
-/// below 2^53, up to which JavaScript's numbers are exact.
+/// How many revisions a cutover skips when the source cluster is lost, so that this cluster is certainly
+/// ahead of any revision that clients saw at the source. A restore of the source typically adds a billion
+/// revisions, so this allows for hundreds of restores. It is still far below 2^53, the limit of exact
+/// integers in JavaScript.
 const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
 
 /// Performs the cutover, after which this cluster accepts the writes. Returns the source cluster's last
@@ -77,9 +78,9 @@ pub fn take_over(
         }
         // Disconnecting during the checks cancels the cutover. Once fencing starts, it must run to
         // completion.
-        let ttls = prepare(&migration, request).await?;
+        let lease_ttls = prepare(&migration, request).await?;
         run_to_completion(async move {
-            let revision = fence_and_open(&migration, state, &ttls).await?;
+            let revision = fence_and_open(&migration, state, &lease_ttls).await?;
             wait_for_members(&migration).await?;
             Ok(revision)
         })
@@ -94,15 +95,18 @@ async fn run_to_completion(
     tasks::spawn(work).await.map_err(|error| Error::Internal(error.to_string()))?
 }
 
-/// Waits until no member needs the source cluster, because the caller may stop it next. A member that does
-/// not answer cannot be waited for.
+/// Waits until every reachable member has stopped using the source cluster, because the operator may shut the
+/// source down as soon as the cutover returns.
 async fn wait_for_members(migration: &Migration) -> Result<()> {
-    let waits = apply::members(&migration.member.store)?.into_iter().map(|record| {
+    let member_waits = apply::members(&migration.member.store)?.into_iter().map(|record| {
         members::ask_until(&migration.member, MemberId(record.id), |it| {
             it.is_none_or(|it| !it.needs_old_cluster)
         })
     });
-    if timeout(migration.member.config.request_timeout(), tasks::join_all(waits)).await.is_err() {
+    if timeout(migration.member.config.request_timeout(), tasks::join_all(member_waits))
+        .await
+        .is_err()
+    {
         tracing::warn!(
             "a member has not learned of the cutover yet, and may still depend on the source \
             cluster"
@@ -132,21 +136,22 @@ async fn prepare(migration: &Migration, request: TakeOverRequest) -> Result<Hash
 async fn fence_and_open(
     migration: &Migration,
     state: FollowState,
-    ttls: &HashMap<i64, i64>,
+    lease_ttls: &HashMap<i64, i64>,
 ) -> Result<i64> {
     let (client, _) = migration.source()?.first_responding_member().await.map_err(source_error)?;
     let state = FollowState { failure: String::new(), ..state };
     if !advance_phase(migration, state.clone(), Phase::Fencing).await? {
         return Err(failed("another cutover is under way"));
     }
-    let fencing = FollowState { number: state.number + 1, keeps_fence: true, ..state };
-    let outcome = timeout(fence::CUTOVER_TIMEOUT, open(migration, client, &fencing, ttls)).await;
+    let fencing_state = FollowState { number: state.number + 1, keeps_fence: true, ..state };
+    let outcome =
+        timeout(fence::CUTOVER_TIMEOUT, open(migration, client, &fencing_state, lease_ttls)).await;
     let Err(error) = outcome.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
         return Ok(migration.following.state().revision);
     };
     let failure = error.to_string();
-    // If this fails, the leader does it later.
-    if let Err(error) = abort_cutover(migration, fencing, &failure).await {
+    // If the abort fails, the leader aborts the cutover after a timeout.
+    if let Err(error) = abort_cutover(migration, fencing_state, &failure).await {
         tracing::warn!(%error, "the failed cutover could not be aborted; the leader will abort it later");
     }
     migration.member.read_barrier().await?;
@@ -160,16 +165,16 @@ async fn fence_and_open(
     }
 }
 
-/// Fences the source cluster, copies the rest and opens this one.
+/// Fences the source cluster, copies its last revisions and leases, and opens this cluster for writes.
 async fn open(
     migration: &Migration,
     client: &Client,
-    fencing: &FollowState,
-    ttls: &HashMap<i64, i64>,
+    fencing_state: &FollowState,
+    lease_ttls: &HashMap<i64, i64>,
 ) -> Result<()> {
     let started = Instant::now();
-    fence::raise(migration, client, fencing.number).await?;
-    let copying = async {
+    fence::raise(migration, client, fencing_state.number).await?;
+    let copy_last_revisions = async {
         let revision = revision_of(client).await.map_err(source_error)?;
         wait_for_revision(migration, revision).await.map(|()| revision)
     };
@@ -186,15 +191,15 @@ async fn open(
     };
     let ((), revision, leases, users_are_current) = tokio::try_join!(
         check_sole_fence,
-        copying,
-        fetch_leases(client, ttls),
+        copy_last_revisions,
+        fetch_leases(client, lease_ttls),
         users::wait_until_current(migration, client, USER_SYNC_TIMEOUT)
     )?;
     if users_are_current == Some(false) {
         return Err(failed("the source cluster's users or roles have just changed: try again"));
     }
     let took = started.elapsed();
-    if !open_at(migration, fencing, revision, leases).await? {
+    if !open_at(migration, fencing_state, revision, leases).await? {
         return Err(failed("the migration's state changed during the cutover"));
     }
     tracing::info!(revision, ?took, "this cluster has taken over: stop the old members now");
@@ -207,15 +212,16 @@ async fn open_at(
     revision: i64,
     leases: Vec<LeaseRecord>,
 ) -> Result<bool> {
-    let next = FollowState {
+    let open_state = FollowState {
         phase: Phase::Open.into(),
         number: state.number + 1,
         revision,
         changed: false,
         ..state.clone()
     };
-    let follow = Follow { step: Some(Step::State(next)), leases, unknown_ttl: UNKNOWN_LEASE_TTL };
-    propose_follow(migration, follow).await
+    let command =
+        Follow { step: Some(Step::State(open_state)), leases, unknown_ttl: UNKNOWN_LEASE_TTL };
+    propose_follow(migration, command).await
 }
 
 /// Checks the claim of `--old-cluster-lost`. Fails if the source is reachable and matches the copy. Without
@@ -279,12 +285,13 @@ async fn open_without_source(migration: &Migration, state: FollowState) -> Resul
     }
 }
 
-/// Returns the leases with their TTLs. Asks only for those that are not in `ttls`.
-async fn fetch_leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
+/// Returns the source cluster's leases with their TTLs. `lease_ttls` caches the TTLs by lease ID, so only the
+/// missing ones are fetched.
+async fn fetch_leases(client: &Client, lease_ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
     let mut records = Vec::new();
     let mut unknown_ids = Vec::new();
     for id in lease_copy::list_ids(client).await? {
-        match ttls.get(&id) {
+        match lease_ttls.get(&id) {
             Some(ttl) => records.push(lease_copy::record(id, *ttl)),
             None => unknown_ids.push(id),
         }
@@ -317,9 +324,9 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         if !advance_phase(migration, state, Phase::Lifting).await? {
             return Err(changed_since_cutover_error());
         }
-        let mut states = migration.following.subscribe();
-        let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
-        match timeout(migration.member.config.request_timeout(), lifted).await {
+        let mut state_updates = migration.following.subscribe();
+        let wait_until_lifted = state_updates.wait_for(|state| state.phase() != Phase::Lifting);
+        match timeout(migration.member.config.request_timeout(), wait_until_lifted).await {
             Ok(_) => Ok(()),
             Err(_) => Err(failed(
                 "the source cluster does not answer: its writes will be unblocked once it is reachable",
@@ -350,7 +357,8 @@ async fn check_can_continue(
     }
     let client = &client.with_timeout(RESPONSE_TIMEOUT);
     let renewals = stream::iter(migration.member.leases.ids()).map(|id| async move {
-        // A fenced cluster cannot revoke a lease that has run out, and would not answer its renewal.
+        // Check the TTL first. A fenced cluster cannot revoke an expired lease, and a renewal of such a lease
+        // would hang waiting for the revocation.
         match client.lease_time_to_live(id, false).await?.ttl {
             1.. => client.lease_renew(id).await.map(|_| None),
             _ => Ok(Some(id)),

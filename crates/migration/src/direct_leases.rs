@@ -1,5 +1,5 @@
-//! Finds the leases that are renewed at the source cluster directly. The fence does not stop their holders,
-//! so they would not learn of a cutover.
+//! Finds the leases that clients renew directly at the source cluster. The fence does not block renewals, so
+//! these clients would not notice a cutover.
 //!
 //! A lease's remaining TTL shows when it was last renewed or granted. A lease is *suspect* if that was recent
 //! and no member forwarded the renewal. It is then polled for a quiet period: if its deadline moves, a client
@@ -31,7 +31,8 @@ const QUIET_MIN: Duration = Duration::from_secs(5);
 const TTL_TOLERANCE: f64 = 1.5;
 /// Typical clients renew a lease this many times per TTL.
 const RENEWALS_PER_TTL: f64 = 3.0;
-/// The quiet period may be extended by up to this factor to cover a lease's next expected renewal.
+/// To see a lease's next expected renewal, the observation may last up to this many times the requested quiet
+/// period.
 const QUIET_EXTENSION_MAX: f64 = 2.0;
 
 /// Waits until no lease has been renewed directly for `quiet_for`. If it sees a direct renewal, it returns a
@@ -46,17 +47,17 @@ pub(crate) async fn wait_until_quiet(
     let started = Instant::now();
     // All times are seconds since the start.
     let seconds_since_start = |time: Instant| (time - started).as_secs_f64();
-    let mut suspects = list_ids(client).await?;
+    let mut suspect_ids = list_ids(client).await?;
     // For each lease: the source's Raft term at the first sample, and the earliest deadline seen so far.
     let mut deadlines: HashMap<i64, (u64, f64)> = HashMap::new();
-    while !suspects.is_empty() {
-        let samples = sample_leases(client, std::mem::take(&mut suspects)).await?;
+    while !suspect_ids.is_empty() {
+        let samples = sample_leases(client, std::mem::take(&mut suspect_ids)).await?;
         let statuses = poll_forwarded_renewals(migration).await?;
         let now = seconds_since_start(Instant::now());
         for LeaseSample { answer, asked_at, answered_at } in samples {
             let ttl = answer.ttl as f64;
-            let granted = answer.granted_ttl as f64;
-            let renewed_at = seconds_since_start(asked_at) - (granted - ttl);
+            let granted_ttl = answer.granted_ttl as f64;
+            let renewed_at = seconds_since_start(asked_at) - (granted_ttl - ttl);
             let forwarded_at = forwarded_age(&statuses, answer.id).map(|age| now - age);
             // The lease has expired, or a forwarded renewal explains its remaining TTL.
             if answer.ttl < 0
@@ -75,32 +76,32 @@ pub(crate) async fn wait_until_quiet(
             }
             *deadline = deadline.min(seconds_since_start(answered_at) + ttl);
             if seconds_since_start(asked_at) - renewed_at.min(0.0)
-                < quiet_time(quiet_for, granted) + TTL_TOLERANCE
+                < quiet_time(quiet_for, granted_ttl) + TTL_TOLERANCE
             {
-                suspects.push(answer.id);
+                suspect_ids.push(answer.id);
             }
         }
-        if !suspects.is_empty() {
+        if !suspect_ids.is_empty() {
             sleep(POLL_INTERVAL).await;
         }
     }
     Ok(None)
 }
 
-/// Returns the seconds for which a lease with the TTL `granted` must not have been renewed.
-fn quiet_time(quiet_for: Duration, granted: f64) -> f64 {
+/// Returns the seconds for which a lease with the TTL `granted_ttl` must not have been renewed.
+fn quiet_time(quiet_for: Duration, granted_ttl: f64) -> f64 {
     let base_seconds = quiet_for.max(QUIET_MIN).as_secs_f64();
-    let period = granted / RENEWALS_PER_TTL;
-    if period <= QUIET_EXTENSION_MAX * quiet_for.as_secs_f64() {
-        // Clients renew a little late.
-        base_seconds.max(period + TTL_TOLERANCE)
+    let renewal_period = granted_ttl / RENEWALS_PER_TTL;
+    if renewal_period <= QUIET_EXTENSION_MAX * quiet_for.as_secs_f64() {
+        // Add a margin, because clients renew slightly later than scheduled.
+        base_seconds.max(renewal_period + TTL_TOLERANCE)
     } else {
         base_seconds
     }
 }
 
-/// Returns the leases of this cluster that were renewed directly at the source cluster after `since`. An
-/// election there looks the same.
+/// Returns this cluster's leases that a client has renewed directly at the source cluster after `since`. A
+/// leader election at the source resets every lease to its full TTL, so it makes all leases appear renewed.
 ///
 /// Fails if the source cluster does not answer.
 pub(crate) async fn renewed_since(
@@ -114,22 +115,22 @@ pub(crate) async fn renewed_since(
     samples.retain(|it| it.answer.ttl > 0 && estimate_age(it) < since.elapsed().as_secs_f64());
     if !samples.is_empty() {
         let statuses = poll_forwarded_renewals(migration).await?;
-        let held = migration.local_state.held_leases.lock();
+        let held_leases = migration.local_state.held_leases.lock();
         samples.retain(|it| {
-            let forwarded = forwarded_age(&statuses, it.answer.id);
+            let forwarded_seconds_ago = forwarded_age(&statuses, it.answer.id);
             // A lease that is known to be renewed directly stays listed, even if a member also forwards
             // renewals.
-            held.contains_key(&it.answer.id)
-                || forwarded.is_none_or(|other| other > estimate_age(it) + TTL_TOLERANCE)
+            held_leases.contains_key(&it.answer.id)
+                || forwarded_seconds_ago
+                    .is_none_or(|other| other > estimate_age(it) + TTL_TOLERANCE)
         });
     }
     Ok(samples)
 }
 
 /// Returns the seconds since the lease was last renewed at the source cluster.
-fn estimate_age(sample_leases: &LeaseSample) -> f64 {
-    (sample_leases.answer.granted_ttl - sample_leases.answer.ttl) as f64
-        + sample_leases.asked_at.elapsed().as_secs_f64()
+fn estimate_age(sample: &LeaseSample) -> f64 {
+    (sample.answer.granted_ttl - sample.answer.ttl) as f64 + sample.asked_at.elapsed().as_secs_f64()
 }
 
 /// Returns one of the leases `ids` that a member has renewed less than its TTL ago, if there is one.
@@ -178,14 +179,15 @@ async fn describe_direct_renewal(
     statuses: &[PolledMember],
     id: i64,
 ) -> Result<String> {
-    let lease = format!("{} is renewed at the source cluster", describe_lease(client, id).await?);
+    let description =
+        format!("{} is renewed at the source cluster", describe_lease(client, id).await?);
     let unreporting_member = statuses
         .iter()
         .find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= PROTOCOL_LEVEL));
     Ok(match unreporting_member {
-        None => format!("{lease}, and not through this cluster"),
+        None => format!("{description}, and not through this cluster"),
         Some(it) => format!(
-            "{lease}, either directly or through member {}, which does not answer or needs an update",
+            "{description}, either directly or through member {}, which does not answer or needs an update",
             member_name(&it.member)
         ),
     })

@@ -1,4 +1,5 @@
-//! Finds the writes that reach the source cluster directly. A cutover would shut their clients out.
+//! Detects writes that clients send directly to the source cluster. After a cutover, those clients could no
+//! longer write.
 //!
 //! Each member remembers the revisions of the writes that it forwarded, and collects the other members' lists
 //! once a second. A copied revision is *direct* if it is not a lease expiry, no member forwarded it, and no
@@ -33,7 +34,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time allowed for the response to a forwarded write, because older members do not report writes in
 /// flight.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
-/// How long a caller waits until a revision is classified.
+/// How long a caller waits for this member to determine whether a revision was a forwarded or a direct write.
 const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Number of direct revisions, and of expiries, that are remembered.
 const REMEMBERED_MAX: usize = 1 << 16;
@@ -45,16 +46,17 @@ const FOLLOWING_OWNER: Owner = Owner::Source { has_copy: true };
 /// What this member knows about writes that bypassed this cluster.
 #[derive(Debug, Default)]
 pub(crate) struct DirectWriteLog {
-    /// All revisions up to this one are classified or were missed.
-    classified: i64,
-    /// The time of the last revision that is direct or was missed. `None` if there is none.
+    /// The revision up to which this member has finished checking for direct writes.
+    classified_revision: i64,
+    /// When this member last saw a direct write, or missed revisions that could contain one. `None` if
+    /// neither has happened.
     quiet_since: Option<Instant>,
     /// The last direct write: its revision, when it was copied, and its key prefix.
     last: Option<(i64, Instant, String)>,
     /// The most recent revisions that were written directly to the source.
-    direct: VecDeque<i64>,
+    direct_revisions: VecDeque<i64>,
     /// The most recent revisions caused by an expired or revoked lease.
-    expiries: VecDeque<i64>,
+    expiry_revisions: VecDeque<i64>,
 }
 
 impl DirectWriteLog {
@@ -75,8 +77,8 @@ impl DirectWriteLog {
     /// `first + 1..=last`.
     pub(crate) fn count(&self, first: i64, last: i64) -> (i64, i64) {
         (
-            (last - first - count_between(&self.expiries, first, last)).max(0),
-            count_between(&self.direct, first, last),
+            (last - first - count_between(&self.expiry_revisions, first, last)).max(0),
+            count_between(&self.direct_revisions, first, last),
         )
     }
 }
@@ -104,26 +106,28 @@ pub(crate) async fn run(migration: &Migration) {
     }
 }
 
-/// Classifies revisions until this member has missed one, or the copy has ended.
+/// Classifies each copied revision as a forwarded write, a direct write or a lease expiry. Returns when this
+/// member misses a revision, or the cluster stops following the source.
 async fn classify(migration: &Migration) -> Result<()> {
     let member = &migration.member;
     let direct_write_log = &migration.local_state.direct_write_log;
     member.read_barrier().await?;
-    let mut pending = UnclassifiedRevisions::after(member.store.current_revision());
+    let mut unclassified = UnclassifiedRevisions::after(member.store.current_revision());
     direct_write_log.send_modify(|direct_write_log| {
-        direct_write_log.classified = pending.newest;
+        direct_write_log.classified_revision = unclassified.newest_revision;
         // Assume that the revisions so far include a direct write, unless the store is empty (revision 1).
-        direct_write_log.quiet_since = (pending.newest > 1).then(Instant::now);
+        direct_write_log.quiet_since = (unclassified.newest_revision > 1).then(Instant::now);
     });
     let mut last_round = Instant::now();
     while migration.following.owner() == FOLLOWING_OWNER {
-        if !pending.collect(migration) {
+        if !unclassified.collect(migration) {
             return Ok(());
         }
-        pending.classify_deletions(migration).await;
+        unclassified.classify_deletions(migration).await;
         let asked_at = Instant::now();
-        // Always poll in the first round, to get a baseline for older members, which report only a count.
-        if !pending.revisions.is_empty() || pending.legacy_forwarded_count.is_none() {
+        // Always poll the members in the first round. Older releases report only a running count of forwarded
+        // writes, so its initial value is needed.
+        if !unclassified.revisions.is_empty() || unclassified.legacy_forwarded_count.is_none() {
             let statuses = members::ask_all(member, StandingRequest::default()).await?;
             if last_round.elapsed() > FORWARDED_AGE_MAX / 2 {
                 return Err(failed(
@@ -131,15 +135,18 @@ async fn classify(migration: &Migration) -> Result<()> {
                      forwarded to the source cluster",
                 ));
             }
-            pending.remove_forwarded(&statuses);
-            let waited = longest_wait(&statuses);
+            unclassified.remove_forwarded(&statuses);
+            let longest_response_wait = longest_wait(&statuses);
             direct_write_log.send_modify(|direct_write_log| {
-                pending.record_direct_writes(direct_write_log, asked_at, waited)
+                unclassified.record_direct_writes(direct_write_log, asked_at, longest_response_wait)
             });
         }
-        let oldest = pending.revisions.keys().next();
-        let classified = oldest.map_or(pending.newest, |revision| revision - 1);
-        direct_write_log.send_modify(|direct_write_log| direct_write_log.classified = classified);
+        let oldest_pending = unclassified.revisions.keys().next();
+        let classified_revision =
+            oldest_pending.map_or(unclassified.newest_revision, |revision| revision - 1);
+        direct_write_log.send_modify(|direct_write_log| {
+            direct_write_log.classified_revision = classified_revision
+        });
         migration.local_state.sweep_renewals();
         last_round = asked_at;
         sleep(ROUND_INTERVAL).await;
@@ -165,16 +172,16 @@ fn lease_at(store: &Store, key: &[u8], revision: i64) -> Option<i64> {
     Some(KeyValue::decode(pair).ok()?.lease)
 }
 
-/// The copied revisions that are not classified.
+/// The copied revisions that are not yet known to be forwarded writes, direct writes or lease expiries.
 struct UnclassifiedRevisions {
     /// Maps each revision to the time when it was collected, and its key prefix.
     revisions: BTreeMap<i64, (Instant, String)>,
     /// The revisions that only deleted keys of one lease, each with the first key and its prefix.
     deletions: Vec<(i64, Bytes, String)>,
     /// The last collected revision.
-    newest: i64,
-    /// Older members report only how many writes they forwarded. This many of those have been matched to
-    /// revisions.
+    newest_revision: i64,
+    /// Members of older releases report how many writes they forwarded, but not the revisions. This is the
+    /// part of their total that has been accounted for. `None` before the first poll.
     legacy_forwarded_count: Option<u64>,
 }
 
@@ -183,7 +190,7 @@ impl UnclassifiedRevisions {
         UnclassifiedRevisions {
             revisions: BTreeMap::new(),
             deletions: Vec::new(),
-            newest: revision,
+            newest_revision: revision,
             legacy_forwarded_count: None,
         }
     }
@@ -191,19 +198,20 @@ impl UnclassifiedRevisions {
     /// Takes the new revisions. Returns false if some are missing, because they came with a snapshot.
     fn collect(&mut self, migration: &Migration) -> bool {
         let now = Instant::now();
-        let previous_newest = self.newest;
-        let (arrivals, copied) = migration.following.take_arrivals(&migration.member.store);
+        let previous_newest = self.newest_revision;
+        let (arrivals, copied_revision) =
+            migration.following.take_arrivals(&migration.member.store);
         for arrival in arrivals.into_iter().filter(|it| it.revision > previous_newest) {
-            if arrival.revision != self.newest + 1 {
+            if arrival.revision != self.newest_revision + 1 {
                 break;
             }
-            self.newest = arrival.revision;
+            self.newest_revision = arrival.revision;
             match arrival.leased_key {
-                Some(key) => self.deletions.push((self.newest, key, arrival.prefix)),
-                None => drop(self.revisions.insert(self.newest, (now, arrival.prefix))),
+                Some(key) => self.deletions.push((self.newest_revision, key, arrival.prefix)),
+                None => drop(self.revisions.insert(self.newest_revision, (now, arrival.prefix))),
             }
         }
-        self.newest >= copied
+        self.newest_revision >= copied_revision
     }
 
     /// Classifies each deletion of leased keys: it is a client's write if the lease still exists at the
@@ -215,10 +223,10 @@ impl UnclassifiedRevisions {
             return;
         }
         let store = &migration.member.store;
-        let leases: Vec<Option<i64>> = kvd_raft::let_others_run(|| {
+        let lease_ids: Vec<Option<i64>> = kvd_raft::let_others_run(|| {
             deletions.iter().map(|(revision, key, _)| lease_at(store, key, revision - 1)).collect()
         });
-        let ids: HashSet<i64> = leases.iter().flatten().copied().collect();
+        let ids: HashSet<i64> = lease_ids.iter().flatten().copied().collect();
         let request =
             async { sample_leases(&migration.source()?.client, Vec::from_iter(ids)).await };
         // If the source does not answer, treat the deletions as lease expiries, the likelier cause.
@@ -230,50 +238,51 @@ impl UnclassifiedRevisions {
             .map(|it| it.answer.id)
             .collect();
         migration.local_state.direct_write_log.send_modify(|direct_write_log| {
-            for ((revision, _, prefix), lease) in deletions.into_iter().zip(leases) {
+            for ((revision, _, prefix), lease) in deletions.into_iter().zip(lease_ids) {
                 if lease.is_some_and(|id| live_leases.contains(&id)) {
                     drop(self.revisions.insert(revision, (now, prefix)))
                 } else {
-                    push_bounded(&mut direct_write_log.expiries, revision)
+                    push_bounded(&mut direct_write_log.expiry_revisions, revision)
                 }
             }
         });
     }
 
     fn remove_forwarded(&mut self, statuses: &[PolledMember]) {
-        let mut total = 0;
+        let mut legacy_total = 0;
         for answer in statuses.iter().filter_map(|it| it.answer.as_ref().ok()) {
             for revision in &answer.forwarded_revisions {
                 self.revisions.remove(revision);
             }
             if answer.protocol_level == 0 {
-                total += answer.passed_on;
+                legacy_total += answer.passed_on;
             }
         }
-        // Attribute the oldest revisions to the members that report only a count. A restart can lower the
-        // total.
-        let mut legacy_forwarded_count = self
-            .legacy_forwarded_count
-            .map_or(total, |legacy_forwarded_count| legacy_forwarded_count.min(total));
-        while legacy_forwarded_count < total && self.revisions.pop_first().is_some() {
+        // Older releases report only how many writes they forwarded, so assume that those writes made the
+        // oldest pending revisions. The total can decrease, because a restart resets a member's count.
+        let mut legacy_forwarded_count =
+            self.legacy_forwarded_count.map_or(legacy_total, |legacy_forwarded_count| {
+                legacy_forwarded_count.min(legacy_total)
+            });
+        while legacy_forwarded_count < legacy_total && self.revisions.pop_first().is_some() {
             legacy_forwarded_count += 1;
         }
         self.legacy_forwarded_count = Some(legacy_forwarded_count);
     }
 
-    /// Records revisions as direct if they were copied at least `waited` before the poll, so that no write in
-    /// flight can explain them.
+    /// Records revisions as direct if they were copied at least `longest_response_wait` before the poll, so
+    /// that no write in flight can explain them.
     fn record_direct_writes(
         &mut self,
         direct_write_log: &mut DirectWriteLog,
         asked_at: Instant,
-        waited: Duration,
+        longest_response_wait: Duration,
     ) {
-        while let Some(oldest) = self.revisions.first_entry()
-            && asked_at - oldest.get().0 >= waited
+        while let Some(oldest_pending) = self.revisions.first_entry()
+            && asked_at - oldest_pending.get().0 >= longest_response_wait
         {
-            let (revision, (time, prefix)) = oldest.remove_entry();
-            push_bounded(&mut direct_write_log.direct, revision);
+            let (revision, (time, prefix)) = oldest_pending.remove_entry();
+            push_bounded(&mut direct_write_log.direct_revisions, revision);
             direct_write_log.quiet_since = Some(time);
             direct_write_log.last = Some((revision, time, prefix));
         }
@@ -285,9 +294,8 @@ impl UnclassifiedRevisions {
 /// Fails if that takes too long.
 pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
     let mut direct_write_log = migration.local_state.direct_write_log.subscribe();
-    let classified =
-        direct_write_log.wait_for(|direct_write_log| direct_write_log.classified >= revision);
-    if timeout(CLASSIFY_TIMEOUT, classified).await.is_ok() {
+    let wait_for_progress = direct_write_log.wait_for(|log| log.classified_revision >= revision);
+    if timeout(CLASSIFY_TIMEOUT, wait_for_progress).await.is_ok() {
         Ok(())
     } else {
         Err(failed(format!(
@@ -297,14 +305,14 @@ pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Res
     }
 }
 
-/// Waits until there has been no direct write for `quiet_for`. If it sees one after revision `first`, it
+/// Waits until there has been no direct write for `quiet_for`. If it sees one after `start_revision`, it
 /// returns a description immediately.
 ///
 /// Fails if the source cluster does not answer, or the copy is behind.
 pub(crate) async fn wait_until_quiet(
     migration: &Migration,
     source: &SourceCluster,
-    first: i64,
+    start_revision: i64,
     quiet_for: Duration,
 ) -> Result<Option<String>> {
     let direct_write_log = &migration.local_state.direct_write_log;
@@ -317,8 +325,10 @@ pub(crate) async fn wait_until_quiet(
         } else {
             sleep(ROUND_INTERVAL / 4).await
         }
-        let last = direct_write_log.borrow().last();
-        if let Some(DirectWrite { revision, prefix, .. }) = last.filter(|it| it.revision > first) {
+        let last_direct_write = direct_write_log.borrow().last();
+        if let Some(DirectWrite { revision, prefix, .. }) =
+            last_direct_write.filter(|it| it.revision > start_revision)
+        {
             let prefix = escape::line(&prefix);
             return Ok(Some(format!(
                 "a write to {prefix} (revision {revision}) did not come through this cluster"

@@ -6,8 +6,9 @@
 //! would raise the revision again and hide it. From then on, the cluster copies nothing and serves no keys.
 //! It may hold data that the source has lost, so snapshots and a forced cutover remain available.
 //!
-//! The source may overtake the copy's revision before this member contacts it again. Each watch therefore
-//! starts at the last copied revision, whose events must match the copy.
+//! A restored source may pass the copy's revision before this member contacts it again, which would hide the
+//! decrease. Each watch therefore starts at the last copied revision, and that revision's events must match
+//! the copy.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -45,8 +46,8 @@ pub(crate) fn detected(migration: &Migration) -> Option<String> {
     if !migration.following.owner().is_source() {
         return None;
     }
-    let replicated = migration.following.state().divergence;
-    [replicated, migration.local_state.divergence.lock().clone()]
+    let replicated_message = migration.following.state().divergence;
+    [replicated_message, migration.local_state.divergence.lock().clone()]
         .into_iter()
         .find(|text| !text.is_empty())
         .map(|text| text.replace(OLDER_REMEDY, REMEDY))
@@ -61,7 +62,7 @@ pub(crate) fn check(migration: &Migration) -> Result<()> {
 
 /// Returns the lowest revision that the source cluster may report for a request that is sent now.
 pub(crate) fn revision_floor(migration: &Migration) -> i64 {
-    let acknowledged_revision = migration.local_state.revision.load(Ordering::Acquire);
+    let acknowledged_revision = migration.local_state.acknowledged_revision.load(Ordering::Acquire);
     migration.member.store.current_revision().max(acknowledged_revision)
 }
 
@@ -86,18 +87,18 @@ pub(crate) async fn check_response_header(
     Err(record(migration, &evidence).await)
 }
 
-/// Checks a member of the source cluster before its users or leases replace those of the copy. Returns its
-/// revision.
+/// Checks that the source member behind `client` has not diverged from the copy, so that its users or leases
+/// are safe to copy. Returns the member's revision.
 ///
 /// Fails with the errors of [`check_response_header`], or if the copy is behind the source's last compaction.
 pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
     let revision_floor = revision_floor(migration);
     let header = header_of(client).await.map_err(source_error)?;
     check_response_header(migration, &header, revision_floor).await?;
-    let copied = migration.member.store.current_revision();
+    let copied_revision = migration.member.store.current_revision();
     if migration.check_has_copy().is_ok()
-        && copied < header.revision
-        && is_compacted(client, copied).await?
+        && copied_revision < header.revision
+        && is_compacted(client, copied_revision).await?
     {
         return Err(failed(
             "the copy is behind the last compaction of the source cluster: try again",
@@ -122,8 +123,8 @@ impl RevisionEffects {
         if let Some(pair) = event.kv
             && (self.pairs.len() < COMPARED_KEYS_MAX || self.pairs.contains_key(&pair.key))
         {
-            let previous = self.pairs.insert(pair.key.clone(), is_put.then_some(pair));
-            self.has_repeated_key |= previous.is_some();
+            let previous_effect = self.pairs.insert(pair.key.clone(), is_put.then_some(pair));
+            self.has_repeated_key |= previous_effect.is_some();
         }
     }
 }

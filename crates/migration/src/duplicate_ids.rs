@@ -60,17 +60,18 @@ pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> EndpointClus
     decide(&votes)
 }
 
-/// Returns true if both endpoints have the same revisions, or `None` if one does not answer.
+/// Returns true if `other` reports a revision between two consecutive readings from `own`, as a member of the
+/// same cluster must. Returns `None` if an endpoint does not answer.
 async fn share_revisions(own: &Client, other: &Client) -> Option<bool> {
-    let before = fetch_revision(own).await?;
-    let between = fetch_revision(other).await?;
-    let after = fetch_revision(own).await?;
-    Some((before..=after).contains(&between))
+    let revision_before = fetch_revision(own).await?;
+    let other_revision = fetch_revision(other).await?;
+    let revision_after = fetch_revision(own).await?;
+    Some((revision_before..=revision_after).contains(&other_revision))
 }
 
 async fn fetch_revision(client: &Client) -> Option<i64> {
-    let anonymous = client.with_token(None);
-    match timeout(RESPONSE_TIMEOUT, revision_of(&anonymous)).await.ok()? {
+    let anonymous_client = client.with_token(None);
+    match timeout(RESPONSE_TIMEOUT, revision_of(&anonymous_client)).await.ok()? {
         Err(kvd_client::Error::Etcd { code, .. }) if needs_login(code) => {
             // A login is slow, so it is not limited to `RESPONSE_TIMEOUT`.
             revision_of(client).await.ok()

@@ -77,14 +77,14 @@ impl Migration {
     /// Returns the reason why the copy is wrong or stuck, or why writes are lost. It is empty if there is
     /// none.
     fn describe_problem(&self) -> String {
-        // Ignore stale errors: a leader that is waiting for a stopped source may take a long time to clear
-        // its last one.
+        // A finished migration has no problems. Check that first, because a leader that is waiting for the
+        // stopped source may take a long time to clear its last error.
         if self.following.state().is_finished {
             return String::new();
         }
         let lost_writes = guard::lost_writes(self).unwrap_or_default();
         let blocker = self.local_state.blocker.lock().clone();
-        let locked = (self.owns_data() && users::is_locked(self)).then(|| {
+        let lockout_message = (self.owns_data() && users::is_locked(self)).then(|| {
             format!(
                 "clients are refused until the users and roles are copied, which needs an account with \
                  the role root on the source cluster \
@@ -97,7 +97,7 @@ impl Migration {
         let mut reasons =
             divergence::detected(self)
                 .into_iter()
-                .chain(locked)
+                .chain(lockout_message)
                 .chain(self.is_source_replaced().then(|| {
                     format!("{blocker}. {SOURCE_REPLACED_ADVICE}, {}", divergence::REMEDY)
                 }))
@@ -114,7 +114,8 @@ impl Migration {
             && self.source.as_ref().is_some_and(|source| source.check_endpoints().is_err())
     }
 
-    /// Returns the bad condition for an alarm of the source cluster, if it has one.
+    /// Returns a failing health condition if the source cluster had a NOSPACE alarm at the last check, or a
+    /// CORRUPT alarm that this migration did not raise. Returns `None` after the cutover or a divergence.
     pub(crate) fn source_alarm(&self) -> Option<Condition> {
         if !self.owns_data() || divergence::detected(self).is_some() {
             return None;
@@ -139,7 +140,8 @@ impl Migration {
         ))
     }
 
-    /// Returns true if this member could not check the fence, although the migration is not finished.
+    /// Returns true if the source cluster must still be kept fenced, but this member cannot contact it
+    /// because it runs without `--follow`.
     fn is_guard_missing(&self) -> bool {
         self.source.is_none() && held_leases::guarded_since(self).is_some()
     }
@@ -157,11 +159,11 @@ impl Migration {
     fn oversized_write(&self) -> String {
         let config = &self.member.config;
         let local_state = &self.local_state;
-        let sizes = [
+        let size_checks = [
             (&local_state.largest_write, "bytes", config.request_bytes_max),
             (&local_state.largest_txn, "keys", config.txn_ops_max),
         ];
-        let oversized = sizes.into_iter().find_map(|(largest, unit, limit)| {
+        let description = size_checks.into_iter().find_map(|(largest, unit, limit)| {
             let (size, prefix) = &*largest.lock();
             let name = &config.name;
 let prefix = escape::line(prefix);
@@ -170,7 +172,7 @@ let prefix = escape::line(prefix);
                  for the limit of {limit} on member {name}"
             ))
         });
-        oversized.unwrap_or_default()
+        description.unwrap_or_default()
     }
 
     /// Refuses a request that needs the store while the copy is incomplete.
@@ -202,7 +204,7 @@ impl Upstream for Migration {
     }
 
     fn check_serves(&self) -> BoxFuture<'_, Result<()>> {
-        // A standby must stay ready when its source cluster is lost.
+        // A read-only standby must stay ready when its source cluster is lost, so do not contact the source.
         if self.source.as_ref().is_none_or(|source| source.is_read_only) {
             return Box::pin(async {
                 self.wait_readable(Freshness::Complete).await?;
@@ -340,15 +342,15 @@ impl Reporter for Migration {
 
     fn add_status(&self, reply: &mut StandingReply) {
         reply.can_follow = true;
-        // Read this before the forwarded revisions, so that a write that completes in between appears in at
-        // least one of them.
-        let unanswered = self.local_state.oldest_in_flight();
-        reply.unanswered_ms = unanswered.map_or(0, millis);
+        // Read the in-flight writes before the forwarded revisions. In the opposite order, a write that
+        // completes between the two reads would be missing from both.
+        let oldest_write_age = self.local_state.oldest_in_flight();
+        reply.unanswered_ms = oldest_write_age.map_or(0, millis);
         reply.oversized_write = self.oversized_write();
-        reply.passed_on = self.local_state.writes.load(Ordering::Relaxed);
+        reply.passed_on = self.local_state.forwarded_write_count.load(Ordering::Relaxed);
         reply.forwarded_revisions = self.local_state.forwarded_revisions();
         reply.follow_trouble = self.describe_problem();
-        reply.needs_old_cluster = self.owns_data() || unanswered.is_some();
+        reply.needs_old_cluster = self.owns_data() || oldest_write_age.is_some();
     }
 }
 

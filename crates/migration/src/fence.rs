@@ -33,9 +33,9 @@ fn alarm_id_prefix(migration: &Migration) -> u64 {
     }
 }
 
-fn alarm(migration: &Migration, number: u64) -> AlarmMember {
+fn alarm(migration: &Migration, cutover_number: u64) -> AlarmMember {
     AlarmMember {
-        member_id: alarm_id_prefix(migration) | (number & CUTOVER_NUMBER_MASK),
+        member_id: alarm_id_prefix(migration) | (cutover_number & CUTOVER_NUMBER_MASK),
         alarm: AlarmType::Corrupt.into(),
     }
 }
@@ -65,7 +65,8 @@ pub(crate) async fn check_source_alarms(
     migration: &Migration,
     client: &Client,
 ) -> kvd_client::Result<()> {
-    // The status comes first, because listing the alarms adds an entry to the log of etcd.
+    // Look for alarms in the member's status first, because listing the alarms adds an entry to etcd's Raft
+    // log.
     let client = client.with_timeout(RESPONSE_TIMEOUT);
     let errors = client.any_status().await?.errors;
     let is_full = errors.iter().any(|error| error.contains(AlarmType::Nospace.as_str_name()));
@@ -93,15 +94,19 @@ pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
     }
 }
 
-/// Fences the source cluster for cutover `number`. Afterwards the member behind `client` has applied every
-/// earlier write.
+/// Fences the source cluster for cutover `cutover_number`. Afterwards the member behind `client` has applied
+/// every earlier write.
 ///
 /// Fails if the member does not confirm the fence, which may nevertheless have been raised.
-pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
-    client.alarm_raise(&alarm(migration, number)).await.map_err(source_error)?;
+pub(crate) async fn raise(
+    migration: &Migration,
+    client: &Client,
+    cutover_number: u64,
+) -> Result<()> {
+    client.alarm_raise(&alarm(migration, cutover_number)).await.map_err(source_error)?;
     // Test the fence with a harmless write: revoking a nonexistent lease must fail with the corruption error.
-    let refused = client.lease_revoke(migration.member.new_lease_id()).await.err();
-    match refused.as_ref().map(kvd_client::Error::wire) {
+    let revoke_error = client.lease_revoke(migration.member.new_lease_id()).await.err();
+    match revoke_error.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
         _ => Err(failed(
             "the source cluster still accepts writes after the alarm CORRUPT was raised",
@@ -109,12 +114,16 @@ pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -
     }
 }
 
-/// Lifts the fences of all cutovers before `number`.
-pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
-    let active = client.alarm_list().await.map_err(source_error)?;
-    for alarm in &active.alarms {
+/// Lifts the fences of all cutovers before `cutover_number`.
+pub(crate) async fn lift(
+    migration: &Migration,
+    client: &Client,
+    cutover_number: u64,
+) -> Result<()> {
+    let alarm_list = client.alarm_list().await.map_err(source_error)?;
+    for alarm in &alarm_list.alarms {
         if is_own(migration, alarm)
-            && alarm.member_id & CUTOVER_NUMBER_MASK < number & CUTOVER_NUMBER_MASK
+            && alarm.member_id & CUTOVER_NUMBER_MASK < cutover_number & CUTOVER_NUMBER_MASK
         {
             client.alarm_disarm(alarm).await.map_err(source_error)?;
         }
@@ -124,7 +133,8 @@ pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) ->
 
 /// Lifts a fence that was raised after its cutover was given up.
 ///
-/// Fails with [`WireError::CorruptCluster`] if the source cluster has such an alarm of its own.
+/// Fails with [`WireError::CorruptCluster`] if the source cluster has a CORRUPT alarm that this migration did
+/// not raise.
 pub(crate) async fn lift_stale(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     if state.phase() != Phase::Following {

@@ -1,8 +1,8 @@
 //! Guards the source cluster from the cutover until the migration is finished.
 //!
-//! Its fence is an alarm, and `alarm disarm` is a common reflex and part of many cron jobs. So the leader
-//! raises the fence again, and reports the writes that slipped through. The fence does not stop renewals:
-//! see [`held_leases`].
+//! The fence that blocks writes at the source is an alarm, and operators and cron jobs routinely run
+//! `alarm disarm`. The leader therefore raises the fence again, and reports any writes that the source
+//! accepted meanwhile. The fence does not block lease renewals: see [`held_leases`].
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,12 +28,12 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     let local_state = &migration.local_state;
     local_state.blocker.lock().clear();
     migration.member.metrics.follow_behind.set(0);
-    let mut states = migration.following.subscribe();
+    let mut state_updates = migration.following.subscribe();
     loop {
-        let given_back = states.wait_for(|state| state.phase() != Phase::Open);
-        if timeout(CHECK_INTERVAL, given_back).await.is_ok() {
+        let cutover_undone = state_updates.wait_for(|state| state.phase() != Phase::Open);
+        if timeout(CHECK_INTERVAL, cutover_undone).await.is_ok() {
             local_state.blocker.lock().clear();
-            local_state.slipped_revision.store(0, Ordering::Relaxed);
+            local_state.lost_write_revision.store(0, Ordering::Relaxed);
             return;
         }
         let state = migration.following.state();
@@ -57,15 +57,15 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-/// Checks the source cluster once.
+/// Checks once that the source cluster is fenced, and records any writes that it has accepted.
 ///
-/// Fails with the reason why another cluster than this one may take writes.
+/// Fails if the source, or a third cluster that took over from it, may be accepting writes.
 async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
     let answer = source.first_responding_member().await;
     let is_refused = answer.as_ref().is_err_and(refuses_account);
     let answer = answer.ok().filter(|(_, header)| header.cluster_id == state.cluster_id);
-    let is_silent = &migration.local_state.is_source_unreachable;
-    is_silent.store(answer.is_none(), Ordering::Relaxed);
+    let is_unreachable = &migration.local_state.is_source_unreachable;
+    is_unreachable.store(answer.is_none(), Ordering::Relaxed);
     if is_refused {
         return Err(failed(
             "the source cluster refuses the account of this cluster, so its fence is not checked and it \
@@ -77,10 +77,10 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     let Some((client, header)) = answer else {
         return Ok(());
     };
-    let fenced =
+    let fence_result =
         if state.keeps_fence { keep_fence(migration, client, state).await } else { Ok(()) };
     record_lost_writes(migration, state, header.revision).await;
-    fenced
+    fence_result
 }
 
 /// Raises the fence if it is gone.
@@ -106,28 +106,28 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
 /// Describes the writes that the source cluster took after the cutover, until the migration is finished.
 pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     let state = migration.following.state();
-    let local_revision = migration.local_state.slipped_revision.load(Ordering::Relaxed);
-    let first = last_copied_revision(&state) + 1;
-    let last = state.slipped_revision.max(local_revision);
-    (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
+    let local_revision = migration.local_state.lost_write_revision.load(Ordering::Relaxed);
+    let first_lost = last_copied_revision(&state) + 1;
+    let last_lost = state.slipped_revision.max(local_revision);
+    (state.phase() == Phase::Open && !state.is_finished && last_lost >= first_lost).then(|| {
         format!(
             "the source cluster took writes after the cutover, which this cluster lacks (its revisions \
-             {first} to {last}): stop its members"
+             {first_lost} to {last_lost}): stop its members"
         )
     })
 }
 
 /// Logs the source cluster's `revision` if it has grown since the cutover, and replicates it.
 async fn record_lost_writes(migration: &Migration, state: &FollowState, revision: i64) {
-    let taken_over = last_copied_revision(state);
-    if revision <= taken_over.max(state.slipped_revision) {
+    let cutover_revision = last_copied_revision(state);
+    if revision <= cutover_revision.max(state.slipped_revision) {
         return;
     }
-    let local_revision = &migration.local_state.slipped_revision;
+    let local_revision = &migration.local_state.lost_write_revision;
     if local_revision.fetch_max(revision, Ordering::Relaxed) < revision
         && let Some(loss) = lost_writes(migration)
     {
-        tracing::error!(revision, taken_over, "{loss}");
+        tracing::error!(revision, taken_over = cutover_revision, "{loss}");
     }
     let amendment = Request::AmendFollowState(AmendFollowState {
         slipped_revision: revision,
@@ -140,7 +140,8 @@ async fn record_lost_writes(migration: &Migration, state: &FollowState, revision
 }
 
 async fn raise_again(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
-    // The alarm may be gone because the migration was given back or finished a moment ago.
+    // Re-read the state first: the alarm may have been disarmed on purpose, because the cutover was just
+    // undone or the migration finished.
     migration.member.read_barrier().await?;
     let current_state = migration.following.state();
     if current_state.number == state.number && current_state.keeps_fence {
@@ -168,7 +169,8 @@ async fn check_no_lease_holder(migration: &Migration, source: &SourceCluster) ->
     blocker.map_or(Ok(()), |blocker| Err(failed(blocker)))
 }
 
-/// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
+/// Ends the migration. Afterwards this cluster no longer maintains the source's fence, and the cutover cannot
+/// be undone.
 ///
 /// Fails if the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
 pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {

@@ -1,8 +1,9 @@
-//! Keeps the leases alive whose holders were left behind at the fenced source cluster.
+//! Keeps a lease alive in this cluster while its holder is still connected to the fenced source cluster.
 //!
-//! The fence does not stop renewals. A lease that is renewed there after the cutover is *held*: it must not
-//! expire here, or its lock would get a second owner. If the source cluster falls silent, the holder trusts
-//! its last renewal for one more TTL, and so does the leader.
+//! The fence does not block renewals. A lease that is renewed at the source after the cutover is *held*: it
+//! must not expire in this cluster, or a lock that depends on it would get a second owner. If the source
+//! stops responding, the holder relies on its last renewal for one more TTL, so the leader keeps the lease
+//! for that long too.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(crate) fn guarded_since(migration: &Migration) -> Option<Instant> {
     if state.phase() != Phase::Open || !state.keeps_fence {
         return None;
     }
-    let mut cutover = migration.local_state.cutover.lock();
+    let mut cutover = migration.local_state.cutover_seen_at.lock();
     if cutover.take_if(|(number, _)| *number != state.number).is_some() {
         migration.local_state.held_leases.lock().clear();
     }
@@ -38,13 +39,13 @@ pub(crate) fn guarded_since(migration: &Migration) -> Option<Instant> {
 /// finish the migration. Never returns.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
-        let count = u32::try_from(migration.member.leases.len()).unwrap_or(u32::MAX);
-        let pause = SCAN_INTERVAL + INTERVAL_PER_LEASE * count;
-        if let Some(since) = guarded_since(migration)
-            && count > 0
+        let lease_count = u32::try_from(migration.member.leases.len()).unwrap_or(u32::MAX);
+        let pause = SCAN_INTERVAL + INTERVAL_PER_LEASE * lease_count;
+        if let Some(cutover_time) = guarded_since(migration)
+            && lease_count > 0
             && let Ok((client, _)) = source.first_responding_member().await
         {
-            match direct_leases::renewed_since(migration, client, since).await {
+            match direct_leases::renewed_since(migration, client, cutover_time).await {
                 Ok(samples) => {
                     // Add the pause, because the holder may renew again before the next scan.
                     let deadlines = samples.iter().map(|it| {
@@ -62,8 +63,8 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-/// Returns the time for which a holder at the source cluster may rely on a lease that has run out here, or
-/// `None` if there is no such holder.
+/// For a lease that has expired in this cluster, returns how much longer a client of the source cluster may
+/// consider it valid. Returns `None` if no client has renewed it at the source.
 pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration> {
     let source = migration.source.as_ref()?;
     let local_state = &migration.local_state;
@@ -71,7 +72,8 @@ pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration
         && !local_state.is_source_unreachable.load(Ordering::Relaxed)
     {
         let client = source.client.with_timeout(RESPONSE_TIMEOUT);
-        // The cutover gave the lease its whole TTL here, so any time that is left there is from a renewal.
+        // The cutover restarted the lease's full TTL in this cluster, and that has now elapsed. So if the
+        // lease has time left at the source, a client must have renewed it there.
         if let Ok(answer) = client.lease_time_to_live(id, false).await {
             return (answer.ttl > 0)
                 .then(|| Duration::from_secs(answer.ttl.unsigned_abs()) + ROUNDING_MARGIN);
@@ -85,11 +87,11 @@ pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration
 ///
 /// Fails if the source cluster does not answer.
 pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<Option<String>> {
-    let Some(since) = guarded_since(migration) else {
+    let Some(cutover_time) = guarded_since(migration) else {
         return Ok(None);
     };
-    let held = direct_leases::renewed_since(migration, client, since).await?;
-    let Some(id) = held.iter().map(|it| it.answer.id).min() else {
+    let renewed_leases = direct_leases::renewed_since(migration, client, cutover_time).await?;
+    let Some(id) = renewed_leases.iter().map(|it| it.answer.id).min() else {
         return Ok(None);
     };
     Ok(Some(format!(

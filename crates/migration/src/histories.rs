@@ -29,7 +29,7 @@ pub(crate) struct History<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HistoryMatch {
     Equal,
-    /// The first difference is in these revisions.
+    /// The first difference is in the revisions `after + 1..=until`.
     Differ {
         after: i64,
         until: i64,
@@ -55,7 +55,7 @@ impl History<'_> {
     ) -> Result<Option<(u64, Option<Record>)>> {
         let mut live_pairs = HashMap::new();
         let mut last_revision = self.compacted;
-        let next = loop {
+        let following_record = loop {
             let Some(record) = (self.next_record)()? else {
                 break None;
             };
@@ -64,16 +64,16 @@ impl History<'_> {
             if position.revision().main > revision {
                 break Some(record);
             }
-            let key = hasher.hash_one(key_of(&record)?);
+            let key_hash = hasher.hash_one(key_of(&record)?);
             if position.is_tombstone() {
-                live_pairs.remove(&key)
+                live_pairs.remove(&key_hash)
             } else {
-                live_pairs.insert(key, hasher.hash_one((position.as_bytes(), pair)))
+                live_pairs.insert(key_hash, hasher.hash_one((position.as_bytes(), pair)))
             };
         };
         let hash = live_pairs.into_values().fold(0, u64::wrapping_add);
         // An empty store has revision 1 without a record.
-        Ok((last_revision.max(1) >= revision).then_some((hash, next)))
+        Ok((last_revision.max(1) >= revision).then_some((hash, following_record)))
     }
 }
 
@@ -89,13 +89,16 @@ pub(crate) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<Hi
     if one_hash != other_hash {
         return Ok(HistoryMatch::Differ { after: 0, until: compacted });
     }
-    let mut records = one_next.zip(other_next);
-    while let Some((left, right)) = records {
+    let mut record_pair = one_next.zip(other_next);
+    while let Some((left, right)) = record_pair {
         if left != right {
-            let until = left.0.revision().min(right.0.revision()).main;
-            return Ok(HistoryMatch::Differ { after: until - 1, until });
+            let differing_revision = left.0.revision().min(right.0.revision()).main;
+            return Ok(HistoryMatch::Differ {
+                after: differing_revision - 1,
+                until: differing_revision,
+            });
         }
-        records = (one.next_record)()?.zip((other.next_record)()?);
+        record_pair = (one.next_record)()?.zip((other.next_record)()?);
     }
     Ok(HistoryMatch::Equal)
 }

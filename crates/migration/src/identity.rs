@@ -1,9 +1,10 @@
 //! Makes sure that requests reach the source cluster, and no other one.
 //!
 //! An endpoint of `--follow` may belong to another cluster, or be a load balancer that leads back to this
-//! one. So each connection must tell its cluster's ID before it is used. Clusters with default flags have
-//! equal IDs, so each request also carries the random ID of the migration, which this cluster refuses.
-//! [`duplicate_ids`] tells other clusters with the same ID apart.
+//! cluster. So the cluster ID behind each connection is checked before the connection is used. That is not
+//! enough, because clusters with default flags share an ID. Each request therefore carries the migration's
+//! random ID, and this cluster rejects requests with its own. [`duplicate_ids`] detects third clusters that
+//! share the source's ID.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -42,38 +43,39 @@ const LOOP_MESSAGE: &str =
 /// Verifies that connections lead to the source cluster, and remembers the endpoints that do not.
 #[derive(Debug, Default)]
 pub(crate) struct Identity {
-    /// `None` until the member is open.
-    states: Mutex<Option<watch::Receiver<FollowState>>>,
+    /// Receives the replicated migration state. `None` until [`Identity::bind`] is called.
+    state_updates: Mutex<Option<watch::Receiver<FollowState>>>,
     /// Why each rejected endpoint is skipped.
-    skipped: Mutex<BTreeMap<String, String>>,
+    skip_reasons: Mutex<BTreeMap<String, String>>,
 }
 
 impl Identity {
     /// Subscribes to the replicated state, which contains the source's cluster ID and the migration's ID.
-    pub(crate) fn bind(&self, states: watch::Receiver<FollowState>) {
-        *self.states.lock() = Some(states);
+    pub(crate) fn bind(&self, state_updates: watch::Receiver<FollowState>) {
+        *self.state_updates.lock() = Some(state_updates);
     }
 
-    /// Configures `builder` to verify each connection, and to tag requests with the migration's ID. With
-    /// `revision_probes`, one client per endpoint, it compares revisions as well as cluster IDs.
+    /// Configures `builder` to check the cluster ID of each connection, and to tag requests with the
+    /// migration's ID. If `revision_probes` (one client per endpoint) is given, the check also compares the
+    /// endpoints' revisions.
     pub(crate) fn guard(
         self: &Arc<Self>,
         builder: Builder,
         revision_probes: Option<Arc<[Client]>>,
     ) -> Builder {
-        let for_requests = Arc::clone(self);
-        let for_connections = Arc::clone(self);
+        let request_identity = Arc::clone(self);
+        let connection_identity = Arc::clone(self);
         builder
-            .metadata(move |metadata| for_requests.add_migration_id(metadata))
+            .metadata(move |metadata| request_identity.add_migration_id(metadata))
             .verify_connections(move |endpoint, channel| {
                 let endpoint = endpoint.as_str().to_owned();
-                Arc::clone(&for_connections).verify(endpoint, channel, revision_probes.clone())
+                Arc::clone(&connection_identity).verify(endpoint, channel, revision_probes.clone())
             })
     }
 
     /// Returns a sentence about each endpoint that does not lead to the source cluster.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
-        self.skipped
+        self.skip_reasons
             .lock()
             .iter()
             .map(|(endpoint, reason)| format!("{endpoint} {reason}"))
@@ -82,8 +84,8 @@ impl Identity {
 
     /// Returns the IDs of the source cluster and of the migration, or `None` before that has begun.
     fn ids(&self) -> Option<(u64, u64)> {
-        let states = self.states.lock();
-        let state = states.as_ref()?.borrow();
+        let state_updates = self.state_updates.lock();
+        let state = state_updates.as_ref()?.borrow();
         (state.phase() != Phase::None).then_some((state.cluster_id, state.id))
     }
 
@@ -99,18 +101,18 @@ impl Identity {
         channel: Channel,
         revision_probes: Option<Arc<[Client]>>,
     ) -> io::Result<()> {
-        let Some((expected, _)) = self.ids() else {
+        let Some((expected_id, _)) = self.ids() else {
             return Err(io::Error::other("the initial copy from the source has not started"));
         };
         let reason = match self.ask_cluster_id(channel).await {
             // A proxy may not reveal the ID. In that case, each response's header is checked later.
-            Ok(id) if id == expected || id == 0 => {
+            Ok(id) if id == expected_id || id == 0 => {
                 let Some(revision_probes) = revision_probes else {
                     return Ok(());
                 };
                 match duplicate_ids::identify(&revision_probes, &endpoint).await {
                     EndpointCluster::Source => {
-                        self.skipped.lock().remove(&endpoint);
+                        self.skip_reasons.lock().remove(&endpoint);
                         return Ok(());
                     }
                     EndpointCluster::Other => {
@@ -122,13 +124,13 @@ impl Identity {
                 }
                 .to_owned()
             }
-            Ok(id) => format!("belongs to another cluster, {id:x} instead of {expected:x}"),
+            Ok(id) => format!("belongs to another cluster, {id:x} instead of {expected_id:x}"),
             Err(status) if status.message() == LOOP_MESSAGE => {
                 "leads back to this cluster, in a loop".to_owned()
             }
             Err(status) => return Err(io::Error::other(status.message())),
         };
-        let previous_reason = self.skipped.lock().insert(endpoint.clone(), reason.clone());
+        let previous_reason = self.skip_reasons.lock().insert(endpoint.clone(), reason.clone());
         if previous_reason.as_ref() != Some(&reason) {
             tracing::warn!(endpoint, reason, "skipping an endpoint of --follow");
         }
@@ -144,15 +146,15 @@ impl Identity {
             Err(status) if needs_login(status.code()) => {}
             Err(status) => return Err(status),
         }
-        // Listing members requires a login. A watch is refused too, but with a response whose header contains
-        // the ID.
-        let create = WatchRequest {
+        // Listing members requires a login, so open a watch instead. The server refuses that too, but its
+        // response has a header with the cluster ID.
+        let create_request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::default())),
         };
-        let requests = self.request(stream::iter([create]).chain(stream::pending()));
-        let watching =
+        let requests = self.request(stream::iter([create_request]).chain(stream::pending()));
+        let first_watch_response =
             async { WatchClient::new(channel).watch(requests).await?.into_inner().message().await };
-        match watching.await {
+        match first_watch_response.await {
             Ok(answer) => Ok(answer.and_then(|it| it.header).unwrap_or_default().cluster_id),
             Err(status) if needs_login(status.code()) => Ok(0),
             Err(status) => Err(status),
@@ -193,9 +195,9 @@ impl Migration {
 pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     let answers = tasks::join_all(unverified.iter().map(header_of)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
-    let most_common =
+    let most_common_id =
         ids.iter().min_by_key(|id| Reverse(ids.iter().filter(|other| other == id).count()));
-    if let Some(id) = most_common {
+    if let Some(id) = most_common_id {
         return Ok(*id);
     }
     if tasks::join_all(unverified.iter().map(has_no_copy)).await.contains(&true) {

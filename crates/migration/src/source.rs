@@ -29,7 +29,7 @@ pub struct SourceCluster {
     /// forwarded requests.
     pub(crate) members: Vec<Client>,
     /// One client per endpoint, without connection checks. They are used to choose the cluster to follow.
-    pub(crate) unverified: Vec<Client>,
+    pub(crate) unverified_clients: Vec<Client>,
     /// One client per endpoint that checks only the cluster ID. They are used to detect [clusters that share
     /// an ID](super::duplicate_ids).
     revision_probes: Arc<[Client]>,
@@ -61,11 +61,11 @@ impl SourceCluster {
         let identity = Arc::<Identity>::default();
         let revision_probes: Arc<[Client]> =
             client_per_endpoint(&identity.guard(builder.clone(), None).build()?)?.into();
-        let guarded = identity.guard(builder.clone(), Some(Arc::clone(&revision_probes)));
-        let client = guarded.build()?;
+        let verifying_builder = identity.guard(builder.clone(), Some(Arc::clone(&revision_probes)));
+        let client = verifying_builder.build()?;
         Ok(SourceCluster {
             members: client_per_endpoint(&client)?,
-            unverified: client_per_endpoint(&builder.build()?)?,
+            unverified_clients: client_per_endpoint(&builder.build()?)?,
             revision_probes,
             client,
             is_read_only,
@@ -78,7 +78,7 @@ impl SourceCluster {
     pub(crate) fn clients(&self) -> impl Iterator<Item = &Client> {
         self.members
             .iter()
-            .chain(&self.unverified)
+            .chain(&self.unverified_clients)
             .chain(&*self.revision_probes)
             .chain([&self.client])
     }
@@ -87,13 +87,13 @@ impl SourceCluster {
     ///
     /// Fails with [`Error::Refused`], which contains the endpoints.
     pub(crate) fn check_endpoints(&self) -> Result<()> {
-        let skipped = self.identity.skipped_endpoints();
-        if skipped.len() < self.members.len() {
+        let skipped_endpoints = self.identity.skipped_endpoints();
+        if skipped_endpoints.len() < self.members.len() {
             Ok(())
         } else {
             Err(failed(format!(
                 "kvd: no endpoint of --follow leads to the source cluster: {}",
-                skipped.join("; ")
+                skipped_endpoints.join("; ")
             )))
         }
     }

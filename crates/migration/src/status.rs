@@ -55,8 +55,8 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 {
                     tracing::debug!(%error, "the source cluster's history does not match the copy");
                 }
-                let held = held_leases::describe(migration, client).await;
-                problems.extend(held.unwrap_or_else(|error| Some(error.to_string())));
+                let held_lease_warning = held_leases::describe(migration, client).await;
+                problems.extend(held_lease_warning.unwrap_or_else(|error| Some(error.to_string())));
                 if migration.following.owner().is_source()
                     && divergence::detected(migration).is_none()
                     && reaches_soon(migration, header.revision).await
@@ -101,13 +101,14 @@ pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
 
 /// Counts the new revisions of the source cluster, and those that did not come through this one.
 async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i64)> {
-    let first = revision_of(client).await.map_err(source_error)?;
+    let start_revision = revision_of(client).await.map_err(source_error)?;
     sleep(WRITE_SAMPLING_TIME).await;
-    let last = revision_of(client).await.map_err(source_error)?;
-    // If the copy has stalled, the status reports the reason separately.
-    if let Err(error) = direct_writes::wait_classified(migration, last).await {
+    let end_revision = revision_of(client).await.map_err(source_error)?;
+    // Only log this error. It means that the copy has stalled, and the status reports the cause of that
+    // separately.
+    if let Err(error) = direct_writes::wait_classified(migration, end_revision).await {
         tracing::debug!(%error, "the count of writes that bypassed this cluster and went to the source \
             cluster is incomplete");
     }
-    Ok(migration.local_state.direct_write_log.borrow().count(first, last))
+    Ok(migration.local_state.direct_write_log.borrow().count(start_revision, end_revision))
 }

@@ -47,19 +47,19 @@ pub(crate) async fn propose_step(migration: &Migration, step: Step) -> Result<bo
 /// Proposes a copied batch, with retries. Retrying is safe, because the batch specifies the revision that it
 /// follows. Returns false if the copy is at a different revision, because another member is copying too.
 pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Result<bool> {
-    let last = match copy.records.last() {
+    let last_revision = match copy.records.last() {
         Some(record) => RevKey::decode(&record.key)?.revision().main,
         None => copy.after,
     }
     .max(copy.compacted);
-    let mut tries = 0;
+    let mut retry_count = 0;
     loop {
         match propose_step(migration, Step::Copy(copy.clone())).await {
             Ok(accepted) => {
-                return Ok(accepted || migration.member.store.current_revision() == last);
+                return Ok(accepted || migration.member.store.current_revision() == last_revision);
             }
-            Err(error) if tries >= ATTEMPTS_MAX => return Err(error),
-            Err(_) => tries += 1,
+            Err(error) if retry_count >= ATTEMPTS_MAX => return Err(error),
+            Err(_) => retry_count += 1,
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -82,8 +82,8 @@ pub(crate) async fn advance_phase(
     state: FollowState,
     phase: Phase,
 ) -> Result<bool> {
-    let next = FollowState { phase: phase.into(), number: state.number + 1, ..state };
-    propose_step(migration, Step::State(next)).await
+    let next_state = FollowState { phase: phase.into(), number: state.number + 1, ..state };
+    propose_step(migration, Step::State(next_state)).await
 }
 
 /// Compacts the copy at the source cluster's compacted revision.

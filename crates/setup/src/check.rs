@@ -1,4 +1,4 @@
-//! `--check-config`: the checks of a start that need no port, no other member and no write.
+//! `--check-config`: runs the startup checks that bind no port, contact no other member and write nothing.
 //!
 //! It must work beside a running member, so it neither binds the ports nor opens the store. It
 //! therefore cannot warn that a member is alone although `--initial-cluster` lists others: only the store
@@ -35,19 +35,20 @@ pub fn run(settings: &Settings) -> Result<String> {
     config.peer_urls = texts(&settings.advertise_peer_urls);
     for output in &settings.log.outputs {
         if let LogOutput::File(path) = output {
-            let writable = match path.parent() {
+            let write_check = match path.parent() {
                 // Log rotation creates the directory.
                 Some(dir) if settings.log.rotation.is_some() && !path.exists() => {
                     directories::check_writable(dir)
                 }
                 _ => check_writable(path),
             };
-            writable.with_context(|| {
+            write_check.with_context(|| {
                 format!("cannot write logs to {}; check --log-outputs", path.display())
             })?;
         }
     }
-    // A start creates the data directory before it opens the audit log.
+    // Skip the check for an audit log in the data directory, which may not exist yet: startup creates it
+    // first.
     if let audit::Settings::Metadata(path) = &config.audit
         && path.parent() != Some(&config.data_dir)
     {
@@ -110,11 +111,15 @@ fn check_data_dir(settings: &Settings, config: &mut Config) -> Result<bool> {
         let has_peers = spare::saved_peers(config).is_none_or(|peers| !peers.is_empty());
         log_location::check(config, None, has_peers)?;
         // Ignore an unreadable engine marker, because startup would repair that store.
-        if let Ok(Some(stored)) = kvd_mvcc::engine_of(&config.member_dir().join("store"))
-            && stored != config.store.engine
+        if let Ok(Some(stored_engine)) = kvd_mvcc::engine_of(&config.member_dir().join("store"))
+            && stored_engine != config.store.engine
         {
-            let wanted = config.store.engine.to_string();
-            return Err(kvd_mvcc::Error::WrongEngine { found: stored.to_string(), wanted }.into());
+            let configured_engine = config.store.engine.to_string();
+            return Err(kvd_mvcc::Error::WrongEngine {
+                found: stored_engine.to_string(),
+                wanted: configured_engine,
+            }
+            .into());
         }
     } else if !has_data && config.force_new_cluster && settings.recovery.is_none() {
         warn!(
@@ -124,8 +129,8 @@ fn check_data_dir(settings: &Settings, config: &mut Config) -> Result<bool> {
     Ok(has_data)
 }
 
-/// Checks a member without data. Only its peers could tell that their cluster is already running, so this
-/// assumes a new cluster unless the settings say otherwise.
+/// Checks the settings of a member without data. Whether its cluster is already running cannot be known
+/// without contacting peers, so this assumes a new cluster unless `--initial-cluster-state` is `existing`.
 async fn check_first_start(settings: &Settings) -> Result<()> {
     let knows_members = !matches!(settings.discovery, Discovery::Srv(_));
     match settings.initial_cluster_state {
@@ -157,10 +162,10 @@ fn check_writable(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
     }
-    let existing = match path.parent() {
+    let path_to_check = match path.parent() {
         _ if path.exists() => path,
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    Ok(rustix::fs::access(existing, Access::WRITE_OK)?)
+    Ok(rustix::fs::access(path_to_check, Access::WRITE_OK)?)
 }

@@ -45,50 +45,51 @@ pub fn prepare(
     arguments: &[String],
     environment: &Environment,
 ) -> std::result::Result<Command, Failure> {
-    let parsed =
+    let parsed_arguments =
         command_line(arguments).map_err(|error| Failure { error, deferred_logs: Vec::new() })?;
-    let mut given = match parsed {
+    let mut assignments = match parsed_arguments {
         Parsed::ShortHelp => return Ok(Command::ShortHelp),
         Parsed::Help => return Ok(Command::Help),
-        Parsed::Run(given) => given,
+        Parsed::Run(assignments) => assignments,
     };
-    if value::bool(given.get("version")).unwrap_or(false) {
+    if value::bool(assignments.get("version")).unwrap_or(false) {
         return Ok(Command::Version);
     }
-    let is_check = value::bool(given.get("check-config")).unwrap_or(false);
-    let file = match given.get("config-file") {
+    let is_check = value::bool(assignments.get("check-config")).unwrap_or(false);
+    let config_path = match assignments.get("config-file") {
         "" => env::config_file(environment),
         path => Some(path),
     }
     .map(str::to_owned);
-    let from_file = file.is_some();
-    let has_config_flag = given.is_on_command_line("config");
-    let read: Result<()> = match file {
-        Some(path) => config_file::read(Path::new(&path)).map(|mut read| {
-            warn_of_ignored_flags(&mut read, &given, environment);
-            given = read;
+    let from_file = config_path.is_some();
+    let has_config_flag = assignments.is_on_command_line("config");
+    let read_result: Result<()> = match config_path {
+        Some(path) => config_file::read(Path::new(&path)).map(|mut file_values| {
+            warn_of_ignored_flags(&mut file_values, &assignments, environment);
+            assignments = file_values;
         }),
-        None => env::apply(&mut given, environment),
+        None => env::apply(&mut assignments, environment),
     };
     if has_config_flag {
-        given.record_misspelled("--config", "--config-file");
+        assignments.record_misspelled("--config", "--config-file");
     }
-    // ETCD_CONFIG only warns, because scripts around etcd may use it for their own purposes.
+    // Treat `KVD_CONFIG` as a misspelling, but not `ETCD_CONFIG`, which scripts around etcd may use for their
+    // own purposes.
     if !from_file && environment.get("KVD_CONFIG").is_some_and(|path| !path.is_empty()) {
-        given.record_misspelled("KVD_CONFIG", "KVD_CONFIG_FILE");
+        assignments.record_misspelled("KVD_CONFIG", "KVD_CONFIG_FILE");
     }
-    let mut resolved = read.and_then(|()| {
-        let mut settings = resolve(&mut given, from_file)?;
+    let mut settings_result = read_result.and_then(|()| {
+        let mut settings = resolve(&mut assignments, from_file)?;
         settings.root_password = root_password::read(environment)?;
         Ok(settings)
     });
-    if let Ok(settings) = &mut resolved
+    if let Ok(settings) = &mut settings_result
         && let Some(traces) = &mut settings.monitoring.traces
     {
-        telemetry::apply(traces, &mut given, environment);
+        telemetry::apply(traces, &mut assignments, environment);
     }
-    let deferred_logs = given.take_deferred_logs();
-    match resolved {
+    let deferred_logs = assignments.take_deferred_logs();
+    match settings_result {
         Ok(settings) if is_check => Ok(Command::Check(Box::new(settings), deferred_logs)),
         Ok(settings) => Ok(Command::Run(Box::new(settings), deferred_logs)),
         Err(error) => Err(Failure { error, deferred_logs }),
@@ -107,7 +108,8 @@ fn warn_of_ignored_flags(
         if matches!(name, "restore-from" | "follow" | "backup-key-file")
             && file.get(name).is_empty()
         {
-            // Without these, the member would serve an empty store, or write a backup that is not encrypted.
+            // Ignoring one of these flags would make the member serve an empty store or write an unencrypted
+            // backup. Record it as a mistake, which prevents a new cluster from starting.
             file.record_misspelled(&ignored, &format!("{name} in the config file"));
         } else if !matches!(name, "config-file" | "config" | "check-config") {
             file.defer_log(move || {

@@ -87,15 +87,15 @@ fn has_merge_key(value: &Value) -> bool {
 }
 
 fn parse(path: &Path, text: &str) -> Result<Assignments> {
-    let unreadable = |error: serde_yaml_ng::Error| {
+    let yaml_error = |error: serde_yaml_ng::Error| {
         let path = path.display();
         let error = without_value(&error.to_string());
         invalid_settings(format!("error converting YAML to JSON: {path}: {error}"))
     };
-    let mut document = plain::read(text).map_err(unreadable)?;
+    let mut document = plain::read(text).map_err(yaml_error)?;
     // The merged maps may have merge keys themselves.
     while has_merge_key(&document) {
-        document.apply_merge().map_err(unreadable)?;
+        document.apply_merge().map_err(yaml_error)?;
     }
     let mut assignments = Assignments::default();
     if document.is_null() {
@@ -108,7 +108,8 @@ fn parse(path: &Path, text: &str) -> Result<Assignments> {
             None => unknown_keys.push(entry),
         }
     }
-    // Whether a key may be ignored depends on the other keys.
+    // Handle unknown keys last, because whether one is safe to ignore depends on the values of the known
+    // keys.
     for entry in &unknown_keys {
         unknown::ignore(&mut assignments, entry)?;
     }
@@ -131,13 +132,13 @@ fn entries(document: &Mapping) -> Result<Vec<Entry<'_>>> {
         let key = key_text(key);
         match key.as_str() {
             "client-transport-security" | "peer-transport-security" | "socket-options" => {
-                for (inner, value) in as_map(&key, value)? {
-                    let inner = key_text(inner);
+                for (nested_key, value) in as_map(&key, value)? {
+                    let nested_key = key_text(nested_key);
                     let flag = match key.as_str() {
-                        "socket-options" => format!("socket-{inner}"),
-                        _ => transport_flag(key.starts_with("peer"), &inner),
+                        "socket-options" => format!("socket-{nested_key}"),
+                        _ => transport_flag(key.starts_with("peer"), &nested_key),
                     };
-                    let key = format!("{key}.{inner}");
+                    let key = format!("{key}.{nested_key}");
                     entries.push(Entry { key, flag, value });
                 }
             }
@@ -167,24 +168,24 @@ fn transport_flag(peer: bool, key: &str) -> String {
         (true, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
         (false, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
         (true, _) => format!("peer-{key}"),
-        // etcd has no key for revocation lists.
+        // etcd's file format has no key for a revocation list, so this key is specific to kvd.
         (false, "crl-file") => "client-crl-file".into(),
         (false, _) => key.to_owned(),
     }
 }
 
 fn add_discovery<'a>(entries: &mut Vec<Entry<'a>>, path: &str, map: &'a Mapping) {
-    for (inner, value) in map {
-        let inner = key_text(inner);
-        let key = format!("{path}.{inner}");
-        let flag = match (inner.as_str(), value) {
+    for (nested_key, value) in map {
+        let nested_key = key_text(nested_key);
+        let key = format!("{path}.{nested_key}");
+        let flag = match (nested_key.as_str(), value) {
             ("client" | "secure" | "auth", Value::Mapping(map)) => {
                 add_discovery(entries, &key, map);
                 continue;
             }
             ("username", _) => "discovery-user".to_owned(),
             ("insecure-skip-verify", _) => "discovery-insecure-skip-tls-verify".to_owned(),
-            _ => format!("discovery-{inner}"),
+            _ => format!("discovery-{nested_key}"),
         };
         entries.push(Entry { key, flag, value });
     }
@@ -215,11 +216,11 @@ fn is_file_key(flag: &Flag) -> bool {
 /// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the
 /// default.
 fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
-    let mismatch = || wrong_type(key, value::expected(flag), value);
+    let type_error = || wrong_type(key, value::expected(flag), value);
     let text = match (flag.kind, value) {
         (_, Value::Null) => return Ok(None),
         (Kind::Bool | Kind::Bare, value) => {
-            parse_yaml_bool(value).ok_or_else(mismatch)?.to_string()
+            parse_yaml_bool(value).ok_or_else(type_error)?.to_string()
         }
         (Kind::SizeOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
         (Kind::Size | Kind::SizeOrAuto, Value::String(text))
@@ -228,12 +229,12 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
             text.clone()
         }
         (Kind::SizeOrAuto | Kind::Size | Kind::Int | Kind::Uint | Kind::Uint32, value) => {
-            number_text(value).ok_or_else(mismatch)?
+            number_text(value).ok_or_else(type_error)?
         }
         (Kind::Duration, value) => match (number_text(value), value) {
             (Some(nanoseconds), _) => format!("{nanoseconds}ns"),
             (None, Value::String(text)) => text.clone(),
-            _ => return Err(mismatch()),
+            _ => return Err(type_error()),
         },
         (Kind::List, Value::Sequence(items)) => {
             let items: Option<Vec<String>> = items.iter().map(scalar).collect();
@@ -243,7 +244,7 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
                 })?
                 .join(",")
         }
-        (_, value) => scalar(value).ok_or_else(mismatch)?,
+        (_, value) => scalar(value).ok_or_else(type_error)?,
     };
     let empty_is_default =
         matches!(flag.kind, Kind::Urls | Kind::List | Kind::Origins | Kind::Choice(_));
@@ -259,8 +260,9 @@ fn parse_yaml_bool(value: &Value) -> Option<bool> {
     }
 }
 
-/// Returns the digits of a number. YAML 1.1 has underscores, and octal numbers with a leading zero.
-/// Templates write large numbers as `8.589934592e+09`, which etcd accepts as a whole number.
+/// Converts a YAML number to plain decimal text, or returns `None` if it is not a number. Like etcd, it
+/// accepts underscores, octal numbers with a leading zero, and whole numbers written as `8.589934592e+09`,
+/// which templates produce.
 fn number_text(value: &Value) -> Option<String> {
     let digits = value.as_str()?.replace('_', "");
     if let Ok(number) = value::int(&digits) {
@@ -278,7 +280,7 @@ fn scalar(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-fn describe(value: &Value) -> &'static str {
+fn describe_type(value: &Value) -> &'static str {
     match plain::typed(value) {
         Value::Null => "nothing",
         Value::Bool(_) => "a boolean",
@@ -291,7 +293,7 @@ fn describe(value: &Value) -> &'static str {
 
 /// Returns the text of a key in lower case, because etcd's reader ignores the case.
 fn key_text(key: &Value) -> String {
-    let text = scalar(key).unwrap_or_else(|| describe(key).to_owned());
+    let text = scalar(key).unwrap_or_else(|| describe_type(key).to_owned());
     // Messages quote the key, so hide the value in a mistyped line such as `password:x` or `password=x`.
     let text = match text.split_once([':', '=']) {
         Some((key, _)) => format!("{key}:{HIDDEN}"),
@@ -310,7 +312,7 @@ fn as_map<'a>(key: &str, value: &'a Value) -> Result<&'a Mapping> {
 }
 
 fn wrong_type(key: &str, expected: &str, value: &Value) -> Error {
-    invalid_settings(format!("config file: {key} must be {expected}, not {}", describe(value)))
+    invalid_settings(format!("config file: {key} must be {expected}, not {}", describe_type(value)))
 }
 
 #[cfg(test)]

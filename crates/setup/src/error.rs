@@ -15,9 +15,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Returns the part of a text that messages quote: at most its first line.
 pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
-    const CHARACTERS: usize = 200;
-    let line = text.lines().next().unwrap_or_default();
-    let end = line.char_indices().nth(CHARACTERS).map_or(line.len(), |(position, _)| position);
+    const CHARACTERS_MAX: usize = 200;
+    let first_line = text.lines().next().unwrap_or_default();
+    let end = first_line
+        .char_indices()
+        .nth(CHARACTERS_MAX)
+        .map_or(first_line.len(), |(position, _)| position);
     if end == text.len() { Cow::Borrowed(text) } else { Cow::Owned(format!("{}…", &text[..end])) }
 }
 

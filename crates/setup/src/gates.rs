@@ -38,29 +38,29 @@ impl FeatureGates {
     /// Reads `A=true,B=false` and adds it to the earlier values. The error is etcd's text.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
-            let Some((name, word)) = pair.split_once('=') else {
+            let Some((name, value_text)) = pair.split_once('=') else {
                 return Err(format!("missing bool value for {pair}"));
             };
             let name = name.trim();
-            let word = word.trim();
-            let on = parse_bool(word.as_bytes()).ok_or_else(|| {
+            let value_text = value_text.trim();
+            let is_on = parse_bool(value_text.as_bytes()).ok_or_else(|| {
                 format!(
-                    "invalid value of {name}={word}, err: \
-                     strconv.ParseBool: parsing {word:?}: invalid syntax"
+                    "invalid value of {name}={value_text}, err: \
+                     strconv.ParseBool: parsing {value_text:?}: invalid syntax"
                 )
             })?;
-            self.set_one(name, on)?;
+            self.set_one(name, is_on)?;
         }
         Ok(())
     }
 
-    fn set_one(&mut self, name: &str, on: bool) -> Result<(), String> {
+    fn set_one(&mut self, name: &str, is_on: bool) -> Result<(), String> {
         let stage = match name {
             "AllAlpha" => "ALPHA",
             "AllBeta" => "BETA",
             _ => {
                 if let Some(gate) = KNOWN_GATES.iter().find(|gate| gate.0 == name) {
-                    self.set.insert(gate.0, on);
+                    self.set.insert(gate.0, is_on);
                 } else if is_plausible_gate(name) {
                     self.unknown.insert(name.to_owned());
                 } else {
@@ -70,7 +70,7 @@ impl FeatureGates {
             }
         };
         for gate in KNOWN_GATES.iter().filter(|gate| gate.2 == stage) {
-            self.set.entry(gate.0).or_insert(on);
+            self.set.entry(gate.0).or_insert(is_on);
         }
         Ok(())
     }
@@ -78,7 +78,7 @@ impl FeatureGates {
     /// Reports whether the gate `name` is on. An unknown gate is off.
     pub fn is_enabled(&self, name: &str) -> bool {
         match self.set.get(name) {
-            Some(on) => *on,
+            Some(is_on) => *is_on,
             None => KNOWN_GATES.iter().any(|gate| gate.0 == name && gate.1),
         }
     }
@@ -92,7 +92,8 @@ impl FeatureGates {
         stages.into_iter().chain(gates.map(|gate| (gate.0, gate.2, self.is_enabled(gate.0))))
     }
 
-    /// Returns the gates without effect that differ from their default, and unknown ones.
+    /// Returns the gates to warn about: unknown gates, and gates that were changed from their default but
+    /// have no effect in kvd.
     pub fn changed(&self) -> Vec<String> {
         KNOWN_GATES
             .iter()
@@ -105,11 +106,11 @@ impl FeatureGates {
     }
 }
 
-/// Reports whether an unknown name may be a gate of another release: it has two words or more in
-/// etcd's spelling, and is not close to a known gate.
+/// Returns true if an unknown name could be a gate from another etcd release rather than a typo: it is in
+/// CamelCase with at least two words, and is not similar to a known gate.
 fn is_plausible_gate(name: &str) -> bool {
-    let capitals = name.chars().filter(char::is_ascii_uppercase).count();
-    capitals > 1
+    let capital_count = name.chars().filter(char::is_ascii_uppercase).count();
+    capital_count > 1
         && name.starts_with(|first: char| first.is_ascii_uppercase())
         && name.chars().all(|letter| letter.is_ascii_alphanumeric())
         && KNOWN_GATES.iter().all(|gate| levenshtein(gate.0, name) > 3)

@@ -1,8 +1,8 @@
 //! The process's memory: its default limit, how much a full store needs, and `--memory-mlock`.
 //!
-//! With that flag, each page is locked when it is first used, including pages mapped later. The kernel counts
-//! all mapped memory against the lock limit, so a finite limit could kill the process at any time. It is
-//! therefore rejected at startup.
+//! With `--memory-mlock`, each page is locked when it is first used, including pages mapped later. The kernel
+//! counts all mapped memory against `RLIMIT_MEMLOCK`, so a finite limit could make an allocation fail at any
+//! time. The member therefore refuses to start under such a limit.
 
 use std::fs;
 use std::path::Path;
@@ -14,8 +14,9 @@ use tracing::warn;
 /// Applied writes that await the disk may use `memory limit / WRITE_BACK_DIVISOR`.
 const WRITE_BACK_DIVISOR: u64 = 16;
 const WRITE_BACK_MIN: usize = 4 << 20;
-/// Size of a store relative to its index, if a pair has 1 KiB on average. An index entry with a 44-byte key
-/// takes about 128 bytes. Deleting every key adds a fifth, which fits into the memory above `--memory-limit`.
+/// The ratio of a store's size to the size of its in-memory index, assuming 1 KiB per key-value pair and 128
+/// bytes per index entry (for a 44-byte key). Deleting every key grows the index by a fifth, which the
+/// headroom above `--memory-limit` covers.
 pub(crate) const STORE_TO_INDEX: u64 = 8;
 
 /// Events that await their watchers may use `memory limit / WATCH_EVENTS_DIVISOR`.
@@ -36,9 +37,9 @@ pub fn available() -> u64 {
     let Some(procfs) = kvd_os::procfs() else {
         return u64::MAX;
     };
-    let groups = fs::read_to_string(procfs.join("self/cgroup")).unwrap_or_default();
+    let cgroup_list = fs::read_to_string(procfs.join("self/cgroup")).unwrap_or_default();
     let meminfo = fs::read_to_string(procfs.join("meminfo")).unwrap_or_default();
-    cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
+    cgroup_limit(&cgroup_list, Path::new("/sys/fs/cgroup"))
         .min(parse_mem_total(&meminfo).unwrap_or(u64::MAX))
 }
 
@@ -52,13 +53,13 @@ pub fn write_back_bytes(limit: u64) -> usize {
 
 /// Warns if the memory is too small for the index of a store as large as its quota.
 pub fn check_quota(quota: u64) {
-    let needed = memory_needed(quota);
-    let available = available();
-    if needed > available {
+    let needed_bytes = memory_needed(quota);
+    let available_bytes = available();
+    if needed_bytes > available_bytes {
         warn!(
             "quota-size-bytes" = quota,
-            "memory-bytes" = available,
-            "needed-memory-bytes" = needed,
+            "memory-bytes" = available_bytes,
+            "needed-memory-bytes" = needed_bytes,
             "the member may run out of memory before the store reaches its quota, because the key \
              index is kept in memory: raise the memory limit or lower --quota-backend-bytes"
         );
@@ -72,14 +73,14 @@ fn memory_needed(quota: u64) -> u64 {
 
 /// Reads the line `MemTotal:  1234 kB`.
 fn parse_mem_total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    let total_text = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    Some(total_text.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
 
 /// Returns the lowest limit of the control groups that hold the process, below `root`. `u64::MAX` means
 /// none. Source: Linux `cgroups(7)`, versions 1 and 2.
-fn cgroup_limit(groups: &str, root: &Path) -> u64 {
-    let limits = groups.lines().flat_map(|line| {
+fn cgroup_limit(cgroup_list: &str, root: &Path) -> u64 {
+    let limits = cgroup_list.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
         let (folder, files): (_, &[&str]) = match fields.next()? {
             "" => (root.to_owned(), &["memory.max", "memory.high"]),
@@ -88,7 +89,8 @@ fn cgroup_limit(groups: &str, root: &Path) -> u64 {
             }
             _ => return None,
         };
-        // Check the ancestors too. In a container, the path may be the host's, and then only the root exists.
+        // Check the parent cgroups too, because their limits also apply. Inside a container, the listed path
+        // may exist only on the host, and the limit is then found at the root.
         let group = fields.next()?.trim_start_matches('/').to_owned();
         let paths = Path::new(&group)
             .ancestors()
@@ -134,7 +136,7 @@ mod tests {
             fs::create_dir_all(path.parent().expect("a parent")).expect("created");
             fs::write(path, limit).expect("written");
         };
-        let limit = |groups| cgroup_limit(groups, root.path());
+        let limit = |cgroup_list| cgroup_limit(cgroup_list, root.path());
         assert_eq!(limit("0::/a.slice/kvd.service"), u64::MAX);
         write("a.slice/kvd.service/memory.max", "max\n");
         write("a.slice/memory.max", "3000\n");

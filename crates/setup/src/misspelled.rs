@@ -12,7 +12,8 @@ use std::fmt;
 
 use crate::flags::table::strip_separators;
 
-/// The name lengths from which one typo, and then two, still count as a near miss.
+/// The minimum length of a setting's name at which one typo, or two typos, are still recognised as a
+/// misspelling of it.
 const ONE_TYPO_LENGTH: usize = 4;
 const TWO_TYPOS_LENGTH: usize = 10;
 
@@ -33,36 +34,36 @@ impl fmt::Display for Misspelled {
     }
 }
 
-/// Returns the name among `names` that `typed` is a near miss of. It may differ in its separators, lack the
-/// word `file`, and have up to `edits_max` wrong, missing, extra or swapped letters. A short name may have
-/// fewer.
+/// Returns the name in `names` of which `typed` is most likely a misspelling. `typed` may use other
+/// separators, omit a trailing `file`, or have up to `edits_max` wrong, missing, extra or swapped letters.
+/// Fewer edits are allowed for short names.
 pub(crate) fn nearest<'a>(
     typed: &str,
     names: impl Iterator<Item = &'a str>,
     edits_max: usize,
 ) -> Option<&'a str> {
     let typed = strip_separators(&typed.to_lowercase());
-    let near = names.filter_map(|name| {
-        let letters = strip_separators(&name.to_lowercase());
-        // A different number is deliberate, as in `enable-v3`.
-        if !digits(&letters).eq(digits(&typed)) {
+    let candidates = names.filter_map(|name| {
+        let normalized_name = strip_separators(&name.to_lowercase());
+        // A name with different digits is not a typo: `enable-v3` does not mean `enable-v2`.
+        if !digits(&normalized_name).eq(digits(&typed)) {
             return None;
         }
-        let edits = if letters.strip_suffix("file") == Some(&typed)
+        let edit_distance = if normalized_name.strip_suffix("file") == Some(&typed)
             && typed.len() >= TWO_TYPOS_LENGTH - 1
         {
             1
         } else {
-            strsim::osa_distance(&letters, &typed)
+            strsim::osa_distance(&normalized_name, &typed)
         };
-        let allowed = match letters.len() {
+        let allowed_edits = match normalized_name.len() {
             ..ONE_TYPO_LENGTH => 0,
             ONE_TYPO_LENGTH..TWO_TYPOS_LENGTH => 1,
             _ => 2,
         };
-        (edits <= allowed.min(edits_max)).then_some((edits, name))
+        (edit_distance <= allowed_edits.min(edits_max)).then_some((edit_distance, name))
     });
-    near.min_by_key(|(edits, _)| *edits).map(|(_, name)| name)
+    candidates.min_by_key(|(edit_distance, _)| *edit_distance).map(|(_, name)| name)
 }
 
 fn digits(text: &str) -> impl Iterator<Item = char> {

@@ -9,7 +9,8 @@ use crate::settings::Settings;
 
 /// Logs a warning for each reason why a peer with the same settings would refuse the certificate.
 pub(crate) fn warn_if_refused(settings: &Settings, peer: &Live) {
-    // Plain URLs count too, because a cluster that turns on peer TLS gets its certificates first.
+    // Check `http://` URLs too, because a cluster that is switching to peer TLS installs its certificates
+    // before it changes its URLs.
     for url in &settings.advertise_peer_urls {
         if let Some((host, _)) = url.host_and_port()
             && let Some(error) = peer.fault_as_server(host)

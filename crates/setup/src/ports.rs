@@ -50,14 +50,14 @@ impl Listeners {
 
     /// Checks that no two of the member's own sockets need the same address. Binds nothing.
     pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
-        let mut earlier: Vec<(&str, &Url, Option<SocketAddr>)> = Vec::new();
+        let mut checked_urls: Vec<(&str, &Url, Option<SocketAddr>)> = Vec::new();
         for (flag, urls) in listen_flags(settings) {
             for url in urls {
                 let address = (!url.scheme().is_unix())
                     .then(|| address_of(url))
                     .transpose()
                     .with_context(|| format!("cannot listen on {url} (--{flag})"))?;
-                for &(other_flag, other_url, other_address) in &earlier {
+                for &(other_flag, other_url, other_address) in &checked_urls {
                     let is_shared = flag == other_flag && url.is_same_place(other_url);
                     let collides = match address.zip(other_address) {
                         Some((a, b)) => !settings.socket_reuse_port && overlaps(a, b),
@@ -69,14 +69,14 @@ impl Listeners {
                          their addresses overlap: change or remove one of them"
                     );
                 }
-                earlier.push((flag, url, address));
+                checked_urls.push((flag, url, address));
             }
         }
         Ok(())
     }
 
-    /// Warns of each URL that this machine cannot listen on, whichever ports are free. That is no error,
-    /// because the settings may be meant for another machine.
+    /// Warns about each URL that this machine could not listen on even if the port were free. This is not an
+    /// error, because the settings may be meant for another machine.
     pub(crate) fn warn_if_unbindable(settings: &Settings) {
         for (flag, urls) in listen_flags(settings) {
             for error in urls.iter().filter_map(|url| Listener::probe(url, flag).err()) {
@@ -161,12 +161,12 @@ impl Security {
         let client = Live::open(Port::Client, client_options, Arc::clone(metrics))?;
         let peer_options = options(settings, Port::Peer, &peer_urls)?;
         let peer = Live::open(Port::Peer, peer_options, Arc::clone(metrics))?;
-        let watched: Vec<Arc<Live>> =
-            [&client, &peer].into_iter().filter(|live| live.has_files()).cloned().collect();
-        let watch = if watched.is_empty() {
+        let tls_with_files: Vec<Arc<Live>> =
+            [&client, &peer].into_iter().filter(|port_tls| port_tls.has_files()).cloned().collect();
+        let watch = if tls_with_files.is_empty() {
             None
         } else {
-            Some(Watch::start(watched, settings.tls_recheck_interval)?)
+            Some(Watch::start(tls_with_files, settings.tls_recheck_interval)?)
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
         let name = settings.member.name.clone();
@@ -182,12 +182,13 @@ impl Security {
         for (port, flags) in
             [(Port::Client, &settings.client_tls), (Port::Peer, &settings.peer_tls)]
         {
-            // Skip a port whose certificate would be generated, unless its validity is 0, which fails before
-            // any file is written.
+            // Skip a port whose certificate would be generated, because this check must write no file. A
+            // validity of 0 years is still checked, because generation then fails before it writes anything.
             if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
-                let live = Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
+                let port_tls =
+                    Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
                 if port == Port::Peer {
-                    peer_certificate::warn_if_refused(settings, &live);
+                    peer_certificate::warn_if_refused(settings, &port_tls);
                 }
             }
         }

@@ -10,8 +10,9 @@ use kvd_server::Config;
 
 use crate::memory::STORE_TO_INDEX;
 
-/// The disk must hold this many copies of the store. A member that receives a snapshot or repairs itself has
-/// both the old and the new store. The third is a margin, because the log grows during a transfer.
+/// The disk must have room for this many copies of the store. A member that receives a snapshot or repairs
+/// itself holds both the old and the new store. Room for a third copy is a margin for the log, which grows
+/// during the transfer.
 const STORE_COPIES: u64 = 3;
 /// The space set aside for the log: `min(LOG_BYTES, disk size / LOG_SHARE_DIVISOR)`.
 const LOG_BYTES: u64 = 256 << 20;
@@ -40,16 +41,16 @@ pub fn choose(config: &mut Config) {
 }
 
 fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
-    let by_disk = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
-    let by_memory = index_bytes_max.saturating_mul(STORE_TO_INDEX);
+    let disk_quota = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
+    let memory_quota = index_bytes_max.saturating_mul(STORE_TO_INDEX);
     // Never 0, which means the default.
-    (by_disk.min(by_memory) / MIB).max(1) * MIB
+    (disk_quota.min(memory_quota) / MIB).max(1) * MIB
 }
 
 /// Returns the size of the file system of `data_dir`, which need not exist.
 fn disk_bytes(data_dir: &Path) -> io::Result<u64> {
-    let existing = data_dir.ancestors().find(|dir| dir.exists());
-    let size = DiskSpace::of(existing.unwrap_or(Path::new(".")))?.size;
+    let existing_dir = data_dir.ancestors().find(|dir| dir.exists());
+    let size = DiskSpace::of(existing_dir.unwrap_or(Path::new(".")))?.size;
     size.ok_or_else(|| io::Error::other("the file system reports no size"))
 }
 

@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 
 use crate::auto::early::Ports;
 
-/// A running cluster contacts its members within two election timeouts. This adds time for connecting.
+/// Extra time that a restoring member listens for a running cluster, to allow for connection setup. It is
+/// added to the two election timeouts within which a running cluster contacts its members.
 const CONNECT_MARGIN: Duration = Duration::from_secs(1);
 
 /// Restores a member without autopilot, unless a running cluster counts it as a member.
@@ -80,7 +81,7 @@ async fn is_contacted_by_peer(ports: &Ports<'_>, time: Duration) -> anyhow::Resu
         tls: Some(ports.security.for_peers()),
         ..Options::default()
     };
-    let serving = serve::start_routers(
+    let peer_server = serve::start_routers(
         ports.listeners.try_clone()?.peer,
         &Services::alike(axum::Router::new().fallback(refuse).with_state(sender)),
         options.for_peers(),
@@ -88,12 +89,12 @@ async fn is_contacted_by_peer(ports: &Ports<'_>, time: Duration) -> anyhow::Resu
         &limits::peer_connections(),
     )
     .context("cannot listen for peers")?;
-    let call = tokio::time::timeout(time, calls.recv()).await;
-    serving.stop(Duration::ZERO).await;
-    Ok(matches!(call, Ok(Some(()))))
+    let first_call = tokio::time::timeout(time, calls.recv()).await;
+    peer_server.stop(Duration::ZERO).await;
+    Ok(matches!(first_call, Ok(Some(()))))
 }
 
-/// Refuses all requests, and reports those of peers.
+/// Answers every request with 503, and signals `calls` if the request came from a cluster member.
 async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<tonic::body::Body> {
     if headers.contains_key(kvd_raft::SENDER_HEADER) {
         // If the channel is full, a peer's call has already been reported.
@@ -110,11 +111,11 @@ async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<
 pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {
     let recovery = recovery.clone();
     let config = config.clone();
-    let (sender, restored) = tokio::sync::oneshot::channel();
+    let (sender, result_receiver) = tokio::sync::oneshot::channel();
     // Use a detached thread, so that a shutdown signal does not have to wait for the restore.
     let thread = std::thread::Builder::new().name("restore".to_owned());
     thread.spawn(move || sender.send(recovery.run(&config)).is_ok())?;
-    restored
+    result_receiver
         .await
         .context("--restore-from: the restore panicked")?
         .map_err(|error| anyhow::anyhow!("--restore-from: {error}"))

@@ -4,8 +4,9 @@
 //! not be enough, because a storage engine that has hit damage may never release its locks, threads and
 //! memory.
 //!
-//! The new process gets the [files of the settings](settings_file) as its standard input. On Linux that is a
-//! file in memory, so keys reach neither a disk nor the environment.
+//! The new process receives the contents of the [config, key and password files](settings_file) on its
+//! standard input. On Linux that input is an in-memory file, so secrets are written neither to disk nor to
+//! the environment.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -30,12 +31,12 @@ const RESTARTED_VARIABLE: &str = "_KVD_RESTARTED";
 /// that it executes.
 const PROCESS_NAME_VARIABLE: &str = "_KVD_PROCESS_NAME";
 
-struct Repairing {
+struct RepairStatus {
     progress: repair::Progress,
     metrics: Arc<Metrics>,
 }
 
-impl Waiting for Repairing {
+impl Waiting for RepairStatus {
     fn status(&self) -> String {
         serde_json::json!({"healthy": false, "reason": self.reason()}).to_string()
     }
@@ -64,14 +65,17 @@ pub(crate) async fn run(
     if !repair::is_needed(config) {
         return Ok(());
     }
-    let process =
-        Arc::new(Repairing { progress: repair::Progress::default(), metrics: Arc::clone(metrics) });
-    let clients = kvd_gateway::waiting_router(process.clone());
-    let peers = repair::peer_routes(config)?.into_axum_router().fallback_service(clients.clone());
-    let bootstrap_server = BootstrapServer::start(peers, clients, ports)?;
-    let repaired = repair::repair(config, metrics, &process.progress).await;
+    let repair_status = Arc::new(RepairStatus {
+        progress: repair::Progress::default(),
+        metrics: Arc::clone(metrics),
+    });
+    let client_router = kvd_gateway::waiting_router(repair_status.clone());
+    let peer_router =
+        repair::peer_routes(config)?.into_axum_router().fallback_service(client_router.clone());
+    let bootstrap_server = BootstrapServer::start(peer_router, client_router, ports)?;
+    let repair_result = repair::repair(config, metrics, &repair_status.progress).await;
     bootstrap_server.stop().await;
-    Ok(repaired?)
+    Ok(repair_result?)
 }
 
 /// Runs the program again with the same settings, in place of this process. Returns only if that fails.
@@ -109,8 +113,8 @@ pub fn import_settings() -> io::Result<()> {
     if let Some(name) = std::env::var_os(PROCESS_NAME_VARIABLE) {
         kvd_os::set_thread_name(&CString::new(name.into_vec())?)?;
     }
-    let mut exported = Vec::new();
-    io::stdin().read_to_end(&mut exported)?;
+    let mut settings_bytes = Vec::new();
+    io::stdin().read_to_end(&mut settings_bytes)?;
     rustix::fs::ftruncate(io::stdin(), 0)?;
-    settings_file::import(&exported)
+    settings_file::import(&settings_bytes)
 }

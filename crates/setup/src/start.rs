@@ -28,15 +28,16 @@ pub fn prepare<'a>(
     ports: Ports<'a>,
 ) -> LocalBoxFuture<'a, anyhow::Result<autopilot::Settings>> {
     Box::pin(async move {
-        let autopilot = complete(settings, config, &ports).await?;
+        let autopilot = complete_config(settings, config, &ports).await?;
         repair::run(config, metrics, &ports).await?;
         Ok(autopilot)
     })
 }
 
-/// Completes `config` with the facts in the data directory and the responses of other members. Returns the
-/// settings of autopilot.
-async fn complete(
+/// Determines how the member enters its cluster, and records that in `config`. It first repairs damaged
+/// metadata files from their spare copies. A member without data then runs discovery, checks with its peers,
+/// and restores a backup if one is configured. Returns the autopilot settings.
+async fn complete_config(
     settings: &Settings,
     config: &mut Config,
     ports: &Ports<'_>,
@@ -71,15 +72,16 @@ pub(crate) fn check_membership(
     config: &Config,
     has_data: bool,
 ) -> anyhow::Result<()> {
-    // Autopilot sets a removed member's data aside, and ignores `--force-new-cluster` when it joins.
+    // These checks do not apply with autopilot, which moves a removed member's data aside, and ignores
+    // `--force-new-cluster` when it joins a cluster.
     if settings.autopilot.is_none() {
         if identity::is_removed(&config.data_dir) {
             identity::refuse_removed(config)?;
         }
-        let restores =
+        let will_restore =
             settings.recovery.is_some() && settings.initial_cluster_state == ClusterState::New;
         anyhow::ensure!(
-            !config.force_new_cluster || has_data || restores,
+            !config.force_new_cluster || has_data || will_restore,
             "--force-new-cluster: this member has no data in {}: check --data-dir, or remove the flag",
             config.data_dir.display()
         );
@@ -106,11 +108,14 @@ struct FirstStart {
 
 /// Checks a member without data: it must fit into the running cluster, or the new cluster must
 /// be valid.
-async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<FirstStart> {
-    let mut settings = given.clone();
-    let shared = security.dialer();
-    let dialer = shared.as_ref();
-    if let Discovery::Srv(domain) = &given.discovery {
+async fn first_start(
+    original_settings: &Settings,
+    security: &Security,
+) -> anyhow::Result<FirstStart> {
+    let mut settings = original_settings.clone();
+    let shared_dialer = security.dialer();
+    let dialer = shared_dialer.as_ref();
+    if let Discovery::Srv(domain) = &original_settings.discovery {
         settings.initial_cluster =
             srv::members(&settings, domain, &SystemRecords, &SystemResolver).await?;
     }
@@ -123,7 +128,7 @@ async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<Fi
             if state == ClusterState::New && settings.recovery.is_none() {
                 misspelled::check_bootstrap(&settings.misspelled)?;
             }
-            if let Discovery::Registry(registry) = &given.discovery {
+            if let Discovery::Registry(registry) = &original_settings.discovery {
                 settings.initial_cluster = registry::join(&settings, registry).await?;
             }
             None
@@ -143,29 +148,31 @@ fn was_first_start_interrupted(settings: &Settings, config: &Config) -> bool {
     let identity = identity::load(&config.data_dir);
     // An error is reported when the member starts.
     let has_joined = matches!(identity, Ok(Some(identity)) if !identity.peers.is_empty());
-    // If the directory is a mount point, it may hold other files.
-    let log = config.wal_path().read_dir();
+    // Look for log files rather than for an empty directory, because a mount point may contain other files.
+    let wal_entries = config.wal_path().read_dir();
     settings.discovery != Discovery::Off
         && !has_joined
         && !log_location::has_begun(config)
-        && log.map_or(true, |files| !files.flatten().any(is_log))
+        && wal_entries.map_or(true, |files| !files.flatten().any(is_log))
 }
 
 fn is_log(file: std::fs::DirEntry) -> bool {
     file.path().extension() == Some("wal".as_ref())
 }
 
-/// Returns if, before any leader has contacted this member, a peer shows that it was removed or has lost its
-/// data directory.
+/// Waits until a peer reveals that this member was removed or has lost its data directory, and then until the
+/// member has stopped. Peers are asked only until a leader contacts this member. After that, this never
+/// returns.
 pub fn wait_for_early_exclusion<'a>(
     server: &'a Server,
     security: &'a Security,
 ) -> LocalBoxFuture<'a, Ending> {
     Box::pin(async move {
         let config = &server.member().config;
-        let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);
-        let mut urls: BTreeSet<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
-        // The discovery of the first start may no longer work, so the known peers are used.
+        let other_members = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);
+        let mut urls: BTreeSet<String> = other_members.flat_map(|(_, urls)| urls.clone()).collect();
+        // Add the peers that were saved when this member joined, rather than repeating a discovery that may
+        // no longer work.
         match identity::load(&config.data_dir) {
             Ok(identity) => urls.extend(identity.into_iter().flat_map(|identity| identity.peers)),
             Err(error) => {
@@ -176,7 +183,7 @@ pub fn wait_for_early_exclusion<'a>(
         urls.retain(|url| !config.peer_urls.contains(url));
         let cluster_id = server.member().cluster_id;
         let member_id = server.member().member_id;
-        // A first member of a new cluster knows the others from its own log.
+        // Only a member that joined can lack the membership. A founding member has it in its own log.
         let is_blank = || {
             let status = server.member().status();
             status.voters.is_empty() && status.learners.is_empty()

@@ -19,14 +19,14 @@ pub(crate) struct LogContext {
     /// The in-memory log. Handles update its positions and entries, and the writer adds locations and
     /// segments.
     pub(crate) log: Mutex<Log>,
-    /// The first failure. The writer sets it once.
-    pub(crate) failed: OnceLock<String>,
+    /// The message of the first failure, after which nothing more is written.
+    pub(crate) failure: OnceLock<String>,
     /// The first damage encountered since the log was opened.
-    pub(crate) damaged: OnceLock<String>,
+    pub(crate) first_damage: OnceLock<String>,
     /// The bytes waiting to be written. Handles add to it, and the writer subtracts.
     pub(crate) queued_bytes: AtomicUsize,
     /// Signalled by the writer after each batch, to wake callers that wait for room in the queue.
-    pub(crate) drained: Notify,
+    pub(crate) queue_drained: Notify,
     /// Updated by the writer, and read by the watchdog to detect a stalled disk.
     pub(crate) batch_timer: BatchTimer,
 }
@@ -36,18 +36,18 @@ impl LogContext {
         LogContext {
             options,
             findings,
-            damaged: OnceLock::new(),
+            first_damage: OnceLock::new(),
             log: Mutex::new(Log::default()),
-            failed: OnceLock::new(),
+            failure: OnceLock::new(),
             queued_bytes: AtomicUsize::new(0),
-            drained: Notify::new(),
+            queue_drained: Notify::new(),
             batch_timer: BatchTimer::new(),
         }
     }
 
     /// Stores and reports the failure that ends all writing.
     pub(crate) fn fail(&self, why: &str) {
-        if self.failed.set(why.to_owned()).is_ok() {
+        if self.failure.set(why.to_owned()).is_ok() {
             tracing::error!(why, "the write-ahead log has failed: this member is stopping");
         }
     }
@@ -58,30 +58,30 @@ impl LogContext {
 pub(crate) struct BatchTimer {
     start: Instant,
     /// When the batch began, in milliseconds after `start`, plus one. 0 means that the disk is idle.
-    since: AtomicU64,
+    batch_start_ms: AtomicU64,
 }
 
 impl BatchTimer {
     fn new() -> BatchTimer {
-        BatchTimer { start: Instant::now(), since: AtomicU64::new(0) }
+        BatchTimer { start: Instant::now(), batch_start_ms: AtomicU64::new(0) }
     }
 
     pub(crate) fn begin(&self) {
         let now = self.start.elapsed().as_millis() as u64;
-        self.since.store(now + 1, Ordering::Relaxed);
+        self.batch_start_ms.store(now + 1, Ordering::Relaxed);
     }
 
     pub(crate) fn end(&self) {
-        self.since.store(0, Ordering::Relaxed);
+        self.batch_start_ms.store(0, Ordering::Relaxed);
     }
 
     /// Returns the time spent on the current batch, or 0 while the disk is idle.
     pub(crate) fn age(&self) -> Duration {
-        match self.since.load(Ordering::Relaxed) {
+        match self.batch_start_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            since => {
-                let since = Duration::from_millis(since - 1);
-                self.start.elapsed().saturating_sub(since)
+            batch_start => {
+                let batch_start = Duration::from_millis(batch_start - 1);
+                self.start.elapsed().saturating_sub(batch_start)
             }
         }
     }

@@ -3,8 +3,8 @@
 //! ```text
 //!  04 01 │ not(term) u64 │ not(index) u64 │ 04 01 │ not(crc) u64 │ ff…ff u64
 //! ```
-//! It has a checksum of its own, so it can be read if the rest of the frame is torn. Older versions read two
-//! truncations beyond the end of any log, which change nothing.
+//! The extent has its own checksum, so it can be read even if the rest of the frame is torn. It is encoded as
+//! two truncate records with impossibly high indexes, so that older releases read it without effect.
 
 use bytes::Buf;
 
@@ -22,7 +22,7 @@ pub(crate) struct FrameIdentity {
     pub(crate) length: usize,
 }
 
-/// Returns the extent of a frame that has no entry above `last`.
+/// Encodes an extent, which records that `last` is the log's last entry after the frame `owner`.
 pub(crate) fn encode(last: LogId, owner: FrameIdentity) -> [u8; EXTENT_BYTES] {
     let fields = [owner.sequence, owner.length as u64, last.term, last.index];
     let crc = crc32c::crc32c_append(owner.seed, fields.map(u64::to_le_bytes).as_flattened());

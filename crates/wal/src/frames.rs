@@ -35,11 +35,12 @@ impl Frame {
         self.offset + (FRAME_HEADER_BYTES + self.payload.len()) as u64
     }
 
-    /// Encodes the records that repeat this frame. Replaying them yields `log`, whether or not the original
-    /// frame survives.
+    /// Encodes the records for the copy of this frame that recovery writes. Replaying the copy yields `log`,
+    /// whether or not the original frame reached the disk.
     pub(crate) fn encode_repeat(&self, log: &Log, out: &mut Vec<u8>) {
-        // First truncate to the last earlier entry that the frame kept, then append the frame's surviving
-        // entries. That has the same result with and without the original frame.
+        // The copy first truncates the log to where this frame's entries begin, and then appends them again.
+        // The truncation removes the original frame's entries if they are present, so they are never appended
+        // twice.
         let mut last_kept = self.before;
         let mut entries = Vec::new();
         let mut vote = None;
@@ -105,28 +106,28 @@ impl<'a> FrameReader<'a> {
             return Ok(None);
         };
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            let reader = length.max(WINDOW_BYTES).min(self.size - offset);
-            let mut buffer = vec![0; reader as usize];
-            let read = self
+            let read_length = length.max(WINDOW_BYTES).min(self.size - offset);
+            let mut buffer = vec![0; read_length as usize];
+            let read_bytes = self
                 .file
                 .read_at(&mut buffer, offset)
                 .map_err(|error| Error::io("read", &self.path, error))?;
-            if (read as u64) < length {
+            if (read_bytes as u64) < length {
                 return Ok(None);
             }
-            buffer.truncate(read);
+            buffer.truncate(read_bytes);
             (self.start, self.bytes) = (offset, buffer.into());
         }
-        let from = (offset - self.start) as usize;
-        Ok(Some(self.bytes.slice(from..from + length as usize)))
+        let buffer_offset = (offset - self.start) as usize;
+        Ok(Some(self.bytes.slice(buffer_offset..buffer_offset + length as usize)))
     }
 
     /// Returns the frame at `offset` if it is whole and has this sequence.
     pub(crate) fn frame(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<Option<Frame>> {
-        let Some(head) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
+        let Some(header_bytes) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
             return Ok(None);
         };
-        let header = FrameHeader::decode(&head, seed);
+        let header = FrameHeader::decode(&header_bytes, seed);
         let Some(header) = header.filter(|header| header.sequence == sequence) else {
             return Ok(None);
         };
@@ -134,7 +135,13 @@ impl<'a> FrameReader<'a> {
         let payload = self
             .get(start, u64::from(header.length))?
             .filter(|payload| header.matches(payload, seed));
-        Ok(payload.map(|payload| Frame { offset, sequence, header: head, payload, before: None }))
+        Ok(payload.map(|payload| Frame {
+            offset,
+            sequence,
+            header: header_bytes,
+            payload,
+            before: None,
+        }))
     }
 
     /// Returns the frame with `sequence` at `offset`, or what follows instead.
@@ -143,7 +150,8 @@ impl<'a> FrameReader<'a> {
             return Ok(NextFrame::Frame(frame));
         }
         let next = self.search(offset, sequence, seed)?;
-        // A lost frame is no gap if the next frame repeats it. See `recovery`.
+        // An invalid frame leaves no gap if the next frame is the copy of it that recovery wrote. See
+        // `recovery`.
         if let NextFrame::Gap { offset, sequence: later } = next
             && later == sequence + 1
             && let Some(frame) = self.frame(offset, later, seed)?
@@ -162,16 +170,17 @@ impl<'a> FrameReader<'a> {
         sequence: u64,
         seed: u32,
     ) -> Result<bool> {
-        let Some(head) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
+        let Some(header_bytes) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
             return Ok(false);
         };
-        let mut expected = head.to_vec();
-        expected[8..16].copy_from_slice(&sequence.to_le_bytes());
-        Ok(expected == head || FrameHeader::decode(&expected, seed).is_some())
+        let mut expected_header = header_bytes.to_vec();
+        expected_header[8..16].copy_from_slice(&sequence.to_le_bytes());
+        Ok(expected_header == header_bytes || FrameHeader::decode(&expected_header, seed).is_some())
     }
 
-    /// Returns the last entry of the frame `sequence` at `offset`, by its header and extent alone. Returns
-    /// `None` unless both are intact, and the file has room for the frame and at least `size_min` bytes.
+    /// Returns the ID of the last entry in the possibly torn frame `sequence` at `offset`, without reading
+    /// its records. Returns `None` if the frame's header or extent is damaged, or if the file was cut short:
+    /// it ends within the frame, or is smaller than `size_min`.
     pub(crate) fn extent(
         &mut self,
         offset: u64,
@@ -179,29 +188,31 @@ impl<'a> FrameReader<'a> {
         seed: u32,
         size_min: u64,
     ) -> Result<Option<LogId>> {
-        let head =
+        let header_bytes =
             self.get(offset, (FRAME_HEADER_BYTES + EXTENT_BYTES) as u64)?.unwrap_or_default();
-        let Some(header) = FrameHeader::decode(&head, seed) else {
+        let Some(header) = FrameHeader::decode(&header_bytes, seed) else {
             return Ok(None);
         };
         let length = header.length as usize;
         let end = offset + (FRAME_HEADER_BYTES + length + MARK_BYTES) as u64;
-        let last =
-            extent::decode(&head[FRAME_HEADER_BYTES..], FrameIdentity { seed, sequence, length });
-        Ok(if self.size >= end.max(size_min) { last } else { None })
+        let last_entry = extent::decode(
+            &header_bytes[FRAME_HEADER_BYTES..],
+            FrameIdentity { seed, sequence, length },
+        );
+        Ok(if self.size >= end.max(size_min) { last_entry } else { None })
     }
 
     /// Searches the file from `from` on for a frame header whose sequence is above `invalid_sequence`.
     fn search(&mut self, from: u64, invalid_sequence: u64, seed: u32) -> Result<NextFrame> {
-        let mut at = from;
+        let mut window_start = from;
         let mut marks = Vec::new();
-        while at + FRAME_HEADER_BYTES as u64 <= self.size {
-            let length = WINDOW_BYTES.min(self.size - at);
-            let Some(bytes) = self.get(at, length)? else {
+        while window_start + FRAME_HEADER_BYTES as u64 <= self.size {
+            let length = WINDOW_BYTES.min(self.size - window_start);
+            let Some(bytes) = self.get(window_start, length)? else {
                 break;
             };
             for position in find_magic_offsets(&bytes) {
-                let offset = at + position as u64;
+                let offset = window_start + position as u64;
                 match FrameHeader::decode(&bytes[position..], seed) {
                     Some(FrameHeader { sequence, .. }) if sequence > invalid_sequence => {
                         return Ok(NextFrame::Gap { offset, sequence });
@@ -211,11 +222,11 @@ impl<'a> FrameReader<'a> {
                     }
                 }
             }
-            if at + length == self.size {
+            if window_start + length == self.size {
                 break;
             }
             // Overlap the windows, so that a header or mark on a boundary is not missed.
-            at += length - (MARK_BYTES as u64 - 1);
+            window_start += length - (MARK_BYTES as u64 - 1);
         }
         Ok(NextFrame::End(marks))
     }
@@ -226,9 +237,9 @@ impl<'a> FrameReader<'a> {
 fn find_magic_offsets(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
     const BLOCK_BYTES: usize = 4096;
     static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    let pieces =
+    let nonzero_blocks =
         bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
-    pieces.flat_map(move |(number, piece)| {
+    nonzero_blocks.flat_map(move |(number, piece)| {
         let start = number * BLOCK_BYTES;
         (start..start + piece.len())
             .filter(|position| bytes[*position..].starts_with(&FRAME_MAGIC[..3]))

@@ -52,7 +52,7 @@ struct WriterHandle {
     context: Arc<LogContext>,
     /// Locked by the thread that writes.
     writer: Arc<Mutex<Option<Writer>>>,
-    ops: Mutex<Option<mpsc::Sender<Op>>>,
+    op_sender: Mutex<Option<mpsc::Sender<Op>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// The encoded memberships that were found when the log was opened.
     memberships: Bytes,
@@ -60,8 +60,8 @@ struct WriterHandle {
 
 impl Drop for WriterHandle {
     fn drop(&mut self) {
-        *self.ops.lock() = None;
-        // A callback may drop the last clone on the writer's own thread.
+        *self.op_sender.lock() = None;
+        // A callback may drop the last handle on the writer thread itself, and a thread must not join itself.
         if let Some(thread) = self.thread.lock().take()
             && thread.thread().id() != std::thread::current().id()
         {
@@ -98,7 +98,7 @@ impl Wal {
         let context = Arc::new(LogContext::new(options, findings));
         let writer = Writer::new(context.clone(), recovered, lock)?;
         watchdog::spawn(&context, context.options.stall, context.options.stalled.clone())?;
-        let (ops, inbox) = mpsc::channel();
+        let (op_sender, inbox) = mpsc::channel();
         let writer = Arc::new(Mutex::new(Some(writer)));
         let thread_writer = writer.clone();
         let thread_context = context.clone();
@@ -110,9 +110,11 @@ impl Wal {
                 }
             })
             .map_err(|error| Error::io("start a thread for", &dir, error))?;
-        let ops = Mutex::new(Some(ops));
+        let op_sender = Mutex::new(Some(op_sender));
         let thread = Mutex::new(Some(thread));
-        Ok(Wal { writer: Arc::new(WriterHandle { context, writer, ops, thread, memberships }) })
+        Ok(Wal {
+            writer: Arc::new(WriterHandle { context, writer, op_sender, thread, memberships }),
+        })
     }
 
     /// Appends entries that follow the last one. They can be read when this returns. `done` is
@@ -120,16 +122,21 @@ impl Wal {
     ///
     /// Fails with [`Error::Hole`], [`Error::Failed`] or [`Error::Closed`].
     pub fn append(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
-        self.append_by(WritingThread::Writer, entries, done)
+        self.append_on_thread(WritingThread::Writer, entries, done)
     }
 
     /// Like [`Wal::append`], but if the log is idle and the disk is fast, the calling thread writes and syncs
     /// the entries and calls `done` itself. That saves two thread wake-ups.
     pub fn append_here(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
-        self.append_by(WritingThread::Caller, entries, done)
+        self.append_on_thread(WritingThread::Caller, entries, done)
     }
 
-    fn append_by(&self, thread: WritingThread, entries: Vec<Entry>, done: Done) -> Result<()> {
+    fn append_on_thread(
+        &self,
+        thread: WritingThread,
+        entries: Vec<Entry>,
+        done: Done,
+    ) -> Result<()> {
         if entries.iter().map(|entry| entry.data.len() + 32).sum::<usize>() > APPEND_BYTES_MAX {
             let source = io::Error::from(io::ErrorKind::FileTooLarge);
             return Err(Error::io(
@@ -138,11 +145,11 @@ impl Wal {
                 source,
             ));
         }
-        self.change_by(thread, |log| {
-            let before = log.last();
+        self.apply_change_on_thread(thread, |log| {
+            let previous_last = log.last();
             for entry in &entries {
                 if let Err(error) = log.push(entry.clone()) {
-                    log.truncate_after(before);
+                    log.truncate_after(previous_last);
                     return Err(error);
                 }
             }
@@ -152,15 +159,16 @@ impl Wal {
 
     /// Replaces the vote. `done` is called when it is durable.
     pub fn save_vote(&self, vote: Vote, done: Done) -> Result<()> {
-        self.change(|log| {
+        self.apply_change(|log| {
             log.vote = Some(vote);
             Ok(Op::Vote(vote, done))
         })
     }
 
-    /// Replaces the memberships stored in the vote copy. They are durable once any later change is.
+    /// Replaces the encoded cluster memberships, which are stored in the second vote file. They are durable
+    /// as soon as any later change is reported as durable.
     pub fn save_memberships(&self, memberships: Bytes) -> Result<()> {
-        self.change(|_| Ok(Op::Memberships(memberships)))
+        self.apply_change(|_| Ok(Op::Memberships(memberships)))
     }
 
     /// Returns the encoded memberships found when the log was opened. Empty if they were lost or outdated.
@@ -176,7 +184,7 @@ impl Wal {
 
     /// Removes the entries after `last`, or all entries if it is `None`.
     pub fn truncate_after(&self, last: Option<LogId>) -> Result<()> {
-        self.change(|log| {
+        self.apply_change(|log| {
             log.truncate_after(last);
             Ok(Op::Truncate(last))
         })
@@ -185,51 +193,52 @@ impl Wal {
     /// Removes the entries up to `upto`. Segments without other entries are recycled once this is
     /// durable.
     pub fn purge(&self, upto: LogId) -> Result<()> {
-        self.change(|log| {
+        self.apply_change(|log| {
             log.purge(upto);
             Ok(Op::Purge(upto))
         })
     }
 
-    /// Narrows the [`Doubt`] to entries up to `bound`, or clears it for `None`. `done` is called when that is
-    /// durable.
+    /// Records that no entry after `bound` can have been lost, which narrows the [`Doubt`]. `None` clears the
+    /// doubt. `done` is called when the change is durable.
     pub fn limit_doubt(&self, bound: Option<LogId>, done: Done) -> Result<()> {
-        self.change(|_| Ok(Op::LimitDoubt(bound, done)))
+        self.apply_change(|_| Ok(Op::LimitDoubt(bound, done)))
     }
 
     /// Changes the log in memory and queues the change for the file, in one step. So the file has
     /// the same order as the memory.
-    fn change(&self, make: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
-        self.change_by(WritingThread::Writer, make)
+    fn apply_change(&self, make: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
+        self.apply_change_on_thread(WritingThread::Writer, make)
     }
 
-    fn change_by(
+    fn apply_change_on_thread(
         &self,
         thread: WritingThread,
         make: impl FnOnce(&mut Log) -> Result<Op>,
     ) -> Result<()> {
         let context = &self.writer.context;
-        if let Some(why) = context.failed.get() {
+        if let Some(why) = context.failure.get() {
             return Err(Error::Failed { why: why.clone() });
         }
         let mut log = context.log.lock();
-        let ops = self.writer.ops.lock();
-        let queue = ops.as_ref().ok_or(Error::Closed)?;
+        let op_sender = self.writer.op_sender.lock();
+        let queue = op_sender.as_ref().ok_or(Error::Closed)?;
         let op = make(&mut log)?;
         drop(log); // the writer needs it as soon as it wakes up
         let bytes = op.bytes();
-        let queued = context.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let already_queued_bytes = context.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         // Writing on this thread preserves the order only if nothing is queued and the writer is idle.
         if thread == WritingThread::Caller
-            && queued == 0
+            && already_queued_bytes == 0
             && let Some(mut writer) = self.writer.writer.try_lock()
             && let Some(writer) = writer.as_mut().filter(|writer| writer.is_disk_fast())
         {
-            drop(ops); // later changes wait for the writer, not for the queue
+            drop(op_sender); // later changes wait for the writer, not for the queue
             writer.write_and_report(&mut vec![op], bytes, LogState::Open);
             return Ok(());
         }
-        // The thread ends only after a close, which takes the sender away first.
+        // The writer thread normally outlives this sender, because `close` removes the sender before it stops
+        // the thread.
         queue.send(op).map_err(|_| Error::Closed)
     }
 
@@ -253,21 +262,21 @@ impl Wal {
     async fn wait_for_queue_below(&self, bytes: usize) {
         let context = &self.writer.context;
         loop {
-            let drained = context.drained.notified();
-            tokio::pin!(drained);
+            let drain_signal = context.queue_drained.notified();
+            tokio::pin!(drain_signal);
             // Registered before the check, so that no signal between the two is missed.
-            drained.as_mut().enable();
+            drain_signal.as_mut().enable();
             if context.queued_bytes.load(Ordering::Relaxed) <= bytes {
                 return;
             }
-            drained.await;
+            drain_signal.await;
         }
     }
 
     /// Writes the queued changes and the commit position, and ends the writer. Later changes fail
     /// with [`Error::Closed`], but reads continue to work. Blocks until done.
     pub fn close(&self) -> Result<()> {
-        let Some(ops) = self.writer.ops.lock().take() else {
+        let Some(op_sender) = self.writer.op_sender.lock().take() else {
             return Ok(());
         };
         let (done, outcome) = mpsc::sync_channel(1);
@@ -275,23 +284,23 @@ impl Wal {
             let _ = done.send(result);
         }));
         self.writer.context.queued_bytes.fetch_add(op.bytes(), Ordering::Relaxed);
-        ops.send(op).map_err(|_| Error::Closed)?;
-        let closed = outcome.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        op_sender.send(op).map_err(|_| Error::Closed)?;
+        let close_result = outcome.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
         if let Some(thread) = self.writer.thread.lock().take() {
             let _ = thread.join();
         }
         match self.fault() {
             Some(why) => Err(Error::Failed { why }),
-            None => closed.map_err(|error| Error::io("close", self.dir(), error)),
+            None => close_result.map_err(|error| Error::io("close", self.dir(), error)),
         }
     }
 
     /// The failure that ended all writing, if any.
     pub fn fault(&self) -> Option<String> {
-        self.writer.context.failed.get().cloned()
+        self.writer.context.failure.get().cloned()
     }
 
-    /// Returns the doubt about the log's end, or `None` if the log has all that it ever acknowledged.
+    /// Returns which acknowledged entries the log may have lost, or `None` if it has lost none.
     pub fn doubt(&self) -> Option<Doubt> {
         self.writer.context.log.lock().doubt
     }
@@ -303,13 +312,13 @@ impl Wal {
 
     /// The first damage that a read or write has encountered since the log was opened, if any.
     pub fn damage(&self) -> Option<String> {
-        self.writer.context.damaged.get().cloned()
+        self.writer.context.first_damage.get().cloned()
     }
 
     /// Keeps `error` for [`Wal::damage`] if it reports damage.
     pub fn note_damage(&self, error: &Error) {
         if let Error::Corrupt { .. } = error {
-            self.writer.context.damaged.get_or_init(|| error.to_string());
+            self.writer.context.first_damage.get_or_init(|| error.to_string());
         }
     }
 
@@ -321,7 +330,8 @@ impl Wal {
         scrub(&self.writer.context, on_progress)
     }
 
-    /// See [`Log::contradiction`].
+    /// Returns the first of the ascending `ids` that conflicts with a committed entry in this log, together
+    /// with that entry's ID.
     pub fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
         self.writer.context.log.lock().contradiction(ids)
     }
@@ -377,8 +387,8 @@ impl Wal {
         load(self.find(range, bytes_max)).inspect_err(|error| self.note_damage(error))
     }
 
-    /// The first half of [`Wal::read`]: finds entries in memory. The second half, [`load`], reads
-    /// the rest.
+    /// Like [`Wal::read`], but never blocks: returns cached entries directly, and only the location of the
+    /// others. Pass the result to [`load`] to read those from disk.
     pub fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntrySource> {
         self.writer.context.log.lock().find(range, bytes_max)
     }
@@ -437,8 +447,8 @@ impl ReadBuffer {
         let length =
             READ_BYTES.max(u64::from(location.length)).min(size.saturating_sub(location.offset));
         let mut buffer = vec![0; length as usize];
-        let read = segment.file.read_at(&mut buffer, location.offset).map_err(read_error)?;
-        buffer.truncate(read);
+        let read_bytes = segment.file.read_at(&mut buffer, location.offset).map_err(read_error)?;
+        buffer.truncate(read_bytes);
         Ok(ReadBuffer { segment: location.segment, start: location.offset, bytes: buffer.into() })
     }
 
@@ -446,9 +456,9 @@ impl ReadBuffer {
         if self.segment != location.segment {
             return None;
         }
-        let from = usize::try_from(location.offset.checked_sub(self.start)?).ok()?;
-        let end = from.checked_add(location.length as usize)?;
-        (end <= self.bytes.len()).then(|| self.bytes.slice(from..end))
+        let buffer_offset = usize::try_from(location.offset.checked_sub(self.start)?).ok()?;
+        let end = buffer_offset.checked_add(location.length as usize)?;
+        (end <= self.bytes.len()).then(|| self.bytes.slice(buffer_offset..end))
     }
 }
 

@@ -28,7 +28,8 @@ pub struct Inspection {
     pub segments: Vec<PathBuf>,
     /// Number of entries.
     pub entries: u64,
-    /// The damage in the segments. The positions above then describe the part after the last damage.
+    /// The damage found in the segments. If there is any, the other fields describe only the part of the log
+    /// after the last damage.
     pub damage: Vec<Finding>,
     /// The vote files that are damaged or missing.
     pub damaged_votes: Vec<Finding>,
@@ -73,21 +74,21 @@ pub fn examine(
 ) -> Result<Inspection> {
     options.disk = Arc::new(ReadOnlyDisk);
     let _lock = lock(&options.dir)?;
-    let saved = SavedVotes::read(&options)?;
-    let scan = Scan::read(&options, saved.record, visit)?;
+    let saved_votes = SavedVotes::read(&options)?;
+    let scan = Scan::read(&options, saved_votes.record, visit)?;
     let range = scan.log.range();
     let segments = scan.segments.iter();
     Ok(Inspection {
-        vote: Vote::newest([saved.record.and_then(|it| it.vote), scan.log.vote]),
+        vote: Vote::newest([saved_votes.record.and_then(|it| it.vote), scan.log.vote]),
         committed: scan.log.committed,
         purged: scan.log.purged,
         last: scan.log.last(),
         segments: segments.map(|(segment, _)| segment.path.clone()).collect(),
         entries: range.end - range.start,
         damage: scan.damage,
-        damaged_votes: saved.findings,
+        damaged_votes: saved_votes.findings,
         torn: scan.torn,
-        doubt: saved.record.and_then(|it| it.doubt),
+        doubt: saved_votes.record.and_then(|it| it.doubt),
     })
 }
 

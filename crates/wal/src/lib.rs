@@ -7,7 +7,7 @@
 //!  spare-…1.tmp           ┌ 000000000000000000000000000000…   the next one, ready
 //! ```
 //! One thread ([`writer`]) turns each batch of waiting changes into one frame, with one write and
-//! one fdatasync. In a cluster of one member, consensus itself writes a lone command
+//! one fdatasync. In a single-member cluster, the Raft thread may write a command itself
 //! ([`Wal::append_here`]). Another thread ([`spares`]) keeps the next segment ready. [`recovery`] reads the
 //! log at the start ([`scan`], [`frames`]): it cuts a torn tail, replaces a damaged log ([`rebuild`]), and
 //! keeps a [`Doubt`] about lost entries in the vote files ([`votes`]). [`scrub`] checks a log that is in use.
@@ -22,7 +22,7 @@
 //!
 //! Invariants:
 //!
-//! - Entries are dense. Frame sequences are dense across segments.
+//! - Entry indexes have no gaps. Neither do frame sequence numbers, even across segments.
 //! - A frame is begun only after the previous one is durable.
 //! - A file gets its final name only when its content is durable.
 //! - Nothing is written after a failure.

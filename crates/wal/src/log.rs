@@ -32,11 +32,12 @@ struct Slot {
 pub enum EntrySource {
     /// The entry is in memory.
     Cached(Entry),
-    /// The entry must be read from the segment. Holding the segment keeps its file.
+    /// The entry must be read from this segment. The `Arc` keeps the segment's file from being recycled
+    /// meanwhile.
     OnDisk(LogId, Location, Arc<Segment>),
 }
 
-/// The log's content. Indexes are dense: slot `i` is entry `first + i`.
+/// The log's content. Indexes are dense: slot `i` is entry `first_index + i`.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     pub(crate) vote: Option<Vote>,
@@ -49,7 +50,7 @@ pub(crate) struct Log {
     pub(crate) sequence: u64,
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     slots: VecDeque<Slot>,
-    first: u64,
+    first_index: u64,
     /// Number of slots at the front without an entry in memory.
     evicted_count: usize,
     cached_bytes: usize,
@@ -59,16 +60,17 @@ impl Log {
     /// Returns the last entry, or the last purged one if none follows it.
     pub(crate) fn last(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => {
-                Some(LogId { term: slot.term, index: self.first + self.slots.len() as u64 - 1 })
-            }
+            Some(slot) => Some(LogId {
+                term: slot.term,
+                index: self.first_index + self.slots.len() as u64 - 1,
+            }),
             None => self.purged,
         }
     }
 
     /// The indexes of the entries.
     pub(crate) fn range(&self) -> Range<u64> {
-        self.first..self.first + self.slots.len() as u64
+        self.first_index..self.first_index + self.slots.len() as u64
     }
 
     /// Returns the position of the entry at `index`, which may be the last purged one.
@@ -76,7 +78,7 @@ impl Log {
         if let Some(purged) = self.purged.filter(|purged| purged.index == index) {
             return Some(purged);
         }
-        let slot = self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)?;
+        let slot = self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)?;
         Some(LogId { term: slot.term, index })
     }
 
@@ -88,8 +90,8 @@ impl Log {
             let local_id = match self.id_at(id.index) {
                 Some(local_id) => Some(local_id).filter(|local_id| *local_id != id),
                 None => {
-                    // The entry is purged, but terms never decrease, so it cannot have had a higher term than
-                    // the last purged one.
+                    // The local entry at this index is purged. Terms never decrease, so its term was at most
+                    // that of the last purged entry, and an `id` with a higher term conflicts with it.
                     self.purged.filter(|purged| id.index < purged.index && id.term > purged.term)
                 }
             };
@@ -117,8 +119,9 @@ impl Log {
         Ok(())
     }
 
-    /// Appends an entry that was found in a file. An empty log may begin at any index above the
-    /// purged position: a purge has dropped the segments in between, and its record follows later.
+    /// Appends an entry that recovery read from a file. The first entry may have any index above the purged
+    /// position, because earlier segments may have been deleted by a purge whose record has not been read
+    /// yet.
     pub(crate) fn push_written(&mut self, id: LogId, location: Location) -> Result<()> {
         if !self.slots.is_empty() || self.purged.is_some_and(|purged| purged.index >= id.index) {
             self.check_is_next(id.index)?;
@@ -133,7 +136,7 @@ impl Log {
     /// In debug builds, checks the boundaries between the purged, evicted and cached entries.
     fn assert_invariants(&self) {
         debug_assert!(
-            self.slots.is_empty() || self.purged.is_none_or(|it| it.index < self.first),
+            self.slots.is_empty() || self.purged.is_none_or(|it| it.index < self.first_index),
             "purged entries are gone"
         );
         debug_assert!(
@@ -150,14 +153,14 @@ impl Log {
 
     fn start_at(&mut self, index: u64) {
         if self.slots.is_empty() {
-            self.first = index;
+            self.first_index = index;
         }
     }
 
     /// Records where an entry was written, unless it has since been replaced or removed. Comparing IDs is
     /// enough, because equal IDs imply equal content.
     pub(crate) fn set_location(&mut self, id: LogId, location: Location) {
-        let Some(offset) = id.index.checked_sub(self.first) else {
+        let Some(offset) = id.index.checked_sub(self.first_index) else {
             return;
         };
         if let Some(slot) = self.slots.get_mut(offset as usize).filter(|slot| slot.term == id.term)
@@ -168,9 +171,10 @@ impl Log {
 
     /// Removes every entry after `last`, or all entries if it is `None`.
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) {
-        let end = last.map_or(self.first, |last| last.index.saturating_add(1).max(self.first));
+        let end = last
+            .map_or(self.first_index, |last| last.index.saturating_add(1).max(self.first_index));
         let kept_count =
-            usize::try_from(end - self.first).unwrap_or(usize::MAX).min(self.slots.len());
+            usize::try_from(end - self.first_index).unwrap_or(usize::MAX).min(self.slots.len());
         for slot in self.slots.drain(kept_count..) {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
@@ -184,13 +188,13 @@ impl Log {
             return;
         }
         self.purged = Some(upto);
-        let end = upto.index.saturating_add(1).max(self.first);
+        let end = upto.index.saturating_add(1).max(self.first_index);
         let purged_count =
-            usize::try_from(end - self.first).unwrap_or(usize::MAX).min(self.slots.len());
+            usize::try_from(end - self.first_index).unwrap_or(usize::MAX).min(self.slots.len());
         for slot in self.slots.drain(..purged_count) {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
-        self.first = end;
+        self.first_index = end;
         self.evicted_count = self.evicted_count.saturating_sub(purged_count);
         self.assert_invariants();
     }
@@ -213,23 +217,24 @@ impl Log {
 
     /// Returns the index of the last entry before the newest `segments` files, or `None` if there is none.
     pub(crate) fn last_before(&self, segments: usize) -> Option<u64> {
-        let newer = self.segments.keys().rev();
-        let first = *newer.take(segments.max(1)).next_back()?;
-        let is_older = |slot: &Slot| slot.location.is_some_and(|at| at.segment < first);
-        let count = self.slots.partition_point(is_older) as u64;
-        count.checked_sub(1).map(|last| self.first + last)
+        let newest_first = self.segments.keys().rev();
+        let first_kept_segment = *newest_first.take(segments.max(1)).next_back()?;
+        let is_older =
+            |slot: &Slot| slot.location.is_some_and(|at| at.segment < first_kept_segment);
+        let older_entry_count = self.slots.partition_point(is_older) as u64;
+        older_entry_count.checked_sub(1).map(|last| self.first_index + last)
     }
 
     /// Returns the entries of `range` that are present, from its start, until it has found
     /// `bytes_max` bytes of data. Returns at least one entry if there is any.
     pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntrySource> {
-        let present = self.range();
-        let start = range.start.max(present.start);
-        let end = range.end.min(present.end);
+        let stored_range = self.range();
+        let start = range.start.max(stored_range.start);
+        let end = range.end.min(stored_range.end);
         let mut locations = Vec::new();
         let mut bytes = 0;
         for index in start..end {
-            let slot = &self.slots[(index - self.first) as usize];
+            let slot = &self.slots[(index - self.first_index) as usize];
             let (length, next) = match (&slot.entry, slot.location) {
                 (Some(entry), _) => (entry.data.len(), EntrySource::Cached(entry.clone())),
                 (None, Some(at)) => {
@@ -252,14 +257,14 @@ impl Log {
 
     /// Returns the last entry of each term between two indexes, both included.
     pub(crate) fn last_of_each_term(&self, first: u64, last: u64) -> Vec<LogId> {
-        let mut points: Vec<LogId> = Vec::new();
+        let mut term_ends: Vec<LogId> = Vec::new();
         for id in (first..=last).filter_map(|index| self.id_at(index)) {
-            match points.last_mut() {
-                Some(point) if point.term == id.term => *point = id,
-                _ => points.push(id),
+            match term_ends.last_mut() {
+                Some(term_end) if term_end.term == id.term => *term_end = id,
+                _ => term_ends.push(id),
             }
         }
-        points
+        term_ends
     }
 }
 

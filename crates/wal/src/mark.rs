@@ -9,10 +9,10 @@
 //! ```
 //! A mark has two uses, and neither costs a sync:
 //!
-//! - The *end mark* follows the newest frame, in the same write. The next frame overwrites it. A log that
-//!   ends without one has lost its end, or a frame was begun. Older versions ignore it.
+//! - The *end mark* follows the newest frame, in the same write. The next frame overwrites it. A missing end
+//!   mark means damage or an interrupted write. Older releases ignore the mark.
 //! - The *sync mark* is written to the [vote file](super::votes) after each sync. It shows that the frames
-//!   before it were durable. A power cut may bring an older one back.
+//!   before it were durable. It is rarely synced, so it may be outdated after a power cut.
 
 use bytes::{Buf, Bytes};
 

@@ -24,9 +24,11 @@ pub struct Options {
     pub vote_copy: Option<PathBuf>,
     /// True if the log was created before. An empty `dir` then means that it is lost.
     pub has_begun: bool,
-    /// The last entry that is durable in the state machine. Damage up to it does no harm.
+    /// The last entry that the state machine has stored durably. Losing log entries up to this one is
+    /// harmless.
     pub stored: Option<LogId>,
-    /// True if no other member can bring lost entries back. A log that has lost any is then refused.
+    /// True if no other member could supply lost entries. Opening the log then fails if synced entries are
+    /// missing.
     pub is_only_copy: bool,
     /// Length of a segment file.
     pub segment_bytes: u64,

@@ -1,10 +1,10 @@
 //! Replaces a damaged log with a single segment that holds the entries which can be salvaged.
 //!
-//! The state machine has the entries up to [`Options::stored`], so the new log begins after them. Its entries
-//! come from the newest [run](super::scan) that continues there.
+//! The state machine has the entries up to [`Options::stored`], so the new log begins after them. The later
+//! entries come from the newest [run of intact frames](super::scan) that continues from that entry.
 //!
-//! The new segment gets its name when it is durable. Then the old ones are removed. After a crash in between,
-//! the next start finds damage again, and the new segment is its newest run.
+//! The new segment is synced and renamed into place before the old segments are removed. After a crash
+//! between these steps, the next startup finds the damage again, and rebuilds the log from the new segment.
 
 use std::ops::Range;
 
@@ -19,7 +19,8 @@ use crate::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, activate, segment_name
 use crate::writer::reserve;
 
 /// The new log's frame numbers start this far above the old log's. If the old log was only unmounted and
-/// reappears, the vote copy's mark then exposes it as outdated.
+/// later reappears, its frame numbers are below the one in the second vote file, so it is recognised as
+/// outdated.
 const SEQUENCE_GAP: u64 = 1 << 40;
 
 /// The intact entries of a damaged log that follow the state machine's last durable entry.
@@ -32,11 +33,15 @@ pub(crate) struct SalvagedEntries<'a> {
 
 impl<'a> SalvagedEntries<'a> {
     pub(crate) fn of(scan: &'a Scan, stored: Option<LogId>) -> SalvagedEntries<'a> {
-        let next = stored.map_or(0, |id| id.index + 1);
+        let next_index = stored.map_or(0, |id| id.index + 1);
         let mut runs = scan.earlier_runs.iter().chain([&scan.log]);
-        match runs.rfind(|run| run.range().contains(&next) && continues_from(run, stored)) {
-            Some(run) => SalvagedEntries { run, indexes: next..run.range().end, last: run.last() },
-            None => SalvagedEntries { run: &scan.log, indexes: next..next, last: stored },
+        match runs.rfind(|run| run.range().contains(&next_index) && continues_from(run, stored)) {
+            Some(run) => {
+                SalvagedEntries { run, indexes: next_index..run.range().end, last: run.last() }
+            }
+            None => {
+                SalvagedEntries { run: &scan.log, indexes: next_index..next_index, last: stored }
+            }
         }
     }
 }
@@ -45,8 +50,8 @@ impl<'a> SalvagedEntries<'a> {
 /// the same index.
 fn continues_from(run: &Log, stored: Option<LogId>) -> bool {
     let Some(stored) = stored else { return true };
-    if let Some(held) = run.id_at(stored.index) {
-        return held == stored;
+    if let Some(id_in_run) = run.id_at(stored.index) {
+        return id_in_run == stored;
     }
     // The run starts right after `stored`. It is trusted if the same leader wrote its first entry, or if it
     // contains a committed entry.
@@ -69,7 +74,7 @@ pub(crate) fn rebuild(
     let header = SegmentHeader {
         identity: options.identity(),
         // Skip a number, so that after a crash the old segments and the new one are read as separate runs.
-        number: scan.numbers.last().map_or(1, |last| last + 2),
+        number: scan.segment_numbers.last().map_or(1, |last| last + 2),
         segment_id: rand::random(),
         sequence: sequence + SEQUENCE_GAP,
     };
@@ -79,13 +84,13 @@ pub(crate) fn rebuild(
     let committed =
         run.committed.filter(|id| indexes.contains(&id.index) && run.id_at(id.index) == Some(*id));
     let mut frame = vec![0; FRAME_HEADER_BYTES];
-    let state = [
+    let state_records = [
         Some(Record::Truncate(None)),
         vote.map(Record::Vote),
         options.stored.map(Record::Purge),
         committed.map(Record::Committed),
     ];
-    state.iter().flatten().for_each(|record| record.encode(&mut frame));
+    state_records.iter().flatten().for_each(|record| record.encode(&mut frame));
     let mut offset = SEGMENT_HEADER_BYTES;
     let mut sequence = header.sequence;
     loop {
@@ -110,10 +115,10 @@ pub(crate) fn rebuild(
         frame.truncate(FRAME_HEADER_BYTES);
     }
     activate(disk, dir, spare, header, &[])?;
-    for number in &scan.numbers {
+    for number in &scan.segment_numbers {
         let path = dir.join(segment_name(*number));
-        let removed = disk.remove(&path);
-        removed.map_err(|error| Error::io("remove a segment", &path, error))?;
+        let remove_result = disk.remove(&path);
+        remove_result.map_err(|error| Error::io("remove a segment", &path, error))?;
     }
     Ok(())
 }

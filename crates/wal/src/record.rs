@@ -1,6 +1,7 @@
 //! The bytes of records, and of the frames that contain them.
 //!
-//! A frame is one drained batch. All integers are little-endian.
+//! A frame holds the records of one batch, which is written and synced together. All integers are
+//! little-endian.
 //!
 //! ```text
 //!  0      4       8            16           20            24
@@ -21,7 +22,7 @@
 //!  purge     05 │ term u64 │ index u64                  forget up to here
 //!  repeat    03 │ ff…ff u64 │ not(sequence) u64         this frame repeats the one before
 //! ```
-//! A repeat looks like a commit position that no log has. Older versions ignore it.
+//! A repeat record is encoded as a commit position with an impossible term, so that older releases ignore it.
 //!
 //! Example: a vote for node 1 in term 5, granted: `02  05 00…00  01 00…00  01` (18 bytes).
 
@@ -90,7 +91,8 @@ pub enum Record {
     Truncate(Option<LogId>),
     /// Entries up to this one were removed.
     Purge(LogId),
-    /// This frame repeats the frame with this sequence, which may have been lost.
+    /// Marks its frame as recovery's copy of the frame with this sequence number, which may never have
+    /// reached the disk.
     Repeat(u64),
 }
 
@@ -100,7 +102,8 @@ const COMMITTED: u8 = 3;
 pub(super) const TRUNCATE: u8 = 4;
 const PURGE: u8 = 5;
 
-/// Term that marks a repeat. No leader reaches this term.
+/// The term that distinguishes a [`Record::Repeat`] from a commit record, which has the same tag. No leader
+/// reaches this term.
 const REPEAT_TERM: u64 = u64::MAX;
 
 impl Record {

@@ -1,9 +1,9 @@
 //! Recovers a log at startup: cuts a torn tail, replaces a damaged log, and records which entries may be
 //! lost.
 //!
-//! [`scan`](super::scan) finds what is there. If the log may have had more, the [`Doubt`] is saved in the
-//! vote files before any segment changes. Then a torn tail is cut, and a damaged log is
-//! [rebuilt](super::rebuild). If no other member has the entries, a log that has lost synced ones is refused
+//! [`scan`](super::scan) reads the segments. If entries may have been lost, that is recorded as a [`Doubt`]
+//! in the vote files before any segment is changed. Then a torn tail is cut off, or a damaged log is
+//! [rebuilt](super::rebuild). If synced entries are lost and no other member has them, recovery fails
 //! instead.
 //!
 //! A frame that can be read may still be missing on the disk. After a failed sync, Linux counts the
@@ -47,69 +47,71 @@ pub(crate) struct Recovered {
     /// The sequence of the next frame.
     pub(crate) sequence: u64,
     pub(crate) votes: VoteFiles,
-    /// True if the segments have an older vote than `log`.
+    /// True if the vote in `log` is newer than any in the segments, so the writer must append it.
     pub(crate) lacks_vote: bool,
 }
 
 /// Reads the vote files and the segments. A repair discards entries, so any damage is confirmed by a second
 /// read that bypasses the page cache.
 fn read_files(options: &Options) -> Result<(SavedVotes, Scan)> {
-    let mut saved = SavedVotes::read(options)?;
-    let mut scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
-    if !list_findings(&scan, &saved).is_empty() {
-        for number in &scan.numbers {
+    let mut saved_votes = SavedVotes::read(options)?;
+    let mut scan = Scan::read(options, saved_votes.record, &mut |_, _, _| {})?;
+    if !list_findings(&scan, &saved_votes).is_empty() {
+        for number in &scan.segment_numbers {
             let path = options.dir.join(segment_name(*number));
             let file = options.disk.open(&path);
             file.map_err(|error| Error::io("open", &path, error))?.drop_cache();
         }
-        saved = SavedVotes::read(options)?;
-        scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
+        saved_votes = SavedVotes::read(options)?;
+        scan = Scan::read(options, saved_votes.record, &mut |_, _, _| {})?;
     }
-    Ok((saved, scan))
+    Ok((saved_votes, scan))
 }
 
 /// Reads and repairs the log, makes it durable, and removes leftover spare files. Also returns the damage
 /// that it found.
 pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
-    let (mut saved, mut scan) = read_files(options)?;
-    // The memberships may have changed since the vote files were last written.
+    let (mut saved_votes, mut scan) = read_files(options)?;
+    // An older release may have run without updating the vote files, so the memberships in them cannot be
+    // trusted.
     if scan.are_vote_files_stale {
-        saved.memberships.clear();
+        saved_votes.memberships.clear();
     }
-    check_vote(options, &saved, &mut scan);
+    check_vote(options, &saved_votes, &mut scan);
     if options.is_only_copy {
-        treat_as_torn(&saved, &mut scan);
+        treat_as_torn(&saved_votes, &mut scan);
     }
-    let salvage = (!scan.damage.is_empty()).then(|| SalvagedEntries::of(&scan, options.stored));
-    let last = match &salvage {
-        Some(salvage) => salvage.last,
+    let salvaged_entries =
+        (!scan.damage.is_empty()).then(|| SalvagedEntries::of(&scan, options.stored));
+    let last_entry = match &salvaged_entries {
+        Some(salvaged_entries) => salvaged_entries.last,
         None => scan.log.last().max(options.stored),
     };
-    let vote = newest_vote(&saved, &scan, last);
-    let loss = assess_loss(&saved, &scan, vote);
+    let vote = newest_vote(&saved_votes, &scan, last_entry);
+    let loss = assess_loss(&saved_votes, &scan, vote);
     if let Some(finding) = scan.damage.first()
         && options.is_only_copy
-        && loss.is_some_and(|loss| loss.synced > last)
+        && loss.is_some_and(|loss| loss.synced > last_entry)
     {
-        return Err(lost_entries_error(&saved, &scan, finding.clone(), last));
+        return Err(lost_entries_error(&saved_votes, &scan, finding.clone(), last_entry));
     }
-    let saved_doubt = saved.record.and_then(|record| record.doubt);
+    let saved_doubt = saved_votes.record.and_then(|record| record.doubt);
     let doubts = loss.into_iter().chain(saved_doubt);
-    let doubt = doubts.reduce(merge_doubts).and_then(|doubt| doubt.after(last));
-    let findings = list_findings(&scan, &saved);
+    let doubt = doubts.reduce(merge_doubts).and_then(|doubt| doubt.after(last_entry));
+    let findings = list_findings(&scan, &saved_votes);
 
     // This is the first change on disk, so a log that was rejected above stays untouched.
     remove_spares(options)?;
-    let mut votes = VoteFiles::new(options, &saved);
-    let known_sequence = saved.record.map_or(0, |record| record.mark.sequence);
+    let mut vote_files = VoteFiles::new(options, &saved_votes);
+    let known_sequence = saved_votes.record.map_or(0, |record| record.mark.sequence);
     let sequence = scan.sequence.max(known_sequence);
     // Save the doubt before the repair, which erases the evidence of the loss.
     if doubt.is_some() && doubt != saved_doubt {
-        let mark = Mark { sequence: scan.sequence, last };
-        votes.save(VoteRecord { vote, doubt, mark, is_closed: false })?;
+        let mark = Mark { sequence: scan.sequence, last: last_entry };
+        vote_files.save(VoteRecord { vote, doubt, mark, is_closed: false })?;
     }
-    if let Some(salvage) = salvage {
-        rebuild(options, &scan, &salvage, vote, sequence)?;
+    if let Some(salvaged_entries) = salvaged_entries {
+        rebuild(options, &scan, &salvaged_entries, vote, sequence)?;
         scan = Scan::read(options, None, &mut |_, _, _| {})?;
     }
     make_durable(options, &mut scan)?;
@@ -120,7 +122,7 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
         segments: scan.segments,
         offset: scan.offset,
         sequence: scan.sequence,
-        votes,
+        votes: vote_files,
         lacks_vote,
     };
     Ok((recovered, findings))
@@ -128,12 +130,12 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
 
 /// Returns the error about a log that ends with `last`, and has lost entries that no other member has.
 fn lost_entries_error(
-    saved: &SavedVotes,
+    saved_votes: &SavedVotes,
     scan: &Scan,
     finding: Finding,
     last: Option<LogId>,
 ) -> Error {
-    let was_running = saved.record.is_some_and(|record| !record.is_closed);
+    let was_running = saved_votes.record.is_some_and(|record| !record.is_closed);
     let ends_cleanly = scan.has_lost_end && scan.adjacent_end_mark().is_some();
     if was_running && ends_cleanly && scan.damage.len() == 1 {
         let last_index = last.map_or(0, |id| id.index);
@@ -142,22 +144,22 @@ fn lost_entries_error(
     finding.into_error(ADVICE_LOST)
 }
 
-fn list_findings(scan: &Scan, saved: &SavedVotes) -> Vec<Finding> {
+fn list_findings(scan: &Scan, saved_votes: &SavedVotes) -> Vec<Finding> {
     let damage = scan
         .damage
         .iter()
-        .chain(&saved.findings)
+        .chain(&saved_votes.findings)
         .map(|finding| Finding { is_damage: true, ..finding.clone() });
     damage.chain(scan.torn.iter().cloned()).collect()
 }
 
-/// Records damage if there are no vote files and the log's vote is older than the state machine's last entry.
-/// Votes are synced before any entry of their term, so the log must have lost its end. With vote files, the
-/// same state means that the store came from another member.
-fn check_vote(options: &Options, saved: &SavedVotes, scan: &mut Scan) {
+/// Records damage if the log's vote has an older term than the state machine's last entry. A vote is synced
+/// before any entry of its term, so the log must have lost its end. The check is skipped if vote files exist:
+/// they would reveal such a loss, so the newer store must have come from another member.
+fn check_vote(options: &Options, saved_votes: &SavedVotes, scan: &mut Scan) {
     if let Some((vote, stored)) = scan.log.vote.zip(options.stored)
         && vote.term < stored.term
-        && saved.record.is_none()
+        && saved_votes.record.is_none()
     {
         let what = format!(
             "the log is older than the store, which has entries of term {}: the log has only votes \
@@ -171,21 +173,26 @@ fn check_vote(options: &Options, saved: &SavedVotes, scan: &mut Scan) {
 
 /// Reclassifies a damaged last frame as torn, even though it was reported as synced. Disks that acknowledge
 /// syncs too early leave such frames, and a single member has no peer to repair it from.
-fn treat_as_torn(saved: &SavedVotes, scan: &mut Scan) {
-    let lacks_one_frame = saved.record.is_some_and(|it| it.mark.sequence == scan.sequence + 1);
+fn treat_as_torn(saved_votes: &SavedVotes, scan: &mut Scan) {
+    let lacks_one_frame =
+        saved_votes.record.is_some_and(|it| it.mark.sequence == scan.sequence + 1);
     let is_in_last_segment = scan.segments.last().is_some_and(|(segment, _)| {
         matches!(&scan.damage[..], [only] if only.file == segment.path && only.offset == scan.offset)
     });
-    if lacks_one_frame && is_in_last_segment && scan.end_marks.is_empty() && saved.has_sync_mark {
+    if lacks_one_frame
+        && is_in_last_segment
+        && scan.end_marks.is_empty()
+        && saved_votes.has_sync_mark
+    {
         scan.torn = scan.damage.pop();
     }
 }
 
 /// Returns the newest vote in any file. If the entry `last` has a later term, the member may have voted in
 /// that term, so the result is a [spent](Vote::spent) vote.
-fn newest_vote(saved: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<Vote> {
+fn newest_vote(saved_votes: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<Vote> {
     let run_votes = scan.earlier_runs.iter().chain([&scan.log]).map(|run| run.vote);
-    let vote = Vote::newest(run_votes.chain([saved.record.and_then(|record| record.vote)]));
+    let vote = Vote::newest(run_votes.chain([saved_votes.record.and_then(|record| record.vote)]));
     let may_lack_vote = !scan.damage.is_empty() || last != scan.log.last();
     last.filter(|id| may_lack_vote && id.term > vote.map_or(0, |vote| vote.term))
         .map(|id| Vote::spent(id.term))
@@ -194,49 +201,52 @@ fn newest_vote(saved: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<V
 
 /// Estimates which entries the damage or torn write may have destroyed. Returns `None` if none can be
 /// missing.
-fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Doubt> {
+fn assess_loss(saved_votes: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Doubt> {
     let is_damaged = !scan.damage.is_empty();
     if !is_damaged && !scan.has_lost_end {
         return None;
     }
-    let record = if scan.are_vote_files_stale { None } else { saved.record };
-    let synced_sequence = record.map_or(0, |record| record.mark.sequence);
+    let vote_record = if scan.are_vote_files_stale { None } else { saved_votes.record };
+    let synced_sequence = vote_record.map_or(0, |vote_record| vote_record.mark.sequence);
     // Determine the last entry that the log ever had. The outer `None` means that it is unknown.
-    let exact_last = if !scan.has_lost_end {
+    let exact_last_entry = if !scan.has_lost_end {
         scan.adjacent_end_mark()
             .map(|mark| mark.last)
             .or_else(|| (!scan.log.range().is_empty()).then(|| scan.log.last()))
     } else {
         let marks = scan.end_marks.iter().map(|(_, mark)| *mark);
         let later_marks = marks.filter(|mark| mark.sequence > scan.sequence);
-        let shutdown_mark = record.filter(|record| record.is_closed).map(|record| record.mark);
-        let newest = later_marks.chain(shutdown_mark).max_by_key(|mark| mark.sequence);
-        // With intact vote files and no damage, the incomplete frame was the last one written, so its extent
-        // gives the last entry.
-        let is_torn = !is_damaged && record.is_some() && saved.findings.is_empty();
+        let shutdown_mark = vote_record
+            .filter(|vote_record| vote_record.is_closed)
+            .map(|vote_record| vote_record.mark);
+        let newest_mark = later_marks.chain(shutdown_mark).max_by_key(|mark| mark.sequence);
+        // With intact vote files and no damage, the incomplete frame was the last one written. The extent
+        // after its header records the frame's last entry.
+        let is_torn = !is_damaged && vote_record.is_some() && saved_votes.findings.is_empty();
         let extent = if is_torn { scan.next_extent } else { None };
-        newest
+        newest_mark
             .filter(|mark| mark.sequence >= synced_sequence)
             .map(|mark| mark.last)
             .or(extent.map(Some))
     };
-    let has_vote = record.is_some() || (!scan.has_lost_end && scan.log.vote.is_some());
-    // Without an exact end, the vote's term bounds the lost entries. Without a vote, nothing does.
-    let bound = match exact_last {
+    let has_vote = vote_record.is_some() || (!scan.has_lost_end && scan.log.vote.is_some());
+    // If the last entry is unknown, any entry up to the vote's term may be lost. If the vote is lost too, the
+    // entries may be of any term.
+    let bound = match exact_last_entry {
         _ if !has_vote => Doubt::ANY_TERM,
         Some(last) => last?,
         None => Doubt::any_entry_of(vote.map_or(0, |vote| vote.term)),
     };
     // Determine how far the log had been synced. A torn write may never have been acknowledged.
-    let synced = match (record, exact_last) {
+    let last_synced = match (vote_record, exact_last_entry) {
         _ if !is_damaged => None,
         (_, Some(last)) if !scan.has_lost_end => last,
-        (Some(record), _) if saved.has_sync_mark || record.is_closed => {
-            record.mark.last.max(scan.log.last())
+        (Some(vote_record), _) if saved_votes.has_sync_mark || vote_record.is_closed => {
+            vote_record.mark.last.max(scan.log.last())
         }
         _ => Some(bound),
     };
-    Some(Doubt { bound, synced })
+    Some(Doubt { bound, synced: last_synced })
 }
 
 fn merge_doubts(one: Doubt, other: Doubt) -> Doubt {
@@ -259,11 +269,12 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
     let Some((segment, _)) = scan.segments.last().cloned() else {
         return Ok(());
     };
-    // The end mark of a torn frame could later be taken for the end of the log.
+    // Erase the end marks that torn frames left further on in the file. A later recovery could mistake one
+    // for the end of the log.
     for (offset, _) in scan.end_marks.iter().filter(|(at, _)| *at != scan.offset) {
         write(&segment, &[0; MARK_BYTES], *offset)?;
     }
-    let (mut bytes, offset) = match scan.newest.take() {
+    let (mut bytes, offset) = match scan.newest_frame.take() {
         Some(newest) => build_repeat_frame(scan, &segment, &newest)?,
         None => (Vec::new(), scan.offset),
     };
@@ -280,8 +291,9 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
         .map_err(|error| Error::io("sync the directory", &options.dir, error))
 }
 
-/// Returns a frame with the same effect as `newest`, and its offset after it. If there is no room, or
-/// `newest` is itself a repeat, it returns `newest` and its own offset.
+/// Returns the bytes of a copy of the frame `newest`, and the offset at which to write them, directly after
+/// the original. If the segment has no room, or `newest` is itself such a copy, returns the original's bytes
+/// and offset, so that it is rewritten in place.
 fn build_repeat_frame(
     scan: &mut Scan,
     segment: &Segment,

@@ -1,18 +1,19 @@
-//! Reads all segments, changes nothing, and tells damage from a torn write.
+//! Reads all segments without changing them, and distinguishes damage from a write that a crash interrupted.
 //!
-//! A frame is begun only after the previous one is durable. So an invalid frame is *damaged* if a later
-//! frame, a later segment or the [sync mark](super::mark) exists. A frame counts as later by its header
-//! alone. Damage splits the log into *runs* of frames. Each run is a piece of the log as it once was.
+//! The writer starts a frame only after the previous frame is synced. So an invalid frame was once intact,
+//! and is *damaged*, if anything was written after it: a valid frame header, another segment, or a [sync
+//! mark](super::mark) that covers it. Damage splits the log into *runs* of consecutive intact frames.
 //!
 //! ```text
 //!  … frame 7 │ frame 8 │ end mark           whole
 //!  … frame 7 │ fr00000 │ frame 9 │ end mark damaged: two runs
 //!  … frame 7 │ fr00000000000000000          damaged if the sync mark is after frame 8, or else torn
 //! ```
-//! A *torn* frame was probably never acknowledged. But a power cut can take the sync mark back, so it may
-//! have been.
+//! Any other invalid frame is *torn*, and was probably never acknowledged. That is not certain, because the
+//! sync mark is rarely synced, so a power cut can lose its latest update.
 //!
-//! Older versions write no marks. In their logs a frame is torn if its header was begun.
+//! Older releases write no marks. In their logs, an invalid last frame counts as torn if its header is
+//! recognisable, and otherwise as unused space.
 
 use std::io;
 use std::path::Path;
@@ -39,7 +40,7 @@ pub(crate) struct Scan {
     /// The runs of intact frames that precede damage, oldest first.
     pub(crate) earlier_runs: Vec<Log>,
     /// The numbers of all segment files, ascending.
-    pub(crate) numbers: Vec<u64>,
+    pub(crate) segment_numbers: Vec<u64>,
     /// The segments with a valid header, each with the highest index ever written to it.
     pub(crate) segments: Vec<(Arc<Segment>, Option<u64>)>,
     /// Offset of the next frame in the last segment.
@@ -47,7 +48,7 @@ pub(crate) struct Scan {
     /// The sequence of the next frame.
     pub(crate) sequence: u64,
     /// The newest frame of the last segment.
-    pub(crate) newest: Option<Frame>,
+    pub(crate) newest_frame: Option<Frame>,
     /// The end marks found after the newest frame, with their offsets.
     pub(crate) end_marks: Vec<(u64, Mark)>,
     pub(crate) damage: Vec<Finding>,
@@ -59,7 +60,8 @@ pub(crate) struct Scan {
     /// True if the vote files are missing, or an older release, which ignores them, has written to the log
     /// since.
     pub(crate) are_vote_files_stale: bool,
-    /// The sequence number of the newest repeat frame. Recovery writes one at each startup.
+    /// The sequence number of the newest frame that recovery wrote. At each startup, recovery appends a copy
+    /// of the last frame.
     last_repeat_sequence: Option<u64>,
     /// True if a frame header follows the last valid frame, which shows that another write had started.
     has_partial_frame: bool,
@@ -78,25 +80,27 @@ impl Scan {
             names => names.map_err(|error| Error::io("list the directory", dir, error))?,
         };
         let mut scan = Scan {
-            numbers: names.iter().filter_map(|name| segment_number(name)).collect(),
+            segment_numbers: names.iter().filter_map(|name| segment_number(name)).collect(),
             offset: SEGMENT_HEADER_BYTES,
             sequence: 1,
             ..Scan::default()
         };
-        for number in scan.numbers.clone() {
+        for number in scan.segment_numbers.clone() {
             scan.read_segment(options, number, visit)?;
         }
-        // This release updates the vote files after each startup and each new segment. If they predate
-        // either, an older release has run.
-        let oldest = scan.segments.first().map(|(segment, _)| segment.sequence);
+        // This release updates the vote files at each startup and for each new segment. So if they predate
+        // the last startup or the oldest segment, an older release, which ignores them, has written to the
+        // log.
+        let oldest_sequence = scan.segments.first().map(|(segment, _)| segment.sequence);
         scan.are_vote_files_stale = record.is_none_or(|VoteRecord { mark, .. }| {
-            scan.last_repeat_sequence >= Some(mark.sequence) || oldest > Some(mark.sequence)
+            scan.last_repeat_sequence >= Some(mark.sequence)
+                || oldest_sequence > Some(mark.sequence)
         });
         scan.check_beginning(dir);
         scan.check_end(options, record.map(|record| record.mark));
         let log = &mut scan.log;
-        // The commit position is only a hint. It may have been written before its entries. openraft
-        // must not get a commit position beyond the log, or one for entries that were replaced.
+        // Drop the commit position unless it refers to an entry that is in the log or was purged. It is only
+        // a hint, and openraft must not be given one that refers to a missing or replaced entry.
         log.committed = log.committed.filter(|id: &LogId| {
             let is_purged = log.purged.is_some_and(|purged| purged.index >= id.index);
             is_purged || log.id_at(id.index) == Some(*id)
@@ -125,12 +129,12 @@ impl Scan {
         visit: RecordVisitor<'_>,
     ) -> Result<()> {
         // Assume that the end is lost until this segment has been read to its last frame.
-        (self.newest, self.has_lost_end) = (None, true);
+        (self.newest_frame, self.has_lost_end) = (None, true);
         self.end_marks.clear();
         let segment = match open_segment(options, number) {
             Ok(segment) => Arc::new(segment),
-            Err(Error::Corrupt { file, offset, what, .. }) => {
-                self.start_new_run(Finding::new(&file, offset, what));
+            Err(Error::Corrupt { file, offset, what: problem, .. }) => {
+                self.start_new_run(Finding::new(&file, offset, problem));
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -146,12 +150,12 @@ impl Scan {
             match reader.next(self.offset, self.sequence, segment.seed)? {
                 NextFrame::Frame(frame) => self.apply_frame(frame, &segment, visit)?,
                 NextFrame::Gap { offset, sequence } => {
-                    let what = format!(
+                    let problem = format!(
                         "frame {} is damaged: the later frame {sequence} at byte {offset} is \
                          intact, so this is not a torn write but corruption",
                         self.sequence
                     );
-                    self.start_new_run(Finding::new(&segment.path, self.offset, what));
+                    self.start_new_run(Finding::new(&segment.path, self.offset, problem));
                     (self.offset, self.sequence) = (offset, sequence);
                 }
                 NextFrame::End(end_marks) => {
@@ -174,19 +178,19 @@ impl Scan {
     fn gap_before(&self, segment: &Segment, dir: &Path) -> Option<Finding> {
         let (previous, _) = self.segments.last()?;
         if segment.number != previous.number + 1 {
-            let missing = dir.join(segment_name(previous.number + 1));
-            let is_reported = self.numbers.contains(&(previous.number + 1));
-            let finding = Finding::new(&missing, 0, "this segment of the log is missing");
+            let missing_segment = dir.join(segment_name(previous.number + 1));
+            let is_reported = self.segment_numbers.contains(&(previous.number + 1));
+            let finding = Finding::new(&missing_segment, 0, "this segment of the log is missing");
             return (!is_reported).then_some(finding);
         }
         (segment.sequence != self.sequence).then(|| {
-            let what = format!(
+            let problem = format!(
                 "frame {} is damaged: {} continues with frame {}, so this is not a torn write but corruption",
                 self.sequence,
                 segment.path.display(),
                 segment.sequence
             );
-            Finding::new(&previous.path, self.offset, what)
+            Finding::new(&previous.path, self.offset, problem)
         })
     }
 
@@ -202,8 +206,8 @@ impl Scan {
         let start = extent::length(&frame.payload, segment.seed, frame.sequence);
         let mut rest = frame.payload.slice(start..);
         while !rest.is_empty() {
-            let from = frame.payload.len() - rest.len();
-            let offset = frame.offset + (FRAME_HEADER_BYTES + from) as u64;
+            let record_start = frame.payload.len() - rest.len();
+            let offset = frame.offset + (FRAME_HEADER_BYTES + record_start) as u64;
             let record = Record::decode(&mut rest).ok_or_else(|| {
                 Error::corrupt(path, offset, "a record has a valid checksum but an unknown format")
             })?;
@@ -215,7 +219,7 @@ impl Scan {
                 Record::Purge(upto) => self.log.purge(upto),
                 Record::Repeat(_) => self.last_repeat_sequence = Some(frame.sequence),
                 Record::Entry(entry) => {
-                    let bytes = &frame.payload[from..frame.payload.len() - rest.len()];
+                    let bytes = &frame.payload[record_start..frame.payload.len() - rest.len()];
                     let location = Location {
                         segment: segment.number,
                         offset,
@@ -225,14 +229,14 @@ impl Scan {
                     self.log
                         .push_written(entry.id, location)
                         .map_err(|error| Error::corrupt(path, offset, error.to_string()))?;
-                    if let Some((_, highest)) = self.segments.last_mut() {
-                        *highest = (*highest).max(Some(entry.id.index));
+                    if let Some((_, highest_index)) = self.segments.last_mut() {
+                        *highest_index = (*highest_index).max(Some(entry.id.index));
                     }
                 }
             }
         }
         (self.offset, self.sequence) = (frame.end(), frame.sequence + 1);
-        self.newest = Some(frame);
+        self.newest_frame = Some(frame);
         Ok(())
     }
 
@@ -241,11 +245,11 @@ impl Scan {
     fn check_beginning(&mut self, dir: &Path) {
         let range = self.log.range();
         let after_purged = self.log.purged.map(|purged| purged.index + 1);
-        let expected = after_purged.unwrap_or(range.start.min(1));
-        let what = match self.adjacent_end_mark().and_then(|mark| mark.last) {
+        let expected_first_index = after_purged.unwrap_or(range.start.min(1));
+        let problem = match self.adjacent_end_mark().and_then(|mark| mark.last) {
             _ if !self.damage.is_empty() => return,
-            _ if !range.is_empty() && range.start != expected => {
-                format!("begins at entry {} instead of {expected}", range.start)
+            _ if !range.is_empty() && range.start != expected_first_index => {
+                format!("begins at entry {} instead of {expected_first_index}", range.start)
             }
             Some(last)
                 if range.is_empty() && Some(last.index) > self.log.purged.map(|id| id.index) =>
@@ -254,9 +258,12 @@ impl Scan {
             }
             _ => return,
         };
-        let missing = self.numbers.first().map_or(0, |oldest| oldest.saturating_sub(1));
-        let what = format!("the log {what}: its oldest segment is missing");
-        self.damage.push(Finding::new(&dir.join(segment_name(missing)), 0, what));
+        let missing_segment = self
+            .segment_numbers
+            .first()
+            .map_or(0, |oldest_segment| oldest_segment.saturating_sub(1));
+        let problem = format!("the log {problem}: its oldest segment is missing");
+        self.damage.push(Finding::new(&dir.join(segment_name(missing_segment)), 0, problem));
     }
 
     /// Checks that nothing is missing after the last valid frame. `mark` is the log's end according to the
@@ -264,7 +271,7 @@ impl Scan {
     fn check_end(&mut self, options: &Options, mark: Option<Mark>) {
         let Some((last, _)) = self.segments.last() else {
             let has_begun = options.has_begun || mark.is_some() || options.stored.is_some();
-            if self.numbers.is_empty() && has_begun {
+            if self.segment_numbers.is_empty() && has_begun {
                 self.damage.push(Finding::new(&options.dir, 0, "the write-ahead log is missing"));
                 self.has_lost_end = true;
             }
@@ -276,17 +283,17 @@ impl Scan {
         let path = &last.path;
         let sequence = self.sequence;
         if let Some(mark) = mark.filter(|mark| mark.sequence > sequence) {
-            let what = format!(
+            let problem = format!(
                 "frame {sequence} is damaged or missing: the log had been synced up to frame {}",
                 mark.sequence - 1
             );
-            self.damage.push(Finding::new(path, self.offset, what));
+            self.damage.push(Finding::new(path, self.offset, problem));
             self.has_lost_end = true;
         } else if self.adjacent_end_mark().is_none()
             && (self.has_partial_frame || !self.are_vote_files_stale)
         {
-            let what = format!("frame {sequence} is incomplete");
-            self.torn = Some(Finding::new(path, self.offset, what));
+            let problem = format!("frame {sequence} is incomplete");
+            self.torn = Some(Finding::new(path, self.offset, problem));
             self.has_lost_end = true;
         }
     }
@@ -299,14 +306,15 @@ pub(crate) fn open_segment(options: &Options, number: u64) -> Result<Segment> {
     let path = options.dir.join(segment_name(number));
     let file = options.disk.open(&path).map_err(|error| Error::io("open", &path, error))?;
     let mut bytes = [0; SEGMENT_HEADER_BYTES as usize];
-    let read = file.read_at(&mut bytes, 0).map_err(|error| Error::io("read", &path, error))?;
-    let header = SegmentHeader::decode(&bytes[..read], &path, options.identity())?;
+    let read_bytes =
+        file.read_at(&mut bytes, 0).map_err(|error| Error::io("read", &path, error))?;
+    let header = SegmentHeader::decode(&bytes[..read_bytes], &path, options.identity())?;
     if header.number != number {
-        let what = format!(
+        let problem = format!(
             "the header has segment number {:x}, but the file name says {number:x}",
             header.number
         );
-        return Err(Error::corrupt(&path, 0, what));
+        return Err(Error::corrupt(&path, 0, problem));
     }
     Ok(Segment { number, sequence: header.sequence, seed: header.seed(), path, file })
 }

@@ -12,7 +12,7 @@
 //! and grows by one. `sequence` is that of the first frame. The segment ID is random. Together with
 //! the number it gives the seed of the frames' checksums.
 //!
-//! A later format must keep the offset of the checksum. This version would otherwise take it for damage.
+//! A later format must keep the checksum at this offset, or this release would report its headers as damaged.
 //!
 //! A file gets its final name only after its header is durable, together with the frame that
 //! repeats the vote, commit and purge positions. So an invalid header is damage, never a torn
@@ -182,8 +182,8 @@ pub(crate) fn reserve_spare(disk: &dyn Disk, path: PathBuf, bytes: u64) -> Resul
     Ok(Spare { path, file })
 }
 
-/// Turns a spare into the segment that `header` describes. The header, `first_frame`, the name
-/// and all that the spare holds after them are durable on return.
+/// Turns a spare file into the segment that `header` describes: writes the header and `first_frame`, syncs
+/// the whole file, and renames it durably.
 pub(crate) fn activate(
     disk: &dyn Disk,
     dir: &Path,
@@ -213,8 +213,9 @@ pub(crate) fn activate(
     })
 }
 
-/// Appends zeros to `bytes` if writing them at `offset` would end inside a new page. The kernel would
-/// otherwise read the rest of that page from the disk, unless it is cached, before each commit.
+/// Pads `bytes` with zeros to a page boundary if writing them at `offset` would end partway into a new page.
+/// For a partial write to an uncached page, the kernel first reads the page from disk, which would delay the
+/// commit.
 pub(crate) fn pad_to_page(bytes: &mut Vec<u8>, offset: u64, capacity: u64) {
     const PAGE_BYTES: u64 = 4096;
     let end = (offset + bytes.len() as u64).next_multiple_of(PAGE_BYTES);

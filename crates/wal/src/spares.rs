@@ -1,9 +1,9 @@
 //! Keeps the next segment ready, on its own thread, so that the writer does not have to wait.
 //!
-//! A new file is reserved, and then slowly filled with zeros. Syncs of a file whose blocks have
-//! been written before need no journal commit. A purged segment is renamed to a spare instead,
-//! which costs only one sync of the directory. The writer takes a spare if one is ready and never
-//! waits for it.
+//! A *spare* is a file that is ready to become the next segment. A new spare is preallocated and then slowly
+//! filled with zeros, because syncing blocks that have been written before needs no commit of the file
+//! system's journal. A purged segment is reused as a spare by renaming it. The writer takes a spare if one is
+//! ready, and never waits for one.
 
 use std::collections::VecDeque;
 use std::io;
@@ -54,8 +54,8 @@ pub fn remove_spares(dir: &Path) -> Result<()> {
     };
     for name in spares {
         let path = dir.join(name);
-        let removed = disk.remove(&path);
-        removed.map_err(|error| Error::io("remove a spare segment", &path, error))?;
+        let remove_result = disk.remove(&path);
+        remove_result.map_err(|error| Error::io("remove a spare segment", &path, error))?;
     }
     Ok(())
 }
@@ -77,14 +77,14 @@ impl Surplus {
         let mut names = RealDisk::default().list(dir)?;
         names.sort();
         let mut surplus = Surplus::default();
-        let mut newest_segment = 0;
+        let mut newest_segment_bytes = 0;
         for name in names {
             // The log may have removed the file since the listing.
             let bytes = dir.join(&name).metadata().map_or(0, |file| file.blocks() * 512);
             if is_spare(&name) {
                 surplus.spares += bytes;
             } else if segment_number(&name).is_some() {
-                surplus.old_segments += std::mem::replace(&mut newest_segment, bytes);
+                surplus.old_segments += std::mem::replace(&mut newest_segment_bytes, bytes);
             }
         }
         Ok(surplus)
@@ -103,7 +103,7 @@ enum Request {
 /// The handle of the thread that manages spare segments. Dropping it stops and joins the thread.
 #[derive(Debug)]
 pub(crate) struct Spares {
-    requests: Option<mpsc::Sender<Request>>,
+    request_sender: Option<mpsc::Sender<Request>>,
     pool: Arc<SparePool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -113,9 +113,9 @@ struct SparePool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
-    ready: Mutex<Vec<Spare>>,
+    ready_spares: Mutex<Vec<Spare>>,
     space_is_tight: Arc<AtomicBool>,
-    stopping: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 impl Spares {
@@ -125,23 +125,23 @@ impl Spares {
             disk: options.disk.clone(),
             dir: dir.clone(),
             segment_bytes: options.segment_bytes,
-            ready: Mutex::new(Vec::new()),
+            ready_spares: Mutex::new(Vec::new()),
             space_is_tight: options.space_is_tight.clone(),
-            stopping: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
         });
-        let (requests, inbox) = mpsc::channel();
+        let (request_sender, inbox) = mpsc::channel();
         let worker = Worker {
             pool: pool.clone(),
             inbox,
             next_request: None,
-            next_name: 1,
-            retired: VecDeque::new(),
+            next_spare_number: 1,
+            purged_segments: VecDeque::new(),
         };
         let thread = std::thread::Builder::new()
             .name("wal-spares".into())
             .spawn(move || worker.run())
             .map_err(|error| Error::io("start a thread for", dir, error))?;
-        Ok(Spares { requests: Some(requests), pool, thread: Some(thread) })
+        Ok(Spares { request_sender: Some(request_sender), pool, thread: Some(thread) })
     }
 
     /// Requests a spare, unless one is ready.
@@ -151,7 +151,9 @@ impl Spares {
 
     /// Requests the removal of all spares if the disk is getting full.
     pub(crate) fn release_if_space_is_tight(&self) {
-        if self.pool.space_is_tight.load(Ordering::Relaxed) && !self.pool.ready.lock().is_empty() {
+        if self.pool.space_is_tight.load(Ordering::Relaxed)
+            && !self.pool.ready_spares.lock().is_empty()
+        {
             self.send(Request::Remove);
         }
     }
@@ -165,21 +167,21 @@ impl Spares {
 
     /// Returns a ready spare, if any.
     pub(crate) fn take(&self) -> Option<Spare> {
-        self.pool.ready.lock().pop()
+        self.pool.ready_spares.lock().pop()
     }
 
     fn send(&self, request: Request) {
         // Sending fails only if the thread has panicked. The writer then creates its own segments.
-        if let Some(requests) = &self.requests {
-            let _ = requests.send(request);
+        if let Some(request_sender) = &self.request_sender {
+            let _ = request_sender.send(request);
         }
     }
 }
 
 impl Drop for Spares {
     fn drop(&mut self) {
-        self.pool.stopping.store(true, Ordering::Relaxed);
-        self.requests = None;
+        self.pool.is_stopping.store(true, Ordering::Relaxed);
+        self.request_sender = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -191,9 +193,9 @@ struct Worker {
     inbox: mpsc::Receiver<Request>,
     /// A request that has arrived during a pause.
     next_request: Option<Request>,
-    next_name: u64,
+    next_spare_number: u64,
     /// Purged segments that are waiting to be recycled or deleted, oldest first.
-    retired: VecDeque<Arc<Segment>>,
+    purged_segments: VecDeque<Arc<Segment>>,
 }
 
 impl Worker {
@@ -202,12 +204,13 @@ impl Worker {
             let result = match request {
                 Request::Prepare => self.prepare(),
                 Request::Retire(segments) => {
-                    self.retired.extend(segments);
+                    self.purged_segments.extend(segments);
                     self.retire()
                 }
                 Request::Remove => self.remove(),
             };
-            // Not fatal: the writer creates its own segment, or fails for the same reason.
+            // This is not fatal. Without a spare, the writer creates the segment itself, and reports the
+            // error if it persists.
             if let Err(error) = result {
                 tracing::warn!(
                     %error,
@@ -218,8 +221,8 @@ impl Worker {
         }
     }
 
-    fn stopping(&self) -> bool {
-        self.pool.stopping.load(Ordering::Relaxed)
+    fn is_stopping(&self) -> bool {
+        self.pool.is_stopping.load(Ordering::Relaxed)
     }
 
     fn space_is_tight(&self) -> bool {
@@ -228,7 +231,7 @@ impl Worker {
 
     /// Removes the ready spares.
     fn remove(&self) -> Result<()> {
-        while let Some(spare) = self.pool.ready.lock().pop() {
+        while let Some(spare) = self.pool.ready_spares.lock().pop() {
             self.pool
                 .disk
                 .remove(&spare.path)
@@ -238,13 +241,14 @@ impl Worker {
     }
 
     fn next_path(&mut self) -> PathBuf {
-        let path = self.pool.dir.join(spare_name(self.next_name));
-        self.next_name += 1;
+        let path = self.pool.dir.join(spare_name(self.next_spare_number));
+        self.next_spare_number += 1;
         path
     }
 
     fn prepare(&mut self) -> Result<()> {
-        if !self.pool.ready.lock().is_empty() || self.stopping() || self.space_is_tight() {
+        if !self.pool.ready_spares.lock().is_empty() || self.is_stopping() || self.space_is_tight()
+        {
             return Ok(());
         }
         let path = self.next_path();
@@ -254,7 +258,7 @@ impl Worker {
             let _ = self.pool.disk.remove(&spare.path);
             return Err(error);
         }
-        self.pool.ready.lock().push(spare);
+        self.pool.ready_spares.lock().push(spare);
         Ok(())
     }
 
@@ -286,7 +290,7 @@ impl Worker {
 
     /// Returns true if another request waits, the log is being closed or space is tight.
     fn must_hurry(&self) -> bool {
-        self.next_request.is_some() || self.stopping() || self.space_is_tight()
+        self.next_request.is_some() || self.is_stopping() || self.space_is_tight()
     }
 
     /// Frees the blocks of a removed segment in steps. A file system may pass freed blocks on to the disk
@@ -305,22 +309,23 @@ impl Worker {
     /// tried again before any later one, because a power cut could otherwise leave a hole between
     /// segments.
     fn retire(&mut self) -> Result<()> {
-        while let Some(segment) = self.retired.front() {
+        while let Some(segment) = self.purged_segments.front() {
             segment.file.drop_cache();
-            let from = segment.path.clone();
+            let segment_path = segment.path.clone();
             let spare = if self.may_recycle() {
                 let path = self.next_path();
-                let renamed = self.pool.disk.rename(&from, &path);
-                renamed.map_err(|error| Error::io("recycle a segment", &from, error))?;
+                let rename_result = self.pool.disk.rename(&segment_path, &path);
+                rename_result
+                    .map_err(|error| Error::io("recycle a segment", &segment_path, error))?;
                 Some(path)
             } else {
                 self.pool
                     .disk
-                    .remove(&from)
-                    .map_err(|error| Error::io("remove a segment", &from, error))?;
+                    .remove(&segment_path)
+                    .map_err(|error| Error::io("remove a segment", &segment_path, error))?;
                 None
             };
-            let segment = self.retired.pop_front();
+            let segment = self.purged_segments.pop_front();
             let dir = &self.pool.dir;
             self.pool
                 .disk
@@ -328,12 +333,12 @@ impl Worker {
                 .map_err(|error| Error::io("sync the directory", dir, error))?;
             match (segment, spare) {
                 (Some(segment), Some(path)) => {
-                    self.pool.ready.lock().push(Spare { path, file: segment.file.clone() })
+                    self.pool.ready_spares.lock().push(Spare { path, file: segment.file.clone() })
                 }
                 // Shrink the file only if no reader is using it.
                 (Some(segment), None) if Arc::strong_count(&segment) == 1 => self
                     .free_gradually(&segment)
-                    .map_err(|error| Error::io("free a segment", &from, error))?,
+                    .map_err(|error| Error::io("free a segment", &segment_path, error))?,
                 _ => {}
             }
         }
@@ -348,10 +353,10 @@ impl Worker {
     /// Returns true if the oldest retired segment can become a spare: another spare is wanted, no
     /// reader holds the segment, and it has the full length.
     fn may_recycle(&self) -> bool {
-        self.pool.ready.lock().len() < SPARES_MAX
-            && !self.stopping()
+        self.pool.ready_spares.lock().len() < SPARES_MAX
+            && !self.is_stopping()
             && !self.space_is_tight()
-            && self.retired.front().is_some_and(|segment| {
+            && self.purged_segments.front().is_some_and(|segment| {
                 Arc::strong_count(segment) == 1 && self.has_full_length(segment)
             })
     }

@@ -4,11 +4,13 @@
 //!  wal/vote    ┌ record ┬ 000… ┬ sync mark ┐     in the log's directory; the mark is at byte 4096
 //!  vote-copy   ┌ record ┬ memberships ┐          outside of it
 //! ```
-//! The record holds the vote, the [`Doubt`], and the end of the log when it was written. The record with the
-//! higher generation counts. A start, a close and a change of the doubt sync first one file, then the other.
+//! The record holds the vote, the [`Doubt`], and the end of the log when it was written. If the files differ,
+//! the record with the higher generation number wins. At startup, at shutdown and when the doubt changes, the
+//! files are synced one after the other, so that a crash cannot tear both.
 //!
-//! The log has the vote, too. Older versions read it there, and ignore these files. A new vote is written to
-//! all three. The log and the copy are synced at the same time, so that an election takes no longer.
+//! The log contains the vote too, because older releases ignore the vote files. A new vote is written to the
+//! log and to both files. The log and `vote-copy` are synced in parallel, so that the extra sync does not
+//! slow elections.
 //!
 //! The memberships are `crc u32 │ crc of the record u32 │ length u32 │ bytes │ zeros to the end of a page`.
 //! An older release overwrites only the record. The record's CRC then differs, so the memberships are
@@ -43,8 +45,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Records that the log may have lost entries which this member had acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Doubt {
-    /// No lost entry is above this one. The doubt ends when the log reaches it. An index of `u64::MAX` stands
-    /// for any entry of the term.
+    /// The highest entry that may have been lost. The doubt is cleared once the log reaches this entry again.
+    /// An index of `u64::MAX` stands for any entry of the term.
     pub bound: LogId,
     /// The last entry that was durable for certain. `None` if the loss may be a torn write.
     pub synced: Option<LogId>,
@@ -65,12 +67,14 @@ impl Doubt {
         self.bound == Doubt::ANY_TERM
     }
 
-    /// Returns the doubt that remains if no entry above `bound` matters.
+    /// Lowers the highest possibly lost entry to at most `bound`. Returns `None`, meaning that no doubt
+    /// remains, if `bound` is `None`.
     pub(crate) fn limited_to(self, bound: Option<LogId>) -> Option<Doubt> {
         Some(Doubt { bound: self.bound.min(bound?), synced: self.synced.min(bound) })
     }
 
-    /// Returns the doubt that remains if the log ends at `last`.
+    /// Returns `None` if a log that ends at `last` has regained every entry that may have been lost.
+    /// Otherwise returns the doubt unchanged.
     pub(crate) fn after(self, last: Option<LogId>) -> Option<Doubt> {
         (last < Some(self.bound)).then_some(self)
     }
@@ -160,8 +164,8 @@ impl StoredRecord {
 /// The combined content of both vote files, as read at startup.
 #[derive(Debug, Default)]
 pub(crate) struct SavedVotes {
-    /// The newest record, with the sync mark if there is one. `None` for a new log or one of an older
-    /// version.
+    /// The newer of the two files' records, with its `mark` updated from the sync mark. `None` for a new log,
+    /// or one that only older releases have written.
     pub(crate) record: Option<VoteRecord>,
     /// True if `record.mark` was updated from an intact sync mark.
     pub(crate) has_sync_mark: bool,
@@ -179,35 +183,37 @@ impl SavedVotes {
         let mut files = Vec::new();
         for path in vote_file_paths(options) {
             let bytes = read_file(options.disk.as_ref(), &path)?;
-            let stored =
+            let stored_record =
                 bytes.as_ref().and_then(|bytes| StoredRecord::decode(bytes, options.identity()));
-            files.push((path, bytes, stored));
+            files.push((path, bytes, stored_record));
         }
-        let newest = files
+        let newest_record = files
             .iter()
-            .filter_map(|(_, _, stored)| *stored)
-            .max_by_key(|stored| stored.generation);
-        let mut saved = SavedVotes::default();
-        for (path, bytes, stored) in &files {
-            let what = match (bytes, stored) {
+            .filter_map(|(_, _, stored_record)| *stored_record)
+            .max_by_key(|stored_record| stored_record.generation);
+        let mut saved_votes = SavedVotes::default();
+        for (path, bytes, stored_record) in &files {
+            let problem = match (bytes, stored_record) {
                 (Some(_), None) => DAMAGED_MESSAGE,
-                (None, _) if newest.is_some_and(|it| it.has_copy) => "the vote file is missing",
+                (None, _) if newest_record.is_some_and(|it| it.has_copy) => {
+                    "the vote file is missing"
+                }
                 _ => continue,
             };
-            saved.findings.push(Finding::new(path, 0, what));
+            saved_votes.findings.push(Finding::new(path, 0, problem));
         }
-        let Some(StoredRecord { mut record, generation, has_copy }) = newest else {
-            return Ok(saved);
+        let Some(StoredRecord { mut record, generation, has_copy }) = newest_record else {
+            return Ok(saved_votes);
         };
         let mark_bytes = files[0].1.as_ref().and_then(|bytes| bytes.get(SYNC_MARK_OFFSET..));
         if let Some(mark) =
             mark_bytes.and_then(|bytes| Mark::decode(bytes, sync_mark_seed(generation)))
         {
             record.mark = mark;
-            saved.has_sync_mark = true;
+            saved_votes.has_sync_mark = true;
         }
-        // A power cut can persist the next generation's mark without its record. That mark still shows how
-        // far the log is durable.
+        // The record and the sync mark are on different pages, so a power cut can keep a new mark but lose
+        // the record written with it. Such a mark still shows how far the log is durable.
         if let Some(mark) =
             mark_bytes.and_then(|bytes| Mark::decode(bytes, sync_mark_seed(generation + 1)))
             && mark.sequence > record.mark.sequence
@@ -219,15 +225,17 @@ impl SavedVotes {
             && copy.generation + 1 >= generation
         {
             match decode_memberships(bytes) {
-                Some(memberships) => saved.memberships = memberships,
-                None => {
-                    saved.findings.push(Finding::new(path, RECORD_BYTES as u64, DAMAGED_MESSAGE))
-                }
+                Some(memberships) => saved_votes.memberships = memberships,
+                None => saved_votes.findings.push(Finding::new(
+                    path,
+                    RECORD_BYTES as u64,
+                    DAMAGED_MESSAGE,
+                )),
             }
         }
-        saved.has_copy = has_copy;
-        (saved.record, saved.generation) = (Some(record), generation);
-        Ok(saved)
+        saved_votes.has_copy = has_copy;
+        (saved_votes.record, saved_votes.generation) = (Some(record), generation);
+        Ok(saved_votes)
     }
 }
 
@@ -266,27 +274,28 @@ fn decode_memberships(copy: &[u8]) -> Option<Bytes> {
 /// Writes the vote files.
 #[derive(Debug)]
 pub(crate) struct VoteFiles {
-    /// The file in the log's directory comes first. A file is open once it has been written.
+    /// The path and handle of each vote file, starting with the one in the log's directory. A handle is
+    /// `None` until the first write.
     files: Vec<(PathBuf, Option<Arc<dyn DiskFile>>)>,
     disk: Arc<dyn Disk>,
     identity: Identity,
     generation: u64,
     /// True once the vote copy has been synced. Until then, a missing copy is not reported as damage.
     has_copy: bool,
-    /// Written to the copy with each record.
+    /// The encoded cluster memberships, which follow the record in the second vote file.
     pub(crate) memberships: Bytes,
 }
 
 impl VoteFiles {
-    /// Creates a writer that continues from the generation in `saved`.
-    pub(crate) fn new(options: &Options, saved: &SavedVotes) -> VoteFiles {
+    /// Creates a writer that continues from the generation in `saved_votes`.
+    pub(crate) fn new(options: &Options, saved_votes: &SavedVotes) -> VoteFiles {
         VoteFiles {
             files: vote_file_paths(options).map(|path| (path, None)).collect(),
             disk: options.disk.clone(),
             identity: options.identity(),
-            generation: saved.generation,
-            has_copy: saved.has_copy,
-            memberships: saved.memberships.clone(),
+            generation: saved_votes.generation,
+            has_copy: saved_votes.has_copy,
+            memberships: saved_votes.memberships.clone(),
         }
     }
 
@@ -325,12 +334,12 @@ impl VoteFiles {
     /// directory.
     fn encode(&mut self, record: VoteRecord) -> Vec<u8> {
         self.generation += 1;
-        let stored = StoredRecord {
+        let stored_record = StoredRecord {
             record,
             generation: self.generation,
             has_copy: self.has_copy && self.files.len() > 1,
         };
-        let mut bytes = stored.encode(self.identity);
+        let mut bytes = stored_record.encode(self.identity);
         bytes.resize(SYNC_MARK_OFFSET, 0);
         bytes.extend_from_slice(&record.mark.encode(sync_mark_seed(self.generation)));
         bytes
@@ -358,7 +367,8 @@ fn vote_file_paths(options: &Options) -> impl Iterator<Item = PathBuf> {
     std::iter::once(options.dir.join(VOTE_FILE)).chain(options.vote_copy.clone())
 }
 
-/// Returns the seed of a sync mark. It ties the mark to its record.
+/// Returns the checksum seed for a sync mark, so that the mark is valid only with the vote record of this
+/// generation.
 fn sync_mark_seed(generation: u64) -> u32 {
     generation as u32
 }
@@ -372,8 +382,8 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>> {
     file.drop_cache();
     let size = file.size().map_err(|error| Error::io("measure", path, error))?;
     let mut bytes = vec![0; size.min(FILE_BYTES_MAX) as usize];
-    let read = file.read_at(&mut bytes, 0);
-    bytes.truncate(read.map_err(|error| Error::io("read", path, error))?);
+    let read_result = file.read_at(&mut bytes, 0);
+    bytes.truncate(read_result.map_err(|error| Error::io("read", path, error))?);
     Ok(Some(bytes))
 }
 

@@ -36,20 +36,20 @@ pub(crate) fn spawn(
 }
 
 fn run(weak_context: &Weak<LogContext>, limits: StallLimits, stalled: &watch::Sender<bool>) {
-    let tick_max = Duration::from_millis(100);
-    let tick = (limits.after / 10).clamp(Duration::from_millis(1), tick_max);
+    let poll_interval_max = Duration::from_millis(100);
+    let poll_interval = (limits.after / 10).clamp(Duration::from_millis(1), poll_interval_max);
     // Poll less often while idle. A write that starts during this pause cannot exceed the limit before the
     // pause ends.
-    let idle_pause = (limits.after / 2).max(tick);
+    let idle_pause = (limits.after / 2).max(poll_interval);
     let mut detector = StallDetector::new(limits);
     while let Some(context) = weak_context.upgrade() {
-        let age = context.batch_timer.age();
+        let batch_age = context.batch_timer.age();
         drop(context);
-        if let Some(is_stalled) = detector.check(age, Instant::now()) {
+        if let Some(is_stalled) = detector.check(batch_age, Instant::now()) {
             stalled.send_replace(is_stalled);
         }
-        let is_idle = age.is_zero() && !detector.stalled;
-        std::thread::sleep(if is_idle { idle_pause } else { tick });
+        let is_idle = batch_age.is_zero() && !detector.stalled;
+        std::thread::sleep(if is_idle { idle_pause } else { poll_interval });
     }
 }
 
@@ -58,31 +58,31 @@ struct StallDetector {
     limits: StallLimits,
     stalled: bool,
     /// The last time at which a write or sync was seen to be too slow.
-    last_slow: Option<Instant>,
+    last_slow_at: Option<Instant>,
 }
 
 impl StallDetector {
     fn new(limits: StallLimits) -> StallDetector {
-        StallDetector { limits, stalled: false, last_slow: None }
+        StallDetector { limits, stalled: false, last_slow_at: None }
     }
 
-    /// Updates the state from `age`, the time spent on the current batch. Returns whether the disk is
+    /// Updates the state from `batch_age`, the time spent on the current batch. Returns whether the disk is
     /// stalled, or `None` if that has not changed.
-    fn check(&mut self, age: Duration, now: Instant) -> Option<bool> {
-        if age > self.limits.after {
-            self.last_slow = Some(now);
+    fn check(&mut self, batch_age: Duration, now: Instant) -> Option<bool> {
+        if batch_age > self.limits.after {
+            self.last_slow_at = Some(now);
         }
-        let is_stalled = match self.last_slow {
+        let is_stalled = match self.last_slow_at {
             Some(at) => at == now || (self.stalled && !self.has_recovered(at, now)),
             None => false,
         };
-        let changed = is_stalled != self.stalled;
+        let has_changed = is_stalled != self.stalled;
         self.stalled = is_stalled;
-        changed.then_some(is_stalled)
+        has_changed.then_some(is_stalled)
     }
 
-    fn has_recovered(&self, last_slow: Instant, now: Instant) -> bool {
-        now.saturating_duration_since(last_slow) >= self.limits.recovery
+    fn has_recovered(&self, last_slow_at: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(last_slow_at) >= self.limits.recovery
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
         let limits = StallLimits { after: ms(1_000), recovery: ms(5_000) };
         let mut detector = StallDetector::new(limits);
         let start = Instant::now();
-        let mut check = |at, age| detector.check(ms(age), start + ms(at));
+        let mut check = |at, batch_age| detector.check(ms(batch_age), start + ms(at));
         assert_eq!(check(0, 0), None);
         assert_eq!(check(100, 1_000), None);
         assert_eq!(check(200, 1_100), Some(true));

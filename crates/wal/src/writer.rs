@@ -59,7 +59,8 @@ pub(crate) enum Op {
     Truncate(Option<LogId>),
     Purge(LogId),
     Memberships(Bytes),
-    /// Narrows the [`Doubt`] to entries up to this one, or clears it.
+    /// Records that no entry after this one can have been lost, which narrows the [`Doubt`]. `None` clears
+    /// the doubt.
     LimitDoubt(Option<LogId>, Done),
     /// Writes the rest of the queue and ends.
     Close(Done),
@@ -124,12 +125,12 @@ pub(crate) struct Writer {
     votes: VoteFiles,
     /// All segments, oldest first. The last one is being written.
     segments: VecDeque<SegmentWithLastIndex>,
-    active: Arc<Segment>,
+    active_segment: Arc<Segment>,
     /// Length of the active segment. It is shorter than others if the disk was full.
     capacity: u64,
     offset: u64,
     sequence: u64,
-    written: WrittenPositions,
+    positions: WrittenPositions,
     has_requested_spare: bool,
     frame: Vec<u8>,
     /// Time that the last batch took.
@@ -140,7 +141,7 @@ pub(crate) struct Writer {
 
 /// A frame before it is written.
 struct EncodedFrame {
-    written: WrittenPositions,
+    positions: WrittenPositions,
     entries: Vec<(LogId, Location)>,
     has_purge: bool,
 }
@@ -155,7 +156,7 @@ impl Writer {
         let options = &context.options;
         let spares = Spares::spawn(options)?;
         let Recovered { log, segments, offset, sequence, votes, lacks_vote } = recovered;
-        let written = WrittenPositions {
+        let positions = WrittenPositions {
             vote: log.vote,
             committed: log.committed,
             purged: log.purged,
@@ -164,26 +165,26 @@ impl Writer {
         };
         let mut segments = VecDeque::from(segments);
         *context.log.lock() = log;
-        let (active, offset) = match segments.back() {
-            Some((active, _)) => (active.clone(), offset),
+        let (active_segment, offset) = match segments.back() {
+            Some((active_segment, _)) => (active_segment.clone(), offset),
             None => {
                 let (first, offset) = make_segment(&context, &spares, 1, sequence, None, 0)?;
                 segments.push_back((first.clone(), None));
                 (first, offset)
             }
         };
-        let capacity = capacity(&active, options.segment_bytes)?;
-        context.log.lock().segments.insert(active.number, active.clone());
+        let capacity = segment_capacity(&active_segment, options.segment_bytes)?;
+        context.log.lock().segments.insert(active_segment.number, active_segment.clone());
         let mut writer = Writer {
             context,
             spares,
             votes,
             segments,
-            active,
+            active_segment,
             capacity,
             offset,
             sequence,
-            written,
+            positions,
             has_requested_spare: false,
             frame: Vec::new(),
             last_batch_time: Duration::MAX,
@@ -191,7 +192,7 @@ impl Writer {
         };
         writer.save_votes(LogState::Open)?;
         // Copy a newer vote from the vote files into the log, where older releases read it.
-        let vote = if lacks_vote { written.vote } else { None };
+        let vote = if lacks_vote { positions.vote } else { None };
         let batch = Vec::from_iter(vote.map(|vote| Op::Vote(vote, Box::new(drop))));
         writer.write(&batch, LogState::Open)?;
         Ok(writer)
@@ -199,11 +200,11 @@ impl Writer {
 
     /// Returns the durable end of the log.
     fn mark(&self) -> Mark {
-        Mark { sequence: self.sequence, last: self.written.last }
+        Mark { sequence: self.sequence, last: self.positions.last }
     }
 
     fn save_votes(&mut self, state: LogState) -> Result<()> {
-        let WrittenPositions { vote, doubt, .. } = self.written;
+        let WrittenPositions { vote, doubt, .. } = self.positions;
         let mark = self.mark();
         self.votes.save(VoteRecord { vote, doubt, mark, is_closed: state == LogState::Closing })
     }
@@ -215,18 +216,18 @@ impl Writer {
 
     /// Writes one batch and reports its outcome.
     pub(crate) fn write_and_report(&mut self, batch: &mut Vec<Op>, bytes: usize, state: LogState) {
-        let outcome = match self.context.failed.get() {
+        let outcome = match self.context.failure.get() {
             Some(why) => Err(why.clone()),
             None => {
                 self.context.batch_timer.begin();
                 let start = Instant::now();
-                let written = self.write(batch, state);
+                let write_result = self.write(batch, state);
                 self.last_batch_time = start.elapsed();
                 self.context.batch_timer.end();
-                written.map_err(|error| {
+                write_result.map_err(|error| {
                     let why = error.to_string();
                     if error.is_missing_file() {
-                        self.context.damaged.get_or_init(|| why.clone());
+                        self.context.first_damage.get_or_init(|| why.clone());
                     }
                     self.context.fail(&why);
                     why
@@ -240,31 +241,31 @@ impl Writer {
             });
         }
         self.context.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.context.drained.notify_waiters();
+        self.context.queue_drained.notify_waiters();
     }
 
     fn write(&mut self, batch: &[Op], state: LogState) -> Result<()> {
-        let mut encoded = self.encode_batch(batch, state);
+        let mut encoded_frame = self.encode_batch(batch, state);
         let has_records = self.frame.len() > FRAME_PREFIX_BYTES;
         // The vote files need an update only if the term or candidate changes, not when a vote merely becomes
         // committed.
         let term_and_candidate =
-            |written: &WrittenPositions| written.vote.map(|vote| (vote.term, vote.node));
+            |positions: &WrittenPositions| positions.vote.map(|vote| (vote.term, vote.node));
         let has_memberships = batch.iter().any(|op| matches!(op, Op::Memberships(_)));
         if has_memberships
-            || term_and_candidate(&encoded.written) != term_and_candidate(&self.written)
+            || term_and_candidate(&encoded_frame.positions) != term_and_candidate(&self.positions)
         {
-            self.write_with_vote_copy(has_records, &mut encoded)?;
+            self.write_with_vote_copy(has_records, &mut encoded_frame)?;
         } else if has_records {
-            self.write_and_sync(&mut encoded)?;
+            self.write_and_sync(&mut encoded_frame)?;
         }
-        let before = std::mem::replace(&mut self.written, encoded.written);
-        if state == LogState::Closing || before.doubt != self.written.doubt {
+        let previous_positions = std::mem::replace(&mut self.positions, encoded_frame.positions);
+        if state == LogState::Closing || previous_positions.doubt != self.positions.doubt {
             self.save_votes(state)?;
         } else if has_records {
             self.votes.write_mark(self.mark(), Durability::Buffered)?;
         }
-        self.publish(encoded);
+        self.publish(encoded_frame);
         self.spares.release_if_space_is_tight();
         // Request the next segment when this one is half full, so that it is ready in time.
         if self.offset > self.capacity / 2 && !self.has_requested_spare && state == LogState::Open {
@@ -281,22 +282,23 @@ impl Writer {
     fn write_with_vote_copy(
         &mut self,
         has_records: bool,
-        encoded: &mut EncodedFrame,
+        encoded_frame: &mut EncodedFrame,
     ) -> Result<()> {
         let sync_copy = self.votes.write(VoteRecord {
-            vote: encoded.written.vote,
-            doubt: self.written.doubt,
+            vote: encoded_frame.positions.vote,
+            doubt: self.positions.doubt,
             mark: self.mark(),
             is_closed: false,
         })?;
         if !has_records {
             return sync_copy();
         }
-        let syncing = std::thread::Builder::new().name("wal-vote".into()).spawn(sync_copy);
+        let sync_thread = std::thread::Builder::new().name("wal-vote".into()).spawn(sync_copy);
         let dir = &self.context.options.dir;
-        let syncing = syncing.map_err(|error| Error::io("start a thread for", dir, error))?;
-        let written = self.write_and_sync(encoded);
-        written.and(syncing.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        let sync_thread =
+            sync_thread.map_err(|error| Error::io("start a thread for", dir, error))?;
+        let write_result = self.write_and_sync(encoded_frame);
+        write_result.and(sync_thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// Encodes the batch. Entries' locations count from the start of the frame.
@@ -304,85 +306,85 @@ impl Writer {
         let frame = &mut self.frame;
         frame.clear();
         frame.resize(FRAME_PREFIX_BYTES, 0);
-        let mut written = self.written;
+        let mut positions = self.positions;
         let mut entries = Vec::new();
         let mut has_purge = false;
         for op in batch {
             match op {
                 Op::Append(appended, _) => {
                     for entry in appended {
-                        let at = frame.len();
+                        let record_start = frame.len();
                         encode_entry(entry, frame);
-                        let record = &frame[at..];
+                        let record = &frame[record_start..];
                         let location = Location {
                             segment: 0,
-                            offset: at as u64,
+                            offset: record_start as u64,
                             length: record.len() as u32,
                             crc: crc32c::crc32c(record),
                         };
                         entries.push((entry.id, location));
-                        written.last = Some(entry.id);
+                        positions.last = Some(entry.id);
                     }
                 }
                 Op::Vote(vote, _) => {
                     Record::Vote(*vote).encode(frame);
-                    written.vote = Some(*vote);
+                    positions.vote = Some(*vote);
                 }
                 Op::Truncate(last) => {
                     Record::Truncate(*last).encode(frame);
-                    written.last = (*last).max(written.purged);
+                    positions.last = (*last).max(positions.purged);
                 }
                 Op::Purge(upto) => {
                     Record::Purge(*upto).encode(frame);
-                    written.purged = written.purged.max(Some(*upto));
-                    written.last = written.last.max(Some(*upto));
+                    positions.purged = positions.purged.max(Some(*upto));
+                    positions.last = positions.last.max(Some(*upto));
                     has_purge = true;
                 }
                 Op::LimitDoubt(bound, _) => {
-                    written.doubt = written.doubt.and_then(|doubt| doubt.limited_to(*bound));
+                    positions.doubt = positions.doubt.and_then(|doubt| doubt.limited_to(*bound));
                 }
                 Op::Memberships(memberships) => self.votes.memberships = memberships.clone(),
                 Op::Close(_) => {}
             }
         }
-        written.doubt = written.doubt.and_then(|doubt| doubt.after(written.last));
-        // The commit position is written together with other records. It is not worth a sync of its
-        // own, except at the end. It may be ahead of this frame if its entries are still in the
-        // queue.
+        positions.doubt = positions.doubt.and_then(|doubt| doubt.after(positions.last));
+        // Add the commit position only to a frame that is written anyway, or at shutdown, because it is not
+        // worth an extra sync. Skip it if it refers to an entry that is still queued.
         let committed = self.context.log.lock().committed;
         if let Some(id) = committed
-            && committed > written.committed
-            && committed <= written.last
+            && committed > positions.committed
+            && committed <= positions.last
             && (state == LogState::Closing || frame.len() > FRAME_PREFIX_BYTES)
         {
             Record::Committed(id).encode(frame);
-            written.committed = Some(id);
+            positions.committed = Some(id);
         }
-        EncodedFrame { written, entries, has_purge }
+        EncodedFrame { positions, entries, has_purge }
     }
 
-    fn write_and_sync(&mut self, encoded: &mut EncodedFrame) -> Result<()> {
+    fn write_and_sync(&mut self, encoded_frame: &mut EncodedFrame) -> Result<()> {
         let length = self.frame.len() as u64;
-        let is_segment_empty = self.segments.back().is_none_or(|(_, highest)| highest.is_none());
+        let is_segment_empty =
+            self.segments.back().is_none_or(|(_, highest_index)| highest_index.is_none());
         // A frame larger than a segment gets a segment of its own, and extends it.
         let end = self.offset + length + MARK_BYTES as u64;
         if end > self.capacity && !(is_segment_empty && length > self.capacity / 2) {
             self.next_segment(length)?;
         }
-        let owner = FrameIdentity {
-            seed: self.active.seed,
+        let frame_identity = FrameIdentity {
+            seed: self.active_segment.seed,
             sequence: self.sequence,
             length: self.frame.len() - FRAME_HEADER_BYTES,
         };
-        let last = encoded.written.last.unwrap_or(LogId { term: 0, index: 0 });
+        let last = encoded_frame.positions.last.unwrap_or(LogId { term: 0, index: 0 });
         self.frame[FRAME_HEADER_BYTES..FRAME_PREFIX_BYTES]
-            .copy_from_slice(&extent::encode(last, owner));
-        seal_frame(&mut self.frame, self.sequence, self.active.seed);
-        let end_mark = Mark { sequence: self.sequence + 1, last: encoded.written.last };
-        self.frame.extend_from_slice(&end_mark.encode(self.active.seed));
+            .copy_from_slice(&extent::encode(last, frame_identity));
+        seal_frame(&mut self.frame, self.sequence, self.active_segment.seed);
+        let end_mark = Mark { sequence: self.sequence + 1, last: encoded_frame.positions.last };
+        self.frame.extend_from_slice(&end_mark.encode(self.active_segment.seed));
         pad_to_page(&mut self.frame, self.offset, self.capacity);
-        let file = &self.active.file;
-        let path = &self.active.path;
+        let file = &self.active_segment.file;
+        let path = &self.active_segment.path;
         let events = &self.context.options.events;
         let start = Instant::now();
         file.write_at(&self.frame, self.offset)
@@ -391,8 +393,8 @@ impl Writer {
         let start = Instant::now();
         file.sync_data().map_err(|error| Error::io("sync", path, error))?;
         events.wal_fsync(start.elapsed());
-        for (_, location) in &mut encoded.entries {
-            location.segment = self.active.number;
+        for (_, location) in &mut encoded_frame.entries {
+            location.segment = self.active_segment.number;
             location.offset += self.offset;
         }
         self.offset += length;
@@ -403,53 +405,59 @@ impl Writer {
     /// Continues in a new segment, which begins with the current positions and has room for a frame
     /// of `length`.
     fn next_segment(&mut self, length: u64) -> Result<()> {
-        let number = self.active.number + 1;
+        let number = self.active_segment.number + 1;
         let (segment, offset) = make_segment(
             &self.context,
             &self.spares,
             number,
             self.sequence,
-            Some(self.written),
+            Some(self.positions),
             length,
         )?;
-        self.capacity = capacity(&segment, self.context.options.segment_bytes)?;
+        self.capacity = segment_capacity(&segment, self.context.options.segment_bytes)?;
         // The new segment's state frame, if it has one, used a sequence number.
         self.sequence += u64::from(offset > SEGMENT_HEADER_BYTES);
         self.offset = offset;
         self.has_requested_spare = false;
-        self.active = segment.clone();
+        self.active_segment = segment.clone();
         self.context.log.lock().segments.insert(number, segment.clone());
         self.segments.push_back((segment, None));
-        // Sync the mark. The previous segment ends cleanly, so nothing else would reveal the loss of the new
-        // one.
+        // Sync the mark in the vote file. If the new segment's file were lost, the previous segment would
+        // look like a complete log, and only this mark would reveal the loss.
         self.votes.write_mark(self.mark(), Durability::Synced)
     }
 
     /// Publishes the entries' locations and retires purged segments.
-    fn publish(&mut self, encoded: EncodedFrame) {
-        if let Some((_, highest)) = self.segments.back_mut() {
-            *highest = (*highest).max(encoded.entries.iter().map(|(id, _)| id.index).max());
+    fn publish(&mut self, encoded_frame: EncodedFrame) {
+        if let Some((_, highest_index)) = self.segments.back_mut() {
+            *highest_index =
+                (*highest_index).max(encoded_frame.entries.iter().map(|(id, _)| id.index).max());
         }
         let options = &self.context.options;
         let mut log = self.context.log.lock();
-        (log.doubt, log.sequence) = (self.written.doubt, self.sequence);
-        for (id, location) in encoded.entries {
+        (log.doubt, log.sequence) = (self.positions.doubt, self.sequence);
+        for (id, location) in encoded_frame.entries {
             log.set_location(id, location);
         }
         log.evict(options.cache_entries_max, options.cache_bytes_max);
-        let mut retired = Vec::new();
+        let mut purged_segments = Vec::new();
         // Uses the durable purge position, because the log in memory may have purged more.
-        let purged =
-            if encoded.has_purge { self.written.purged.map(|purged| purged.index) } else { None };
-        while let (Some(purged), Some((oldest, highest))) = (purged, self.segments.front()) {
-            if oldest.number == self.active.number || highest.is_some_and(|index| index > purged) {
+        let purged = if encoded_frame.has_purge {
+            self.positions.purged.map(|purged| purged.index)
+        } else {
+            None
+        };
+        while let (Some(purged), Some((oldest, highest_index))) = (purged, self.segments.front()) {
+            if oldest.number == self.active_segment.number
+                || highest_index.is_some_and(|index| index > purged)
+            {
                 break;
             }
             log.segments.remove(&oldest.number);
-            retired.extend(self.segments.pop_front().map(|(segment, _)| segment));
+            purged_segments.extend(self.segments.pop_front().map(|(segment, _)| segment));
         }
         drop(log);
-        self.spares.retire(retired);
+        self.spares.retire(purged_segments);
     }
 }
 
@@ -485,7 +493,7 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
 }
 
 /// Number of bytes to write to a segment before the next one is begun.
-fn capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
+fn segment_capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
     let size = segment.file.size().map_err(|error| Error::io("measure", &segment.path, error))?;
     Ok(size.min(segment_bytes))
 }
@@ -527,7 +535,8 @@ fn make_segment(
     let spare = match spares.take() {
         Some(spare) => spare,
         None => {
-            // Count down from the top, to avoid the names that the spare thread uses.
+            // Number this file downwards from `u64::MAX`, because the thread that prepares spares numbers its
+            // files upwards from 1.
             let path = options.dir.join(spare_name(u64::MAX - number));
             reserve(options, &path, length)?
         }

@@ -141,8 +141,9 @@ impl Cloud {
         Ok(objects)
     }
 
-    /// Waits for the answer to a request. A failure drops the client, because stores refuse old credentials
-    /// with many different codes.
+    /// Waits for the response to a request. Any failure discards the client, so that the next request reloads
+    /// the credentials. Providers report expired credentials with too many different codes to single them
+    /// out.
     async fn send<T>(
         &self,
         request: &Request,
@@ -171,16 +172,16 @@ impl Objects for Cloud {
         async move {
             let client = self.client()?;
             let request = Request::get(name);
-            let read = async {
+            let download = async {
                 let object = match client.get(&self.path(name)).await {
                     Err(object_store::Error::NotFound { .. }) => return Ok(None),
                     object => object?,
                 };
                 let size = object.meta.size;
-                let pieces = object.into_stream().inspect_ok(|_| request.progress.advance());
-                object_store::collect_bytes(pieces, Some(size)).await.map(Some)
+                let body_stream = object.into_stream().inspect_ok(|_| request.progress.advance());
+                object_store::collect_bytes(body_stream, Some(size)).await.map(Some)
             };
-            self.send(&request, read).await?.ok_or_else(|| Error::Missing(name.to_owned()))
+            self.send(&request, download).await?.ok_or_else(|| Error::Missing(name.to_owned()))
         }
         .boxed()
     }
@@ -211,7 +212,7 @@ impl Objects for Cloud {
         async move {
             let client = self.client()?;
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-            let delete = async {
+            let deletion = async {
                 let mut responses = client.delete_stream(stream::iter(paths).boxed());
                 let mut outcome = Ok(());
                 while let Some(response) = responses.next().await {
@@ -222,7 +223,7 @@ impl Objects for Cloud {
                 }
                 outcome
             };
-            self.send(&Request::delete(names.len()), delete).await
+            self.send(&Request::delete(names.len()), deletion).await
         }
         .boxed()
     }
@@ -236,14 +237,15 @@ fn settings_error(url: &str, problem: String) -> Error {
     }
 }
 
-/// Returns kvd's default options, overridden by the library's environment variables such as `AWS_PROXY_URL`.
-/// They must be reapplied here, because setting options on a builder discards them. An `http://` endpoint
-/// allows plain HTTP.
+/// Returns the HTTP client options: kvd's defaults, overridden by environment variables such as
+/// `AWS_PROXY_URL`. The builder has already read those variables, but `with_client_options` overwrites what
+/// it read, so this function reads them again. An `http://` endpoint allows plain HTTP.
 fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
     let defaults = ClientOptions::new()
         .with_timeout(timeout::READ_TIMEOUT)
         .with_connect_timeout(CONNECT_TIMEOUT)
-        // Otherwise the library refuses a system without CAs, even for HTTP.
+        // Skip the system's CA certificates if there are none. The library would otherwise fail, even for
+        // plain HTTP.
         .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
         .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));
     let settings = std::env::vars_os().filter_map(|(name, value)| {
@@ -300,13 +302,17 @@ fn describe_error(error: &object_store::Error) -> String {
             text = format!("{text}: {cause}");
         }
     }
-    let (before, body) = text.split_once('<').unwrap_or((&text, ""));
-    // The URL of an endpoint may have a password, and that of a request a signature.
-    let before = kvd_base::secret::hide_credentials_in(before);
-    let before = before.trim_end_matches([' ', ':']);
+    let (summary, body) = text.split_once('<').unwrap_or((&text, ""));
+    // URLs in the message may contain a password or a request signature.
+    let summary = kvd_base::secret::hide_credentials_in(summary);
+    let summary = summary.trim_end_matches([' ', ':']);
     let details: Vec<String> =
         ["Code", "Message"].into_iter().filter_map(|name| find_element(body, name)).collect();
-    if details.is_empty() { before.to_owned() } else { format!("{before}: {}", details.join(": ")) }
+    if details.is_empty() {
+        summary.to_owned()
+    } else {
+        format!("{summary}: {}", details.join(": "))
+    }
 }
 
 fn find_element(body: &str, name: &str) -> Option<String> {
@@ -314,8 +320,8 @@ fn find_element(body: &str, name: &str) -> Option<String> {
     Some(rest.split_once('<')?.0.to_owned())
 }
 
-/// Appends advice for an unknown CA or for missing credentials. A request to the instance metadata service
-/// indicates the latter, because the library tries it last.
+/// Appends advice if the problem is an unknown CA or missing credentials. A failed request to the instance
+/// metadata service means that credentials are missing, because the library looks there last.
 fn with_remedy(url: &str, problem: String) -> String {
     if problem.contains("unknown authority") {
         let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };

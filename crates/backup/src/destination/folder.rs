@@ -31,7 +31,7 @@ use crate::error::{Error, Result};
 /// Once this many timed-out threads are hanging, new requests wait for one of them to exit.
 const HUNG_THREADS_MAX: usize = 4;
 const HUNG_THREADS_POLL: Duration = Duration::from_millis(100);
-/// Bytes that are read between two checkpoints.
+/// A file is read in pieces of this size. Each piece restarts the request's timeout.
 const READ_BYTES: u64 = 1 << 20;
 
 /// A destination in an existing directory.
@@ -39,7 +39,7 @@ const READ_BYTES: u64 = 1 << 20;
 pub(crate) struct Folder {
     /// The path as the URL spells it.
     url_path: String,
-    /// The requests that have started a thread.
+    /// The progress of each request that has started a thread, kept to count the threads that hang.
     threads: Mutex<Vec<Weak<Progress>>>,
 }
 
@@ -52,8 +52,8 @@ impl Folder {
     fn try_register_thread(&self, progress: &Arc<Progress>) -> bool {
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         threads.retain(|thread| thread.strong_count() > 0);
-        let running = threads.iter().filter_map(Weak::upgrade);
-        if running.filter(|thread| thread.is_abandoned()).count() >= HUNG_THREADS_MAX {
+        let running_threads = threads.iter().filter_map(Weak::upgrade);
+        if running_threads.filter(|thread| thread.is_abandoned()).count() >= HUNG_THREADS_MAX {
             return false;
         }
         threads.push(Arc::downgrade(progress));
@@ -67,7 +67,7 @@ impl Folder {
         work: impl FnOnce(&Path, &Progress) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, Result<T>> {
         let progress = Arc::clone(&request.progress);
-        let on_thread = async move {
+        let run_on_thread = async move {
             while !self.try_register_thread(&progress) {
                 tokio::time::sleep(HUNG_THREADS_POLL).await;
             }
@@ -81,7 +81,7 @@ impl Folder {
         async move {
             let url = format!("file://{}", self.url_path);
             request
-                .wait(&url, on_thread)
+                .wait(&url, run_on_thread)
                 .await?
                 .map_err(|error| request.error(&url, error.to_string()))
         }
@@ -99,11 +99,11 @@ fn folder_path(path: &str) -> PathBuf {
 
 impl Objects for Folder {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
-        let relative = name.to_owned();
+        let relative_path = name.to_owned();
         self.run_blocking(Request::put(name, body.len()), move |root, progress| {
             // Never create the root: if it is missing, the disk is probably not mounted.
             fs::metadata(root)?;
-            let path = root.join(relative);
+            let path = root.join(relative_path);
             let folder = path.parent().unwrap_or(root);
             progress.checkpoint()?;
             create_folders(root, folder)?;
@@ -119,16 +119,16 @@ impl Objects for Folder {
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
-        let relative = name.to_owned();
-        let missing = Error::Missing(name.to_owned());
-        let read = self.run_blocking(Request::get(name), move |root, progress| {
-            match read_file(&root.join(relative), progress) {
+        let relative_path = name.to_owned();
+        let missing_error = Error::Missing(name.to_owned());
+        let pending_read = self.run_blocking(Request::get(name), move |root, progress| {
+            match read_file(&root.join(relative_path), progress) {
                 Ok(body) => Ok(Some(Bytes::from(body))),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(error),
             }
         });
-        async move { read.await?.ok_or(missing) }.boxed()
+        async move { pending_read.await?.ok_or(missing_error) }.boxed()
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
@@ -233,11 +233,11 @@ fn list_recursively(
         if metadata.is_dir() {
             list_recursively(&entry.path(), &name, objects, progress)?;
         } else {
-            let written = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
+            let modified_at = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
             objects.push(ListedObject {
                 name,
                 size: metadata.len(),
-                written: written.map_or(0, |time| time.as_secs() as i64),
+                written: modified_at.map_or(0, |time| time.as_secs() as i64),
             });
         }
     }

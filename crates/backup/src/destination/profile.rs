@@ -1,8 +1,9 @@
 //! The profiles of the AWS tools, in `~/.aws/credentials` and `~/.aws/config`, which the client library does
 //! not read.
 //!
-//! Without keys, the library falls back to the instance role. A file or profile that a variable specifies
-//! must therefore exist, or a typo would silently change the identity.
+//! Without access keys, the library falls back to the machine's instance role. So if an environment variable
+//! specifies a file or profile that does not exist, kvd fails. Otherwise a typo would silently select other
+//! credentials.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -34,7 +35,7 @@ const UNSUPPORTED_SETTINGS: [&str; 4] =
 /// The settings of a profile, by their names in lower case.
 type Profile = HashMap<String, String>;
 /// Returns the value of a variable, unless it is unset or empty.
-type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Builds the S3 settings from the environment. Unless a variable supplies credentials, it adds those of the
 /// profile `AWS_PROFILE`, or `default`.
@@ -81,7 +82,7 @@ pub(crate) fn endpoint(builder: &AmazonS3Builder) -> Option<String> {
     keys.iter().find_map(|key| builder.get_config_value(key))
 }
 
-fn load(variable: Variables<'_>) -> io::Result<Profile> {
+fn load(variable: VariableLookup<'_>) -> io::Result<Profile> {
     if CREDENTIAL_VARIABLES.iter().any(|name| variable(name).is_some()) {
         return check_credential_variables(variable).map(|()| Profile::new());
     }
@@ -90,7 +91,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
     let config_text = read(variable, "AWS_CONFIG_FILE", "~/.aws/config")?;
     let config = parse(&config_text, name);
     let credentials = parse(&read(variable, CREDENTIALS_FILE, "~/.aws/credentials")?, name);
-    let exists = config.is_some() || credentials.is_some();
+    let profile_exists = config.is_some() || credentials.is_some();
     let mut profile = config.unwrap_or_default();
     if let Some(credentials) = credentials {
         // Never combine a key ID from one file with a secret or token from the other.
@@ -103,7 +104,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
     let problem = match UNSUPPORTED_SETTINGS.iter().find(|it| profile.contains_key(**it)) {
         _ if key_count == 2 => return Ok(profile),
         Some(setting) => format!("has {setting}, which kvd does not support"),
-        None if !exists && selected_profile.is_some() => "does not exist".to_owned(),
+        None if !profile_exists && selected_profile.is_some() => "does not exist".to_owned(),
         None if key_count == 1 || variable(CREDENTIALS_FILE).is_some() => "lacks a key".to_owned(),
         None if is_true(variable, METADATA_DISABLED)
             && !is_true(variable, "AWS_SKIP_SIGNATURE") =>
@@ -121,7 +122,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
 
 /// Applies the S3 endpoint from the profile's `services` section. Removes the endpoint if configured
 /// endpoints are to be ignored.
-fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: Variables<'_>) {
+fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: VariableLookup<'_>) {
     let services =
         profile.get("services").and_then(|name| parse(config_text, &format!("services {name}")));
     if let Some(url) = services.and_then(|mut it| it.remove("s3.endpoint_url")) {
@@ -134,12 +135,13 @@ fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: Variables
     }
 }
 
-fn is_true(variable: Variables<'_>, name: &str) -> bool {
+fn is_true(variable: VariableLookup<'_>, name: &str) -> bool {
     variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// Fails if every credential variable that is set lacks its required companion.
-fn check_credential_variables(variable: Variables<'_>) -> io::Result<()> {
+/// Fails if the credential variables that are set are all unusable, because each needs a second variable that
+/// is unset. See `PAIRED_VARIABLES`.
+fn check_credential_variables(variable: VariableLookup<'_>) -> io::Result<()> {
     let mut outcome = Ok(());
     for name in CREDENTIAL_VARIABLES.iter().filter(|name| variable(name).is_some()) {
         match PAIRED_VARIABLES.iter().find(|(first, _)| first == name) {
@@ -155,7 +157,7 @@ fn check_credential_variables(variable: Variables<'_>) -> io::Result<()> {
 
 /// Reads the file that the variable `name` specifies, or else `default_path`. A missing default file counts
 /// as empty.
-fn read(variable: Variables<'_>, name: &str, default_path: &str) -> io::Result<String> {
+fn read(variable: VariableLookup<'_>, name: &str, default_path: &str) -> io::Result<String> {
     let configured_path = variable(name);
     let path = configured_path.as_deref().unwrap_or(default_path);
     let path = match path.strip_prefix("~/").zip(variable("HOME")) {
@@ -163,7 +165,8 @@ fn read(variable: Variables<'_>, name: &str, default_path: &str) -> io::Result<S
         None => PathBuf::from(path),
     };
     match kvd_base::text_file::read(&path) {
-        // A service may be unable to enter its home directory.
+        // Treat an inaccessible default file as missing too: a service may not be allowed to enter its home
+        // directory.
         Err(_) if configured_path.is_none() && !path.exists() => Ok(String::new()),
         text => text.map_err(|error| {
             io::Error::other(format!(
@@ -176,28 +179,28 @@ fn read(variable: Variables<'_>, name: &str, default_path: &str) -> io::Result<S
 /// Returns the settings of the sections `[NAME]` and `[profile NAME]`, or `None` if there is none.
 fn parse(text: &str, name: &str) -> Option<Profile> {
     let mut profile = None;
-    let mut is_wanted = false;
+    let mut is_in_wanted_section = false;
     // A setting without a value opens a nested block. Its indented lines are stored as `OUTER.INNER`.
-    let mut outer: Option<(usize, String)> = None;
+    let mut enclosing_block: Option<(usize, String)> = None;
     for line in text.lines() {
         let indent = line.len() - line.trim_start().len();
         let line = without_comment(line).trim();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
             let section = section.trim();
             let section = section.strip_prefix("profile ").unwrap_or(section);
-            is_wanted = section.trim().trim_matches('"') == name;
-            outer = None;
-            if is_wanted {
+            is_in_wanted_section = section.trim().trim_matches('"') == name;
+            enclosing_block = None;
+            if is_in_wanted_section {
                 profile.get_or_insert_with(Profile::new);
             }
-        } else if is_wanted && let Some((setting, value)) = line.split_once(['=', ':']) {
+        } else if is_in_wanted_section && let Some((setting, value)) = line.split_once(['=', ':']) {
             let mut setting = setting.trim().to_ascii_lowercase();
-            outer = outer.filter(|(outer_indent, _)| indent > *outer_indent);
-            if let Some((_, name)) = &outer {
+            enclosing_block = enclosing_block.filter(|(outer_indent, _)| indent > *outer_indent);
+            if let Some((_, name)) = &enclosing_block {
                 setting = format!("{name}.{setting}");
             }
             if value.is_empty() {
-                outer.get_or_insert((indent, setting));
+                enclosing_block.get_or_insert((indent, setting));
             } else {
                 profile.as_mut()?.insert(setting, value.trim().to_owned());
             }

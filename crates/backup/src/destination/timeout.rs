@@ -17,22 +17,22 @@ use crate::error::{Error, Result};
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for all other requests. It is short, so that an outage is reported promptly.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A write gets one more second for this many bytes.
+/// A write's timeout grows by one second for each multiple of this many bytes.
 const WRITE_BYTES_PER_SECOND: u64 = 100_000;
-/// A deletion gets one more second for this many objects.
+/// A deletion's timeout grows by one second for each multiple of this many objects.
 const DELETES_PER_SECOND: u64 = 10;
 
 /// Lets a worker report progress to the waiting caller, and learn that the caller has given up.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    advanced: Notify,
+    progress_signal: Notify,
     is_abandoned: AtomicBool,
 }
 
 impl Progress {
     /// Restarts the timeout.
     pub(super) fn advance(&self) {
-        self.advanced.notify_one();
+        self.progress_signal.notify_one();
     }
 
     /// Restarts the timeout between two blocking calls.
@@ -56,17 +56,17 @@ pub(super) struct Request {
     /// The operation, for error messages.
     action: String,
     pub(super) progress: Arc<Progress>,
-    limit: Duration,
+    idle_timeout: Duration,
 }
 
 impl Request {
-    fn new(action: String, limit: Duration) -> Request {
-        Request { action, progress: Arc::default(), limit }
+    fn new(action: String, idle_timeout: Duration) -> Request {
+        Request { action, progress: Arc::default(), idle_timeout }
     }
 
     pub(super) fn put(name: &str, bytes: usize) -> Request {
-        let transfer = Duration::from_secs(bytes as u64 / WRITE_BYTES_PER_SECOND);
-        Request::new(format!("write {name}"), RESPONSE_TIMEOUT + transfer)
+        let transfer_time = Duration::from_secs(bytes as u64 / WRITE_BYTES_PER_SECOND);
+        Request::new(format!("write {name}"), RESPONSE_TIMEOUT + transfer_time)
     }
 
     pub(super) fn get(name: &str) -> Request {
@@ -82,8 +82,8 @@ impl Request {
     }
 
     pub(super) fn delete(objects: usize) -> Request {
-        let removal = Duration::from_secs(objects as u64 / DELETES_PER_SECOND);
-        Request::new("delete objects".to_owned(), RESPONSE_TIMEOUT + removal)
+        let deletion_time = Duration::from_secs(objects as u64 / DELETES_PER_SECOND);
+        Request::new("delete objects".to_owned(), RESPONSE_TIMEOUT + deletion_time)
     }
 
     /// Waits for `work` as long as it makes progress.
@@ -95,14 +95,14 @@ impl Request {
             tokio::select! {
                 biased;
                 output = &mut work => return Ok(output),
-                () = self.progress.advanced.notified() => {}
-                () = tokio::time::sleep(self.limit) => break,
+                () = self.progress.progress_signal.notified() => {}
+                () = tokio::time::sleep(self.idle_timeout) => break,
             }
         }
         Err(Error::Timeout {
             destination: url.to_owned(),
             action: self.action.clone(),
-            seconds: self.limit.as_secs(),
+            seconds: self.idle_timeout.as_secs(),
         })
     }
 
@@ -111,8 +111,8 @@ impl Request {
     }
 
     #[cfg(test)]
-    pub(super) fn with_limit(limit: Duration) -> Request {
-        Request::new("test".to_owned(), limit)
+    pub(super) fn with_limit(idle_timeout: Duration) -> Request {
+        Request::new("test".to_owned(), idle_timeout)
     }
 }
 

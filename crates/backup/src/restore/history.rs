@@ -65,8 +65,8 @@ pub struct Restored<T> {
 impl History {
     /// Opens the only history of a destination, or the chosen one.
     ///
-    /// Fails with [`Error::Unreachable`] if there is none, or a choice is missing. The text lists what there
-    /// is.
+    /// Fails with [`Error::Unreachable`] if there is no history, or if the user must choose between several
+    /// histories or branches. The message lists the options.
     pub async fn open(repository: &Repository, choice: Choice<'_>) -> Result<History> {
         let names = repository.histories().await?;
         let name = match (choice.history, &names[..]) {
@@ -83,9 +83,10 @@ impl History {
         let flag = format!("--{}branch", choice.flag_prefix);
         let branch = choice.branch.map(|text| find_branch(&catalog, &name, &flag, text));
         let planner = Planner::new(&catalog, branch.transpose()?);
-        let others = planner.branches().iter().filter(|branch| branch.is_candidate);
-        let ends = planner.lineage.head.iter().chain(others.map(|branch| &branch.end));
-        let ends: Vec<String> = ends
+        let other_branches = planner.branches().iter().filter(|branch| branch.is_candidate);
+        let branch_ends =
+            planner.lineage.head.iter().chain(other_branches.map(|branch| &branch.end));
+        let branch_ends: Vec<String> = branch_ends
             .map(|end| {
                 let end = end.segment;
                 format!(
@@ -96,11 +97,11 @@ impl History {
                 )
             })
             .collect();
-        if ends.len() > 1 {
+        if branch_ends.len() > 1 {
             return Err(Error::Unreachable(format!(
                 "two clusters have written to history {name} of the backup, because one is a clone of the \
                  other. Choose a branch: {}",
-                ends.join(", or ")
+                branch_ends.join(", or ")
             )));
         }
         Ok(History { repository: repository.clone(), name, planner })
@@ -120,14 +121,14 @@ impl History {
         mut restore: impl FnMut(Plan) -> Result<T, E>,
     ) -> Result<Restored<T>, E> {
         let mut planner = self.planner.clone();
-        let mut skipped: Vec<String> = Vec::new();
+        let mut skip_reasons: Vec<String> = Vec::new();
         let mut only_keys_mismatch = true;
         loop {
             let error = match self.plan(&planner, target, runtime) {
                 Ok((plan, mut warnings)) => {
                     let revision = plan.revision;
                     let index = plan.segments.last().map_or(0, |last| last.segment.index);
-                    warnings.extend(skipped.iter().map(|error| {
+                    warnings.extend(skip_reasons.iter().map(|error| {
                         format!("{error}. The restore used other objects in the backup instead")
                     }));
                     match restore(plan) {
@@ -138,18 +139,18 @@ impl History {
                     }
                 }
                 Err(Error::Unreachable(reason)) => {
-                    // The planner reports skipped segments as missing, which would mislead if they only need
-                    // another key.
-                    if skipped.is_empty() || !only_keys_mismatch {
-                        skipped.push(reason);
+                    // The planner's `reason` calls the skipped segments missing. Leave it out if they exist
+                    // and only need another encryption key.
+                    if skip_reasons.is_empty() || !only_keys_mismatch {
+                        skip_reasons.push(reason);
                     } else if let Some(ranges) =
                         planner.with_keys(self.repository.keys()).describe_ranges()
                     {
-                        skipped.push(format!(
+                        skip_reasons.push(format!(
                             "Alternatively, choose one of these with --revision: {ranges}"
                         ));
                     }
-                    return Err(Error::Unreachable(skipped.join("\n")).into());
+                    return Err(Error::Unreachable(skip_reasons.join("\n")).into());
                 }
                 Err(error) => error.into(),
             };
@@ -160,7 +161,7 @@ impl History {
             };
             only_keys_mismatch &=
                 matches!(unusable, Error::WrongKey { .. } | Error::Unencrypted(_));
-            skipped.push(unusable.to_string());
+            skip_reasons.push(unusable.to_string());
             planner = planner.without([id]);
         }
     }
@@ -173,7 +174,7 @@ impl History {
         target: Target,
         runtime: &Handle,
     ) -> Result<(Plan, Vec<String>)> {
-        let readable = planner.clone().with_keys(self.repository.keys());
+        let decryptable_planner = planner.clone().with_keys(self.repository.keys());
         let (revision, warning) = match target {
             Target::Newest => (None, None),
             Target::Revision(revision) => (Some(revision), None),
@@ -183,7 +184,7 @@ impl History {
                 (Some(revision), warning)
             }
         };
-        let plan = readable.plan(revision).or_else(|_| planner.plan(revision))?;
+        let plan = decryptable_planner.plan(revision).or_else(|_| planner.plan(revision))?;
         let mut warnings = Vec::from_iter(warning);
         if plan.may_lack_edits {
             let revision = plan.segments.first().map_or(0, |full| full.segment.revision);
@@ -195,7 +196,7 @@ impl History {
         Ok((plan, warnings))
     }
 
-    /// Returns the times in a segment, by revision.
+    /// Returns the pairs of revision and Unix time that a segment contains, sorted by revision.
     fn read_times(&self, stored: &Arc<StoredSegment>, runtime: &Handle) -> Result<Vec<(i64, i64)>> {
         let mut pages = Pages::new(&self.repository, &self.name, vec![Arc::clone(stored)]);
         let mut times = Vec::new();

@@ -22,8 +22,8 @@ pub struct Plan {
     pub segments: Vec<Arc<StoredSegment>>,
     /// The revision to restore. Later records are left out.
     pub revision: i64,
-    /// True if the delta after the full backup is gone. It had no revision that the full backup lacks, but it
-    /// may have had later changes of leases or users.
+    /// True if the delta that follows the full backup is missing. No revision is lost, because the full
+    /// backup covers them all, but changes to leases or users made just after the full backup may be.
     pub may_lack_edits: bool,
 }
 
@@ -52,7 +52,8 @@ impl<'a> Chain<'a> {
         self.deltas.last().unwrap_or(self.full)
     }
 
-    /// Returns the plan of a revision in this chain. Later deltas may change leases at the same revision.
+    /// Returns the plan that restores `revision` from this chain. It includes the deltas that start at
+    /// `revision`, because they may change leases or users without creating a revision.
     fn plan(&self, revision: i64) -> Plan {
         let deltas = self.deltas.iter().take_while(|delta| delta.segment.since <= revision);
         Plan {
@@ -66,7 +67,7 @@ impl<'a> Chain<'a> {
 /// How completely the first delta must connect to its full backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkRequirement {
-    /// Nothing is missing between them.
+    /// No change is missing between the full backup and the delta.
     Exact,
     /// No revision is missing between them, but changes to leases or users may be.
     Records,
@@ -77,18 +78,19 @@ pub(crate) enum LinkRequirement {
 pub struct Planner {
     pub(crate) lineage: Lineage,
     /// The IDs of segments that cannot be read.
-    excluded: HashSet<u64>,
+    excluded_ids: HashSet<u64>,
 }
 
 impl Planner {
-    /// Plans with the lineage through the segment `chosen`, or with the newest one.
+    /// Creates a planner for the lineage that contains the segment with the ID `chosen`, or for the newest
+    /// lineage if it is `None`.
     pub fn new(catalog: &Catalog, chosen: Option<u64>) -> Planner {
-        Planner { lineage: Lineage::select(catalog, chosen), excluded: HashSet::new() }
+        Planner { lineage: Lineage::select(catalog, chosen), excluded_ids: HashSet::new() }
     }
 
     /// Plans without the segments with these IDs.
     pub fn without(mut self, ids: impl IntoIterator<Item = u64>) -> Planner {
-        self.excluded.extend(ids);
+        self.excluded_ids.extend(ids);
         self
     }
 
@@ -99,12 +101,12 @@ impl Planner {
 
     /// Excludes the segments whose encryption key is not in `keys`.
     pub fn with_keys(self, keys: &Keyring) -> Planner {
-        let locked: Vec<u64> = self
+        let undecryptable_ids: Vec<u64> = self
             .segments()
             .filter(|stored| stored.segment.key().is_some_and(|key| !keys.accepts(key)))
             .map(|stored| stored.segment.id)
             .collect();
-        self.without(locked)
+        self.without(undecryptable_ids)
     }
 
     /// Plans without the segments after a log index, so that later uploads change no plan.
@@ -128,7 +130,7 @@ impl Planner {
         &self.lineage.branches
     }
 
-    /// All segments of the lineage, full backups first. They may lack chunks.
+    /// Returns all segments of the lineage, full backups first, including those with missing chunks.
     pub fn segments(&self) -> impl Iterator<Item = &Arc<StoredSegment>> {
         self.lineage.fulls.iter().chain(&self.lineage.deltas)
     }
@@ -141,7 +143,7 @@ impl Planner {
     }
 
     pub(crate) fn is_usable(&self, stored: &StoredSegment) -> bool {
-        stored.has_all_chunks() && !self.excluded.contains(&stored.segment.id)
+        stored.has_all_chunks() && !self.excluded_ids.contains(&stored.segment.id)
     }
 
     /// Returns the chain of each usable full backup, oldest first.
@@ -150,13 +152,13 @@ impl Planner {
         link: LinkRequirement,
     ) -> impl DoubleEndedIterator<Item = Chain<'_>> {
         self.lineage.fulls.iter().filter(|full| self.is_usable(full)).map(move |full| {
-            let exact = self.first_delta(&full.segment, LinkRequirement::Exact);
-            let first = exact.or_else(|| self.first_delta(&full.segment, link));
+            let exact_first_delta = self.first_delta(&full.segment, LinkRequirement::Exact);
+            let first = exact_first_delta.or_else(|| self.first_delta(&full.segment, link));
             Chain {
                 full,
                 deltas: &self.lineage.deltas
                     [first.map_or(0..0, |first| self.contiguous_deltas_from(first))],
-                may_lack_edits: exact.is_none() && first.is_some(),
+                may_lack_edits: exact_first_delta.is_none() && first.is_some(),
             }
         })
     }
@@ -170,14 +172,14 @@ impl Planner {
             start + deltas[start..].partition_point(|delta| delta.segment.since <= full.revision);
         let earlier_fulls =
             self.lineage.fulls.iter().filter(|other| other.segment.index <= full.index);
-        let earlier = earlier_fulls.chain(&deltas[start.saturating_sub(1)..start]);
-        let parents: Vec<u64> =
-            earlier.map(|stored| stored.segment.id).chain([full.parent]).collect();
+        let earlier_segments = earlier_fulls.chain(&deltas[start.saturating_sub(1)..start]);
+        let valid_parent_ids: Vec<u64> =
+            earlier_segments.map(|stored| stored.segment.id).chain([full.parent]).collect();
         // Nothing is missing if the delta overlaps the full backup, or follows a segment that the full backup
         // covers.
         let is_exact = |at: &usize| {
             let delta = &deltas[*at].segment;
-            delta.since < full.revision || parents.contains(&delta.parent)
+            delta.since < full.revision || valid_parent_ids.contains(&delta.parent)
         };
         let first = match link {
             // Search backwards, because an upload that lost a race may precede the delta that the log
@@ -218,29 +220,31 @@ impl Planner {
         ranges
     }
 
-    /// Returns the first and last of all revisions whose keys can be restored. A full backup has the keys of
-    /// all revisions since the compacted one, so these are more than [`Planner::ranges`].
+    /// Returns the revision ranges, as `(first, last)`, whose keys can be restored, though perhaps not their
+    /// leases and users. They can be wider than [`Planner::ranges`], because a full backup contains every
+    /// revision since the last compaction.
     pub fn record_ranges(&self) -> Vec<(i64, i64)> {
         let mut ranges: Vec<(i64, i64)> = Vec::new();
         for chain in self.chains(LinkRequirement::Records) {
-            let first = chain.full.segment.since.max(1);
-            let end = chain.end().segment.revision;
+            let first_revision = chain.full.segment.since.max(1);
+            let end_revision = chain.end().segment.revision;
             match ranges.last_mut() {
-                Some((_, last)) if first <= *last + 1 => *last = end.max(*last),
-                _ => ranges.push((first, end)),
+                Some((_, last)) if first_revision <= *last + 1 => *last = end_revision.max(*last),
+                _ => ranges.push((first_revision, end_revision)),
             }
         }
         ranges
     }
 
-    /// Returns segments with all records that are in the backup. They may overlap.
+    /// Returns a list of segments that together contain every record in the backup. A record may be in
+    /// several of them.
     pub fn all_records(&self) -> Vec<Arc<StoredSegment>> {
         let mut segments = Vec::new();
-        let mut end = 0;
+        let mut covered_revision = 0;
         for chain in self.chains(LinkRequirement::Records) {
-            if chain.end().segment.revision > end {
-                end = chain.end().segment.revision;
-                segments.extend(chain.plan(end).segments);
+            if chain.end().segment.revision > covered_revision {
+                covered_revision = chain.end().segment.revision;
+                segments.extend(chain.plan(covered_revision).segments);
             }
         }
         segments
@@ -260,30 +264,32 @@ impl Planner {
     /// Fails with [`Error::Unreachable`], which says what can be restored.
     pub fn plan(&self, revision: Option<i64>) -> Result<Plan> {
         let newest = self.newest().map_or(0, |newest| newest.segment.revision);
-        let wanted = revision.unwrap_or(newest);
-        // The newest state includes later changes of leases and users.
+        let target_revision = revision.unwrap_or(newest);
+        // To restore the newest state, the chain must reach the last delta, which may change leases or users
+        // without creating a revision.
         let last_delta = if revision.is_none() { self.lineage.deltas.last() } else { None };
-        let index = last_delta.map_or(0, |delta| delta.segment.index);
+        let required_index = last_delta.map_or(0, |delta| delta.segment.index);
         let covers_target = |chain: &Chain<'_>| {
             let end = &chain.end().segment;
-            (chain.full.segment.revision..=end.revision).contains(&wanted) && end.index >= index
+            (chain.full.segment.revision..=end.revision).contains(&target_revision)
+                && end.index >= required_index
         };
-        let forward = [LinkRequirement::Exact, LinkRequirement::Records]
+        let covering_chain = [LinkRequirement::Exact, LinkRequirement::Records]
             .into_iter()
             .find_map(|link| self.chains(link).rev().find(covers_target));
-        if let Some(chain) = forward {
-            return Ok(chain.plan(wanted));
+        if let Some(chain) = covering_chain {
+            return Ok(chain.plan(target_revision));
         }
         // No chain leads forward to the revision, but a later full backup contains it unless it was
         // compacted.
         let later_full = self
             .chains(LinkRequirement::Exact)
             .map(|chain| chain.full)
-            .find(|full| (full.segment.since..full.segment.revision).contains(&wanted));
+            .find(|full| (full.segment.since..full.segment.revision).contains(&target_revision));
         match later_full {
             Some(full) => Ok(Plan {
                 segments: vec![Arc::clone(full)],
-                revision: wanted,
+                revision: target_revision,
                 may_lack_edits: false,
             }),
             None => Err(self.unreachable_error(revision, newest)),
@@ -311,34 +317,34 @@ impl Planner {
         } else {
             "some earlier changes are missing in the backup"
         };
-        let what = match revision {
+        let summary = match revision {
             Some(revision) => format!("revision {revision} cannot be restored"),
             None => format!("the newest state, revision {newest}, cannot be restored"),
         };
         Error::Unreachable(format!(
-            "{what}: {reason}. Choose one of these with --revision: {ranges}"
+            "{summary}: {reason}. Choose one of these with --revision: {ranges}"
         ))
     }
 
     /// Returns the segments that are wholly or partly missing from the listing, each with its upload time or
     /// that of its successor.
     pub fn lost(&self) -> Vec<(DamageMark, i64)> {
-        let mut lost: Vec<_> = self
+        let mut lost_segments: Vec<_> = self
             .segments()
             .filter(|stored| stored.is_finished() && !stored.has_all_chunks())
             .map(|stored| (DamageMark::of(&stored.segment), stored.written))
             .collect();
-        let listed: HashSet<u64> = self
+        let listed_ids: HashSet<u64> = self
             .segments()
             .filter(|stored| stored.is_finished())
             .map(|stored| stored.segment.id)
             .collect();
         for delta in self.lineage.deltas.iter().skip(1) {
             let Segment { index, parent, .. } = delta.segment;
-            if !listed.contains(&parent) {
-                lost.push((DamageMark { index, id: parent }, delta.written));
+            if !listed_ids.contains(&parent) {
+                lost_segments.push((DamageMark { index, id: parent }, delta.written));
             }
         }
-        lost
+        lost_segments
     }
 }

@@ -34,7 +34,8 @@ pub struct Replay<T = Tables> {
     /// The first complete table dump after the restore point. A restarted member writes such a dump, because
     /// it does not know when the tables changed.
     pub later_tables: T,
-    /// If `tables` may not match the restore point exactly, the revision that they do belong to.
+    /// `None` if `tables` matches the restore point exactly. Otherwise, the revision at which `tables` is
+    /// known to be accurate.
     pub tables_of: Option<i64>,
     revision: i64,
     index: u64,
@@ -70,7 +71,8 @@ impl<T: TableSink> Replay<T> {
         match entry {
             Entry::Record { key, value } => {
                 let revision = key.first_chunk().map_or(0, |main| i64::from_be_bytes(*main));
-                // A delta may begin before the end of the full backup.
+                // Skip records that were already returned, because the first delta may overlap the full
+                // backup.
                 if revision <= self.revision && key > self.last_record {
                     self.last_record = key.clone();
                     return Some((key, value));
@@ -104,7 +106,8 @@ impl<T: TableSink> Replay<T> {
         }
     }
 
-    /// Returns the tables that an edit changes, or `None` if it has no effect on the point.
+    /// Returns the tables to which the edit at this log index and revision applies, or `None` if the restore
+    /// ignores the edit.
     fn tables_for(&mut self, index: u64, revision: i64) -> Option<&mut T> {
         if let Some(later) = self.later_dump_index {
             return (later == index).then_some(&mut self.later_tables);

@@ -27,14 +27,16 @@ pub(crate) fn timestamp_of(entry: &Entry) -> Option<(i64, i64)> {
 /// One step of the timeline: a segment that adds revisions.
 struct TimedSegment<'a> {
     stored: &'a Arc<StoredSegment>,
-    /// The time of its upload, by the clocks of the members.
-    uploaded: i64,
+    /// When the segment was uploaded, in seconds since 1970, corrected if the destination's clock is behind
+    /// the members' clocks.
+    uploaded_at: i64,
     /// The time of its last revision or, if that timestamp is suspect, the latest possible time.
     seconds: i64,
     has_suspect_time: bool,
 }
 
-/// Returns the deltas with revisions, and the full backups whose last revision is in no delta.
+/// Returns the segments in which a time can be looked up, in revision order: every delta that adds revisions,
+/// and every full backup whose last revision no delta contains.
 fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
     let mut segments: Vec<_> = planner
         .lineage
@@ -51,22 +53,23 @@ fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
         }
     }
     // If every segment claims to be newer than its upload, the clock of the destination is behind.
-    let delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
-    let skew = delays.max().unwrap_or(0).min(0);
+    let upload_delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
+    let skew = upload_delays.max().unwrap_or(0).min(0);
     let mut timeline = Vec::new();
     let mut latest_trusted = i64::MIN;
     for stored in segments {
         let claimed_time = stored.segment.seconds;
-        let uploaded = stored.written - skew;
-        let has_suspect_time = claimed_time > uploaded + CLOCK_SKEW_MAX
+        let uploaded_at = stored.written - skew;
+        let has_suspect_time = claimed_time > uploaded_at + CLOCK_SKEW_MAX
             || claimed_time + CLOCK_SKEW_MAX < latest_trusted;
         if !has_suspect_time {
             latest_trusted = latest_trusted.max(claimed_time);
         }
-        let seconds = if has_suspect_time { uploaded } else { claimed_time };
-        timeline.push(TimedSegment { stored, uploaded, seconds, has_suspect_time });
+        let seconds = if has_suspect_time { uploaded_at } else { claimed_time };
+        timeline.push(TimedSegment { stored, uploaded_at, seconds, has_suspect_time });
     }
-    // Copying a backup resets its upload times, so also cap each suspect time at the next trusted one.
+    // A suspect timestamp was replaced by the upload time above. That can be far too late, because copying a
+    // backup resets upload times, so cap it at the next segment's trusted timestamp.
     let mut next = i64::MAX;
     for step in timeline.iter_mut().rev() {
         if step.has_suspect_time {
@@ -92,19 +95,19 @@ pub(crate) fn revision_at(
     read: &mut ReadTimes<'_>,
 ) -> Result<(i64, Option<String>)> {
     let timeline = build_timeline(planner);
-    let past = timeline.iter().take_while(|step| step.seconds <= seconds);
-    let (earlier, later) = timeline.split_at(past.count());
+    let past_steps = timeline.iter().take_while(|step| step.seconds <= seconds);
+    let (earlier, later) = timeline.split_at(past_steps.count());
     let previous = earlier.last();
-    let last = previous.map_or(0, |previous| previous.stored.segment.revision);
-    let warning = previous
-        .and_then(|previous| late_upload_warning(previous, (last, previous.seconds), seconds));
-    // The last moment before a gap is known, even if nothing after it is.
-    let is_end = previous.is_some_and(|previous| previous.seconds == seconds);
+    let last_before = previous.map_or(0, |previous| previous.stored.segment.revision);
+    let warning =
+        previous.and_then(|it| late_upload_warning(it, (last_before, it.seconds), seconds));
+    // A time exactly at the previous segment's end has a known revision, even if a gap follows.
+    let is_at_end = previous.is_some_and(|previous| previous.seconds == seconds);
     let Some(step) = later.first() else {
-        // The next revision may be in a delta that cannot be read.
+        // If newer segments are unreadable, they may hold the answer, so let the planner decide.
         let newest = planner.newest().map(|newest| newest.segment.revision);
-        return if is_end || newest == Some(last) {
-            Ok((last, warning))
+        return if is_at_end || newest == Some(last_before) {
+            Ok((last_before, warning))
         } else {
             Ok((planner.plan(None)?.revision, warning))
         };
@@ -112,23 +115,23 @@ pub(crate) fn revision_at(
     // `step` is the first segment that ends after the requested time. If it was uploaded late and its
     // successor is suspect, either clock could be the wrong one.
     let is_contradicted = later.get(1).is_some_and(|next| next.has_suspect_time)
-        && step.uploaded > step.seconds + CLOCK_SKEW_MAX;
+        && step.uploaded_at > step.seconds + CLOCK_SKEW_MAX;
     let segment = step.stored.segment;
     if step.has_suspect_time || is_contradicted {
         return Err(clock_disagreement_error(step, previous, seconds));
     }
-    let mut since = segment.revision;
+    let mut start_revision = segment.revision;
     if segment.kind == Kind::Delta {
-        since = segment.since;
+        start_revision = segment.since;
         let times = read(step.stored)?;
         if !are_plausible(&times, step, previous) {
             return Err(clock_disagreement_error(step, previous, seconds));
         }
         let is_past = |full: &Arc<StoredSegment>| {
-            full.segment.revision >= since && full.segment.seconds <= seconds
+            full.segment.revision >= start_revision && full.segment.seconds <= seconds
         };
         // The delta can answer only if the requested time does not fall into a gap before it.
-        let covers_time = previous.is_some() && last >= since
+        let covers_time = previous.is_some() && last_before >= start_revision
             || times.first().is_some_and(|(_, first)| *first <= seconds)
             || planner.lineage.fulls.iter().any(is_past);
         if covers_time {
@@ -139,21 +142,21 @@ pub(crate) fn revision_at(
             return Ok((revision, late_warning.or(warning)));
         }
     }
-    if is_end || previous.is_some() && segment.revision == last + 1 {
-        return Ok((last, warning));
+    if is_at_end || previous.is_some() && segment.revision == last_before + 1 {
+        return Ok((last_before, warning));
     }
-    if let Some(revision) = revision_in_full(planner, seconds, since, read)? {
+    if let Some(revision) = revision_in_full(planner, seconds, start_revision, read)? {
         let warning = "the requested time was looked up in a full backup, whose timestamps are accurate \
             only to ten seconds";
         return Ok((revision, Some(warning.to_owned())));
     }
-    let wanted = time(seconds);
-    let first = time(step.seconds);
+    let target_time = time(seconds);
+    let earliest_time = time(step.seconds);
     Err(Error::Unreachable(match previous {
         None => format!(
-            "the backup begins after {wanted}: the earliest time that can be restored is {first}"
+            "the backup begins after {target_time}: the earliest time that can be restored is {earliest_time}"
         ),
-        Some(_) => format!("the changes around {wanted} are missing in the backup"),
+        Some(_) => format!("the changes around {target_time} are missing in the backup"),
     }))
 }
 
@@ -174,9 +177,13 @@ fn revision_in_full(
     Ok(covers_time.then(|| last_revision_until(&times, seconds, since).min(since)))
 }
 
-/// Returns the revision before the first one that is later than `seconds`, or `last` if there is none.
-fn last_revision_until(times: &[(i64, i64)], seconds: i64, last: i64) -> i64 {
-    times.iter().find(|(_, written)| *written > seconds).map_or(last, |(revision, _)| revision - 1)
+/// Returns the revision before the first one that is later than `seconds`, or `last_revision` if there is
+/// none.
+fn last_revision_until(times: &[(i64, i64)], seconds: i64, last_revision: i64) -> i64 {
+    times
+        .iter()
+        .find(|(_, written)| *written > seconds)
+        .map_or(last_revision, |(revision, _)| revision - 1)
 }
 
 /// Returns true if a delta's timestamps ascend, and lie between the previous segment and the delta's upload,
@@ -186,14 +193,14 @@ fn are_plausible(
     step: &TimedSegment<'_>,
     previous: Option<&TimedSegment<'_>>,
 ) -> bool {
-    let first =
+    let previous_time =
         previous.filter(|previous| !previous.has_suspect_time).map(|previous| previous.seconds);
-    let all: Vec<i64> = first
+    let timestamps: Vec<i64> = previous_time
         .into_iter()
         .chain(times.iter().map(|(_, seconds)| *seconds))
-        .chain([step.uploaded])
+        .chain([step.uploaded_at])
         .collect();
-    all.windows(2).all(|pair| pair[0] <= pair[1] + CLOCK_SKEW_MAX)
+    timestamps.windows(2).all(|pair| pair[0] <= pair[1] + CLOCK_SKEW_MAX)
 }
 
 /// Warns if a revision was uploaded after the requested time and long after its own timestamp. The cause is
@@ -203,7 +210,7 @@ fn late_upload_warning(
     (revision, claimed_time): (i64, i64),
     seconds: i64,
 ) -> Option<String> {
-    let is_late = step.uploaded > seconds && step.uploaded > claimed_time + CLOCK_SKEW_MAX;
+    let is_late = step.uploaded_at > seconds && step.uploaded_at > claimed_time + CLOCK_SKEW_MAX;
     (step.stored.segment.kind == Kind::Delta && is_late).then(|| {
         format!(
             "revision {revision} reached the destination only at {}. If a member's clock was behind, \
@@ -219,13 +226,13 @@ fn clock_disagreement_error(
     seconds: i64,
 ) -> Error {
     let segment = step.stored.segment;
-    let first = previous.map_or(segment.since, |previous| previous.stored.segment.revision);
+    let last_known = previous.map_or(segment.since, |previous| previous.stored.segment.revision);
     Error::Unreachable(format!(
         "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last \
-         one has the time {}, but reached the backup destination at {}. Choose a revision from {first} \
+         one has the time {}, but reached the backup destination at {}. Choose a revision from {last_known} \
          on with --revision",
         time(seconds),
-        first + 1,
+        last_known + 1,
         segment.revision,
         time(segment.seconds),
         time(step.stored.written)

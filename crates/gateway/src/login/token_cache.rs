@@ -21,15 +21,17 @@ const TOKENS_MAX: usize = 4096;
 pub(crate) struct TokenCache(Mutex<HashMap<String, HeaderValue>>);
 
 impl TokenCache {
-    /// Returns the user's token if the password is correct. On `None`, the caller must log in, which gives
-    /// the final answer: this member may not have applied a new password yet.
+    /// Returns the user's cached token if the password is correct. `None` does not prove the password wrong,
+    /// because this member may not have applied a password change yet, so the caller must then perform a real
+    /// login.
     pub(crate) async fn get(
         &self,
         member: &dyn Member,
         peer: &PeerInfo,
         login: &AuthenticateRequest,
     ) -> Option<HeaderValue> {
-        // Take the token first, so that an old password never gets a token that was issued for a new one.
+        // Read the token before checking the password. In the opposite order, a password change in between
+        // could give a client with the old password a token that was issued for the new one.
         let token = self.0.lock().get(&login.name).cloned();
         // Check the password even without a token, so that the response time is the same for unknown users.
         if member.accepts_password(peer, login).await { token } else { None }

@@ -19,11 +19,12 @@ pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Metho
         return error::method_not_get();
     }
     let versions = member.versions();
-    let server = json!(versions.server);
-    let cluster = json!(versions.cluster.unwrap_or_else(|| "not_decided".to_string()));
-    let storage = json!(versions.storage.unwrap_or_else(|| "unknown".to_string()));
-    let body =
-        format!("{{\"etcdserver\":{server},\"etcdcluster\":{cluster},\"storage\":{storage}}}");
+    let server_version = json!(versions.server);
+    let cluster_version = json!(versions.cluster.unwrap_or_else(|| "not_decided".to_string()));
+    let storage_version = json!(versions.storage.unwrap_or_else(|| "unknown".to_string()));
+    let body = format!(
+        "{{\"etcdserver\":{server_version},\"etcdcluster\":{cluster_version},\"storage\":{storage_version}}}"
+    );
     ok(JSON, body)
 }
 
@@ -38,14 +39,15 @@ pub(crate) async fn vars(State(login_checker): State<LoginChecker>, head: Parts)
     }
     let member = &login_checker.member;
     let stats = member.process_stats();
-    let memory = json!({
+    let memory_stats = json!({
         "Alloc": stats.private_bytes,
         "HeapAlloc": stats.private_bytes,
         "HeapInuse": stats.private_bytes,
         "HeapSys": stats.resident_bytes,
         "Sys": stats.resident_bytes,
     });
-    let mut vars = vec![("file_descriptor_limit", json!(stats.fd_limit)), ("memstats", memory)];
+    let mut vars =
+        vec![("file_descriptor_limit", json!(stats.fd_limit)), ("memstats", memory_stats)];
     if login_checker.may_see_command_line(&head).await {
         vars.insert(0, ("cmdline", json!(member.command_line())));
     }

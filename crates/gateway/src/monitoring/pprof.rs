@@ -37,7 +37,7 @@ pub(crate) fn router(login_checker: &LoginChecker) -> Router {
         .with_state(login_checker.clone())
 }
 
-fn text(body: String) -> Response {
+fn plain_text_response(body: String) -> Response {
     let mut response = ok(TEXT, body);
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
@@ -49,7 +49,7 @@ async fn index(State(login_checker): State<LoginChecker>, method: Method) -> Res
         return error::method_not_get();
     }
     let stats = login_checker.member.process_stats();
-    text(format!(
+    plain_text_response(format!(
         "/debug/pprof/cmdline  the command line, with NUL bytes between the arguments\n\
          /debug/vars           file descriptors and memory, as JSON\n\
          \n\
@@ -68,11 +68,11 @@ async fn command_line(State(login_checker): State<LoginChecker>, head: Parts) ->
         return error::method_not_get();
     }
     if !login_checker.may_see_command_line(&head).await {
-        let line = "the command line is available only once this member serves clients, and \
+        let message = "the command line is available only once this member serves clients, and \
                     requires a login while authentication is on";
-        return error::text_response(StatusCode::UNAUTHORIZED, line);
+        return error::text_response(StatusCode::UNAUTHORIZED, message);
     }
-    text(login_checker.member.command_line().join("\0"))
+    plain_text_response(login_checker.member.command_line().join("\0"))
 }
 
 async fn profile(Path(name): Path<String>, method: Method) -> Response {
@@ -80,8 +80,8 @@ async fn profile(Path(name): Path<String>, method: Method) -> Response {
         return error::method_not_get();
     }
     if PROFILES.contains(&name.as_str()) {
-        let line = format!("{name} is a Go runtime profile, and kvd is not a Go program");
-        return error::text_response(StatusCode::NOT_IMPLEMENTED, &line);
+        let message = format!("{name} is a Go runtime profile, and kvd is not a Go program");
+        return error::text_response(StatusCode::NOT_IMPLEMENTED, &message);
     }
     error::text_response(StatusCode::NOT_FOUND, "Unknown profile")
 }

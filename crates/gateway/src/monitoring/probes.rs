@@ -34,18 +34,19 @@ type Parameters = Result<Query<Vec<(String, String)>>, QueryRejection>;
 pub(crate) fn router(member: &Arc<dyn Member>) -> Router {
     let mut router = Router::new().route("/health", any(health)).with_state(member.clone());
     for (probe, checks) in [(Probe::Livez, LIVEZ_CHECKS), (Probe::Readyz, READYZ_CHECKS)] {
-        let root = format!("/{}", probe.name());
+        let probe_path = format!("/{}", probe.name());
         for check in checks {
-            let path = format!("{root}/{}", check.name());
+            let path = format!("{probe_path}/{}", check.name());
             router =
                 router.route(&path, probe_route(member, probe, std::slice::from_ref(check), false));
         }
-        router = router.route(&root, probe_route(member, probe, checks, true));
+        router = router.route(&probe_path, probe_route(member, probe, checks, true));
     }
     router
 }
 
-/// Creates a route that runs `checks`. Requests may exclude checks only at the `root` of a probe.
+/// Creates a route that runs `checks`. `root` is true for `/livez` and `/readyz` themselves, the only paths
+/// that accept `?exclude=CHECK`.
 fn probe_route(
     member: &Arc<dyn Member>,
     probe: Probe,
@@ -58,10 +59,11 @@ fn probe_route(
             return error::method_not_get();
         }
         let parameters = query.map(|query| query.0).unwrap_or_default();
-        let excluded = if root { values(&parameters, "exclude") } else { Vec::new() };
+        let excluded_names =
+            if root { parameter_values(&parameters, "exclude") } else { Vec::new() };
         let verbose = parameters.iter().any(|(name, _)| name == "verbose");
-        let checks = checks.iter().filter(|check| !excluded.contains(&check.name()));
-        run(&*member, probe, checks, verbose).await
+        let checks = checks.iter().filter(|check| !excluded_names.contains(&check.name()));
+        run_checks(&*member, probe, checks, verbose).await
     })
 }
 
@@ -80,9 +82,9 @@ async fn health(
         return error::method_not_get();
     }
     let parameters = query.map(|query| query.0).unwrap_or_default();
-    let excluded = values(&parameters, "exclude");
-    let serializable = values(&parameters, "serializable").first() == Some(&"true");
-    match find_health_problem(&*member, &excluded, serializable).await {
+    let excluded_names = parameter_values(&parameters, "exclude");
+    let serializable = parameter_values(&parameters, "serializable").first() == Some(&"true");
+    match find_health_problem(&*member, &excluded_names, serializable).await {
         None => {
             member.count_health(true);
             healthy()
@@ -99,11 +101,11 @@ async fn health(
 /// Returns the reason why the member is not healthy, or `None` if it is.
 async fn find_health_problem(
     member: &dyn Member,
-    excluded: &[&str],
+    excluded_names: &[&str],
     serializable: bool,
 ) -> Option<String> {
     let alarms = member.alarms();
-    match alarms.iter().find(|alarm| !excluded.contains(&alarm.as_str_name())) {
+    match alarms.iter().find(|alarm| !excluded_names.contains(&alarm.as_str_name())) {
         Some(AlarmType::Nospace) => return Some("ALARM NOSPACE".into()),
         Some(AlarmType::Corrupt) => return Some("ALARM CORRUPT".into()),
         Some(AlarmType::None) => return Some("ALARM UNKNOWN".into()),
@@ -119,7 +121,7 @@ async fn find_health_problem(
 
 /// Runs `checks` and answers with a summary. Lists the results if `verbose` is set or a check
 /// failed.
-async fn run(
+async fn run_checks(
     member: &dyn Member,
     probe: Probe,
     checks: impl Iterator<Item = &Check>,
@@ -190,7 +192,7 @@ async fn with_deadline(
 }
 
 /// Returns the non-empty values of a parameter.
-fn values<'a>(parameters: &'a [(String, String)], name: &str) -> Vec<&'a str> {
+fn parameter_values<'a>(parameters: &'a [(String, String)], name: &str) -> Vec<&'a str> {
     parameters
         .iter()
         .filter(|(key, value)| key == name && !value.is_empty())

@@ -56,7 +56,8 @@ pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Opt
 /// origin.
 pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -> Option<Response> {
     let headers = request.headers();
-    // A WebSocket handshake may lack `Sec-Fetch-Site`, but a page cannot change its user agent.
+    // Recognise a browser by its user agent too, because a WebSocket handshake may lack `Sec-Fetch-Site`. A
+    // page cannot forge the user agent of a handshake.
     let is_browser = headers.contains_key("sec-fetch-site")
         || headers
             .get(header::USER_AGENT)

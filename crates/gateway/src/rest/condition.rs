@@ -28,11 +28,12 @@ enum EntityTags {
 
 impl EntityTags {
     fn read(headers: &HeaderMap, name: HeaderName) -> Result<Option<EntityTags>> {
-        let lines = Vec::from_iter(headers.get_all(&name).iter().map(HeaderValue::as_bytes));
-        if lines.is_empty() {
+        let header_values =
+            Vec::from_iter(headers.get_all(&name).iter().map(HeaderValue::as_bytes));
+        if header_values.is_empty() {
             return Ok(None);
         }
-        let value = lines.join(&b',');
+        let value = header_values.join(&b',');
         if value == b"*" {
             return Ok(Some(EntityTags::Any));
         }
@@ -75,7 +76,7 @@ fn is_quoted(tag: &str) -> bool {
     tag.strip_prefix('"').is_some_and(|rest| rest.ends_with('"'))
 }
 
-/// Returns the revision that kvd issues this tag for, if there is one.
+/// Parses an ETag such as `"7"` or `"7-gzip"` into its mod revision. Returns `None` for any other format.
 fn parse_tag(tag: &str) -> Option<i64> {
     // The quotes are optional, because they are easily lost in a shell command.
     let tag = tag.trim_matches('"');
@@ -114,8 +115,8 @@ impl Condition {
         (self.if_none_match.as_ref()).is_none_or(|tags| !tags.matches(mod_revision))
     }
 
-    /// Returns true if a read may wait for a change to a key with this mod revision, or to a missing key. It
-    /// may not if the condition shows that the client's copy is outdated already.
+    /// Returns true if a read with `?wait` should block, given the key's `mod_revision` (`None` if the key
+    /// does not exist). Returns false if the request's ETags show that the client's copy is already outdated.
     pub(super) fn allows_wait(&self, mod_revision: Option<i64>) -> bool {
         self.if_match
             .iter()
@@ -137,8 +138,9 @@ impl Condition {
             Some(EntityTags::Revisions(revisions)) => {
                 // Transactions have no OR. Test that the key has none of the revisions, and run the operation
                 // in the failure branch.
-                let allowed = revisions.iter().filter(|it| self.passes_if_none_match(**it));
-                txn.compare = allowed.map(|it| compare(key, NotEqual, *it)).collect();
+                let allowed_revisions =
+                    revisions.iter().filter(|it| self.passes_if_none_match(**it));
+                txn.compare = allowed_revisions.map(|it| compare(key, NotEqual, *it)).collect();
                 txn.failure.push(operation);
                 return txn;
             }

@@ -49,8 +49,9 @@ impl Position {
         self.revision.saturating_add((self.events == WHOLE_REVISION).into())
     }
 
-    /// Returns the `progress` event for this position. Some libraries ignore an ID without data, and an
-    /// event without a name would reach a client's `onmessage`.
+    /// Formats a `progress` event that tells the client this position. It includes data because some
+    /// libraries ignore an event that has only an ID. It is named so that it does not reach the client's
+    /// `onmessage` handler.
     pub(super) fn progress_event(self) -> String {
         let revision = self.revision - i64::from(self.events != WHOLE_REVISION);
         format!("event: progress\ndata: {{\"revision\":{revision}}}\nid: {self}\n\n")
@@ -72,8 +73,9 @@ pub(super) struct EventWriter {
     /// The position up to which the client has all events.
     pub(super) sent: Position,
     /// The position after the last event received from the watch.
-    received: Position,
-    /// True while a large reply is arriving in pieces. One revision may span several of them.
+    received_position: Position,
+    /// True while a large watch response is arriving as several messages. One revision's events may span
+    /// several of those messages.
     is_in_pieces: bool,
     is_keys_only: bool,
 }
@@ -83,7 +85,8 @@ impl EventWriter {
         EventWriter { sent: start, is_keys_only, ..EventWriter::default() }
     }
 
-    /// Writes a reply of RangeStream as `put` events. They have no IDs, because no stream can resume there.
+    /// Converts a RangeStream reply to `put` events. The events have no IDs, because a client cannot resume
+    /// in the middle of the initial keys.
     pub(super) fn write_keys(self, reply: Bytes) -> Result<ChunkedText> {
         let chunk = RangeStreamResponse::decode(reply.clone())?;
         let mut kvs = chunk.range_response.unwrap_or_default().kvs.into_iter();
@@ -101,15 +104,15 @@ impl EventWriter {
     pub(super) fn write_changes(&mut self, reply: Bytes) -> Result<ChunkedText> {
         if reply == PIECES_MARK {
             self.is_in_pieces = !self.is_in_pieces;
-            return self.write_progress(self.received.revision);
+            return self.write_progress(self.received_position.revision);
         }
         let response = watcher::decode(reply.clone())?;
         if response.events.is_empty() {
             return self.write_progress(response.header.unwrap_or_default().revision);
         }
         let ids = self.assign_ids(&response.events)?;
-        let already_sent = response.events.len() - ids.len();
-        let mut events = response.events.into_iter().skip(already_sent).zip(ids);
+        let already_sent_count = response.events.len() - ids.len();
+        let mut events = response.events.into_iter().skip(already_sent_count).zip(ids);
         let writer = *self;
         ChunkedText::new(reply, move |output| {
             let Some((encoded, id)) = events.next() else {
@@ -131,20 +134,21 @@ impl EventWriter {
         output.key_value(kv, Some(kind), self.is_keys_only);
     }
 
-    /// Returns the IDs of the events that are new to the client, which are the last ones.
+    /// Numbers `events`, and returns the IDs of those that the client has not received yet. These are always
+    /// at the end of `events`.
     fn assign_ids(&mut self, events: &[Bytes]) -> Result<Vec<Position>> {
         let mut ids: Vec<Position> = Vec::new();
         for encoded in events {
             let kv = Event::decode(encoded.clone())?.kv.unwrap_or_default();
-            if kv.mod_revision != self.received.revision {
-                self.received = Position { revision: kv.mod_revision, events: 0 };
+            if kv.mod_revision != self.received_position.revision {
+                self.received_position = Position { revision: kv.mod_revision, events: 0 };
                 if let Some(last) = ids.last_mut() {
                     last.events = WHOLE_REVISION;
                 }
             }
-            self.received.events += 1;
-            if self.received > self.sent {
-                ids.push(self.received);
+            self.received_position.events += 1;
+            if self.received_position > self.sent {
+                ids.push(self.received_position);
             }
         }
         if let Some(last) = ids.last_mut() {
@@ -156,7 +160,8 @@ impl EventWriter {
         Ok(ids)
     }
 
-    /// Writes a `progress` event for the end of a revision, if that is complete and new to the client.
+    /// Writes a `progress` event for the end of `revision`. Writes nothing if more events of the revision may
+    /// follow, or the client is already that far.
     fn write_progress(&mut self, revision: i64) -> Result<ChunkedText> {
         let mut text = String::new();
         if !self.is_in_pieces && Position::end_of(revision) > self.sent {

@@ -1,7 +1,8 @@
 //! The leases of `?ttl`.
 //!
-//! Each put gets a new lease, and the lease that it replaces is revoked. So no lease is ever renewed, a put
-//! that fails prolongs nothing, and two puts at once cannot revoke the lease that the key ends up with.
+//! Each put grants a new lease, and then revokes the key's previous lease. Compared with renewing one lease,
+//! this ensures that a failed put does not extend the key's life, and that concurrent puts cannot revoke the
+//! lease of the put that wins.
 //!
 //! Any member can recognise such a lease by its ID, without stored state: the low 24 bits are random, and the
 //! rest is a hash of those bits and the key.

@@ -67,7 +67,7 @@ impl Problem {
         )
     }
 
-    /// Returns false if the request may have changed the store, or may do so later.
+    /// Returns true if the request was rejected, and so has certainly not changed the store.
     pub(super) fn is_refusal(&self) -> bool {
         self.status.is_client_error() || self.status == StatusCode::INSUFFICIENT_STORAGE
     }

@@ -53,7 +53,7 @@ impl Operation {
 #[derive(Clone, Copy)]
 pub(super) struct Wait {
     pub(super) timeout: Duration,
-    /// `None` for the current revision.
+    /// The read waits for a change after this revision. `None` means the current revision.
     pub(super) after: Option<i64>,
 }
 
@@ -133,13 +133,13 @@ impl Query {
     }
 
     fn check(&self, may_delete_all: bool) -> Result<()> {
-        let is_all = self.is_prefix && self.key.iter().all(|byte| *byte == b'/');
+        let may_match_all_keys = self.is_prefix && self.key.iter().all(|byte| *byte == b'/');
         let message = if self.key.is_empty() && !self.is_prefix {
             "the key is empty: write /v1/kv/KEY or /v1/kv?key=KEY, or list the keys with GET /v1/kv/?prefix"
         } else if self.condition.is_set() && (self.is_prefix || self.operation == Operation::Watch)
         {
             "If-Match and If-None-Match apply to a single key: use them without prefix and watch"
-        } else if self.operation == Operation::Delete && is_all && !may_delete_all {
+        } else if self.operation == Operation::Delete && may_match_all_keys && !may_delete_all {
             "the prefix is empty or only slashes, so it may match every key: add &all to confirm the delete"
         } else if may_delete_all && !self.is_prefix {
             "all requires a prefix: write ?prefix&all"
@@ -169,7 +169,8 @@ impl Query {
         }
     }
 
-    /// Returns the link to the page that begins at `from`. The key stays in the path or in the query.
+    /// Returns the URL of the result page that starts at the key `from`. Like the request, it has the prefix
+    /// either in the path or in the `key` parameter.
     pub(super) fn link(&self, revision: i64, from: &[u8]) -> String {
         let mut link = format!("{}?", self.path);
         if self.has_key_parameter {
@@ -215,9 +216,10 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
     for name in [header::CONTENT_ENCODING, header::TRANSFER_ENCODING] {
         for line in head.headers.get_all(&name) {
             let codings = String::from_utf8_lossy(line.as_bytes()).to_lowercase();
-            // Some clients name their charset here, which leaves the bytes as they are.
-            let plain = ["", "identity", "chunked", "utf-8", "utf8"];
-            if !codings.split(',').all(|coding| plain.contains(&coding.trim())) {
+            // Accept `utf-8` too. Some clients wrongly send their charset as the encoding, but their body is
+            // not transformed.
+            let identity_codings = ["", "identity", "chunked", "utf-8", "utf8"];
+            if !codings.split(',').all(|coding| identity_codings.contains(&coding.trim())) {
                 let message = format!(
                     "{name} is {codings:?}, but the body is stored as it arrives: send the value \
                      uncompressed, or remove the header to store the compressed bytes"
@@ -230,10 +232,10 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
 }
 
 fn parse_key(uri: &Uri, form: &Form) -> Result<Bytes> {
-    let in_path = uri.path().get(KV_PATH.len() + 1..).unwrap_or_default();
+    let key_in_path = uri.path().get(KV_PATH.len() + 1..).unwrap_or_default();
     match form.get("key") {
-        None => Ok(unescape(in_path.as_bytes(), false).map_err(badly_escaped)?.into()),
-        Some(key) if in_path.is_empty() => Ok(key.clone()),
+        None => Ok(unescape(key_in_path.as_bytes(), false).map_err(badly_escaped)?.into()),
+        Some(key) if key_in_path.is_empty() => Ok(key.clone()),
         Some(_) => Err(Problem::invalid(
             "the key is given twice, in the path and as a parameter: write /v1/kv?key=KEY",
         )),

@@ -41,8 +41,8 @@ fn revision_read(query: &Query, reply: &RangeResponse) -> i64 {
 
 pub(super) async fn get(session: &mut Session, query: &Query) -> Result<Response> {
     let reply: RangeResponse = session.call_unary(RANGE, &query.range()).await?;
-    let revision = [(REVISION, revision_read(query, &reply))];
-    Ok((revision, respond_with_value(session, query, &reply)).into_response())
+    let revision_header = [(REVISION, revision_read(query, &reply))];
+    Ok((revision_header, respond_with_value(session, query, &reply)).into_response())
 }
 
 fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -> Result<Response> {
@@ -50,13 +50,13 @@ fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -
     if !query.condition.passes_if_match(kv.mod_revision) {
         return Err(Problem::precondition_failed());
     }
-    let tag = [(header::ETAG, etag(kv.mod_revision))];
+    let etag_header = [(header::ETAG, etag(kv.mod_revision))];
     if !query.condition.passes_if_none_match(kv.mod_revision) {
-        return Ok((StatusCode::NOT_MODIFIED, tag).into_response());
+        return Ok((StatusCode::NOT_MODIFIED, etag_header).into_response());
     }
-    let kind = str::from_utf8(&kv.value).map_or(BINARY, |_| TEXT);
+    let content_type = str::from_utf8(&kv.value).map_or(BINARY, |_| TEXT);
     let body = session.transcoder.respond(kv.value);
-    Ok((tag, [(header::CONTENT_TYPE, kind)], body).into_response())
+    Ok((etag_header, [(header::CONTENT_TYPE, content_type)], body).into_response())
 }
 
 pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response> {
@@ -92,17 +92,17 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
 fn render_page(query: &Query, reply: Bytes) -> Result<(ChunkedText, i64)> {
     let range = RangeResponse::decode(reply.clone())?;
     let revision = revision_read(query, &range);
-    let mut end = String::from("]");
+    let mut json_suffix = String::from("]");
     if range.more
         && let Some(last) = range.kvs.last()
     {
         let last = KeyValue::decode(last.clone())?;
-        let from = if is_folder(&last) {
+        let next_page_key = if is_folder(&last) {
             prefix_end(&last.key)
         } else {
             [&last.key[..], b"\0"].concat().into()
         };
-        end += &format!(",\"next\":{}", Value::from(query.link(revision, &from)));
+        json_suffix += &format!(",\"next\":{}", Value::from(query.link(revision, &next_page_key)));
     }
     let is_keys_only = query.is_keys_only;
     let mut items = range.kvs.into_iter();
@@ -112,7 +112,7 @@ fn render_page(query: &Query, reply: Bytes) -> Result<(ChunkedText, i64)> {
             write!(output, "{{\"revision\":{revision},\"kvs\":[");
         }
         let Some(encoded) = items.next() else {
-            writeln!(output, "{end}}}");
+            writeln!(output, "{json_suffix}}}");
             return Ok(false);
         };
         if !is_first {

@@ -1,7 +1,8 @@
 //! Calls the member's RPCs as the user of one request.
 //!
-//! A token is passed on, and a certificate counts only without an `Authorization` header. A password is
-//! exchanged for a token, which later requests find in the [`TokenCache`].
+//! A token in the request is passed on to the RPCs. A client certificate identifies the user only if there is
+//! no `Authorization` header. A password is exchanged for a token, which later requests reuse through the
+//! [`TokenCache`].
 
 use std::sync::Arc;
 
@@ -37,7 +38,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Logs in if the request has a password without a token in the cache.
+    /// Opens a session. If the request has a password, this uses the user's cached token, or logs in to get
+    /// one.
     pub(super) async fn open(
         mut head: Parts,
         transcoder: Transcoder,
@@ -63,7 +65,8 @@ impl Session {
         Ok(session)
     }
 
-    /// Logs in again if the token is outdated, for a route that cannot repeat its call.
+    /// Logs in again if the token is outdated. This is for handlers that cannot retry their RPC after a token
+    /// error.
     pub(super) async fn renew_token(&mut self) -> Result<()> {
         let metadata = metadata::from_headers(&self.head.headers);
         if self.member.accepts_token(&metadata).await {

@@ -28,10 +28,11 @@ use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder, run_long};
 const SLICE_BYTES: usize = 6 * 1024;
 /// The buffered JSON may be this many times as large as the protobuf reply.
 const BUFFER_FACTOR: usize = 2;
-/// Extra buffer space for a list, whose short entries grow about fourfold as JSON. It reuses the memory that
-/// the member reserved for the finished read.
+/// The most extra buffer space that a list may use beyond `BUFFER_FACTOR`, because short entries grow about
+/// fourfold as JSON. The memory that the member reserved for the read covers this, since the read has
+/// finished.
 const EXTRA_BUFFER_BYTES_MAX: usize = 4 << 20;
-/// Size at which a piece ends even if the reply is larger.
+/// The size limit of one piece of the response, however large the reply is.
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Characters that JSON allows in a string, but at which Python's `splitlines` would break an event.
 const LINE_BREAKS: [(char, &str); 3] =
@@ -55,16 +56,16 @@ pub(super) struct Output {
     /// The next piece to send, which is empty at the end.
     piece: String,
     /// The remainder of the item that did not fit into `piece`.
-    parts: VecDeque<PendingPart>,
+    pending_parts: VecDeque<PendingPart>,
 }
 
 impl Output {
     /// The target of `write!`.
     pub(super) fn write_fmt(&mut self, text: fmt::Arguments<'_>) {
-        if self.parts.is_empty() {
+        if self.pending_parts.is_empty() {
             self.piece.write_fmt(text).expect("a String accepts any text");
         } else {
-            self.parts.push_back(PendingPart::Literal(text.to_string()));
+            self.pending_parts.push_back(PendingPart::Literal(text.to_string()));
         }
     }
 
@@ -103,8 +104,8 @@ impl Output {
             Err(_) => ("_base64", PendingPart::Base64(bytes)),
         };
         write!(self, "{before}\"{name}{suffix}\":\"");
-        if !self.parts.is_empty() || !part.write_slice(&mut self.piece) {
-            self.parts.push_back(part);
+        if !self.pending_parts.is_empty() || !part.write_slice(&mut self.piece) {
+            self.pending_parts.push_back(part);
         }
         write!(self, "\"");
     }
@@ -129,15 +130,15 @@ impl PendingPart {
                     end -= 1;
                 }
                 let slice = str::from_utf8(&bytes[..end]).expect("UTF-8 is cut between characters");
-                let mut quoted = Value::from(slice).to_string();
+                let mut json_string = Value::from(slice).to_string();
                 if !slice.is_ascii() {
                     for (character, escape) in LINE_BREAKS {
-                        if quoted.contains(character) {
-                            quoted = quoted.replace(character, escape);
+                        if json_string.contains(character) {
+                            json_string = json_string.replace(character, escape);
                         }
                     }
                 }
-                piece.push_str(&quoted[1..quoted.len() - 1]);
+                piece.push_str(&json_string[1..json_string.len() - 1]);
                 *bytes = bytes.slice(slice.len()..);
                 bytes.is_empty()
             }
@@ -151,9 +152,9 @@ pub(super) struct ChunkedText {
     reply: Bytes,
     output: Output,
     write_record: Box<dyn FnMut(&mut Output) -> HasMore + Send>,
-    has_records: bool,
+    has_more_records: bool,
     /// True if no other piece follows.
-    is_written: bool,
+    is_finished: bool,
 }
 
 impl ChunkedText {
@@ -166,8 +167,8 @@ impl ChunkedText {
             reply,
             output: Output::default(),
             write_record: Box::new(write_record),
-            has_records: true,
-            is_written: false,
+            has_more_records: true,
+            is_finished: false,
         };
         text.write_piece()?;
         Ok(text)
@@ -181,16 +182,16 @@ impl ChunkedText {
     pub(super) fn measure(mut self) -> Result<(usize, Option<ChunkedText>)> {
         let buffer_bytes = self.reply.len() * BUFFER_FACTOR;
         let buffer_bytes = buffer_bytes + buffer_bytes.min(EXTRA_BUFFER_BYTES_MAX);
-        if !self.is_written {
+        if !self.is_finished {
             // Allocate once, because growing the string would briefly need twice the memory.
             self.output.piece.reserve_exact(buffer_bytes + RECLAIMABLE_BYTES_MIN);
             self.write_up_to(buffer_bytes)?;
         }
         let mut length = self.output.piece.len();
-        if self.is_written {
+        if self.is_finished {
             return Ok((length, Some(self)));
         }
-        while !self.is_written {
+        while !self.is_finished {
             self.write_piece()?;
             length += self.output.piece.len();
         }
@@ -207,23 +208,23 @@ impl ChunkedText {
     }
 
     fn write_up_to(&mut self, bytes: usize) -> std::result::Result<(), Status> {
-        while !self.is_written && self.output.piece.len() < bytes {
-            if let Some(part) = self.output.parts.front_mut() {
+        while !self.is_finished && self.output.piece.len() < bytes {
+            if let Some(part) = self.output.pending_parts.front_mut() {
                 if part.write_slice(&mut self.output.piece) {
-                    self.output.parts.pop_front();
+                    self.output.pending_parts.pop_front();
                 }
-            } else if self.has_records {
-                self.has_records =
+            } else if self.has_more_records {
+                self.has_more_records =
                     (self.write_record)(&mut self.output).map_err(|error| undecodable(&error))?;
             } else {
-                self.is_written = true;
+                self.is_finished = true;
             }
         }
         Ok(())
     }
 
-    /// Returns the pieces. A client that pauses in a long text while memory is short loses its connection, so
-    /// it cannot mistake half a text for the whole.
+    /// Returns the JSON as a stream of pieces. If the client stops reading a large response while memory is
+    /// short, its connection is aborted, so that it cannot mistake the truncated response for a complete one.
     pub(super) fn send(self, transcoder: &Transcoder) -> Messages {
         if self.is_empty() {
             return stream::empty().boxed();
@@ -231,22 +232,24 @@ impl ChunkedText {
         if self.output.piece.len() < RECLAIMABLE_BYTES_MIN {
             return call::single_message(self.output.piece.into());
         }
-        let memory = self.reply.len() + self.output.piece.len();
-        let start = (self, transcoder.clone(), false);
-        let pieces = stream::try_unfold(start, |(mut text, transcoder, has_more)| async move {
-            if has_more {
-                let bytes = text.piece_bytes() as u64;
-                let write = move || text.write_piece().map(|()| text);
-                text = run_long(&*transcoder.rpcs, &transcoder.peer, bytes, write).await??;
-            }
-            let has_more = !text.is_written;
-            let piece = Bytes::from(std::mem::take(&mut text.output.piece));
-            Ok((!piece.is_empty()).then_some((piece, (text, transcoder, has_more))))
-        });
-        (transcoder.rpcs).reclaimable_pieces(&transcoder.peer, memory, pieces.boxed())
+        let memory_bytes = self.reply.len() + self.output.piece.len();
+        let initial_state = (self, transcoder.clone(), false);
+        let pieces =
+            stream::try_unfold(initial_state, |(mut text, transcoder, has_more)| async move {
+                if has_more {
+                    let bytes = text.piece_bytes() as u64;
+                    let write = move || text.write_piece().map(|()| text);
+                    text = run_long(&*transcoder.rpcs, &transcoder.peer, bytes, write).await??;
+                }
+                let has_more = !text.is_finished;
+                let piece = Bytes::from(std::mem::take(&mut text.output.piece));
+                Ok((!piece.is_empty()).then_some((piece, (text, transcoder, has_more))))
+            });
+        (transcoder.rpcs).reclaimable_pieces(&transcoder.peer, memory_bytes, pieces.boxed())
     }
 
-    /// Returns the text as a body. Its `length` lets a proxy that uses HTTP/1.0 notice a broken connection.
+    /// Returns the JSON as a response with the `Content-Length` `length`. Without that header, an HTTP/1.0
+    /// proxy could not detect a truncated body.
     pub(super) fn respond(self, transcoder: &Transcoder, length: usize) -> Response {
         let body = Body::from_stream(self.send(transcoder));
         ([(header::CONTENT_LENGTH, length)], body).into_response()

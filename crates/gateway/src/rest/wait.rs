@@ -19,7 +19,8 @@ use super::read::{RANGE, current_revision};
 use super::session::Session;
 use super::watcher::{self, Watcher};
 
-/// The interval between requests for the watcher's progress, and before another login.
+/// How often a wait that has timed out asks the watch for its progress. It is also the pause before retrying
+/// after a token error.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How a wait ended.
@@ -59,15 +60,18 @@ async fn wait_until(
 ) -> Result<Outcome> {
     let probe = RangeRequest { keys_only: true, count_only: query.is_prefix, ..query.range() };
     let reply: RangeResponse = session.call_unary(RANGE, &probe).await?;
-    let current = reply.header.unwrap_or_default().revision;
+    let store_revision = reply.header.unwrap_or_default().revision;
     let mod_revision = reply.decode_kvs()?.pop().map(|kv| kv.mod_revision);
-    if after > current || mod_revision > Some(after) || !query.condition.allows_wait(mod_revision) {
+    if after > store_revision
+        || mod_revision > Some(after)
+        || !query.condition.allows_wait(mod_revision)
+    {
         return Ok(Outcome::Changed);
     }
     if mod_revision.is_some() {
-        // The key's mod revision shows that it is unchanged, so watch from now. An old `after` then works
-        // even if it is compacted.
-        after = current;
+        // The key's mod revision shows that it has not changed since `after`, so watch from the current
+        // revision instead. That works even if `after` has been compacted.
+        after = store_revision;
     }
     let mut watcher = Watcher::open(session, query, after + 1, deadline, RETRY_PAUSE).await?;
     if let Ok(change) = timeout_at(deadline, has_event_up_to(&mut watcher, i64::MAX)).await {
@@ -78,8 +82,10 @@ async fn wait_until(
     // reaches the current revision.
     let revision = current_revision(session, query).await?;
     if revision != after {
-        let limit = Instant::now() + session.member.request_timeout();
-        if before(Some(limit), has_event_up_to(&mut watcher, revision).map(Ok)).await?? {
+        let catch_up_deadline = Instant::now() + session.member.request_timeout();
+        if before(Some(catch_up_deadline), has_event_up_to(&mut watcher, revision).map(Ok))
+            .await??
+        {
             return Ok(Outcome::Changed);
         }
     }

@@ -46,38 +46,40 @@ const RESET_ID: &str = "reset";
 
 pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response> {
     // Read before starting the stream, so that an error can still set the HTTP status.
-    let current = current_revision(&mut session, &query).await?;
-    let start = requested_start(&session.head, &query, current)?;
+    let store_revision = current_revision(&mut session, &query).await?;
+    let start = requested_start(&session.head, &query, store_revision)?;
     let mut events =
         EventStream { session, query, writer: EventWriter::default(), phase: Phase::Reset };
-    let mut first = None;
+    let mut first_event = None;
     if let Some(start) = start {
-        match events.resume(start, current).await {
-            Ok(()) => first = Some(message(start.progress_event())),
-            Err(problem) if events.resets_after(&problem) => {}
+        match events.resume(start, store_revision).await {
+            Ok(()) => first_event = Some(message(start.progress_event())),
+            Err(problem) if events.should_reset_after(&problem) => {}
             Err(problem) => return Err(problem),
         }
     }
-    let texts = stream::iter(first).chain(stream::unfold(Some(events), |events| async {
-        let mut events = events?;
-        Some(match events.next().await {
-            Ok(text) => (text, Some(events)),
-            Err(problem) => (message(error_event(&problem, None)), None),
-        })
-    }));
-    let with_heartbeats = stream::unfold(texts.boxed(), |mut texts| async {
-        let text = timeout(HEARTBEAT_INTERVAL, texts.next()).await;
-        Some((text.unwrap_or_else(|_| Some(message(":\n\n".into())))?, texts))
+    let event_texts =
+        stream::iter(first_event).chain(stream::unfold(Some(events), |events| async {
+            let mut events = events?;
+            Some(match events.next().await {
+                Ok(text) => (text, Some(events)),
+                Err(problem) => (message(error_event(&problem, None)), None),
+            })
+        }));
+    let events_with_heartbeats = stream::unfold(event_texts.boxed(), |mut event_texts| async {
+        let text = timeout(HEARTBEAT_INTERVAL, event_texts.next()).await;
+        Some((text.unwrap_or_else(|_| Some(message(":\n\n".into())))?, event_texts))
     });
-    Ok((HEADERS, Body::from_stream(with_heartbeats.flatten())).into_response())
+    Ok((HEADERS, Body::from_stream(events_with_heartbeats.flatten())).into_response())
 }
 
 /// Returns true for a watch by an `EventSource` client, which stops reconnecting after an error status.
 pub(super) fn is_event_source(head: &Parts) -> bool {
-    let lines = head.headers.get_all(header::ACCEPT).iter();
-    let mut accepted = lines.flat_map(|line| line.to_str().unwrap_or_default().split([',', ';']));
+    let accept_headers = head.headers.get_all(header::ACCEPT).iter();
+    let mut accepted_types =
+        accept_headers.flat_map(|line| line.to_str().unwrap_or_default().split([',', ';']));
     head.method == Method::GET
-        && accepted.any(|kind| kind.trim().eq_ignore_ascii_case("text/event-stream"))
+        && accepted_types.any(|kind| kind.trim().eq_ignore_ascii_case("text/event-stream"))
         && is_watch(&head.uri)
 }
 
@@ -90,7 +92,8 @@ pub(super) fn refuse_event_source(head: &Parts, problem: Problem) -> Response {
     if !is_temporary {
         return problem.into_response();
     }
-    // Repeat the client's last ID, because the standard clears it after an event in a stream without IDs.
+    // Repeat the client's last event ID. Under the SSE standard, a first event without an ID would clear it,
+    // and the client would lose its position.
     let position = last_event_id(head).and_then(Position::parse);
     (HEADERS, error_event(&problem, position)).into_response()
 }
@@ -109,13 +112,13 @@ fn last_event_id(head: &Parts) -> Option<&HeaderValue> {
 }
 
 /// Returns the position at which the client wants to begin, or `None` if it needs the current keys.
-fn requested_start(head: &Parts, query: &Query, current: i64) -> Result<Option<Position>> {
+fn requested_start(head: &Parts, query: &Query, store_revision: i64) -> Result<Option<Position>> {
     match last_event_id(head) {
         id if query.wants_initial && id.is_none_or(|id| id == RESET_ID) => Ok(None),
         Some(id) => Position::parse(id).map(Some).ok_or_else(|| {
             bad_value("Last-Event-ID", id.as_bytes(), "the id of the last event received")
         }),
-        None if query.revision == 0 => Ok(Some(Position::end_of(current))),
+        None if query.revision == 0 => Ok(Some(Position::end_of(store_revision))),
         None => Ok(Some(Position::end_of(query.revision - 1))),
     }
 }
@@ -123,8 +126,8 @@ fn requested_start(head: &Parts, query: &Query, current: i64) -> Result<Option<P
 /// The source of a stream's next events.
 enum Phase {
     Reset,
-    /// The initial keys are being sent. The watcher is already open, so that a compaction meanwhile does not
-    /// force another reset.
+    /// The initial keys are being sent. The watch for later changes is already open, so that a compaction
+    /// during the transfer does not force the client to start over.
     Keys(Replies, Watcher),
     Changes(Watcher),
 }
@@ -138,15 +141,15 @@ struct EventStream {
 
 impl EventStream {
     /// Continues with the changes after `start`. Fails with 410 if the store does not have them.
-    async fn resume(&mut self, start: Position, current: i64) -> Result<()> {
-        if start.revision > current.max(self.query.revision - 1) {
+    async fn resume(&mut self, start: Position, store_revision: i64) -> Result<()> {
+        if start.revision > store_revision.max(self.query.revision - 1) {
             let message = format!(
-                "Last-Event-ID is ahead of the store's revision {current}, as after a restore: read the \
+                "Last-Event-ID is ahead of the store's revision {store_revision}, as after a restore: read the \
                  current keys, and resume from their revision"
             );
             return Err(Problem::new(StatusCode::GONE, message));
         }
-        if start.next_revision() <= current {
+        if start.next_revision() <= store_revision {
             let probe = RangeRequest {
                 key: self.query.bounds().0,
                 revision: start.next_revision(),
@@ -162,11 +165,12 @@ impl EventStream {
     async fn watch_from(&mut self, start: Position) -> Result<Watcher> {
         self.writer = EventWriter::new(start, self.query.is_keys_only);
         let revision = start.next_revision();
-        let due = Instant::now() + PROGRESS_PERIOD;
-        Watcher::open(&mut self.session, &self.query, revision, due, PROGRESS_PERIOD).await
+        let first_progress_at = Instant::now() + PROGRESS_PERIOD;
+        Watcher::open(&mut self.session, &self.query, revision, first_progress_at, PROGRESS_PERIOD)
+            .await
     }
 
-    fn resets_after(&self, problem: &Problem) -> bool {
+    fn should_reset_after(&self, problem: &Problem) -> bool {
         self.query.wants_initial && problem.status == StatusCode::GONE
     }
 
@@ -180,13 +184,14 @@ impl EventStream {
             };
             match outcome {
                 Ok(Some(text)) => return Ok(text),
-                Err(problem) if !self.resets_after(&problem) => return Err(problem),
+                Err(problem) if !self.should_reset_after(&problem) => return Err(problem),
                 Ok(None) | Err(_) => {}
             }
         }
     }
 
-    /// Returns the `reset` event and the first keys. The client keeps its old keys if they cannot be read.
+    /// Returns the `reset` event, which tells the client to discard its keys, followed by the first
+    /// current keys. If those cannot be read, no `reset` is sent.
     async fn reset(&mut self) -> Result<Messages> {
         let revision = current_revision(&mut self.session, &self.query).await?;
         let watcher = self.watch_from(Position::end_of(revision)).await?;
@@ -194,8 +199,9 @@ impl EventStream {
         let (chunk, keys) = self.session.call(RANGE_STREAM, &range).await?;
         let first_keys = self.write_keys(chunk).await?;
         self.phase = Phase::Keys(keys, watcher);
-        let reset = format!("event: reset\ndata: {{\"revision\":{revision}}}\nid: {RESET_ID}\n\n");
-        Ok(message(reset).chain(first_keys).boxed())
+        let reset_event =
+            format!("event: reset\ndata: {{\"revision\":{revision}}}\nid: {RESET_ID}\n\n");
+        Ok(message(reset_event).chain(first_keys).boxed())
     }
 
     async fn next_keys(&mut self, mut keys: Replies, watcher: Watcher) -> Result<Messages> {

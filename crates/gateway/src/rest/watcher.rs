@@ -34,7 +34,7 @@ impl Watcher {
         period: Duration,
     ) -> Result<Watcher> {
         let (key, range_end) = query.bounds();
-        let create = request(RequestUnion::CreateRequest(WatchCreateRequest {
+        let create_request = request(RequestUnion::CreateRequest(WatchCreateRequest {
             key,
             range_end,
             start_revision,
@@ -43,19 +43,20 @@ impl Watcher {
         }));
         let progress_requests = stream::unfold(first_progress, move |due| async move {
             sleep_until(due).await;
-            let progress = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-            Some((Ok(progress.encode_to_vec().into()), Instant::now() + period))
+            let progress_request = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            Some((Ok(progress_request.encode_to_vec().into()), Instant::now() + period))
         });
         // Require a leader, so that a partitioned member ends the stream and the client resumes elsewhere.
         let headers = &mut session.head.headers;
         headers.insert("grpc-metadata-hasleader", HeaderValue::from_static("true"));
         let (created, replies) =
-            session.call_once(WATCH, &create, Some(progress_requests.boxed())).await?;
+            session.call_once(WATCH, &create_request, Some(progress_requests.boxed())).await?;
         decode(created)?;
         Ok(Watcher(replies))
     }
 
-    /// Returns the next reply, or a [mark](kvd_api::call::PIECES_MARK).
+    /// Returns the next encoded watch response, or the [marker](kvd_api::call::PIECES_MARK) that precedes and
+    /// follows a response which is split into several messages.
     pub(super) async fn next(&mut self) -> Result<Bytes> {
         Ok(self.0.next().await?.ok_or(WireError::ServerStopped)?)
     }

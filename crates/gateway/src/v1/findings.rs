@@ -19,18 +19,19 @@ pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[PolledMember]) -> Va
     let members: Vec<MemberView> = statuses.iter().map(MemberView::from).collect();
     let mut view =
         ClusterView { has_quorum: has_quorum(&members), members, ..ClusterView::default() };
-    let local = ListLimitsRequest { serializable: true };
+    let local_request = ListLimitsRequest { serializable: true };
     if v1.with_keys
-        && let Some(Quotas { quotas }) = call_unary(v1, head, "ListQuotas", &local).await
+        && let Some(Quotas { quotas }) = call_unary(v1, head, "ListQuotas", &local_request).await
     {
         view.quotas = quotas;
     }
     // Only root sees rate limits and load.
     if v1.with_keys
-        && let Some(RateLimits { limits }) = call_unary(v1, head, "ListRateLimits", &local).await
+        && let Some(RateLimits { limits }) =
+            call_unary(v1, head, "ListRateLimits", &local_request).await
     {
         view.rate_limits = limits;
-        view.load = load(v1, head, &view.members).await;
+        view.load = fetch_load(v1, head, &view.members).await;
     }
     judge(&view)
         .findings
@@ -47,9 +48,9 @@ fn has_quorum(members: &[MemberView]) -> bool {
     statuses.filter(|it| it.leader != 0).count() > voters.count() / 2
 }
 
-async fn load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
-    let running = members.iter().filter(|it| it.presence.is_running());
-    let calls = running.map(|it| async {
+async fn fetch_load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
+    let running_members = members.iter().filter(|it| it.presence.is_running());
+    let calls = running_members.map(|it| async {
         let request =
             RelayRequest { member_id: it.member.id, task: Some(Task::Busiest(ReportRequest {})) };
         call_unary::<Report>(v1, head, "Relay", &request).await

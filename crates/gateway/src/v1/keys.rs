@@ -41,7 +41,8 @@ pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Resu
     }
     let (head, _) = request.into_parts();
     let request = read(head.uri.query().unwrap_or_default())?;
-    // Counting has no time limit, but a member that has not joined a cluster would never begin.
+    // Limit only the wait for the member to start serving, which never ends if it cannot join a cluster. The
+    // count itself has no time limit.
     let deadline = Instant::now() + v1.member.request_timeout();
     before(Some(deadline), v1.member.opened().map(Ok)).await?;
     let mut replies = v1.call(&head, COUNT_FOLDERS, &request, None).await?;
@@ -59,21 +60,22 @@ pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Resu
     Ok((headers, transcoder.respond(text)).into_response())
 }
 
-/// Converts a reply to JSON. The result keeps the reply alive, because its memory reservation covers both.
+/// Converts a reply to JSON. The result keeps the reply alive, because the reply's memory reservation also
+/// covers the JSON.
 fn write_json(reply: Bytes) -> Result<Bytes> {
     let page =
         Folders::decode(reply.clone()).map_err(|error| Error::BadReply(error.to_string()))?;
     let folders = page.folders.iter().map(|folder| {
-        let mut line = json!({
+        let mut folder_json = json!({
             "name": STANDARD.encode(&folder.name),
             "keys": folder.keys,
             "bytes": folder.bytes,
             "history_bytes": folder.history_bytes,
         });
         if let Some(bytes) = folder.value_bytes {
-            line["value_bytes"] = json!(bytes);
+            folder_json["value_bytes"] = json!(bytes);
         }
-        line
+        folder_json
     });
     let mut body = json!({ "revision": page.revision, "folders": folders.collect::<Vec<_>>() });
     if let Some(next) = page.next {
@@ -85,8 +87,8 @@ fn write_json(reply: Bytes) -> Result<Bytes> {
 fn read(query: &str) -> Result<CountFoldersRequest> {
     let mut form = Form::default();
     form.parse(query.as_bytes()).map_err(invalid_argument)?;
-    let bytes = |name| form.get(name).cloned().unwrap_or_default();
-    let revision = match &bytes("revision")[..] {
+    let parameter = |name| form.get(name).cloned().unwrap_or_default();
+    let revision = match &parameter("revision")[..] {
         [] => 0,
         text => std::str::from_utf8(text)
             .ok()
@@ -94,11 +96,11 @@ fn read(query: &str) -> Result<CountFoldersRequest> {
             .ok_or_else(|| invalid_argument("revision must be a whole number".to_owned()))?,
     };
     Ok(CountFoldersRequest {
-        prefix: bytes("prefix"),
-        from: bytes("from"),
+        prefix: parameter("prefix"),
+        from: parameter("from"),
         revision,
         depth: read_number(&form, "depth")?.unwrap_or(1),
-        containing: bytes("containing"),
+        containing: parameter("containing"),
         limit: read_number(&form, "limit")?,
     })
 }

@@ -56,12 +56,12 @@ pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Resp
         return error::method_not_get();
     }
     let (head, _) = request.into_parts();
-    let members = match v1.authorize(&head, STATUS, &StatusRequest {}).await {
+    let histories = match v1.authorize(&head, STATUS, &StatusRequest {}).await {
         Ok(()) => v1.member.histories().await,
         Err(_) => Ok(vec![json!({ "history": v1.member.history() })]),
     };
-    match members {
-        Ok(members) => uncached_json(&json!({ "members": members })),
+    match histories {
+        Ok(histories) => uncached_json(&json!({ "members": histories })),
         Err(error) => unavailable(error).into_response(),
     }
 }
@@ -98,11 +98,12 @@ fn received_statuses(statuses: &[PolledMember]) -> impl Iterator<Item = &StatusR
 }
 
 fn list(v1: &V1, statuses: &[PolledMember]) -> Vec<Value> {
-    let committed = received_statuses(statuses).map(|status| status.raft_index).max().unwrap_or(0);
+    let commit_index =
+        received_statuses(statuses).map(|status| status.raft_index).max().unwrap_or(0);
     statuses
         .iter()
         .map(|member_status| {
-            let mut member = describe(member_status, committed);
+            let mut member = describe_member(member_status, commit_index);
             if let (Err(_), Some(silence)) =
                 (&member_status.answer, v1.member.silence(MemberId(member_status.member.id)))
             {
@@ -147,8 +148,8 @@ fn alarms(statuses: &[PolledMember]) -> Vec<Value> {
         .collect()
 }
 
-/// Describes one member. `committed` is the highest index that any member knows to be committed.
-fn describe(member_status: &PolledMember, committed: u64) -> Value {
+/// Describes one member. `commit_index` is the highest index that any member knows to be committed.
+fn describe_member(member_status: &PolledMember, commit_index: u64) -> Value {
     let member = &member_status.member;
     let reply = match &member_status.answer {
         Ok(reply) => reply,
@@ -192,7 +193,7 @@ fn describe(member_status: &PolledMember, committed: u64) -> Value {
         "raft_term": status.raft_term,
         "raft_index": status.raft_index,
         "raft_applied_index": status.raft_applied_index,
-        "lag": committed.saturating_sub(status.raft_applied_index),
+        "lag": commit_index.saturating_sub(status.raft_applied_index),
     });
     if !reply.conditions.is_empty() {
         fields["conditions"] =

@@ -100,7 +100,7 @@ pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Respo
 }
 
 fn quotas_response(Quotas { quotas }: Quotas) -> Response {
-    let lines = quotas.into_iter().map(|usage| {
+    let quota_objects = quotas.into_iter().map(|usage| {
         let quota = usage.quota.unwrap_or_default();
         json!({
             "prefix": STANDARD.encode(&quota.prefix),
@@ -110,7 +110,7 @@ fn quotas_response(Quotas { quotas }: Quotas) -> Response {
             "history_bytes": { "used": usage.history_bytes, "limit": quota.history_bytes },
         })
     });
-    uncached_json(&json!({ "quotas": Value::from_iter(lines) }))
+    uncached_json(&json!({ "quotas": Value::from_iter(quota_objects) }))
 }
 
 pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) -> Response {

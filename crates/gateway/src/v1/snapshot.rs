@@ -30,15 +30,16 @@ pub(super) async fn snapshot(State(v1): State<Arc<V1>>, request: Request) -> Res
 async fn stream_snapshot(v1: &V1, head: http::request::Parts) -> Result<Response> {
     let mut replies = v1.call(&head, SNAPSHOT, &SnapshotRequest {}, None).await?;
     // Wait for the first chunk, so that an early error can still set the HTTP status.
-    let first = next_chunk(&mut replies).await?;
-    let rest = stream::try_unfold((replies, first), |(mut replies, previous_chunk)| async move {
-        let Some(bytes) = previous_chunk else {
-            return Ok::<_, Error>(None);
-        };
-        let next = next_chunk(&mut replies).await?;
-        Ok(Some((bytes, (replies, next))))
-    });
-    let mut response = Response::new(Body::from_stream(rest));
+    let first_chunk = next_chunk(&mut replies).await?;
+    let chunk_stream =
+        stream::try_unfold((replies, first_chunk), |(mut replies, previous_chunk)| async move {
+            let Some(bytes) = previous_chunk else {
+                return Ok::<_, Error>(None);
+            };
+            let following_chunk = next_chunk(&mut replies).await?;
+            Ok(Some((bytes, (replies, following_chunk))))
+        });
+    let mut response = Response::new(Body::from_stream(chunk_stream));
     for (name, value) in [
         (header::CONTENT_TYPE, "application/octet-stream"),
         (header::CONTENT_DISPOSITION, "attachment; filename=\"snapshot.db\""),

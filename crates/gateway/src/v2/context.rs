@@ -52,7 +52,8 @@ pub trait V2: Send + Sync + 'static {
         bytes: u64,
     ) -> BoxFuture<'_, Result<(), MemberError>>;
 
-    /// Waits until the long response to a read fits into the rate limits of its client, and charges it.
+    /// Waits until the client's rate limits allow a large read response of `bytes`, and counts those bytes
+    /// against the limits.
     fn throttle_response(
         &self,
         peer: &PeerInfo,

@@ -9,8 +9,9 @@ use crate::form::{self, Form};
 
 const METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
-/// Reads `PATH?QUERY`, a newline and a form as `/v2/keys` does, or writes a stored event as JSON.
-/// The first byte selects the method or the event.
+/// Fuzzes the request parser or the event encoder, depending on the first byte, which also selects the HTTP
+/// method. For a request, the remaining bytes have the format `PATH?QUERY\nFORM_BODY`. For an event, they are
+/// its protobuf encoding.
 pub(crate) fn v2_request(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else {
         return;
@@ -18,10 +19,10 @@ pub(crate) fn v2_request(data: &[u8]) {
     let Some(method) = METHODS.get(usize::from(*kind) % (METHODS.len() + 1)) else {
         return v2_event(data);
     };
-    let mut halves = data.splitn(2, |byte| *byte == b'\n');
-    let line = halves.next().unwrap_or_default();
-    let body = halves.next().unwrap_or_default();
-    let mut parts = line.splitn(2, |byte| *byte == b'?');
+    let mut target_and_body = data.splitn(2, |byte| *byte == b'\n');
+    let request_target = target_and_body.next().unwrap_or_default();
+    let body = target_and_body.next().unwrap_or_default();
+    let mut parts = request_target.splitn(2, |byte| *byte == b'?');
     let path = parts.next().unwrap_or_default();
     let query = parts.next().unwrap_or_default();
     let mut form = Form::default();
@@ -39,11 +40,12 @@ fn v2_event(data: &[u8]) {
         return;
     };
     for no_value in [true, false] {
-        let written = json::event(&event, no_value);
-        let read: Result<serde_json::Value, _> = serde_json::from_str(&written);
-        // Trees are as deep as their paths have elements, but serde_json reads only 128 levels.
+        let event_json = json::event(&event, no_value);
+        let parse_result: Result<serde_json::Value, _> = serde_json::from_str(&event_json);
+        // Check only short inputs. A longer one can nest nodes deeper than the 128 levels that serde_json
+        // parses.
         if data.len() < 128 {
-            read.expect("an event is written as valid JSON");
+            parse_result.expect("an event is written as valid JSON");
         }
     }
 }

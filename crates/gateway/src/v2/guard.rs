@@ -1,7 +1,7 @@
 //! Decides who may use the v2 API while authentication is on.
 //!
-//! kvd's v2 API has no users of its own. It would bypass the permissions of v3, so only root may
-//! use it, with its password as HTTP basic authentication.
+//! kvd's v2 API has no users or permissions of its own, and v3's permissions do not apply to it. Therefore
+//! only root may use it, by sending the root password with HTTP Basic authentication.
 
 use http::{HeaderMap, HeaderValue, header};
 use kvd_api::call::PeerInfo;

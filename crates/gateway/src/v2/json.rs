@@ -74,10 +74,10 @@ pub(super) fn escape_overhead(nodes: &[V2Node]) -> u64 {
     let mut bytes = 0;
     for node in nodes {
         for chunk in node.key.utf8_chunks().chain(node.value.utf8_chunks()) {
-            let escaped = chunk.valid().bytes().filter(|byte| {
+            let escaped_bytes = chunk.valid().bytes().filter(|byte| {
                 matches!(byte, ..b' ' | b'<' | b'>' | b'&') && !byte.is_ascii_whitespace()
             });
-            bytes += 5 * (escaped.count() + chunk.invalid().len()) as u64;
+            bytes += 5 * (escaped_bytes.count() + chunk.invalid().len()) as u64;
         }
         bytes += escape_overhead(&node.nodes);
     }
@@ -91,7 +91,7 @@ pub(super) fn string(bytes: &[u8]) -> String {
 
 fn json(value: &impl Serialize) -> String {
     let json = serde_json::to_string(value).expect("strings and numbers always serialize");
-    // Go escapes the character that replaces invalid bytes.
+    // Go writes the Unicode replacement character, which stands for invalid UTF-8, as an escape sequence.
     escape_html(&json).replace(char::REPLACEMENT_CHARACTER, "\\ufffd")
 }
 
@@ -107,8 +107,8 @@ fn lossy_string(bytes: &[u8]) -> String {
 
 /// Formats a time as Go's RFC 3339 with nanoseconds, without trailing zeros.
 fn format_time(nanos: i64) -> String {
-    let since = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
-    let time = humantime::format_rfc3339_nanos(UNIX_EPOCH + since).to_string();
+    let since_epoch = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
+    let time = humantime::format_rfc3339_nanos(UNIX_EPOCH + since_epoch).to_string();
     let text = time.trim_end_matches('Z').trim_end_matches('0');
     format!("{}Z", text.trim_end_matches('.'))
 }

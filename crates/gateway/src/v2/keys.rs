@@ -40,9 +40,9 @@ const FORM_BYTES_MAX: usize = 10 << 20;
 /// Answers every request under `/v2/keys`.
 pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Response {
     let method = request.method().clone();
-    let is_known =
+    let is_supported_method =
         [Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE].contains(&method);
-    if !is_known {
+    if !is_supported_method {
         return error::method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
     let headers = request.headers().clone();
@@ -52,8 +52,8 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
         Err(refusal) => return too_many_requests(refusal.message()),
     };
     let keys_request = read(&api, &peer, request).await;
-    // The permission is checked after the body has arrived. The client may take any time for the
-    // body, and the permission must hold at the end.
+    // Check the permission only after the body has arrived. A client can send the body arbitrarily slowly,
+    // and may lose its permission meanwhile.
     let caller = guard::admit(&api, &peer, &headers).await;
     let mut response = match (keys_request, caller) {
         (Err(error), _) => error::keys_error(&error, 0),
@@ -127,8 +127,8 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         form = outcome.map_err(invalid_form)?;
     }
     form.parse(head.uri.query().unwrap_or_default().as_bytes()).map_err(invalid_form)?;
-    let escaped = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
-    let path = form::unescape(escaped.as_bytes(), false).map_err(invalid_form)?;
+    let escaped_path = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
+    let path = form::unescape(escaped_path.as_bytes(), false).map_err(invalid_form)?;
     request::parse(&head.method, path.into(), &form)
 }
 
@@ -159,8 +159,8 @@ async fn respond_throttled(
         .and_then(|it| it.to_str().ok()?.parse().ok());
     let bytes = length.unwrap_or(response.body().size_hint().lower());
     if is_read && bytes > RECLAIMABLE_BYTES_MIN as u64 {
-        // Delay large responses until the limit allows them. Otherwise any number of reads could start before
-        // the first is charged.
+        // Delay a large response until the client's rate limit allows it. Otherwise a client could start any
+        // number of large reads before the first is counted against its limit.
         return api
             .tree
             .throttle_response(peer, as_root, bytes)
@@ -250,7 +250,8 @@ async fn long_reply(
     Ok(response)
 }
 
-/// Reserves the memory for `bytes` of JSON. If there is none, only a long read is refused.
+/// Reserves memory for `bytes` of JSON without waiting. If none is available, a large read fails, and any
+/// other response is sent without a reservation.
 fn reserve_now(
     rpcs: &dyn Rpcs,
     peer: &PeerInfo,
@@ -278,8 +279,8 @@ fn watch(api: &Api, watching: V2Watching, stream: bool) -> Response {
     };
     let limit = if stream { usize::MAX } else { 1 };
     let lines = events.take(limit).map(|event| {
-        let line = Bytes::from(json::event(&event, false));
-        Ok::<_, std::convert::Infallible>(line)
+        let event_json = Bytes::from(json::event(&event, false));
+        Ok::<_, std::convert::Infallible>(event_json)
     });
     with_headers(api, Body::from_stream(lines), watching.index)
 }

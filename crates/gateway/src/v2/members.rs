@@ -116,7 +116,7 @@ impl Call<'_> {
                     self.list().await?.into_iter().map(ListedMember::from).collect();
                 match serde_json::to_string(&members) {
                     Ok(list) => Ok(ok(JSON, format!("{{\"members\":{list}}}\n"))),
-                    Err(_) => Err(internal()),
+                    Err(_) => Err(internal_error()),
                 }
             }
             "leader" => {
@@ -141,7 +141,7 @@ impl Call<'_> {
             self.call_unary("MemberAdd", request).await.map_err(error_response)?;
         match reply.member {
             Some(member) => Ok(member_page(StatusCode::CREATED, member)),
-            None => Err(internal()),
+            None => Err(internal_error()),
         }
     }
 
@@ -172,11 +172,11 @@ impl Call<'_> {
 fn member_page(status: StatusCode, member: Member) -> Response {
     match serde_json::to_string(&ListedMember::from(member)) {
         Ok(body) => with_body(status, JSON, body + "\n"),
-        Err(_) => internal(),
+        Err(_) => internal_error(),
     }
 }
 
-fn internal() -> Response {
+fn internal_error() -> Response {
     error::message_error(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
 }
 
@@ -193,7 +193,7 @@ fn error_response(status: Status) -> Response {
         return error::message_error(StatusCode::BAD_REQUEST, status.message());
     }
     tracing::warn!(reason = status.message(), "a membership request over the v2 API failed");
-    internal()
+    internal_error()
 }
 
 fn member_error_response(id: u64, status: Status) -> Response {
@@ -222,9 +222,9 @@ fn bad_id(subpath: &str) -> Response {
 /// Reads the URLs from a request's body.
 async fn peer_urls(request: Request) -> Result<Vec<String>, Response> {
     let (head, body) = request.into_parts();
-    let kind = content_type(&head.headers);
-    if kind != "application/json" {
-        let message = format!("Bad Content-Type {kind}, accept application/json");
+    let media_type = content_type(&head.headers);
+    if media_type != "application/json" {
+        let message = format!("Bad Content-Type {media_type}, accept application/json");
         return Err(error::message_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, &message));
     }
     let body = Limited::new(body, BODY_BYTES_MAX)
@@ -243,6 +243,6 @@ fn invalid_body(message: String) -> Response {
 
 fn content_type(headers: &HeaderMap) -> String {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let kind = value.and_then(|value| value.split(';').next());
-    kind.unwrap_or_default().trim().to_ascii_lowercase()
+    let media_type = value.and_then(|value| value.split(';').next());
+    media_type.unwrap_or_default().trim().to_ascii_lowercase()
 }

@@ -18,7 +18,7 @@ pub(super) enum KeysRequest {
     Get { path: Bytes, recursive: bool, quorum: bool },
     /// A watch.
     Watch { path: Bytes, recursive: bool, stream: bool, since: u64 },
-    /// A change. The flag is true if the reply should have no nodes.
+    /// A put, post or delete. The boolean is `noValueOnSuccess`, which omits the nodes from the response.
     Write(V2Request, bool),
 }
 
@@ -27,7 +27,7 @@ pub(super) enum KeysRequest {
 /// Fails with the code and cause of the first invalid parameter.
 pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysRequest, V2Error> {
     let prev_index = parse_index(form, "prevIndex")?;
-    let since = parse_index(form, "waitIndex")?;
+    let wait_index = parse_index(form, "waitIndex")?;
     let recursive = parse_boolean(form, "recursive")?;
     // Checked but not used, because children are always ordered by key.
     parse_boolean(form, "sorted")?;
@@ -58,7 +58,7 @@ pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysReq
         Method::POST => Change::Post,
         Method::DELETE => Change::Delete,
         _ if wait => {
-            return Ok(KeysRequest::Watch { path, recursive, stream, since });
+            return Ok(KeysRequest::Watch { path, recursive, stream, since: wait_index });
         }
         _ => {
             let quorum = quorum && method == Method::GET;
@@ -119,8 +119,8 @@ fn parse_boolean(form: &Form, name: &str) -> Result<bool, V2Error> {
     }
 }
 
-/// Like [`parse_boolean`], but returns `None` if the parameter is missing. As in etcd, the cause has the
-/// name without quotes.
+/// Like [`parse_boolean`], but returns `None` if the parameter is missing. To match etcd, its error message
+/// does not quote the parameter's name.
 fn optional_boolean(form: &Form, name: &str) -> Result<Option<bool>, V2Error> {
     let Some(text) = form.get(name) else {
         return Ok(None);

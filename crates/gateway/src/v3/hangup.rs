@@ -1,4 +1,4 @@
-//! Ends requests that wait for an event when their client hangs up.
+//! Cancels blocking requests, such as watches and lock acquisitions, when their client disconnects.
 //!
 //! Every other request is carried out and answered, because the client may have closed only its
 //! half of the connection ([`HungUp`]).
@@ -44,22 +44,22 @@ pub(crate) async fn middleware(request: Request, next: Next) -> Response {
         Some(hung_up) if may_wait(request.uri()) => hung_up,
         _ => return next.run(request).await,
     };
-    let mut end: BoxFuture<'static, ()> = Box::pin(hung_up.clone().wait());
+    let mut disconnect: BoxFuture<'static, ()> = Box::pin(hung_up.clone().wait());
     tokio::select! {
         response = next.run(request) => {
-            response.map(|inner| Body::new(CancellableBody { inner, end }))
+            response.map(|inner| Body::new(CancellableBody { inner, disconnect }))
         }
-        () = &mut end => {
+        () = &mut disconnect => {
             let message = "context canceled".to_owned();
             Error::Rpc { code: Code::Cancelled, message }.into_response()
         }
     }
 }
 
-/// A body that ends when `end` completes.
+/// A body that ends when `disconnect` completes.
 struct CancellableBody {
     inner: Body,
-    end: BoxFuture<'static, ()>,
+    disconnect: BoxFuture<'static, ()>,
 }
 
 impl HttpBody for CancellableBody {
@@ -71,7 +71,7 @@ impl HttpBody for CancellableBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = Pin::new(&mut self.inner).poll_frame(context);
-        if frame.is_pending() && self.end.as_mut().poll(context).is_ready() {
+        if frame.is_pending() && self.disconnect.as_mut().poll(context).is_ready() {
             return Poll::Ready(None);
         }
         frame

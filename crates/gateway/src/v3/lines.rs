@@ -1,7 +1,8 @@
 //! Writes the replies of a stream as lines of JSON.
 //!
-//! A long reply arrives in [pieces](PIECES_MARK). Each is converted when the client has room for it, and the
-//! texts are joined into one line. So a watcher holds one piece, however large the revision is.
+//! A large reply arrives as [several messages](PIECES_MARK). Each is converted only when the client is ready
+//! to receive it, and the JSON fragments are joined into one line. A watch therefore holds only one such
+//! message in memory, however large the revision is.
 //!
 //! ```text
 //!   mark        {"header":…}    {"events":[a,b]}   {"events":[c]}   mark
@@ -24,7 +25,7 @@ const LINE_WRAPPER: [&str; 2] = ["{\"result\":", "}\n"];
 
 /// The kind of message that comes next.
 #[derive(Clone, Copy)]
-enum Expected {
+enum ExpectedMessage {
     Reply,
     Head,
     FirstItems,
@@ -34,30 +35,30 @@ enum Expected {
 struct Lines {
     transcoder: Transcoder,
     output: MessageDescriptor,
-    first: Option<Bytes>,
+    first_reply: Option<Bytes>,
     replies: Replies,
-    expected: Expected,
+    expected: ExpectedMessage,
     /// The remaining chunks of the last converted message.
-    unsent: Option<Messages>,
+    unsent_chunks: Option<Messages>,
     /// True if a line has begun and not ended.
     is_in_line: bool,
 }
 
-/// Converts the reply `first` and the following `replies`, of type `output`, to JSON lines. An error becomes
-/// the last line.
+/// Converts the reply `first_reply` and the following `replies`, of type `output`, to JSON lines. An error
+/// becomes the last line.
 pub(crate) fn lines(
     transcoder: Transcoder,
     output: MessageDescriptor,
-    first: Bytes,
+    first_reply: Bytes,
     replies: Replies,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
     let lines = Lines {
         transcoder,
         output,
-        first: Some(first),
+        first_reply: Some(first_reply),
         replies,
-        expected: Expected::Reply,
-        unsent: None,
+        expected: ExpectedMessage::Reply,
+        unsent_chunks: None,
         is_in_line: false,
     };
     stream::unfold(Some(lines), |lines| async move {
@@ -69,8 +70,8 @@ pub(crate) fn lines(
             }
             Err(error) => {
                 let line_break = if lines.is_in_line { "\n" } else { "" };
-                let line = format!("{line_break}{}", error.to_stream_line());
-                Some((Ok(line.into()), None))
+                let error_line = format!("{line_break}{}", error.to_stream_line());
+                Some((Ok(error_line.into()), None))
             }
         }
     })
@@ -80,14 +81,14 @@ impl Lines {
     /// Returns the next part of the text, or `None` at its end.
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
-            if let Some(unsent) = &mut self.unsent
-                && let Some(text) = unsent.try_next().await?
+            if let Some(unsent_chunks) = &mut self.unsent_chunks
+                && let Some(text) = unsent_chunks.try_next().await?
             {
                 return Ok(Some(text));
             }
-            self.unsent = None;
-            let message = match self.first.take() {
-                Some(first) => Some(first),
+            self.unsent_chunks = None;
+            let message = match self.first_reply.take() {
+                Some(first_reply) => Some(first_reply),
                 None => self.replies.next().await?,
             };
             let Some(message) = message else {
@@ -98,7 +99,7 @@ impl Lines {
                 return Ok(Some(text));
             }
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
-            self.unsent = Some(rpcs.reclaimable(peer, text));
+            self.unsent_chunks = Some(rpcs.reclaimable(peer, text));
             if !separator.is_empty() {
                 return Ok(Some(separator.into()));
             }
@@ -110,22 +111,26 @@ impl Lines {
         let expected = self.expected;
         if message == PIECES_MARK {
             let (next, text) = match expected {
-                Expected::Reply => (Expected::Head, LINE_WRAPPER[0]),
-                _ => (Expected::Reply, "]}}\n"),
+                ExpectedMessage::Reply => (ExpectedMessage::Head, LINE_WRAPPER[0]),
+                _ => (ExpectedMessage::Reply, "]}}\n"),
             };
             self.expected = next;
             return Ok(("", text.into()));
         }
         let wrapper = match expected {
-            Expected::Reply => LINE_WRAPPER,
+            ExpectedMessage::Reply => LINE_WRAPPER,
             _ => ["", ""],
         };
         let text = self.transcoder.encode(&self.output, message, wrapper).await?;
         let (next, separator, part) = match expected {
-            Expected::Reply => return Ok(("", text)),
-            Expected::Head => (Expected::FirstItems, "", text.strip_suffix(b"}")),
-            Expected::FirstItems => (Expected::MoreItems, ",", items_after(&text, b'{')),
-            Expected::MoreItems => (Expected::MoreItems, ",", items_after(&text, b'[')),
+            ExpectedMessage::Reply => return Ok(("", text)),
+            ExpectedMessage::Head => (ExpectedMessage::FirstItems, "", text.strip_suffix(b"}")),
+            ExpectedMessage::FirstItems => {
+                (ExpectedMessage::MoreItems, ",", items_after(&text, b'{'))
+            }
+            ExpectedMessage::MoreItems => {
+                (ExpectedMessage::MoreItems, ",", items_after(&text, b'['))
+            }
         };
         self.expected = next;
         let part = part.ok_or_else(|| {
@@ -135,7 +140,7 @@ impl Lines {
     }
 }
 
-/// Returns the text of a piece from its first `bracket` to its last item.
+/// Returns the JSON in `text` after the first `bracket`, without the closing `]}`.
 fn items_after(text: &[u8], bracket: u8) -> Option<&[u8]> {
     let start = text.iter().position(|byte| *byte == bracket)? + 1;
     text[start..].strip_suffix(b"]}")

@@ -45,8 +45,9 @@ pub(crate) struct Requests {
     length: Option<usize>,
     /// The memory for a long object that is being read.
     reservation: Option<Reserved>,
-    /// The buffer length that the upload must reach next, and a future that completes if the member reclaims
-    /// the memory first.
+    /// Detects a slow upload of a large body. Holds the buffer length that counts as the next step of
+    /// progress, and a future that completes if the member wants the memory back before that length is
+    /// reached.
     upload_step: Option<(usize, BoxFuture<'static, Status>)>,
 }
 
@@ -78,8 +79,8 @@ impl Requests {
         Ok(self.take(self.buffer.len()))
     }
 
-    /// As [`Requests::read_all`], but discards the rest of a body that is too large. Over HTTP/2, curl 7
-    /// drops a response that arrives while it sends.
+    /// Like [`Requests::read_all`], but if the body is too large, reads and discards the rest before failing.
+    /// Over HTTP/2, curl 7 ignores a response that arrives while it is still sending.
     pub(crate) async fn read_all_or_discard(mut self) -> Result<Bytes> {
         let refusal = loop {
             match self.read().await {
@@ -91,8 +92,8 @@ impl Requests {
         };
         let mut body = std::mem::take(&mut self.body);
         drop(self);
-        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
-        let _unfinished = timeout(DISCARD_TIME_MAX, discard).await;
+        let drain_body = async { while let Some(Ok(_)) = body.frame().await {} };
+        let _unfinished = timeout(DISCARD_TIME_MAX, drain_body).await;
         Err(refusal)
     }
 
@@ -118,14 +119,14 @@ impl Requests {
 
     /// Removes `length` bytes from the buffer, and attaches the memory reservation to them.
     fn take(&mut self, length: usize) -> Bytes {
-        let taken = self.buffer.split_to(length).freeze();
+        let object_bytes = self.buffer.split_to(length).freeze();
         let Some(reservation) = self.reservation.take() else {
-            return taken;
+            return object_bytes;
         };
         self.upload_step = None;
         // Copy the remainder, so that it does not keep the large allocation alive.
         self.buffer = BytesMut::from(&self.buffer[..]);
-        keeping(taken, reservation)
+        keeping(object_bytes, reservation)
     }
 
     /// Adds the next piece of the body to the buffer. Returns false at its end.
@@ -136,17 +137,21 @@ impl Requests {
         if self.buffer.len() > max {
             return Err(Error::BodyTooLarge { max });
         }
-        let bytes = self.length.map_or(max, |length| length.min(max));
-        let read = self.buffer.len();
-        if read > INLINE_BYTES_MAX && self.reservation.is_none() {
-            self.reservation = Some(self.transcoder.reserve(bytes).await?);
+        let expected_bytes = self.length.map_or(max, |length| length.min(max));
+        let buffered_bytes = self.buffer.len();
+        if buffered_bytes > INLINE_BYTES_MAX && self.reservation.is_none() {
+            self.reservation = Some(self.transcoder.reserve(expected_bytes).await?);
         }
-        // Each completed step restarts the wait, so only a slow upload loses its memory.
+        // The member takes memory back from uploads that have stalled. Restart that wait each time another
+        // part of the body arrives, so that a steady upload is not aborted.
         if self.reservation.is_some()
-            && self.upload_step.as_ref().is_none_or(|(end, _)| read >= *end)
+            && self.upload_step.as_ref().is_none_or(|(end, _)| buffered_bytes >= *end)
         {
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
-            self.upload_step = Some((read + bytes / UPLOAD_STEPS, rpcs.reclaimed(peer, bytes)));
+            self.upload_step = Some((
+                buffered_bytes + expected_bytes / UPLOAD_STEPS,
+                rpcs.reclaimed(peer, expected_bytes),
+            ));
         }
         let frame = match &mut self.upload_step {
             Some((_, reclaimed)) => tokio::select! {
@@ -170,10 +175,9 @@ impl Requests {
 /// Returns the messages of a call: `first`, then the objects of `requests`, each as a message of type
 /// `input`.
 ///
-/// As in etcd, an invalid request after the first ends the stream of requests but not the call.
-/// Earlier requests are still answered. If the body itself breaks off, the client is gone and the
-/// call must fail. Without replies to write there is no other sign of that, and a watch would stay
-/// open forever.
+/// As in etcd, an invalid request after the first ends the request stream but not the call, so earlier
+/// requests are still answered. A read error on the body does fail the call. It may be the only sign that the
+/// client has disconnected, and an idle watch would otherwise stay open forever.
 pub(crate) fn messages(
     input: MessageDescriptor,
     first: Option<Bytes>,

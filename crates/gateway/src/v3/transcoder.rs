@@ -54,8 +54,8 @@ impl Transcoder {
         let message = if text.len() <= INLINE_BYTES_MAX {
             Bytes::from(json::decode(input, &text)?)
         } else {
-            let values = text.iter().filter(|byte| matches!(byte, b',' | b'{')).count() as u64;
-            let bytes = values * VALUE_BYTES;
+            let value_count = text.iter().filter(|byte| matches!(byte, b',' | b'{')).count() as u64;
+            let bytes = value_count * VALUE_BYTES;
             let reservation = self.rpcs.reserve(&self.peer, Stage::Decoding, bytes).await?;
             let input = input.clone();
             let length = text.len();
@@ -75,7 +75,7 @@ impl Transcoder {
     }
 
     /// Converts a `message` of type `output` to JSON, wrapped in `before` and `after`. The result keeps the
-    /// message alive, because its memory reservation covers both.
+    /// message alive, because the message's memory reservation also covers the JSON.
     ///
     /// Fails with [`Error::BadReply`].
     pub(crate) async fn encode(
@@ -131,7 +131,7 @@ pub(crate) async fn run_long<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::result::Result<T, Status> {
     let (sender, result) = oneshot::channel();
-    // The caller may have given up.
+    // Ignore a failed send, which only means that the caller is no longer waiting.
     let work = Box::new(move || drop(sender.send(work())));
     rpcs.run_long(peer, bytes, work).await?;
     result.await.map_err(|_| {

@@ -78,12 +78,12 @@ fn to_post_request(mut parts: Parts) -> Parts {
 
 async fn run_connection(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
     let (mut to_client, from_client) = socket.split();
-    let (objects, mut receiver) = mpsc::channel(1);
+    let (request_sender, mut receiver) = mpsc::channel(1);
     let is_stream = gateway.takes_stream(parts.uri.path());
     let body = stream::poll_fn(move |context| receiver.poll_recv(context));
     let request = Request::from_parts(parts, Body::from_stream(body.map(Ok::<_, Infallible>)));
     tokio::select! {
-        () = forward_requests(from_client, objects, is_stream) => {}
+        () = forward_requests(from_client, request_sender, is_stream) => {}
         () = respond(gateway, request, &mut to_client) => {}
     }
     // An error means that the client has gone.
@@ -94,24 +94,25 @@ async fn run_connection(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) 
 /// counts.
 async fn forward_requests(
     mut from_client: SplitStream<WebSocket>,
-    objects: mpsc::Sender<Bytes>,
+    request_sender: mpsc::Sender<Bytes>,
     is_stream: bool,
 ) {
-    let mut objects = Some(objects);
+    let mut request_sender = Some(request_sender);
     while let Some(Ok(message)) = from_client.next().await {
-        let mut object = match message {
+        let mut request_json = match message {
             Message::Text(text) => BytesMut::from(text.as_bytes()),
             Message::Binary(bytes) => BytesMut::from(bytes),
             Message::Ping(_) | Message::Pong(_) => continue,
             Message::Close(_) => return,
         };
-        object.extend_from_slice(b"\n");
-        if let Some(sender) = &objects {
-            // The call may have ended. `respond` notices that.
-            let _ended = sender.send(object.freeze()).await;
+        request_json.extend_from_slice(b"\n");
+        if let Some(sender) = &request_sender {
+            // Ignore a failed send. It means that the call has ended, so `respond` returns and the connection
+            // is closed.
+            let _ended = sender.send(request_json.freeze()).await;
         }
         if !is_stream {
-            objects = None;
+            request_sender = None;
         }
     }
 }
@@ -142,9 +143,9 @@ async fn respond(
             }
         }
         // A unary reply has no trailing newline, and is sent after the loop.
-        let end = data.strip_suffix(b"\n");
-        line.extend_from_slice(end.unwrap_or(&data));
-        if end.is_some() {
+        let final_part = data.strip_suffix(b"\n");
+        line.extend_from_slice(final_part.unwrap_or(&data));
+        if final_part.is_some() {
             if !send(&*rpcs, &peer, to_client, std::mem::take(&mut line).freeze()).await {
                 return;
             }

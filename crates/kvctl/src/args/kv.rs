@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, Parser, Subcommand};
 
 use super::common::{Ignored, decimal, revision, time_to_live};
-use super::daily::{BackupSource, ViewArgs};
+use super::extensions::{BackupSource, ViewArgs};
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "get [options] <key> [range_end]")]

@@ -11,7 +11,7 @@ use super::cluster::{
     FollowCommand, MemberCommand, SnapshotCommand, UpgradeCommand,
 };
 use super::common::Ignored;
-use super::daily::{
+use super::extensions::{
     CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
     PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
@@ -37,7 +37,7 @@ pub(crate) struct CommandLine {
     pub(crate) command: Option<Command>,
 }
 
-/// All commands of etcdctl, `autopilot`, and those for [daily work](super::daily).
+/// All commands of etcdctl, `autopilot`, and kvctl's [own commands](super::extensions).
 #[derive(Subcommand, Clone, Debug)]
 #[command(disable_help_subcommand = true)]
 pub(crate) enum Command {

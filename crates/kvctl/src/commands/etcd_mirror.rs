@@ -6,8 +6,8 @@
 //!    └──── fences ──── mirror go-back ──── waits until both have the same revisions ──────┘
 //! ```
 //!
-//! Only `mirror run` writes keys to etcd, so the two commands never race. Neither keeps state: the position
-//! of the mirror is etcd's revision, and the progress of a handover is in kvd's alarms.
+//! Only `mirror run` writes keys to etcd, so the two commands never race. Neither keeps local state: the
+//! position of the mirror is etcd's revision, and the progress of a handover is in kvd's alarms.
 //!
 //! - `cluster`: one of the two clusters, and the errors of requests to it
 //! - `history`: reads and compares revisions; `replay`: writes one revision to etcd

@@ -13,8 +13,8 @@ use super::runs::{self, DeletionFolder};
 
 /// Once a batch reaches this size, it is closed at the end of the current revision.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// The open batch is [folded](runs) whenever it has grown by this much. Only a large revision or a gap
-/// reaches this size.
+/// The deletions in the open batch are [run-length encoded](runs), or *folded*, each time the batch has grown
+/// by this many bytes. Ordinary batches are closed before they get this large.
 pub(super) const FOLD_BYTES: usize = 2 * BATCH_BYTES;
 /// The size limit, before folding, of a *gap*: the single batch that spans revisions which the source has
 /// compacted. Reads and writes wait while it is applied.
@@ -26,16 +26,16 @@ const RECORD_MEMORY: usize = 200;
 
 /// The records that are waiting to be proposed.
 pub(crate) struct Batches {
-    full: VecDeque<FollowCopy>,
+    full_batches: VecDeque<FollowCopy>,
     /// The last batch, which still grows.
-    open: FollowCopy,
+    open_batch: FollowCopy,
     /// The size of the open batch's records before folding.
     open_bytes: usize,
     /// The value of `open_bytes` at the last fold.
     folded_bytes: usize,
     /// The part of `open_bytes` that folding has saved.
     saved_bytes: usize,
-    folding: DeletionFolder,
+    deletion_folder: DeletionFolder,
     last: Revision,
 }
 
@@ -43,12 +43,12 @@ impl Batches {
     /// Starts with the revision after `revision`.
     pub(crate) fn after(revision: i64) -> Batches {
         Batches {
-            full: VecDeque::new(),
-            open: FollowCopy { after: revision, ..FollowCopy::default() },
+            full_batches: VecDeque::new(),
+            open_batch: FollowCopy { after: revision, ..FollowCopy::default() },
             open_bytes: 0,
             folded_bytes: 0,
             saved_bytes: 0,
-            folding: DeletionFolder::default(),
+            deletion_folder: DeletionFolder::default(),
             last: Revision::new(revision, 0),
         }
     }
@@ -56,16 +56,17 @@ impl Batches {
     /// Like [`Batches::after`], but puts all revisions up to `compacted` into a single batch.
     pub(crate) fn with_gap(revision: i64, compacted: i64) -> Batches {
         let mut batches = Batches::after(revision);
-        batches.open.compacted = compacted;
+        batches.open_batch.compacted = compacted;
         batches
     }
 
-    /// Returns true if the open batch is a gap that would take too long to apply, or more than `memory_max`
-    /// bytes of a member's memory.
+    /// Returns true if the open batch spans revisions that the source has compacted (a *gap*), and would take
+    /// too long to apply or need more than `memory_max` bytes of memory.
     pub(crate) fn is_gap_too_large(&self, memory_max: usize) -> bool {
-        let memory = ENTRY_COPIES * (self.open_bytes - self.saved_bytes)
-            + RECORD_MEMORY * self.open.records.len();
-        self.open.compacted > 0 && (self.open_bytes > GAP_BYTES_MAX || memory > memory_max)
+        let memory_bytes = ENTRY_COPIES * (self.open_bytes - self.saved_bytes)
+            + RECORD_MEMORY * self.open_batch.records.len();
+        self.open_batch.compacted > 0
+            && (self.open_bytes > GAP_BYTES_MAX || memory_bytes > memory_max)
     }
 
     /// Returns the revision of the last record.
@@ -75,22 +76,22 @@ impl Batches {
 
     /// Returns the number of full batches.
     pub(crate) fn full_count(&self) -> usize {
-        self.full.len()
+        self.full_batches.len()
     }
 
     /// Adds a record, which must come after the last one.
     pub(crate) fn add(&mut self, key: RevKey, pair: Bytes) {
-        let starts_new_batch = match self.open.compacted {
+        let starts_new_batch = match self.open_batch.compacted {
             0 => self.open_bytes >= BATCH_BYTES && key.revision().main != self.last.main,
             compacted => key.revision().main > compacted,
         };
         if starts_new_batch {
-            self.close();
+            self.close_open_batch();
         }
         let record = copied_record(key, pair);
         self.last = key.revision();
         self.open_bytes += record.encoded_len();
-        self.open.records.push(record);
+        self.open_batch.records.push(record);
     }
 
     /// Returns true if the open batch should be folded before more records are added.
@@ -102,31 +103,33 @@ impl Batches {
     /// Shrinks the deletions in the open batch. Fails unless `store` has applied all earlier batches.
     pub(crate) fn fold(&mut self, store: &Store) -> Result<()> {
         self.folded_bytes = self.open_bytes;
-        self.saved_bytes += self.folding.fold(&mut self.open, store)?;
+        self.saved_bytes += self.deletion_folder.fold(&mut self.open_batch, store)?;
         Ok(())
     }
 
-    fn close(&mut self) {
-        let next =
-            FollowCopy { after: self.last.main.max(self.open.compacted), ..FollowCopy::default() };
-        self.full.push_back(std::mem::replace(&mut self.open, next));
+    fn close_open_batch(&mut self) {
+        let next_batch = FollowCopy {
+            after: self.last.main.max(self.open_batch.compacted),
+            ..FollowCopy::default()
+        };
+        self.full_batches.push_back(std::mem::replace(&mut self.open_batch, next_batch));
         self.open_bytes = 0;
         self.folded_bytes = 0;
         self.saved_bytes = 0;
-        self.folding = DeletionFolder::default();
+        self.deletion_folder = DeletionFolder::default();
     }
 
     /// Takes the first full batch, if there is one.
     pub(crate) fn take_full(&mut self) -> Option<FollowCopy> {
-        self.full.pop_front()
+        self.full_batches.pop_front()
     }
 
     /// Takes the next batch, full or not, or returns `None` if there are no records. The last revision must
     /// be complete.
     pub(crate) fn take(&mut self) -> Option<FollowCopy> {
-        let has_content = !self.open.records.is_empty() || self.open.compacted > 0;
-        if self.full.is_empty() && has_content {
-            self.close();
+        let has_content = !self.open_batch.records.is_empty() || self.open_batch.compacted > 0;
+        if self.full_batches.is_empty() && has_content {
+            self.close_open_batch();
         }
         self.take_full()
     }

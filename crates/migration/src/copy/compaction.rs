@@ -11,7 +11,8 @@ use crate::steps::{compact, source_error};
 pub(crate) async fn follow_compaction(migration: &Migration, client: &Client) -> Result<()> {
     let mut unreadable_revision = migration.member.store.compacted_revision().max(1);
     let mut readable_revision = migration.member.store.current_revision();
-    // If the copy's revision itself is gone, the watch ends and a snapshot is copied.
+    // There is nothing to do unless the source's compacted revision lies between these two. If the source has
+    // compacted past the copy's current revision, the copy task catches up from a snapshot instead.
     if unreadable_revision >= readable_revision
         || !is_compacted(client, unreadable_revision).await?
         || is_compacted(client, readable_revision).await?

@@ -5,10 +5,11 @@
 //!   snapshot     ·   ·  ·    ·   · compacted ├──────┤       ·  a pair that lives at the compaction
 //! ```
 //!
-//! Every such pair that was created before the gap must match the pair in the copy, or be a later version of
-//! it. A key that exists only in the copy was either deleted in the gap or lost in a restore. A restore's
-//! revision bump reveals a loss, because it leaves a record without a key: the copy must then contain no pair
-//! that is newer than all records before the bump.
+//! Every key-value pair in the snapshot that was created by the last copied revision must equal the copy's
+//! pair, or be a later version of it. A key that exists only in the copy is ambiguous: it was either deleted
+//! in the compacted revisions, or lost when the source was restored. A restore with a revision bump can be
+//! detected, because the bump leaves a record without a key. If the copy has a pair that is newer than the
+//! last record before the bump, the source has lost that pair.
 
 use std::collections::HashMap;
 
@@ -29,9 +30,10 @@ pub(crate) fn find_contradiction(
 ) -> Result<Option<i64>> {
     let copied_revision = store.current_revision();
     let options = RangeOptions { revision: copied_revision, ..RangeOptions::default() };
-    // An unfinished compaction leaves older records of a key, so only its last one counts.
+    // Track contradictions per key, so that a later record can clear one. An unfinished compaction leaves
+    // outdated records behind, and only a key's last record counts.
     let mut contradictions = HashMap::new();
-    let mut previous = 0;
+    let mut previous_revision = 0;
     while let Some((position, pair)) = records.next_pair()? {
         let position = RevKey::decode(&position)?;
         let revision = position.revision().main;
@@ -41,8 +43,8 @@ pub(crate) fn find_contradiction(
         let pair = decode(pair)?;
         if pair.key.is_empty() {
             // This record is a revision bump. The source never had the revisions that it skips.
-            if (previous + 1..revision).contains(&copied_revision)
-                && newest_mod_revision(store)? > previous
+            if (previous_revision + 1..revision).contains(&copied_revision)
+                && newest_mod_revision(store)? > previous_revision
             {
                 return Ok(Some(copied_revision));
             }
@@ -54,21 +56,21 @@ pub(crate) fn find_contradiction(
         } else {
             contradictions.insert(pair.key.to_vec(), revision.min(copied_revision));
         }
-        previous = revision;
+        previous_revision = revision;
     }
     Ok(contradictions.into_values().min())
 }
 
 /// Returns true if `pair` is the one in the copy, or a later version of it.
 fn descends_from_copy(pair: &KeyValue, store: &Store, options: &RangeOptions) -> Result<bool> {
-    let Some(own_pair) = store.range(&pair.key, b"", options)?.kvs.pop() else {
+    let Some(copied_pair) = store.range(&pair.key, b"", options)?.kvs.pop() else {
         return Ok(false);
     };
-    let own_pair = decode(own_pair)?;
+    let copied_pair = decode(copied_pair)?;
     if pair.mod_revision <= options.revision {
-        return Ok(*pair == own_pair);
+        return Ok(*pair == copied_pair);
     }
-    Ok(pair.create_revision == own_pair.create_revision && pair.version > own_pair.version)
+    Ok(pair.create_revision == copied_pair.create_revision && pair.version > copied_pair.version)
 }
 
 /// Returns the newest revision of an existing key.

@@ -16,8 +16,8 @@ use crate::steps::{failed, source_error};
 
 /// Each file gets a random suffix, because a cutover and the leader may download at the same time.
 const FILE_PREFIX: &str = "followed.";
-/// A snapshot is expensive for the source cluster. If one did not fit, the next is requested once there is
-/// room for it, or after this time in case the source has shrunk.
+/// If a snapshot did not fit on the disk, no new one is requested for this long, unless enough space is
+/// freed. Snapshots are expensive for the source cluster, but the source may have shrunk meanwhile.
 const OVERSIZED_PAUSE: Duration = Duration::from_secs(60);
 
 /// Removes the snapshots that a killed process left behind.
@@ -32,18 +32,18 @@ pub(crate) fn clean(migration: &Migration) -> io::Result<()> {
 }
 
 fn check_disk_space(migration: &Migration, bytes: u64) -> Result<()> {
-    let Some(room) = migration.member.space.lacks_for_copy(bytes) else {
+    let Some(disk_space) = migration.member.space.lacks_for_copy(bytes) else {
         return Ok(());
     };
-    let needed = room.needed_for_copy(bytes);
+    let needed_bytes = disk_space.needed_for_copy(bytes);
     Err(failed(format!(
         "the snapshot of the source cluster needs {} of disk space ({} for itself and {} in reserve), but \
          {} has only {} free: free some space or enlarge the disk",
-        size(needed),
+        size(needed_bytes),
         size(bytes),
-        size(needed - bytes),
-        room.path.display(),
-        size(room.free)
+        size(needed_bytes - bytes),
+        disk_space.path.display(),
+        size(disk_space.free)
     )))
 }
 
@@ -53,16 +53,17 @@ pub(crate) async fn read<T: Send + 'static>(
     client: &Client,
     reader: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let oversized = &migration.local_state.oversized_snapshot;
-    let recent = oversized.lock().filter(|(_, at)| at.elapsed() < OVERSIZED_PAUSE);
-    if let Some((bytes, _)) = recent {
+    let oversized_snapshot = &migration.local_state.oversized_snapshot;
+    let recent_oversized =
+        oversized_snapshot.lock().filter(|(_, at)| at.elapsed() < OVERSIZED_PAUSE);
+    if let Some((bytes, _)) = recent_oversized {
         check_disk_space(migration, bytes)?;
     }
     let mut snapshot = client.snapshot().await.map_err(source_error)?;
     let bytes = snapshot.size();
     check_disk_space(migration, bytes)
-        .inspect_err(|_| *oversized.lock() = Some((bytes, Instant::now())))?;
-    let _copying = migration.member.space.copying(bytes);
+        .inspect_err(|_| *oversized_snapshot.lock() = Some((bytes, Instant::now())))?;
+    let _space_reservation = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the source cluster");
     let folder = migration.member.config.member_dir();
     let io_error = |source| Error::Io { path: folder.clone(), source };
@@ -70,8 +71,8 @@ pub(crate) async fn read<T: Send + 'static>(
         .map_err(io_error)?
         .into_parts();
     let mut file = tokio::fs::File::from_std(file);
-    while let Some(piece) = snapshot.next().await.map_err(source_error)? {
-        file.write_all(&piece).await.map_err(io_error)?;
+    while let Some(chunk) = snapshot.next().await.map_err(source_error)? {
+        file.write_all(&chunk).await.map_err(io_error)?;
     }
     file.flush().await.map_err(io_error)?;
     tasks::spawn_blocking(move || {

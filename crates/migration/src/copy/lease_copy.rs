@@ -1,9 +1,9 @@
-//! Copies the leases of the source cluster, which no watch reports. Without them, the keys in a snapshot or a
-//! backup of the copy would never expire.
+//! Copies the source cluster's leases, which watches do not report. Without the leases, leased keys would
+//! never expire in a cluster that is restored from this copy.
 //!
-//! The leader copies a lease before the first key that is attached to it, and removes it after its keys. It
-//! also lists all leases periodically, to find those without keys. Leases are not copied below protocol level
-//! 2.
+//! The leader copies a lease before the first key that is attached to it, and removes the lease only after
+//! its keys are deleted. The leader also lists all leases periodically, to find those without keys. Leases
+//! are not copied below protocol level 2.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -33,7 +33,8 @@ pub(crate) const CONCURRENT_LEASE_REQUESTS: usize = 64;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_micros(200);
 const LEASES_PER_COMMAND: usize = 10_000;
-/// TTL of a lease that the source cluster does not know, in seconds. Its keys are about to be deleted.
+/// The TTL in seconds that is stored for a lease which has already expired at the source. The deletion of its
+/// keys is about to be copied.
 const EXPIRED_LEASE_TTL: i64 = 1;
 
 /// A lease's remaining TTL at the source cluster, and when the request was sent and answered.
@@ -81,17 +82,17 @@ pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseR
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let is_following = migration.following.state().phase() == Phase::Following;
-        let syncing = async {
+        let sync_attempt = async {
             sync(migration, source.first_responding_member().await.map_err(source_error)?.0).await
         };
-        let mut count = 0;
+        let mut lease_count = 0;
         if is_following {
-            match syncing.await {
-                Ok(listed) => count = u32::try_from(listed).unwrap_or(u32::MAX),
+            match sync_attempt.await {
+                Ok(listed) => lease_count = u32::try_from(listed).unwrap_or(u32::MAX),
                 Err(error) => tracing::debug!(%error, "leases could not be copied; trying again"),
             }
         }
-        sleep(SYNC_INTERVAL + INTERVAL_PER_LEASE * count).await;
+        sleep(SYNC_INTERVAL + INTERVAL_PER_LEASE * lease_count).await;
     }
 }
 
@@ -100,32 +101,34 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     if !migration.member.request_level(PROTOCOL_LEVEL) {
         return Ok(0);
     }
-    let stored = stored_leases(&migration.member.store);
-    // A member lists leases from its local state. This linearizable read ensures that it knows every lease
-    // that was copied.
+    let local_leases = stored_leases(&migration.member.store);
+    // A source member lists leases from its local state, which may lag. This linearizable read makes it catch
+    // up, so that a lease missing from the list has really ended.
     divergence::confirm(migration, client).await?;
-    let listed: HashSet<i64> = list_ids(client).await?.into_iter().collect();
+    let source_ids: HashSet<i64> = list_ids(client).await?.into_iter().collect();
     let copied_ids: HashSet<i64> =
-        stored.iter().filter(|it| it.ttl > EXPIRED_LEASE_TTL).map(|it| it.id).collect();
-    let mut granted = records(client, listed.difference(&copied_ids).copied().collect()).await?;
-    granted.retain(|it| it.ttl > EXPIRED_LEASE_TTL || !stored.contains(it));
-    grant(migration, &granted).await?;
+        local_leases.iter().filter(|it| it.ttl > EXPIRED_LEASE_TTL).map(|it| it.id).collect();
+    let mut new_leases =
+        records(client, source_ids.difference(&copied_ids).copied().collect()).await?;
+    new_leases.retain(|it| it.ttl > EXPIRED_LEASE_TTL || !local_leases.contains(it));
+    grant(migration, &new_leases).await?;
 
     let state = migration.following.state();
-    let mut ended: Vec<i64> = stored.iter().map(|it| it.id).collect();
-    ended.retain(|id| !listed.contains(id) && state.phase() != Phase::Copying);
-    if !ended.is_empty() {
-        // Wait until the deletions of their keys are copied, so that no key outlives its lease.
+    let mut ended_ids: Vec<i64> = local_leases.iter().map(|it| it.id).collect();
+    ended_ids.retain(|id| !source_ids.contains(id) && state.phase() != Phase::Copying);
+    if !ended_ids.is_empty() {
+        // Before removing the ended leases, wait until the deletions of their keys are copied, so that no key
+        // outlives its lease.
         wait_for_revision(migration, divergence::confirm(migration, client).await?).await?;
     }
-    for ids in ended.chunks(LEASES_PER_COMMAND) {
-        let ended = ids.to_vec();
-        propose(migration, CopyLeases { ended, ..CopyLeases::default() }).await?;
+    for ids in ended_ids.chunks(LEASES_PER_COMMAND) {
+        let ended_ids = ids.to_vec();
+        propose(migration, CopyLeases { ended: ended_ids, ..CopyLeases::default() }).await?;
     }
     if !state.has_leases {
         propose(migration, CopyLeases { is_complete: true, ..CopyLeases::default() }).await?;
     }
-    Ok(listed.len())
+    Ok(source_ids.len())
 }
 
 /// Copies the leases that the records in `copy` refer to and that the store lacks.
@@ -140,11 +143,11 @@ pub(crate) async fn copy_attached(
     }
     // Decoding cannot fail, because this member encoded the pairs itself.
     let pairs = copy.records.iter().filter_map(|it| KeyValue::decode(it.pair.clone()).ok());
-    let missing: BTreeSet<i64> = pairs
+    let missing_ids: BTreeSet<i64> = pairs
         .map(|pair| pair.lease)
         .filter(|id| *id != 0 && store.table_get(Table::Lease, &id.to_be_bytes()).is_none())
         .collect();
-    grant(migration, &records(client, Vec::from_iter(missing)).await?).await
+    grant(migration, &records(client, Vec::from_iter(missing_ids)).await?).await
 }
 
 async fn grant(migration: &Migration, records: &[LeaseRecord]) -> Result<()> {
@@ -155,7 +158,8 @@ async fn grant(migration: &Migration, records: &[LeaseRecord]) -> Result<()> {
     Ok(())
 }
 
-/// Proposes a change. The log ignores it after the cutover.
+/// Proposes a change to the copied leases. The state machine ignores the change if the cutover has already
+/// happened.
 async fn propose(migration: &Migration, copy: CopyLeases) -> Result<()> {
     migration.member.propose(Request::CopyLeases(copy)).await.map(drop)
 }

@@ -1,9 +1,10 @@
 //! Placeholders for the keys that a snapshot deletes in its compacted revision.
 //!
-//! A compaction keeps the tombstones of its own revision, but not the puts before them. The copy then lacks
-//! their keys, so it cannot [fold](super::runs) them, and a large deletion would become one huge log entry.
-//! So the keys are first put without values, spread over the compacted revisions. Clients cannot read the
-//! copy yet, and its compaction removes the placeholders again.
+//! A compaction keeps the tombstones of the compacted revision, but removes the puts of those keys.
+//! [Run-length encoding](super::runs) works only for keys that the copy contains, so a large deletion would
+//! become one huge log entry. To avoid that, the keys are first inserted with empty values, spread over the
+//! revisions before the compacted one. Clients cannot read the copy yet, and compacting it removes these
+//! placeholders.
 
 use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
@@ -22,7 +23,8 @@ pub(super) struct Placeholders<'a> {
     records: Cursor<'a>,
     store: &'a Store,
     compacted: i64,
-    /// The revision for the next placeholders. There are no more once it reaches `compacted`.
+    /// The revision at which the next placeholders are inserted. It equals `compacted` once all have been
+    /// produced.
     revision: i64,
     bytes_per_revision: usize,
 }
@@ -41,35 +43,36 @@ impl<'a> Placeholders<'a> {
             return Ok(None);
         };
         let mut records = open()?;
-        let mut bytes = 0;
-        while let Some(key) = next_deleted(&mut records, compacted)? {
-            bytes += RECORD_OVERHEAD + key.len();
+        let mut total_bytes = 0;
+        while let Some(key) = next_deleted_key(&mut records, compacted)? {
+            total_bytes += RECORD_OVERHEAD + key.len();
         }
-        if bytes < FOLD_BYTES {
+        if total_bytes < FOLD_BYTES {
             return Ok(None);
         }
-        let bytes_per_revision = bytes.div_ceil(revision_count).max(BATCH_BYTES);
+        let bytes_per_revision = total_bytes.div_ceil(revision_count).max(BATCH_BYTES);
         Ok(Some(Placeholders { records: open()?, store, compacted, revision, bytes_per_revision }))
     }
 
-    /// Returns a revision below `end` and its encoded placeholders, or `None` if no more belong there.
+    /// Returns the next revision and the encoded placeholders to insert at it. Returns `None` if no
+    /// placeholders are left, or that revision is not below `end`.
     pub(super) fn next_before(&mut self, end: i64) -> Result<Option<(i64, Vec<Bytes>)>> {
         let revision = self.revision;
         if revision >= end.min(self.compacted) {
             return Ok(None);
         }
         self.revision += 1;
-        let count_only = RangeOptions { count_only: true, ..RangeOptions::default() };
+        let count_options = RangeOptions { count_only: true, ..RangeOptions::default() };
         let mut pairs = Vec::new();
-        let mut bytes = 0;
-        while bytes < self.bytes_per_revision {
-            let Some(key) = next_deleted(&mut self.records, self.compacted)? else {
+        let mut total_bytes = 0;
+        while total_bytes < self.bytes_per_revision {
+            let Some(key) = next_deleted_key(&mut self.records, self.compacted)? else {
                 self.revision = self.compacted;
                 break;
             };
             // The key may exist already, in an older copy or as a placeholder from an interrupted attempt.
-            if self.store.range(&key, b"", &count_only)?.count == 0 {
-                bytes += RECORD_OVERHEAD + key.len();
+            if self.store.range(&key, b"", &count_options)?.count == 0 {
+                total_bytes += RECORD_OVERHEAD + key.len();
                 let pair = KeyValue {
                     key,
                     create_revision: revision,
@@ -85,7 +88,7 @@ impl<'a> Placeholders<'a> {
 }
 
 /// Returns the next key that `records` delete in `revision`.
-fn next_deleted(records: &mut Cursor<'_>, revision: i64) -> Result<Option<Bytes>> {
+fn next_deleted_key(records: &mut Cursor<'_>, revision: i64) -> Result<Option<Bytes>> {
     while let Some((position, pair)) = records.next_pair()? {
         let position = RevKey::decode(&position)?;
         if position.revision().main > revision {

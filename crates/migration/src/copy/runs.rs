@@ -1,8 +1,9 @@
 //! Folds the tombstones of a large deletion into runs, so that its log entry stays small.
 //!
-//! A revision must be one log entry, and members hold several copies of an entry while they write and send
-//! it. But they already have the keys that it deletes, and a range delete or a lease's end deletes them in
-//! order. So a tombstone that follows another is replaced by its distance from that one in the store:
+//! A revision must fit in one log entry, and members hold several copies of an entry while they write and
+//! send it. However, members already store the keys that the revision deletes, and a range delete or lease
+//! expiry deletes keys in sorted order. So each tombstone after the first is replaced by the number of stored
+//! keys to skip:
 //!
 //! ```text
 //!  keys      a   b   c   d   e   f
@@ -37,7 +38,7 @@ pub(super) fn tombstone(key: Bytes) -> Bytes {
 pub(super) struct DeletionFolder {
     /// Number of the batch's records that are already folded.
     folded_records: usize,
-    /// The last change, if it was a deletion.
+    /// The revision and key of the last record, if that record was a tombstone.
     last_deleted: Option<(Revision, Bytes)>,
     /// The keys that the batch puts. Runs must not cover them, because a put may erase a key's history.
     put_keys: HashSet<Bytes>,
@@ -53,7 +54,7 @@ impl DeletionFolder {
         for record in batch.records.split_off(self.folded_records) {
             let position = RevKey::decode(&record.key)?;
             let key = key_of(&(position, record.pair.clone()))?;
-            let previous = self.last_deleted.take();
+            let previous_deletion = self.last_deleted.take();
             if !position.is_tombstone() {
                 self.put_keys.insert(key);
                 batch.records.push(record);
@@ -61,7 +62,7 @@ impl DeletionFolder {
             }
             let revision = position.revision();
             // A tombstone can join a run only if it directly follows another one in the same revision.
-            let kept = match previous {
+            let skipped_key_count = match previous_deletion {
                 Some((last, last_key))
                     if last == Revision::new(revision.main, revision.sub - 1)
                         && record.pair == tombstone(key.clone()) =>
@@ -70,13 +71,15 @@ impl DeletionFolder {
                 }
                 _ => None,
             };
-            match (kept, batch.records.last_mut()) {
-                (Some(kept), Some(first)) => {
+            match (skipped_key_count, batch.records.last_mut()) {
+                (Some(skipped_key_count), Some(first)) => {
                     saved_bytes += record.encoded_len();
                     match first.runs.last_mut() {
-                        Some(deleted) if kept == 0 && *deleted < u32::MAX => *deleted += 1,
+                        Some(deleted) if skipped_key_count == 0 && *deleted < u32::MAX => {
+                            *deleted += 1
+                        }
                         _ => {
-                            first.runs.extend([kept, 1]);
+                            first.runs.extend([skipped_key_count, 1]);
                             saved_bytes -= size_of::<[u32; 2]>();
                         }
                     }

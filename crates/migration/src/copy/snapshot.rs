@@ -4,9 +4,10 @@
 //! snapshot ─► file in the data directory ─► records in order ─► this cluster's log, some MiB at a time
 //! ```
 //!
-//! The store may already hold an older copy whose next revisions the source has compacted. The snapshot then
-//! lacks the deletions of some keys that the older copy contains, so tombstones for them are inserted just
-//! before the compacted revision. No watch can start there, and compacting the copy removes them again.
+//! The store may already hold an older copy, say up to revision 100, while the source has been compacted at
+//! 200. The snapshot then has no trace of a key that was deleted at revision 150. This module inserts a
+//! tombstone for each such key at revision 199. Clients never see these tombstones, because the copy is then
+//! compacted at 200 too.
 //!
 //! If the older copy was complete, all changes up to the compacted revision are applied atomically, so that
 //! clients can keep reading. This batch, the *gap*, is one log entry, so its [size is
@@ -35,7 +36,8 @@ use crate::steps::{compact, failed, propose_copy, propose_step};
 /// Number of batches that are read ahead.
 const BATCHES_AHEAD: usize = 2;
 
-/// The percentage of `--memory-limit` that a gap may take.
+/// The percentage of `--memory-limit` available to the single batch (the *gap*) that spans the revisions
+/// which the source has compacted.
 const GAP_MEMORY_PERCENT: u64 = 33;
 
 /// Number of the copy's keys that are read at once, in the search for deleted ones.
@@ -46,7 +48,8 @@ type Proposal = (FollowCopy, oneshot::Sender<()>);
 
 /// The outcome of reading a snapshot.
 enum ReadOutcome {
-    /// All records are sent. `compacted` is the revision of its last compaction, or 0.
+    /// All records were sent. `compacted` is the snapshot's compacted revision, or 0 if it was never
+    /// compacted.
     Sent {
         compacted: i64,
         users: FollowUsers,
@@ -67,22 +70,22 @@ pub(crate) async fn copy(
     let store = migration.member.store.clone();
     let gap_memory = migration.member.config.memory_limit / 100 * GAP_MEMORY_PERCENT;
     let gap_memory_max = usize::try_from(gap_memory).unwrap_or(usize::MAX);
-    let reading = download::read(migration, client, move |file| {
+    let read_snapshot = download::read(migration, client, move |file| {
         read(file, &store, has_complete_copy, gap_memory_max, &sender)
     });
-    let proposing = async move {
-        while let Some((batch, applied)) = batches.recv().await {
+    let propose_batches = async move {
+        while let Some((batch, apply_ack)) = batches.recv().await {
             if !propose_copy(migration, &batch).await? {
                 return Err(failed(
                     "another member is copying the source cluster at the same time",
                 ));
             }
             // The receiver may be gone, because the reading thread waits only before it folds a batch.
-            let _ = applied.send(());
+            let _ = apply_ack.send(());
         }
         Ok(())
     };
-    let (compacted, users) = match tokio::try_join!(reading, proposing)?.0 {
+    let (compacted, users) = match tokio::try_join!(read_snapshot, propose_batches)?.0 {
         ReadOutcome::Sent { compacted, users } => (compacted, users),
         ReadOutcome::GapTooLarge => return Ok(false),
         ReadOutcome::Diverged(revision) => {
@@ -109,7 +112,7 @@ fn read(
     store: &Store,
     has_complete_copy: bool,
     gap_memory_max: usize,
-    to: &mpsc::Sender<Proposal>,
+    channel: &mpsc::Sender<Proposal>,
 ) -> Result<ReadOutcome> {
     let compacted = compacted_revision(file)?;
     let copied_revision = store.current_revision();
@@ -127,18 +130,18 @@ fn read(
     };
     let mut placeholders =
         if has_gap { None } else { Placeholders::plan(|| records(file), store, compacted)? };
-    // Old releases of etcd also remove the deletions of the compacted revision itself.
+    // Even a copy one revision behind needs tombstones: old etcd drops those of the compacted revision.
     let deleted_at = (compacted - 1).max(copied_revision + 1);
     let batches = if has_gap {
         Batches::with_gap(copied_revision, compacted)
     } else {
         Batches::after(copied_revision)
     };
-    let mut batch_sender = BatchSender { to, store, batches, gap_memory_max, applied: None };
+    let mut batch_sender = BatchSender { channel, store, batches, gap_memory_max, apply_ack: None };
     let mut records = records(file)?;
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
-        let main = key.revision().main;
+        let record_revision = key.revision().main;
         if v2::is_reserved(&key_of(&(key, pair.clone()))?) {
             return Err(failed(
                 "the source cluster has keys of the v2 API, which cannot be migrated",
@@ -147,20 +150,20 @@ fn read(
         // Records must be sent in revision order, so first insert the placeholders and tombstones that
         // precede this one.
         while let Some(placeholders) = &mut placeholders
-            && let Some((revision, pairs)) = placeholders.next_before(main)?
+            && let Some((revision, pairs)) = placeholders.next_before(record_revision)?
         {
             for pair in pairs {
                 batch_sender.add(batch_sender.next_position_in(revision).key(), pair)?;
             }
         }
-        if let Some(survivors) = survivors.take_if(|_| main > deleted_at) {
+        if let Some(survivors) = survivors.take_if(|_| record_revision > deleted_at) {
             batch_sender.delete_missing_keys(&survivors, copied_revision, deleted_at)?;
         }
-        // The next record may complete the gap, which would send it.
+        // Check the size first, because adding the record may close the oversized batch and send it.
         if batch_sender.is_gap_too_large() {
             return Ok(ReadOutcome::GapTooLarge);
         }
-        if main > copied_revision {
+        if record_revision > copied_revision {
             batch_sender.add(key, pair)?;
         }
     }
@@ -224,12 +227,12 @@ impl SurvivingKeys {
 
 /// Sends batches to the log.
 struct BatchSender<'a> {
-    to: &'a mpsc::Sender<Proposal>,
+    channel: &'a mpsc::Sender<Proposal>,
     store: &'a Store,
     batches: Batches,
     gap_memory_max: usize,
     /// Reports that the last batch has been applied.
-    applied: Option<oneshot::Receiver<()>>,
+    apply_ack: Option<oneshot::Receiver<()>>,
 }
 
 impl BatchSender<'_> {
@@ -239,8 +242,8 @@ impl BatchSender<'_> {
             self.send(batch)?;
         }
         if self.batches.needs_folding(self.store) {
-            if let Some(applied) = self.applied.take() {
-                applied.blocking_recv().map_err(|_| interrupted())?;
+            if let Some(apply_ack) = self.apply_ack.take() {
+                apply_ack.blocking_recv().map_err(|_| interrupted_error())?;
             }
             self.batches.fold(self.store)?;
         }
@@ -290,13 +293,13 @@ impl BatchSender<'_> {
     }
 
     fn send(&mut self, batch: FollowCopy) -> Result<()> {
-        let (sender, applied) = oneshot::channel();
-        self.applied = Some(applied);
-        self.to.blocking_send((batch, sender)).map_err(|_| interrupted())
+        let (sender, apply_ack) = oneshot::channel();
+        self.apply_ack = Some(apply_ack);
+        self.channel.blocking_send((batch, sender)).map_err(|_| interrupted_error())
     }
 }
 
 /// The error that stops the reading thread after a proposal has failed.
-fn interrupted() -> Error {
+fn interrupted_error() -> Error {
     failed("the copy was interrupted")
 }

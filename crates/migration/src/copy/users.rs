@@ -4,8 +4,8 @@
 //! request against them before forwarding it. Until the first copy is complete, it refuses all calls except
 //! health checks and `follow status`.
 //!
-//! It does the same if the source turns authentication on or rejects this cluster's account. The leader then
-//! *locks* the copy until it has copied the users again. The lock goes through the log
+//! This cluster also refuses calls if the source turns authentication on or rejects this cluster's account.
+//! The leader then *locks* the copy until it has copied the users again. The lock goes through the log
 //! (`state/auth/locked.rs`), so it applies to all members, survives a restart, and closes open watches.
 
 use std::collections::HashMap;
@@ -79,8 +79,9 @@ pub(crate) fn recovery_advice(migration: &Migration) -> &'static str {
 }
 
 impl Migration {
-    /// Checks that a locked copy may accept the last copied root password. That is allowed only while the
-    /// source cluster is unreachable, because the password may have been changed there deliberately.
+    /// Checks whether root may log in with the last copied password while this cluster refuses clients
+    /// because its users may be outdated. That is allowed only if the source cluster is unreachable, because
+    /// the password may have been changed at the source deliberately.
     ///
     /// Fails with the errors of [`check_known`].
     pub fn check_rescue(&self) -> BoxFuture<'_, Result<()>> {
@@ -89,7 +90,7 @@ impl Migration {
             // Probe anonymously, because a slow login would make the source look unreachable.
             let requests = self
                 .source()?
-                .unverified
+                .unverified_clients
                 .iter()
                 .map(|client| async move { header_of(&client.with_token(None)).await });
             let is_source_lost = self.member.auth.view().unlocked().is_some()
@@ -103,7 +104,8 @@ impl Migration {
     }
 }
 
-/// Makes the last known users of a locked copy valid again. Returns false if the cutover came first.
+/// Makes this cluster accept clients again, with the users that it last copied. Returns false if a cutover
+/// has already happened.
 pub(crate) async fn unlock(migration: &Migration) -> Result<bool> {
     let users = migration.member.auth.view().unlocked();
     match users {
@@ -112,8 +114,8 @@ pub(crate) async fn unlock(migration: &Migration) -> Result<bool> {
     }
 }
 
-/// Copies users and roles if they have changed. Locks this cluster first if it has lost track of them,
-/// because the copy may take long or fail.
+/// Copies users and roles if they have changed. If the source has turned authentication on or rejects this
+/// cluster's account, this first makes the cluster refuse clients, because copying may be slow or fail.
 pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let auth = &migration.member.auth;
     let mut is_current = are_current(migration, &source.client).await;
@@ -127,8 +129,8 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
             tracing::warn!(
                 "the source cluster's users are unknown: refusing clients until they are copied"
             );
-            let locked = auth.view().locked();
-            propose_step(migration, Step::Users(locked)).await?;
+            let locked_users = auth.view().locked();
+            propose_step(migration, Step::Users(locked_users)).await?;
         } else if auth.is_enabled() && matches!(is_current, Ok(None)) {
             is_current = have_same_permissions(migration, &source.client).await.map(Some);
         }
@@ -143,16 +145,16 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
 /// Compares users, roles and permissions by listing them, because etcd 3.4 does not report an auth revision.
 /// Password changes go unnoticed.
 async fn have_same_permissions(migration: &Migration, client: &Client) -> Result<bool> {
-    let view = Arc::clone(&migration.member.auth.view());
+    let auth_view = Arc::clone(&migration.member.auth.view());
     let users = client.user_list().await.map_err(source_error)?.users;
     let roles = client.role_list().await.map_err(source_error)?.roles;
-    if users != view.user_names() || roles != view.role_names() {
+    if users != auth_view.user_names() || roles != auth_view.role_names() {
         return Ok(false);
     }
     for name in &users {
         sleep(LISTING_PAUSE).await;
-        let granted = client.user_get(name).await.map_err(source_error)?.roles;
-        if view.user(name).is_none_or(|user| user.record().roles != granted) {
+        let granted_roles = client.user_get(name).await.map_err(source_error)?.roles;
+        if auth_view.user(name).is_none_or(|user| user.record().roles != granted_roles) {
             return Ok(false);
         }
     }
@@ -160,7 +162,7 @@ async fn have_same_permissions(migration: &Migration, client: &Client) -> Result
     for name in roles.iter().filter(|name| *name != ROOT_ROLE) {
         sleep(LISTING_PAUSE).await;
         let permissions = client.role_get(name).await.map_err(source_error)?.perm;
-        if view.role(name).is_none_or(|role| role.key_permission != permissions) {
+        if auth_view.role(name).is_none_or(|role| role.key_permission != permissions) {
             return Ok(false);
         }
     }
@@ -169,12 +171,12 @@ async fn have_same_permissions(migration: &Migration, client: &Client) -> Result
 
 /// Returns true if the source cluster has authentication on. Needs no account there.
 async fn has_authentication(source: &SourceCluster) -> Result<bool> {
-    let anonymous = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
-    let refusal = match anonymous.auth_status().await {
+    let anonymous_client = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
+    let refusal = match anonymous_client.auth_status().await {
         Ok(status) => return Ok(status.enabled),
         // etcd 3.4 lacks `AuthStatus`, so infer the answer from the error of an empty login.
         Err(error) if error.code() == Some(Code::Unimplemented) => {
-            match anonymous.authenticate("", "").await {
+            match anonymous_client.authenticate("", "").await {
                 Ok(_) => return Ok(true),
                 Err(error) => error,
             }
@@ -221,9 +223,9 @@ fn read_bucket<T: Message + Default>(file: &Reader, bucket: &str) -> Result<Vec<
 pub(crate) async fn are_current(migration: &Migration, client: &Client) -> Result<Option<bool>> {
     match client.auth_status().await {
         Ok(status) => {
-            let view = migration.member.auth.view();
+            let auth_view = migration.member.auth.view();
             let revision = status.auth_revision.max(1);
-            Ok(Some((status.enabled, revision) == (view.is_enabled(), view.revision())))
+            Ok(Some((status.enabled, revision) == (auth_view.is_enabled(), auth_view.revision())))
         }
         Err(error) if error.code() == Some(Code::Unimplemented) => Ok(None),
         Err(error) => Err(source_error(error)),
@@ -236,25 +238,26 @@ pub(crate) async fn wait_until_current(
     client: &Client,
     wait_limit: Duration,
 ) -> Result<Option<bool>> {
-    let mut changes = migration.member.auth.changes();
+    let mut auth_changes = migration.member.auth.changes();
     let deadline = Instant::now() + wait_limit;
     loop {
         let verdict = are_current(migration, client).await?;
         if verdict != Some(false)
-            || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
+            || !matches!(timeout_at(deadline, auth_changes.changed()).await, Ok(Ok(())))
         {
             return Ok(verdict);
         }
     }
 }
 
-/// Copies users and roles again. Returns false if this cluster has taken over before.
+/// Copies users and roles from a new snapshot of the source. Returns false if the cutover has already
+/// happened.
 pub(crate) async fn copy(migration: &Migration, client: &Client) -> Result<bool> {
-    let confirmed = divergence::confirm(migration, client).await;
+    let source_check = divergence::confirm(migration, client).await;
     if !migration.following.owner().is_source() {
         return Ok(false);
     }
-    confirmed?;
+    source_check?;
     let users = download::read(migration, client, read).await?;
     tracing::info!(
         revision = users.revision,
@@ -271,8 +274,8 @@ pub(crate) fn wait_for_users(migration: &Migration) -> BoxFuture<'_, ()> {
             return;
         }
         // After a timeout or an error, the previously copied users remain in effect.
-        let current = wait_until_current(migration, &source.client, RESPONSE_TIMEOUT);
-        let _timed_out = timeout(RESPONSE_TIMEOUT, current).await;
+        let users_catch_up = wait_until_current(migration, &source.client, RESPONSE_TIMEOUT);
+        let _timed_out = timeout(RESPONSE_TIMEOUT, users_catch_up).await;
     })
 }
 
@@ -286,14 +289,14 @@ pub(crate) async fn check(
     if !migration.member.auth.is_enabled() {
         return Ok(());
     }
-    let mut attached = AttachedKeys::default();
+    let mut attached_keys = AttachedKeys::default();
     if migration.member.auth.view().admin(caller).is_err() {
         for lease in referenced_leases(request) {
             let keys = client.lease_time_to_live(lease, true).await.map_err(to_client_error)?.keys;
-            attached.0.insert(lease, keys);
+            attached_keys.0.insert(lease, keys);
         }
     }
-    Ok(commands::permit(&migration.member.auth.view(), &attached, request, caller)?)
+    Ok(commands::permit(&migration.member.auth.view(), &attached_keys, request, caller)?)
 }
 
 /// Refuses a renewal that the caller may not make.

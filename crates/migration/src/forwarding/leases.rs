@@ -74,11 +74,11 @@ pub(crate) async fn time_to_live(
     divergence::check(migration)?;
     let client = &migration.source()?.client;
     let answer = client.lease_time_to_live(id, keys).await;
-    let remaining = answer.map(|answer| match answer.ttl {
+    let lease_ttl = answer.map(|answer| match answer.ttl {
         -1 => TimeToLive::Unknown,
         ttl => TimeToLive::Known { ttl, granted_ttl: answer.granted_ttl, keys: answer.keys },
     });
-    unless_cut_over(migration, remaining).await
+    unless_cut_over(migration, lease_ttl).await
 }
 
 /// Returns the IDs of the leases at the source cluster, if that manages the leases.

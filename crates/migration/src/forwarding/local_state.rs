@@ -15,7 +15,7 @@ use crate::direct_writes::DirectWriteLog;
 
 /// How long the revision of a forwarded write is remembered.
 pub(crate) const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
-const FORWARDED_MAX: usize = 1 << 18;
+const FORWARDED_WRITES_MAX: usize = 1 << 18;
 /// How long a forwarded renewal is remembered, unless the table is filling up.
 const RENEWAL_AGE_MAX: Duration = Duration::from_secs(600);
 const RENEWALS_MAX: usize = 1 << 17;
@@ -24,15 +24,15 @@ const RENEWALS_MAX: usize = 1 << 17;
 #[derive(Debug, Default)]
 pub(crate) struct LocalState {
     /// The highest revision in a response to a write. Later reads and watches must not miss it.
-    pub(crate) revision: AtomicI64,
+    pub(crate) acknowledged_revision: AtomicI64,
     /// Number of forwarded writes that changed something.
-    pub(crate) writes: AtomicU64,
+    pub(crate) forwarded_write_count: AtomicU64,
     /// The response time and revision of each recently forwarded write.
-    forwarded: Mutex<VecDeque<(Instant, i64)>>,
+    forwarded_writes: Mutex<VecDeque<(Instant, i64)>>,
     /// The start time of each forwarded write that awaits its response, keyed by sequence number.
-    in_flight: Mutex<BTreeMap<u64, Instant>>,
+    in_flight_writes: Mutex<BTreeMap<u64, Instant>>,
     /// The time of the last forwarded renewal of each lease.
-    renewals: Mutex<HashMap<i64, Instant>>,
+    renewal_times: Mutex<HashMap<i64, Instant>>,
     /// The revisions that did not come through this cluster.
     pub(crate) direct_write_log: watch::Sender<DirectWriteLog>,
     /// The bytes and the key prefix of the largest write that the source cluster has accepted.
@@ -40,10 +40,10 @@ pub(crate) struct LocalState {
     /// The number of puts and the key prefix of the transaction with most puts in the source cluster's
     /// history.
     pub(crate) largest_txn: Mutex<(usize, String)>,
-    /// Number of reads that have asked for the source cluster's revision.
-    pub(crate) reads: AtomicU64,
-    /// The source's last response header, with the highest read number (see `reads`) that it is fresh enough
-    /// for.
+    /// The sequence number of the latest linearizable read. Each read takes the next number when it starts.
+    pub(crate) read_sequence: AtomicU64,
+    /// The source's last response header, and the value of `read_sequence` when it was requested. Reads up to
+    /// that number started before the request, so they can reuse the header.
     pub(crate) last_header: tokio::sync::Mutex<(u64, ResponseHeader)>,
     /// Why this member, as the leader, cannot copy the source or maintain its fence. Empty if nothing is
     /// wrong.
@@ -53,11 +53,11 @@ pub(crate) struct LocalState {
     /// The divergence that this member has detected, or empty. It takes effect here even before it is
     /// replicated.
     pub(crate) divergence: Mutex<String>,
-    /// The source's revision if it accepted writes after the cutover, or 0. It is reported even before it is
-    /// replicated.
-    pub(crate) slipped_revision: AtomicI64,
+    /// The source's revision if the source has accepted writes after the cutover, or 0. This local copy lets
+    /// the member report the lost writes before the Raft log records them.
+    pub(crate) lost_write_revision: AtomicI64,
     /// The `FollowState::number` after the cutover, and when this member first saw it.
-    pub(crate) cutover: Mutex<Option<(u64, Instant)>>,
+    pub(crate) cutover_seen_at: Mutex<Option<(u64, Instant)>>,
     /// The leases that are renewed at the fenced source cluster, with the latest deadline of each.
     pub(crate) held_leases: Mutex<HashMap<i64, Instant>>,
     /// True if the source cluster did not answer the leader's last check after the cutover.
@@ -71,33 +71,33 @@ pub(crate) struct LocalState {
 /// Marks a forwarded write as in flight until this guard is dropped.
 pub(crate) struct InFlight {
     local_state: Arc<LocalState>,
-    number: u64,
+    sequence: u64,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.local_state.in_flight.lock().remove(&self.number);
+        self.local_state.in_flight_writes.lock().remove(&self.sequence);
     }
 }
 
 impl LocalState {
     /// Counts a write as forwarded and unanswered.
     pub(crate) fn begin_write(self: &Arc<Self>) -> InFlight {
-        let mut in_flight = self.in_flight.lock();
-        let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
-        in_flight.insert(number, Instant::now());
-        InFlight { local_state: Arc::clone(self), number }
+        let mut in_flight_writes = self.in_flight_writes.lock();
+        let sequence = in_flight_writes.last_key_value().map_or(0, |(last, _)| last + 1);
+        in_flight_writes.insert(sequence, Instant::now());
+        InFlight { local_state: Arc::clone(self), sequence }
     }
 
     /// Returns how long the oldest forwarded write has been waiting for its response, or `None` if there is
     /// none.
     pub(crate) fn oldest_in_flight(&self) -> Option<Duration> {
-        self.in_flight.lock().values().next().map(Instant::elapsed)
+        self.in_flight_writes.lock().values().next().map(Instant::elapsed)
     }
 
     /// Records a forwarded write that has made `revision`.
     pub(crate) fn add_forwarded(&self, revision: i64) {
-        self.writes.fetch_add(1, Ordering::Relaxed);
+        self.forwarded_write_count.fetch_add(1, Ordering::Relaxed);
         self.recent_forwarded().push_back((Instant::now(), revision));
     }
 
@@ -108,36 +108,39 @@ impl LocalState {
 
     /// Forgets the old forwarded writes, and returns the others.
     fn recent_forwarded(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
-        let mut forwarded = self.forwarded.lock();
-        while forwarded.len() >= FORWARDED_MAX
-            || forwarded.front().is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
+        let mut forwarded_writes = self.forwarded_writes.lock();
+        while forwarded_writes.len() >= FORWARDED_WRITES_MAX
+            || forwarded_writes.front().is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
         {
-            forwarded.pop_front();
+            forwarded_writes.pop_front();
         }
-        forwarded
+        forwarded_writes
     }
 
     /// Records a forwarded renewal. If the table is full, the renewal is dropped and will look like a direct
     /// one.
     pub(crate) fn add_renewal(&self, id: i64) {
-        let mut renewals = self.renewals.lock();
-        if renewals.len() < RENEWALS_MAX || renewals.contains_key(&id) {
-            renewals.insert(id, Instant::now());
+        let mut renewal_times = self.renewal_times.lock();
+        if renewal_times.len() < RENEWALS_MAX || renewal_times.contains_key(&id) {
+            renewal_times.insert(id, Instant::now());
         }
     }
 
     /// Returns the age of the last forwarded renewal of each lease, in milliseconds.
     pub(crate) fn forwarded_renewals(&self) -> HashMap<i64, u64> {
-        self.renewals.lock().iter().map(|(id, time)| (*id, millis(time.elapsed()))).collect()
+        self.renewal_times.lock().iter().map(|(id, time)| (*id, millis(time.elapsed()))).collect()
     }
 
     /// Forgets old renewals, sooner if the table is more than half full.
     pub(crate) fn sweep_renewals(&self) {
-        let mut renewals = self.renewals.lock();
+        let mut renewal_times = self.renewal_times.lock();
         let now = Instant::now();
-        let age_max =
-            if renewals.len() > RENEWALS_MAX / 2 { FORWARDED_AGE_MAX } else { RENEWAL_AGE_MAX };
-        renewals.retain(|_, time| now - *time < age_max);
+        let age_max = if renewal_times.len() > RENEWALS_MAX / 2 {
+            FORWARDED_AGE_MAX
+        } else {
+            RENEWAL_AGE_MAX
+        };
+        renewal_times.retain(|_, time| now - *time < age_max);
     }
 
     /// Records the size of a write that the source cluster has accepted.

@@ -16,7 +16,7 @@ use crate::{Migration, divergence, fence};
 /// Fails with [`WireError::StillCopying`] or [`WireError::Timeout`], and with the errors of the source
 /// cluster.
 pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
-    let catching_up = async {
+    let catch_up_loop = async {
         loop {
             migration.check_has_copy()?;
             divergence::check(migration)?;
@@ -43,7 +43,7 @@ pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
             }
         }
     };
-    timeout(migration.member.config.request_timeout(), catching_up)
+    timeout(migration.member.config.request_timeout(), catch_up_loop)
         .await
         .map_err(|_| WireError::Timeout)?
 }
@@ -57,7 +57,7 @@ pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
         return Ok(());
     }
     divergence::check(migration)?;
-    let revision = migration.local_state.revision.load(Ordering::Acquire);
+    let revision = migration.local_state.acknowledged_revision.load(Ordering::Acquire);
     timeout(migration.member.config.request_timeout(), wait_for_revision(migration, revision))
         .await
         .map_err(|_| WireError::Timeout)?
@@ -83,15 +83,15 @@ async fn current_header(
     source: &SourceCluster,
 ) -> kvd_client::Result<ResponseHeader> {
     let local_state = &migration.local_state;
-    let number = local_state.reads.fetch_add(1, Ordering::AcqRel) + 1;
+    let read_number = local_state.read_sequence.fetch_add(1, Ordering::AcqRel) + 1;
     let mut last_header = local_state.last_header.lock().await;
-    let (covered_reads, header) = *last_header;
-    if covered_reads >= number {
+    let (last_covered_read, header) = *last_header;
+    if last_covered_read >= read_number {
         return Ok(header);
     }
-    let covered_reads = local_state.reads.load(Ordering::Acquire);
-    // A standby forwards no writes, so only the alarms reveal that another cluster has taken over from the
-    // source.
+    let last_covered_read = local_state.read_sequence.load(Ordering::Acquire);
+    // A read-only standby forwards no writes, so it never sees one rejected by a fence. It must check the
+    // source's alarms to learn that another cluster has taken over.
     let header = if source.is_read_only || fence::check_no_foreign(migration).is_err() {
         let (client, header) = source.first_responding_member().await?;
         fence::check_source_alarms(migration, client).await?;
@@ -99,6 +99,6 @@ async fn current_header(
     } else {
         header_of(&source.client).await?
     };
-    *last_header = (covered_reads, header);
+    *last_header = (last_covered_read, header);
     Ok(header)
 }

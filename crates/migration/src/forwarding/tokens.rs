@@ -30,13 +30,15 @@ pub(crate) async fn log_in(
     let Some(source) = migration.source.as_ref().filter(|source| !source.is_read_only) else {
         return Ok(Routed::Here);
     };
-    let is_cut_off = users::is_locked(migration) || divergence::detected(migration).is_some();
-    if is_cut_off || !migration.following.owner().is_source() {
+    let is_locked_or_diverged =
+        users::is_locked(migration) || divergence::detected(migration).is_some();
+    if is_locked_or_diverged || !migration.following.owner().is_source() {
         return Ok(Routed::Here);
     }
-    let anonymous = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
-    let answer = match anonymous.authenticate(name, password).await {
-        // The operator must be able to take over from a cluster that is lost.
+    let anonymous_client = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
+    let answer = match anonymous_client.authenticate(name, password).await {
+        // If the source is unreachable, issue the token locally, so that the operator can log in and force a
+        // cutover.
         Err(error) if error.is_temporary() => return Ok(Routed::Here),
         answer => answer,
     };
@@ -47,7 +49,7 @@ pub(crate) async fn log_in(
 /// Calls `send` with a client that has the credentials of `caller`, or else the account of this cluster.
 pub(crate) async fn as_caller<T, F>(
     migration: &Migration,
-    account: &Client,
+    account_client: &Client,
     caller: Option<&Caller>,
     send: impl Fn(Client) -> F,
 ) -> kvd_client::Result<T>
@@ -55,20 +57,21 @@ where
     F: Future<Output = kvd_client::Result<T>>,
 {
     let token = caller.and_then(|caller| caller.adopted_token.as_deref());
-    // An anonymous request was admitted while authentication was off. It must not gain the root rights of
-    // this cluster's account.
+    // Send an anonymous request without a token. It was admitted while authentication was off, and must not
+    // run with the root role of this cluster's account.
     if token.is_some() || caller.is_none() {
-        let answer = send(account.with_token(token)).await;
+        let answer = send(account_client.with_token(token)).await;
         let refusal = answer.as_ref().err().and_then(kvd_client::Error::wire);
-        // A token that is used mostly here can expire at the source. If no user has changed, it cannot have
-        // been revoked, so fall back to the account.
+        // The source expires a token that it rarely sees, even if the client keeps using it with this
+        // cluster. If no user has changed, the token cannot have been revoked, so retry with this cluster's
+        // account.
         let has_expired = refusal == Some(WireError::InvalidAuthToken)
-            && matches!(users::are_current(migration, account).await, Ok(Some(true)));
+            && matches!(users::are_current(migration, account_client).await, Ok(Some(true)));
         if !has_expired {
             return answer;
         }
     }
-    send(account.clone()).await
+    send(account_client.clone()).await
 }
 
 /// Asks the source cluster whether the caller's token permits these reads, because the copied roles may be
@@ -85,9 +88,9 @@ pub(crate) fn check_reads<'a>(
         if !has_token || !migration.following.owner().is_source() {
             return Ok(());
         }
-        let account = migration.source()?.client.with_timeout(RESPONSE_TIMEOUT);
+        let account_client = migration.source()?.client.with_timeout(RESPONSE_TIMEOUT);
         let reads = &reads;
-        let answer = as_caller(migration, &account, caller, |client| async move {
+        let answer = as_caller(migration, &account_client, caller, |client| async move {
             client.txn(Txn::from(reads.clone())).await
         })
         .await;

@@ -1,7 +1,8 @@
 //! Changes of users and roles while this cluster follows another one.
 //!
-//! The source cluster makes the change, and this one copies the result. The fence does not refuse such a
-//! change, so a cutover may come between the two. Then this cluster makes the change, too.
+//! The source cluster applies the change, and this cluster copies the result. The fence does not block user
+//! changes, so a cutover can happen before the result is copied. In that case, this cluster applies the
+//! change itself as well.
 
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
@@ -67,25 +68,25 @@ pub(crate) fn change_users<'a>(
 /// Waits for the outcome of a cutover that is under way. Returns true if the source cluster takes the writes.
 async fn is_following(migration: &Migration) -> Result<bool> {
     migration.member.read_barrier().await?;
-    let mut states = migration.following.subscribe();
-    let decided = states.wait_for(|state| state.phase() != Phase::Fencing);
-    if timeout(migration.member.config.request_timeout(), decided).await.is_err() {
+    let mut state_updates = migration.following.subscribe();
+    let cutover_ends = state_updates.wait_for(|state| state.phase() != Phase::Fencing);
+    if timeout(migration.member.config.request_timeout(), cutover_ends).await.is_err() {
         return Err(WireError::Timeout.into());
     }
     migration.check_has_copy()?;
     Ok(migration.following.owner().is_source())
 }
 
-/// Copies users and roles after a change. Returns false if this cluster has taken over before.
+/// Copies users and roles after a change. Returns false if a cutover happened before they were copied.
 async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bool> {
     let (client, _) = source.first_responding_member().await.map_err(source_error)?;
-    let copying = users::copy(migration, client);
+    let user_copy = users::copy(migration, client);
     if users::are_current(migration, client).await?.is_none() {
-        // etcd 3.4 reports no auth revision, so nobody else would notice the change. Wait for the copy
-        // without a timeout.
-        return copying.await;
+        // etcd 3.4 reports no auth revision, so the leader's periodic check could miss this change. Wait for
+        // the copy without a timeout.
+        return user_copy.await;
     }
-    match timeout(RESPONSE_TIMEOUT, copying).await {
+    match timeout(RESPONSE_TIMEOUT, user_copy).await {
         Ok(Ok(true)) => Ok(true),
         // Do not wait for a large snapshot. The leader will copy the change, and no cutover starts until it
         // has.
@@ -93,8 +94,8 @@ async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bo
     }
 }
 
-/// Sends a change. Returns `None` for one that is not forwarded: enabling or disabling could lock out the
-/// account of this cluster, and etcd 3.4 would take a hashed password for an empty one.
+/// Sends a user or role change to the source. Returns `None` if the change cannot be forwarded: turning
+/// authentication on or off could lock this cluster out, and etcd 3.4 would treat a hashed password as empty.
 async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<ResponseHeader>> {
     let header = match request {
         Request::AuthUserAdd(add) if add.options.is_some_and(|options| options.no_password) => {

@@ -49,9 +49,9 @@ pub(crate) async fn write(
         return migration.member.propose_as(caller, request).await;
     }
     let deadline = Instant::now() + migration.member.config.request_timeout();
-    let mut state = migration.following.subscribe();
+    let mut state_updates = migration.following.subscribe();
     while Instant::now() < deadline {
-        let phase = state.borrow_and_update().phase();
+        let phase = state_updates.borrow_and_update().phase();
         match phase {
             Phase::None if migration.source.is_some() => {
                 return Err(WireError::StillCopying.into());
@@ -66,14 +66,14 @@ pub(crate) async fn write(
             }
             Phase::Fencing | Phase::Lifting => {
                 // The loop's condition handles a timeout.
-                let _timed_out = timeout_at(deadline, state.changed()).await;
+                let _timed_out = timeout_at(deadline, state_updates.changed()).await;
             }
             Phase::Copying | Phase::Following => {
                 let source = migration.source()?;
                 if source.is_read_only {
                     // Catch up before refusing, in case this member has not yet seen a cutover.
                     migration.member.read_barrier().await?;
-                    if state.borrow().phase() == phase {
+                    if state_updates.borrow().phase() == phase {
                         return Err(WireError::FollowsReadOnly.into());
                     }
                     continue;
@@ -89,7 +89,7 @@ pub(crate) async fn write(
                         // The source is fenced. If no cutover is under way, the fence may be left over from
                         // an aborted one.
                         migration.member.read_barrier().await?;
-                        if !state.has_changed().unwrap_or(true) {
+                        if !state_updates.has_changed().unwrap_or(true) {
                             fence::lift_stale(migration, &source.client).await?;
                         }
                     }
@@ -108,11 +108,11 @@ async fn forward(
     caller: Option<&Caller>,
     request: &Request,
 ) -> Result<Reply> {
-    let compacted = match request {
+    let compaction_revision = match request {
         Request::Compaction(compaction) => compaction.revision,
         _ => 0,
     };
-    if compacted > migration.member.store.current_revision() {
+    if compaction_revision > migration.member.store.current_revision() {
         // Copy the revisions before the source compacts them. Otherwise catching up would require a snapshot.
         catch_up(migration).await?;
     }
@@ -130,13 +130,13 @@ async fn forward(
         _ => 0,
     };
     divergence::check_response_header(migration, &header, revision_floor).await?;
-    migration.local_state.revision.fetch_max(revision, Ordering::AcqRel);
-    if compacted > 0 {
+    migration.local_state.acknowledged_revision.fetch_max(revision, Ordering::AcqRel);
+    if compaction_revision > 0 {
         // Compact the copy too, because the caller may wait for that. If this fails, the leader compacts it
         // later.
         let local_compaction = async {
             wait_for_own_writes(migration).await?;
-            compact(migration, compacted).await
+            compact(migration, compaction_revision).await
         };
         if let Err(error) = local_compaction.await {
             tracing::debug!(%error, "the source cluster was compacted, but this cluster's copy is not \
@@ -154,19 +154,19 @@ async fn send_and_record(
     request: Request,
 ) -> kvd_client::Result<(ResponseHeader, Applied)> {
     let in_flight = local_state.begin_write();
-    let sending = tasks::spawn(async move {
-        let bytes = request.encoded_len();
+    let send_task = tasks::spawn(async move {
+        let request_bytes = request.encoded_len();
         let key = first_put_key(&request);
         let (header, applied) = send(client, request).await?;
         if has_changed(&applied) {
             local_state.add_forwarded(header.revision);
         }
-        local_state.add_write_size(bytes, || key_prefix(&key));
+        local_state.add_write_size(request_bytes, || key_prefix(&key));
         drop(in_flight);
         Ok((header, applied))
     });
     // The task panicked or the member is stopping. Report a timeout, because the write may have taken effect.
-    sending.await.unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
+    send_task.await.unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
 }
 
 /// Returns the first key that a request puts. It is empty if there is none at the top level.
@@ -201,8 +201,8 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseH
             (response.header, Applied::Txn(response))
         }
         Request::Compaction(compaction) => {
-            // Never request a physical compaction from the source, which could outlast the request timeout.
-            // That option waits only for this member's store.
+            // Never ask the source for a physical compaction, which could outlast the request timeout. A
+            // client that requests one waits only for this member's store.
             let header = client.compact(compaction.revision, false).await?.header;
             let revision = header.unwrap_or_default().revision;
             (header, Applied::Compacted { revision })

@@ -15,7 +15,7 @@ use super::early::{BootstrapServer, Ports};
 /// The identity and status that the ports serve during the bootstrap, which keeps them up to date.
 #[derive(Debug, Default)]
 pub struct StatusBoard {
-    published: Mutex<PublishedState>,
+    published_state: Mutex<PublishedState>,
 }
 
 #[derive(Debug, Default)]
@@ -27,32 +27,32 @@ struct PublishedState {
 impl StatusBoard {
     /// Creates a board with this identity and state.
     pub fn new(identity: PeerIdentity, status: Status) -> Arc<StatusBoard> {
-        Arc::new(StatusBoard { published: Mutex::new(PublishedState { identity, status }) })
+        Arc::new(StatusBoard { published_state: Mutex::new(PublishedState { identity, status }) })
     }
 
-    /// Serves the responses on all ports.
+    /// Starts a temporary server that serves this board's identity and status on the member's ports.
     ///
     /// Fails like [`BootstrapServer::start`].
     pub fn serve(self: &Arc<Self>, ports: &Ports<'_>) -> anyhow::Result<BootstrapServer> {
-        let peers = kvd_gateway::waiting_peer_router(self.clone());
-        BootstrapServer::start(peers, kvd_gateway::waiting_router(self.clone()), ports)
+        let peer_router = kvd_gateway::waiting_peer_router(self.clone());
+        BootstrapServer::start(peer_router, kvd_gateway::waiting_router(self.clone()), ports)
     }
 
     /// Changes the identity.
     pub fn update_identity(&self, change: impl FnOnce(&mut PeerIdentity)) {
-        change(&mut self.published.lock().identity);
+        change(&mut self.published_state.lock().identity);
     }
 
     /// Sets the phase and its reason, and logs them if they changed.
     pub fn set_phase(&self, phase: Phase, reason: &str) {
-        let mut published = self.published.lock();
-        let status = &mut published.status;
+        let mut published_state = self.published_state.lock();
+        let status = &mut published_state.status;
         if status.reason == reason && status.phase == phase {
             return;
         }
         status.phase = phase;
         reason.clone_into(&mut status.reason);
-        drop(published);
+        drop(published_state);
         match phase {
             Phase::Refused => tracing::warn!(reason, "autopilot cannot continue"),
             _ => tracing::info!(?phase, reason, "autopilot is waiting"),
@@ -61,20 +61,21 @@ impl StatusBoard {
 
     /// Sets the addresses that were asked, and the desired member count.
     pub fn set_seen(&self, seen: Vec<Seen>, reading: &DesiredReading) {
-        let status = &mut self.published.lock().status;
+        let status = &mut self.published_state.lock().status;
         status.seen = seen;
         status.desired_replicas = reading.count;
         status.desired_error = reading.error.clone().unwrap_or_default();
     }
 
-    /// Records whether any member in `round` has authentication on. This process cannot check logins, so it
-    /// then hides the details from HTTP callers.
+    /// Records whether any peer that answered in `round` has authentication on. If so, the status details are
+    /// hidden from all HTTP callers, because this process cannot check logins yet.
     pub fn record_auth_enabled(&self, round: &Round) {
         let mut members = round.answers.iter().filter_map(|(_, it)| it.started.as_ref());
-        self.published.lock().status.auth_enabled |= members.any(|member| member.auth_enabled);
+        self.published_state.lock().status.auth_enabled |=
+            members.any(|member| member.auth_enabled);
     }
 
-    fn json(value: &impl serde::Serialize) -> String {
+    fn to_json(value: &impl serde::Serialize) -> String {
         serde_json::to_string(value).unwrap_or_else(|error| {
             // Unreachable in practice, because these types always serialise.
             tracing::error!(%error, "a response cannot be encoded");
@@ -85,11 +86,11 @@ impl StatusBoard {
 
 impl Waiting for StatusBoard {
     fn status(&self) -> String {
-        StatusBoard::json(&self.published.lock().status)
+        StatusBoard::to_json(&self.published_state.lock().status)
     }
 
     fn reason(&self) -> String {
-        let status = &self.published.lock().status;
+        let status = &self.published_state.lock().status;
         let reason =
             if status.auth_enabled { "see its log for the reason" } else { &status.reason };
         format!("this process is not a member yet: {reason}")
@@ -98,7 +99,7 @@ impl Waiting for StatusBoard {
 
 impl AutopilotPeer for StatusBoard {
     fn identity(&self) -> String {
-        StatusBoard::json(&self.published.lock().identity)
+        StatusBoard::to_json(&self.published_state.lock().identity)
     }
 
     fn join(&self, _request: Bytes) -> BoxFuture<'_, Result<String, MemberError>> {
@@ -106,6 +107,6 @@ impl AutopilotPeer for StatusBoard {
     }
 
     fn status(&self) -> String {
-        StatusBoard::json(&self.published.lock().status)
+        StatusBoard::to_json(&self.published_state.lock().status)
     }
 }

@@ -40,7 +40,7 @@ const DESIRED_COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// How a member without data enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapOutcome {
-    /// It founds a new cluster, together with the other founders in this promise.
+    /// The member founds a new cluster. The promise lists the founders that it has agreed on with the others.
     Founders(Promise),
     /// It restores a backup as a single member. The other founders then join it.
     Restorer(Promise),
@@ -84,7 +84,7 @@ impl<'a> Bootstrapper<'a> {
             settings.advertise_peer_urls.iter().map(Url::to_string).collect();
         peer_urls.sort();
         let (port, scheme) = find::own_port_and_scheme(settings);
-        let response = PeerIdentity {
+        let own_identity = PeerIdentity {
             token: settings.member.initial_cluster_token.clone(),
             name: settings.member.name.clone(),
             peer_urls: peer_urls.clone(),
@@ -105,8 +105,8 @@ impl<'a> Bootstrapper<'a> {
             enabled: true,
             auth_enabled: settings.root_password.is_some(),
             name: settings.member.name.clone(),
-            cluster_id: response.started.clone().unwrap_or_default().cluster_id,
-            member_id: response.started.clone().unwrap_or_default().member_id,
+            cluster_id: own_identity.started.clone().unwrap_or_default().cluster_id,
+            member_id: own_identity.started.clone().unwrap_or_default().member_id,
             desired_source: desired.source(),
             reason: "looking for other members".to_owned(),
             ..Status::default()
@@ -117,7 +117,7 @@ impl<'a> Bootstrapper<'a> {
             dialer,
             disk,
             desired,
-            board: StatusBoard::new(response, status),
+            board: StatusBoard::new(own_identity, status),
             peer_urls,
             port,
             scheme,
@@ -131,7 +131,8 @@ impl<'a> Bootstrapper<'a> {
 
     /// Polls the other members until this one, whose disk is empty, can found, restore or join a cluster.
     ///
-    /// Fails if the promise cannot be written to the disk, or a new cluster would ignore a setting.
+    /// Fails if the agreed list of founders cannot be saved, or if a new cluster would start with a
+    /// misspelled setting.
     pub async fn begin(&self) -> anyhow::Result<BootstrapOutcome> {
         // Read the desired member count concurrently. Joining does not need it, so a slow source must not
         // delay the polling.
@@ -154,8 +155,8 @@ impl<'a> Bootstrapper<'a> {
             let this_member = self.this_member();
             self.board.set_seen(bootstrap::seen(&this_member, &round), &self.desired.last());
             match bootstrap::decide(&this_member, &round) {
-                Step::Wait(why) => self.board.set_phase(Phase::Waiting, &why),
-                Step::Refuse(why) => self.board.set_phase(Phase::Refused, &why),
+                Step::Wait(explanation) => self.board.set_phase(Phase::Waiting, &explanation),
+                Step::Refuse(explanation) => self.board.set_phase(Phase::Refused, &explanation),
                 Step::Promise(promise) => {
                     tracing::info!(
                         epoch = promise.epoch,
@@ -197,24 +198,24 @@ impl<'a> Bootstrapper<'a> {
             if let Some(first) = promise.founders.first()
                 && *first != self.this_member().founder
             {
-                let why = format!("waiting for {} to restore the backup", first.name);
-                self.board.set_phase(Phase::Waiting, &why);
+                let explanation = format!("waiting for {} to restore the backup", first.name);
+                self.board.set_phase(Phase::Waiting, &explanation);
                 return Ok(None);
             }
             match recovery.is_needed().await {
                 Ok(true) => {
-                    let why = "no founding member has data: restoring the backup";
-                    self.board.set_phase(Phase::Waiting, why);
+                    let explanation = "no founding member has data: restoring the backup";
+                    self.board.set_phase(Phase::Waiting, explanation);
                     return Ok(Some(BootstrapOutcome::Restorer(promise)));
                 }
                 Ok(false) => tracing::info!(
                     "--backup-to contains no backup with this --backup-owner: starting an empty cluster"
                 ),
                 Err(error) => {
-                    let why = format!(
+                    let explanation = format!(
                         "cannot check whether the backup contains this cluster's data: {error}"
                     );
-                    self.board.set_phase(Phase::Refused, &why);
+                    self.board.set_phase(Phase::Refused, &explanation);
                     tokio::time::sleep(BACKUP_RETRY_PAUSE).await;
                     return Ok(None);
                 }
@@ -242,10 +243,10 @@ impl<'a> Bootstrapper<'a> {
             .any(|(_, response)| response.token == *token && response.started.is_some())
     }
 
-    /// Waits for as long as this member's data appears to be from the wrong cluster: that is, while all the
-    /// siblings that answer belong to other clusters.
+    /// Waits while this member's data appears to belong to the wrong cluster. That is the case if other
+    /// members of the same set (`kvd-0`, `kvd-1`, …) answer, and all of them report a different cluster ID.
     pub async fn check(&self, identity: &Identity) {
-        let own_cluster = format!("{:x}", identity.cluster_id);
+        let own_cluster_id = format!("{:x}", identity.cluster_id);
         loop {
             let round = self.poll_peers().await;
             self.board.record_auth_enabled(&round);
@@ -262,7 +263,7 @@ impl<'a> Bootstrapper<'a> {
                 {
                     continue;
                 }
-                if started.cluster_id == own_cluster {
+                if started.cluster_id == own_cluster_id {
                     own_cluster_count += 1;
                 } else {
                     foreign_members.push(format!("{} ({})", response.name, started.cluster_id))
@@ -271,8 +272,8 @@ impl<'a> Bootstrapper<'a> {
             if foreign_members.is_empty() || own_cluster_count > 0 {
                 return;
             }
-            let why = format!(
-                "the data directory {} belongs to member {:x} of the cluster {own_cluster}, but {} \
+            let explanation = format!(
+                "the data directory {} belongs to member {:x} of the cluster {own_cluster_id}, but {} \
                  belong to another cluster: give this member its own disk, or move the data aside so \
                  that it can join them. Keep that data: if the other members started empty, it may be \
                  the only copy",
@@ -280,7 +281,7 @@ impl<'a> Bootstrapper<'a> {
                 identity.member_id,
                 foreign_members.join(", ")
             );
-            self.board.set_phase(Phase::Refused, &why);
+            self.board.set_phase(Phase::Refused, &explanation);
             tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
@@ -288,7 +289,7 @@ impl<'a> Bootstrapper<'a> {
     /// Reports that the data belongs to a cluster with another token. Never returns.
     pub async fn refuse_token(&self, identity: &Identity) {
         self.board.record_auth_enabled(&self.poll_peers().await);
-        let why = format!(
+        let explanation = format!(
             "the data directory {} belongs to the cluster with the token {:?} (ID {:x}), but \
              --initial-cluster-token is {:?}: give this member its own disk, or move the data aside so \
              that it can join. Keep that data, because it may be the only copy",
@@ -297,7 +298,7 @@ impl<'a> Bootstrapper<'a> {
             identity.cluster_id,
             self.settings.member.initial_cluster_token
         );
-        self.board.set_phase(Phase::Refused, &why);
+        self.board.set_phase(Phase::Refused, &explanation);
         std::future::pending().await
     }
 
@@ -325,8 +326,8 @@ impl<'a> Bootstrapper<'a> {
         let addresses = lookup::lookup(&self.auto.discovery, self.port).await;
         let requests = addresses.hosts.into_iter().map(|(address, host)| async move {
             let peer = find::peer_address(address, &host, self.scheme);
-            let limit = RESPONSE_TIMEOUT.max(self.settings.member.election_timeout);
-            let response = find::fetch_identity(&self.dialer, &peer, limit).await;
+            let response_timeout = RESPONSE_TIMEOUT.max(self.settings.member.election_timeout);
+            let response = find::fetch_identity(&self.dialer, &peer, response_timeout).await;
             (address.to_string(), response)
         });
         let mut round = Round {
@@ -341,7 +342,7 @@ impl<'a> Bootstrapper<'a> {
         for (address, response) in tasks::join_all(requests).await {
             match response {
                 Ok(response) => round.answers.push((address, response)),
-                Err(why) => round.silent.push((address, why)),
+                Err(explanation) => round.silent.push((address, explanation)),
             }
         }
         round
@@ -365,9 +366,9 @@ impl<'a> Bootstrapper<'a> {
         };
         let url = leader.first().cloned().unwrap_or_default();
         let request = Request::post(&url, "/autopilot/join", serde_json::to_string(&request)?);
-        let dialing = self.dialer.dial(MemberId::NONE, leader);
+        let connect = self.dialer.dial(MemberId::NONE, leader);
         let action = format!("asking the leader of cluster {cluster} at {url} to add this member");
-        match exchange::json::<JoinReply>(dialing, request, JOIN_TIMEOUT).await {
+        match exchange::json::<JoinReply>(connect, request, JOIN_TIMEOUT).await {
             Ok(JoinReply::Member { cluster_id, member_id }) => {
                 if let (Some(cluster_id), Some(member_id)) =
                     (parse_id(&cluster_id), parse_id(&member_id).map(MemberId))
@@ -408,7 +409,9 @@ impl<'a> Bootstrapper<'a> {
                     response.promise = None;
                 });
             }
-            Err(why) => self.board.set_phase(Phase::Joining, &format!("{action}: {why}")),
+            Err(explanation) => {
+                self.board.set_phase(Phase::Joining, &format!("{action}: {explanation}"))
+            }
         }
         Ok(None)
     }
@@ -418,8 +421,9 @@ fn parse_id(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok().filter(|id| *id != 0)
 }
 
-/// Returns the promise with which the cluster of `identity` began, if this disk was one of its
-/// founders. The disk of a member that joined may hold an older promise that was never used.
+/// Returns the saved agreement among the founders of `identity`'s cluster, or `None` if this member was not a
+/// founder. A member that joined later may have saved an agreement that never led to a cluster, which is
+/// ignored.
 pub fn founding_promise(disk: &Disk, identity: &Identity, token: &str) -> Option<Promise> {
     let promise = disk.promise()?;
     let is_founder = identity::founders_token(token, &promise.founders) == identity.token;
@@ -428,10 +432,10 @@ pub fn founding_promise(disk: &Disk, identity: &Identity, token: &str) -> Option
 
 /// Returns the peer URLs of all members that the responses from `cluster` name, each once.
 fn peers(round: &Round, cluster: &str) -> Vec<String> {
-    let started = round.answers.iter().filter_map(|(_, response)| response.started.as_ref());
-    let members = started
-        .filter(|started| started.cluster_id == cluster)
-        .flat_map(|started| &started.members);
+    let member_state = round.answers.iter().filter_map(|(_, response)| response.started.as_ref());
+    let members = member_state
+        .filter(|member_state| member_state.cluster_id == cluster)
+        .flat_map(|member_state| &member_state.members);
     let urls: BTreeSet<&String> = members.flat_map(|member| &member.peer_urls).collect();
     urls.into_iter().cloned().collect()
 }

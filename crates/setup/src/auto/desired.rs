@@ -64,11 +64,11 @@ impl DesiredSource for CountUrl {
 
     fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
         Box::pin(async {
-            let dialing =
+            let connect =
                 PlainDialer.dial(MemberId::NONE, vec![format!("http://{}", self.authority)]);
             let request = Request::get(&self.authority, self.path.expose());
             let response =
-                request.exchange(dialing).await.map_err(|error| Unavailable(error.to_string()))?;
+                request.exchange(connect).await.map_err(|error| Unavailable(error.to_string()))?;
             match response.status {
                 StatusCode::OK => parse_count(&response.body).map_err(Refused),
                 status => Err(status_error(&self.name(), status)),

@@ -1,9 +1,10 @@
-//! Keeps the state of a disk in auto mode: its nonce, and its promise to start a cluster.
+//! Stores autopilot's bootstrap state in the data directory: a *nonce*, which is a random ID for this disk,
+//! and a *promise*, which lists the members with which this member has agreed to found a cluster.
 //!
 //! ```text
 //! NAME.etcd/autopilot/disk.json     {"nonce":"9f…","promise":{"epoch":3,"founders":[…]}}
 //! NAME.etcd/member.removed          data of a member that was removed from the cluster; one copy
-//! WAL-DIR.removed                   the same of its log; of a mount point WAL-DIR/set-aside
+//! WAL-DIR.removed                   that member's log (WAL-DIR/set-aside if WAL-DIR is a mount point)
 //! ```
 
 use std::fs;
@@ -45,21 +46,21 @@ impl Disk {
             directories::create_durably(&[data_dir, &folder])?;
         }
         let path = folder.join("disk.json");
-        let new = DiskRecord { nonce: String::new(), promise: None };
+        let empty_record = DiskRecord { nonce: String::new(), promise: None };
         let state = match fs::read(&path).map(|bytes| parse(&String::from_utf8_lossy(&bytes))) {
             Ok(Some(state)) => state,
-            // The file can be replaced safely, because its promise matters only until the disk holds a
-            // member.
+            // A damaged file can be replaced once the disk holds a member, because the agreed list of
+            // founders is needed only before the cluster starts.
             Ok(None) if data_dir.join("member").join("identity").exists() => {
                 tracing::warn!(path = %path.display(), "replacing a damaged autopilot state file");
-                new
+                empty_record
             }
             Ok(None) => anyhow::bail!(
                 "{} cannot be read by this version of kvd: restore it, or move the data \
                  directory away to start without data",
                 path.display()
             ),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => new,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => empty_record,
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         };
         let disk = Disk {
@@ -70,7 +71,8 @@ impl Disk {
         if disk.nonce().is_empty() {
             disk.renew()?;
         } else {
-            // An earlier start may have ended before the file's name was durable.
+            // Sync the directory, in case an earlier start crashed after creating the file but before syncing
+            // its directory entry.
             sync(&folder)?;
         }
         Ok(disk)
@@ -81,32 +83,35 @@ impl Disk {
         self.state.lock().nonce.clone()
     }
 
-    /// Returns the promise, if there is one.
+    /// Returns this member's saved agreement to found a cluster with certain members, if it has made one.
     pub fn promise(&self) -> Option<Promise> {
         self.state.lock().promise.clone()
     }
 
-    /// Stores a promise.
+    /// Durably records that this member has agreed to found a cluster with the members in `promise`,
+    /// replacing any earlier agreement.
     ///
-    /// Fails if it could not be made durable. After that, either promise may be on the disk.
+    /// Fails if the file cannot be written or synced. The disk may then hold the old agreement or the new
+    /// one.
     pub fn set_promise(&self, promise: &Promise) -> anyhow::Result<()> {
         let mut state = self.state.lock();
-        let next = DiskRecord { promise: Some(promise.clone()), ..state.clone() };
-        self.write(&next)?;
-        *state = next;
+        let new_record = DiskRecord { promise: Some(promise.clone()), ..state.clone() };
+        self.write(&new_record)?;
+        *state = new_record;
         Ok(())
     }
 
-    /// Gives the disk a new nonce and no promise, so that it counts as another disk.
+    /// Gives the disk a new random ID and forgets any agreement to found a cluster, so that peers treat it as
+    /// a new disk.
     ///
     /// Fails if it could not be made durable.
     pub fn renew(&self) -> anyhow::Result<()> {
-        let next = DiskRecord {
+        let new_record = DiskRecord {
             nonce: format!("{:032x}", u128::from_be_bytes(kvd_state::datadir::identity::random()?)),
             promise: None,
         };
-        self.write(&next)?;
-        *self.state.lock() = next;
+        self.write(&new_record)?;
+        *self.state.lock() = new_record;
         Ok(())
     }
 
@@ -116,11 +121,11 @@ impl Disk {
     pub fn set_aside(&self) -> anyhow::Result<()> {
         // Move a separate log directory first. After a crash in between, the member directory remains, so the
         // next start repeats these steps.
-        let mut to_move = Vec::new();
-        to_move.extend(self.wal_dir.clone());
-        to_move.push(self.data_dir.join("member"));
+        let mut paths_to_move = Vec::new();
+        paths_to_move.extend(self.wal_dir.clone());
+        paths_to_move.push(self.data_dir.join("member"));
         self.renew()?;
-        for path in to_move {
+        for path in paths_to_move {
             let Some(kept_as) = move_aside(&path)? else {
                 continue;
             };
@@ -153,13 +158,14 @@ fn move_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
     if !path.exists() {
         return Ok(None);
     }
-    let aside = path.with_extension("removed");
-    let renamed = remove_previous_copy(&aside).and_then(|()| fs::rename(path, &aside));
-    let Err(error) = renamed else {
+    let aside_path = path.with_extension("removed");
+    let rename_result =
+        remove_previous_copy(&aside_path).and_then(|()| fs::rename(path, &aside_path));
+    let Err(error) = rename_result else {
         if let Some(parent) = path.parent() {
             sync(parent)?;
         }
-        return Ok(Some(aside));
+        return Ok(Some(aside_path));
     };
     // Renaming fails for a mount point, and in a directory of another user.
     move_content_aside(path)
@@ -168,34 +174,34 @@ fn move_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
 
 /// Moves the content of a directory into a subdirectory.
 fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
-    let aside = path.join(SET_ASIDE_DIR);
-    let mut to_move = Vec::new();
+    let aside_path = path.join(SET_ASIDE_DIR);
+    let mut paths_to_move = Vec::new();
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
         if name != SET_ASIDE_DIR && name != "lost+found" {
-            to_move.push(name);
+            paths_to_move.push(name);
         }
     }
-    if to_move.is_empty() {
+    if paths_to_move.is_empty() {
         // An earlier attempt moved everything already.
         return Ok(None);
     }
     // `removed` marks the member as removed. It moves last, so that an interrupted move is
     // repeated.
-    to_move.sort_by_key(|name| name == "removed");
-    remove_previous_copy(&aside)?;
-    fs::create_dir(&aside)?;
-    for name in to_move {
-        fs::rename(path.join(&name), aside.join(&name))?;
+    paths_to_move.sort_by_key(|name| name == "removed");
+    remove_previous_copy(&aside_path)?;
+    fs::create_dir(&aside_path)?;
+    for name in paths_to_move {
+        fs::rename(path.join(&name), aside_path.join(&name))?;
     }
-    kvd_base::directory::sync(&aside)?;
+    kvd_base::directory::sync(&aside_path)?;
     kvd_base::directory::sync(path)?;
-    Ok(Some(aside))
+    Ok(Some(aside_path))
 }
 
 /// Removes an older copy.
-fn remove_previous_copy(aside: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(aside) {
+fn remove_previous_copy(aside_path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(aside_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -255,16 +261,16 @@ mod tests {
     fn the_content_of_a_mount_point_is_set_aside_within() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");
-        let aside = log.join(SET_ASIDE_DIR);
+        let aside_path = log.join(SET_ASIDE_DIR);
         fs::create_dir_all(log.join("lost+found")).unwrap();
         assert_eq!(move_content_aside(&log).unwrap(), None);
         for content in ["first", "second"] {
             fs::write(log.join("1.wal"), content).unwrap();
-            assert_eq!(move_content_aside(&log).unwrap(), Some(aside.clone()));
-            assert_eq!(fs::read_to_string(aside.join("1.wal")).unwrap(), content);
+            assert_eq!(move_content_aside(&log).unwrap(), Some(aside_path.clone()));
+            assert_eq!(fs::read_to_string(aside_path.join("1.wal")).unwrap(), content);
             assert!(!log.join("1.wal").exists());
         }
         assert_eq!(move_content_aside(&log).unwrap(), None);
-        assert!(aside.join("1.wal").exists() && log.join("lost+found").exists());
+        assert!(aside_path.join("1.wal").exists() && log.join("lost+found").exists());
     }
 }

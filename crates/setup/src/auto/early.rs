@@ -28,8 +28,9 @@ pub struct BootstrapServer {
 }
 
 impl BootstrapServer {
-    /// Serves `peers` and `clients` on all TCP sockets. These share their queues with the
-    /// listeners in `ports`, which the member serves after [`BootstrapServer::stop`].
+    /// Serves the routers `peers` and `clients` on duplicates of the TCP sockets in `ports`. The original
+    /// sockets stay open, so connections that arrive after [`BootstrapServer::stop`] wait for the member to
+    /// accept them.
     ///
     /// Fails if the process has no free file descriptors.
     pub fn start(
@@ -38,7 +39,7 @@ impl BootstrapServer {
         ports: &Ports<'_>,
     ) -> anyhow::Result<BootstrapServer> {
         let Ports { listeners, security, workers, connections } = *ports;
-        let cloned =
+        let cloned_listeners =
             listeners.try_clone().context("cannot start the listeners for bootstrapping")?;
         let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
             serve::start_routers(listeners, &Services::alike(router), options, workers, limit)
@@ -47,13 +48,13 @@ impl BootstrapServer {
         let peer_options = make_options(security.for_peers()).for_peers();
         let client_options = make_options(security.for_clients());
         let metrics_options = make_options(security.for_metrics()).for_metrics();
-        let mut client_listeners = cloned.client;
-        client_listeners.extend(cloned.client_http);
+        let mut client_listeners = cloned_listeners.client;
+        client_listeners.extend(cloned_listeners.client_http);
         Ok(BootstrapServer {
             serving: vec![
-                start(cloned.peer, peers, peer_options, &limits::peer_connections())?,
+                start(cloned_listeners.peer, peers, peer_options, &limits::peer_connections())?,
                 start(client_listeners, clients.clone(), client_options, connections)?,
-                start(cloned.metrics, clients, metrics_options, connections)?,
+                start(cloned_listeners.metrics, clients, metrics_options, connections)?,
             ],
         })
     }

@@ -38,10 +38,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the port and the scheme of this member's own peer URLs. The other members use the same.
 pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
-    let first = settings.advertise_peer_urls.first();
-    let port = first.and_then(|url| url.host_and_port()?.1.parse().ok());
-    let is_tls = first.is_some_and(|url| url.scheme().is_tls());
-    // `settings` refuses peer URLs without a port.
+    let first_url = settings.advertise_peer_urls.first();
+    let port = first_url.and_then(|url| url.host_and_port()?.1.parse().ok());
+    let is_tls = first_url.is_some_and(|url| url.scheme().is_tls());
+    // The default port is never used, because autopilot's settings require a peer URL with a port.
     (port.unwrap_or_default(), if is_tls { "https" } else { "http" })
 }
 
@@ -79,9 +79,9 @@ pub struct Finder {
     token: String,
     response_timeout: Duration,
     /// The results of searches by peer URL. `None` means that the member was missing.
-    recent: Mutex<HashMap<String, (Instant, Option<PeerAddress>)>>,
-    /// The last address of each peer URL. DNS no longer lists a member that was told to stop, but it
-    /// has a vote until it has left.
+    recent_results: Mutex<HashMap<String, (Instant, Option<PeerAddress>)>>,
+    /// The last known address for each peer URL. DNS drops a member as soon as it begins to shut down, but
+    /// the member remains a voter, and must stay reachable, until it has left the cluster.
     last_known: Mutex<HashMap<String, PeerAddress>>,
     /// Only one search runs at a time. Others wait and use its results.
     search_lock: tokio::sync::Mutex<()>,
@@ -105,7 +105,7 @@ impl Finder {
             scheme,
             token: settings.member.initial_cluster_token.clone(),
             response_timeout: RESPONSE_TIMEOUT.max(settings.member.election_timeout),
-            recent: Mutex::default(),
+            recent_results: Mutex::default(),
             last_known: Mutex::default(),
             search_lock: tokio::sync::Mutex::new(()),
         }))
@@ -113,8 +113,8 @@ impl Finder {
 
     /// Returns the cached result for `url`, or `None` if there is none or it has expired.
     fn cached(&self, url: &str) -> Option<Option<PeerAddress>> {
-        let recent = self.recent.lock();
-        let (at, peer) = recent.get(url)?;
+        let recent_results = self.recent_results.lock();
+        let (at, peer) = recent_results.get(url)?;
         let ttl = if peer.is_some() { FOUND_TTL } else { NOT_FOUND_TTL };
         (at.elapsed() < ttl).then(|| peer.clone())
     }
@@ -128,9 +128,9 @@ impl Finder {
             .map(|(address, host)| peer_address(*address, host, self.scheme))
             .collect();
         let last_known = self.last_known.lock().get(url).cloned();
-        let unlisted =
+        let unlisted_peer =
             last_known.filter(|last_known| peers.iter().all(|it| it.address != last_known.address));
-        peers.extend(unlisted);
+        peers.extend(unlisted_peer);
         let mut requests: FuturesUnordered<_> = peers
             .into_iter()
             .map(|peer| async move {
@@ -143,19 +143,19 @@ impl Finder {
                 continue;
             }
             let is_match = response.peer_urls.iter().any(|peer_url| peer_url == url);
-            let mut recent = self.recent.lock();
+            let mut recent_results = self.recent_results.lock();
             let mut last_known = self.last_known.lock();
             for peer_url in response.peer_urls {
                 last_known.insert(peer_url.clone(), peer.clone());
-                recent.insert(peer_url, (Instant::now(), Some(peer.clone())));
+                recent_results.insert(peer_url, (Instant::now(), Some(peer.clone())));
             }
             if is_match {
                 return Some(peer);
             }
         }
-        let mut recent = self.recent.lock();
-        recent.retain(|_, (at, _)| at.elapsed() < FOUND_TTL);
-        recent.insert(url.to_owned(), (Instant::now(), None));
+        let mut recent_results = self.recent_results.lock();
+        recent_results.retain(|_, (at, _)| at.elapsed() < FOUND_TTL);
+        recent_results.insert(url.to_owned(), (Instant::now(), None));
         None
     }
 }

@@ -31,23 +31,23 @@ const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount
 pub struct StatefulSet {
     namespace: Option<String>,
     name: String,
-    account: PathBuf,
+    service_account_dir: PathBuf,
 }
 
 impl StatefulSet {
     /// Creates the source for the StatefulSet `name`. Without a namespace, the pod's own is used.
     pub fn in_cluster(namespace: Option<String>, name: String) -> StatefulSet {
-        StatefulSet { namespace, name, account: PathBuf::from(SERVICE_ACCOUNT_DIR) }
+        StatefulSet { namespace, name, service_account_dir: PathBuf::from(SERVICE_ACCOUNT_DIR) }
     }
 
     async fn fetch_replicas(&self) -> Result<u32, DesiredError> {
         let server = api_server().map_err(Refused)?;
         let namespace = match &self.namespace {
             Some(namespace) => namespace.clone(),
-            None => read(&self.account.join("namespace")).await?,
+            None => read(&self.service_account_dir.join("namespace")).await?,
         };
-        let token = read(&self.account.join("token")).await?;
-        let ca_pem = read(&self.account.join("ca.crt")).await?;
+        let token = read(&self.service_account_dir.join("token")).await?;
+        let ca_pem = read(&self.service_account_dir.join("ca.crt")).await?;
         let path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/{}", self.name);
         let host =
             if server.0.contains(':') { format!("[{}]", server.0) } else { server.0.clone() };
@@ -139,12 +139,12 @@ fn dial((host, port): (String, u16), ca_pem: String) -> Dialing {
 
 /// Reads `spec.replicas`, which defaults to 1.
 fn replicas(body: &[u8]) -> Result<u32, String> {
-    let set: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
-    if set["metadata"]["deletionTimestamp"].is_string() {
+    let stateful_set: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    if stateful_set["metadata"]["deletionTimestamp"].is_string() {
         return Err("the StatefulSet is being deleted, so no member will be removed".to_owned());
     }
-    match &set["spec"]["replicas"] {
-        Value::Null if set["spec"].is_object() => Ok(1),
+    match &stateful_set["spec"]["replicas"] {
+        Value::Null if stateful_set["spec"].is_object() => Ok(1),
         count => count
             .as_u64()
             .and_then(|count| u32::try_from(count).ok())

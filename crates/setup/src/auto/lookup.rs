@@ -20,42 +20,42 @@ pub struct Addresses {
 
 /// Resolves all sources. `port` is the default for lines in a file that specify no port.
 pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
-    let mut all = Addresses::default();
+    let mut result = Addresses::default();
     let mut hosts = Vec::new();
     for source in sources {
         match source {
             Source::Host { host, port } => hosts.push((host.clone(), *port)),
             Source::File(path) => match read(path, port).await {
-                Ok(lines) => hosts.extend(lines),
-                Err(why) => all.failures.push((source.to_string(), why)),
+                Ok(listed_hosts) => hosts.extend(listed_hosts),
+                Err(why) => result.failures.push((source.to_string(), why)),
             },
         }
     }
-    let resolving = hosts.into_iter().map(|(host, port)| async move {
-        let resolved = kvd_raft::lookup::addresses(&host, port).await;
-        (host, resolved)
+    let lookups = hosts.into_iter().map(|(host, port)| async move {
+        let lookup_result = kvd_raft::lookup::addresses(&host, port).await;
+        (host, lookup_result)
     });
-    for (host, resolved) in tasks::join_all(resolving).await {
-        match resolved {
+    for (host, lookup_result) in tasks::join_all(lookups).await {
+        match lookup_result {
             Ok(addresses) if addresses.is_empty() => {
-                all.failures.push((host, "the name resolves to no address".to_owned()));
+                result.failures.push((host, "the name resolves to no address".to_owned()));
             }
             Ok(addresses) => {
                 for address in addresses.into_iter().take(ADDRESSES_PER_NAME_MAX) {
-                    all.hosts.entry(address).or_insert_with(|| host.clone());
+                    result.hosts.entry(address).or_insert_with(|| host.clone());
                 }
             }
-            Err(error) => all.failures.push((host, error.to_string())),
+            Err(error) => result.failures.push((host, error.to_string())),
         }
     }
-    all
+    result
 }
 
 async fn read(path: &str, port: u16) -> Result<Vec<(String, u16)>, String> {
     let text = super::files::read(path.as_ref()).await.map_err(|error| error.to_string())?;
-    let lines = discovery::parse_lines(&text, port)
+    let listed_hosts = discovery::parse_lines(&text, port)
         .map_err(|line| format!("{line:?} is neither HOST nor HOST:PORT"))?;
-    Ok(lines
+    Ok(listed_hosts
         .into_iter()
         .filter_map(|line| match line {
             Source::Host { host, port } => Some((host, port)),

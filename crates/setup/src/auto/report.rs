@@ -24,10 +24,11 @@ pub async fn status(autopilot: &Autopilot) -> Status {
     let urls = leader.map(|leader| leader.peer_urls.clone()).unwrap_or_default();
     let url = urls.first().cloned().unwrap_or_default();
     let leader_id = member.raft.leader().unwrap_or(MemberId::NONE);
-    let dialing = member.config.dialer.dial(leader_id, urls);
+    let connect = member.config.dialer.dial(leader_id, urls);
     let request = Request::get(&url, "/autopilot/status");
-    match exchange::json::<Status>(dialing, request, LEADER_TIMEOUT).await {
-        // If the leadership has just moved, the other member's view is no better than this one's.
+    match exchange::json::<Status>(connect, request, LEADER_TIMEOUT).await {
+        // Use the response only if its sender is still the leader. Otherwise it is no better than the local
+        // status.
         Ok(leader_status) if leader_status.from_leader => Status {
             name: local_status.name,
             member_id: local_status.member_id,

@@ -21,9 +21,10 @@ use crate::settings::{Autopilot, Settings};
 /// reconnect.
 const LEAVE_AFTER_MIN: Duration = Duration::from_secs(2);
 
-/// Finds out who this member is, and serves the ports until then. Returns the settings of its autopilot.
+/// Determines which cluster this member belongs to, and under which identity, while a temporary server
+/// answers on its ports. Returns the member's autopilot settings.
 ///
-/// Fails if its data cannot be read, or its promise cannot be written.
+/// Fails if the data directory cannot be read, or the agreed list of founders cannot be saved.
 pub async fn resolve_identity(
     settings: &Settings,
     auto: &Autopilot,
@@ -38,15 +39,15 @@ pub async fn resolve_identity(
     let disk = Arc::new(disk);
     let token = &settings.member.initial_cluster_token;
     let identity_on_disk = identity::load(&settings.member.data_dir)?;
-    let source = auto.desired.as_ref().map(desired::source);
-    let desired = Desired::new(source.clone());
+    let desired_count_source = auto.desired.as_ref().map(desired::source);
+    let desired_count = Desired::new(desired_count_source.clone());
     let dialer = ports.security.peer_dialer();
     let bootstrapper = Bootstrapper::new(
         settings,
         auto,
         dialer,
         disk.clone(),
-        &desired,
+        &desired_count,
         identity_on_disk.as_ref(),
     );
     let bootstrap_server = bootstrapper.board().serve(ports)?;
@@ -80,7 +81,7 @@ pub async fn resolve_identity(
     }
     config.rejoins_by_itself = true;
     Ok(autopilot::Settings {
-        desired: source,
+        desired: desired_count_source,
         nonce: disk.nonce(),
         promise,
         ..active_settings(settings, auto)
@@ -94,8 +95,8 @@ async fn restore(
     promise: &Promise,
     config: &mut Config,
 ) -> anyhow::Result<()> {
-    // Use a different token. Otherwise the other founders would start as founders of this cluster instead of
-    // joining it.
+    // Give the restored cluster a token other than the one that the founders agreed on. With the agreed
+    // token, the other founders would bootstrap themselves with empty data instead of joining.
     let token = identity::founders_token(&settings.member.initial_cluster_token, &promise.founders);
     config.initial_cluster_token = format!("{token}-restored");
     config.initial_cluster = [(config.name.clone(), config.peer_urls.clone())].into();

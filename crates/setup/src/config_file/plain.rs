@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_yaml_ng::{Error, Mapping, Value};
 
-/// Reads a document. Each number and boolean is the text in the file.
+/// Parses a YAML document, returning each number and boolean as a string with its original spelling.
 pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
     let shape: Value = serde_yaml_ng::from_str(text).map_err(|error| {
         // serde_yaml_ng's `Value` cannot hold a 128-bit integer.
@@ -26,9 +26,9 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
 
 /// Returns the number or boolean that `value` means, or `value` itself.
 pub(super) fn typed(value: &Value) -> Value {
-    let meaning = value.as_str().map(serde_yaml_ng::from_str);
-    match meaning {
-        Some(Ok(meaning @ (Value::Bool(_) | Value::Number(_)))) => meaning,
+    let typed_value = value.as_str().map(serde_yaml_ng::from_str);
+    match typed_value {
+        Some(Ok(typed_value @ (Value::Bool(_) | Value::Number(_)))) => typed_value,
         _ => value.clone(),
     }
 }
@@ -57,21 +57,21 @@ impl<'de> Visitor<'de> for VerbatimSeed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut texts = Vec::new();
+        let mut verbatim_values = Vec::new();
         for shape in self.0.as_sequence().into_iter().flatten() {
-            texts.extend(items.next_element_seed(VerbatimSeed(shape))?);
+            verbatim_values.extend(items.next_element_seed(VerbatimSeed(shape))?);
         }
-        Ok(Value::Sequence(texts))
+        Ok(Value::Sequence(verbatim_values))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut pairs: A) -> Result<Value, A::Error> {
-        let mut texts = Mapping::new();
+        let mut verbatim_values = Mapping::new();
         for (key, value) in self.0.as_mapping().into_iter().flatten() {
             let key = pairs
                 .next_key_seed(VerbatimSeed(key))?
                 .ok_or_else(|| A::Error::custom("a key is missing"))?;
-            texts.insert(key, pairs.next_value_seed(VerbatimSeed(value))?);
+            verbatim_values.insert(key, pairs.next_value_seed(VerbatimSeed(value))?);
         }
-        Ok(Value::Mapping(texts))
+        Ok(Value::Mapping(verbatim_values))
     }
 }

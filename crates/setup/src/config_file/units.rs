@@ -13,17 +13,20 @@ use crate::misspelled::Misspelled;
 
 /// Returns true if `number` is too small to be meant as nanoseconds.
 pub(super) fn is_unit_forgotten(flag: &Flag, number: &str) -> bool {
-    let shortest = match flag.name {
+    let shortest_plausible = match flag.name {
         "backup-keep" => Duration::from_secs(60),
         _ => Duration::from_millis(1),
     };
     flag.group == Group::Own
         && matches!(flag.kind, Kind::Duration)
-        && number.parse().is_ok_and(|nanos: f64| nanos > 0.0 && nanos < shortest.as_nanos() as f64)
+        && number
+            .parse()
+            .is_ok_and(|nanos: f64| nanos > 0.0 && nanos < shortest_plausible.as_nanos() as f64)
 }
 
-/// Records the mistake, and returns the value to use instead. That is the default, unless the default could
-/// take an irreversible step sooner than the operator intended.
+/// Records that the duration lacks a unit, and returns the value to use instead. That is normally the flag's
+/// default. For flags that delete backups or finalize an upgrade it is 0, which disables the irreversible
+/// action.
 pub(super) fn replace(assignments: &mut Assignments, flag: &Flag, number: &str) -> &'static str {
     let Flag { name, default, .. } = *flag;
     assignments.record_mistake(Misspelled {

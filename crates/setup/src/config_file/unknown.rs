@@ -48,18 +48,18 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
         if has_value(entry.value) {
             check_harmless(assignments, entry)?;
         }
-        if let Some(correct) = correct_spelling(&key) {
-            assignments.record_misspelled(&key, &correct);
+        if let Some(intended_key) = correct_spelling(&key) {
+            assignments.record_misspelled(&key, &intended_key);
         } else if key == "ca-file" && has_value(entry.value) && accepts_any_client(assignments) {
             assignments.record_misspelled(&key, "client-transport-security.trusted-ca-file");
         }
     }
-    let correct = key
+    let intended_key = key
         .rsplit_once('.')
         .filter(|(map, _)| TLS_SECTIONS.contains(map))
-        .and_then(|(_, inner)| tls_key_for(inner));
+        .and_then(|(_, leaf_key)| tls_key_for(leaf_key));
     assignments.defer_log(move || {
-        warn!(key, "use-instead" = correct, "ignoring an unknown key in the config file");
+        warn!(key, "use-instead" = intended_key, "ignoring an unknown key in the config file");
     });
     Ok(())
 }
@@ -76,7 +76,7 @@ fn has_value(value: &Value) -> bool {
 
 /// Returns the valid key that the unknown `key` is a near miss of.
 fn correct_spelling(key: &str) -> Option<String> {
-    let (path, inner) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
+    let (path, leaf_key) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
     // A section's keys map to flags with a common prefix. `other_keys` lists the valid keys that do not.
     let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
         // Keys such as `.name` and `x-name` hold YAML anchors.
@@ -87,7 +87,7 @@ fn correct_spelling(key: &str) -> Option<String> {
         _ => return None,
     };
     let names = table::all().filter_map(|flag| flag.name.strip_prefix(prefix));
-    let name = nearest(inner, names.chain(other_keys.iter().copied()), EDITS_MAX)?;
+    let name = nearest(leaf_key, names.chain(other_keys.iter().copied()), EDITS_MAX)?;
     let has_effect =
         find(&format!("{prefix}{name}")).is_none_or(|flag| is_file_key(flag) && flag.has_effect());
     // `peer-ca-file` was a real flag until etcd 3.3, so it is not a typo.
@@ -95,20 +95,20 @@ fn correct_spelling(key: &str) -> Option<String> {
 }
 
 fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
-    let (map, inner) = match entry.key.rsplit_once('.') {
+    let (map, leaf_key) = match entry.key.rsplit_once('.') {
         Some(parts) => parts,
         None if entry.key == "peer-ca-file" => return check_peer_ca_file(assignments, entry),
         None => ("", entry.key.as_str()),
     };
     if TLS_SECTIONS.contains(&map) {
-        return check_tls_key(assignments, map.starts_with("peer"), inner, entry);
+        return check_tls_key(assignments, map.starts_with("peer"), leaf_key, entry);
     }
     let mut sensitive_names = table::all()
         .filter(|flag| matches!(flag.group, Group::Security | Group::Auth))
         .map(|flag| flag.name)
         .chain(["data-dir", "wal-dir"])
         .chain(TLS_SECTIONS);
-    match sensitive_names.find(|name| resembles(inner, name)) {
+    match sensitive_names.find(|name| resembles(leaf_key, name)) {
         None => Ok(()),
         Some(name) if map.is_empty() => {
             Err(unknown_key_error(entry, &format!("did you mean {name}?")))
@@ -117,7 +117,8 @@ fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
     }
 }
 
-/// Stricter than [`nearest`], because a key that a released version has ignored must not stop a restart.
+/// Returns true if `key` looks like a misspelling of `name`. This allows fewer typos than [`nearest`],
+/// because a match stops the member from starting, even with a file that an earlier release accepted.
 fn resembles(key: &str, name: &str) -> bool {
     let name = strip_separators(name);
     levenshtein(&name, &strip_separators(key)) <= (name.len() / 5).min(EDITS_MAX)
@@ -136,32 +137,33 @@ fn check_peer_ca_file(assignments: &Assignments, entry: &Entry<'_>) -> Result<()
 fn check_tls_key(
     assignments: &Assignments,
     is_peer: bool,
-    inner: &str,
+    leaf_key: &str,
     entry: &Entry<'_>,
 ) -> Result<()> {
-    let hint = if let Some(correct) = tls_key_for(inner) {
-        if is_redundant(assignments, is_peer, correct, entry) {
+    let hint = if let Some(intended_key) = tls_key_for(leaf_key) {
+        if is_redundant(assignments, is_peer, intended_key, entry) {
             return Ok(());
         }
-        if correct == inner {
-            // The name can be correct only if it was written as a dotted top-level key.
+        if intended_key == leaf_key {
+            // The key is spelled correctly but was not recognised, so it must have been written at the top
+            // level as `section.key`.
             "write it inside the map, as a nested key instead of a dotted name".to_owned()
-        } else if correct == "client-cert-auth" {
+        } else if intended_key == "client-cert-auth" {
             "did you mean client-cert-auth? It also requires cert-file and trusted-ca-file"
                 .to_owned()
         } else {
-            format!("did you mean {correct}?")
+            format!("did you mean {intended_key}?")
         }
-    } else if let Some(flag) = find(inner) {
+    } else if let Some(flag) = find(leaf_key) {
         if !concerns_security(flag) || is_in_effect(assignments, flag, entry) {
             return Ok(());
         }
         "move it out of the map, to the top level of the file".to_owned()
-    } else if let Some(correct) =
-        nearest(inner.trim_start_matches("peer-"), TLS_KEYS.into_iter(), EDITS_MAX)
+    } else if let Some(intended_key) =
+        nearest(leaf_key.trim_start_matches("peer-"), TLS_KEYS.into_iter(), EDITS_MAX)
     {
-        format!("did you mean {correct}?")
-    } else if inner.starts_with("insecure-") {
+        format!("did you mean {intended_key}?")
+    } else if leaf_key.starts_with("insecure-") {
         return Ok(());
     } else {
         format!("remove it, or use one of {}", TLS_KEYS.join(", "))
@@ -180,18 +182,19 @@ fn tls_key_for(name: &str) -> Option<&'static str> {
     TLS_KEYS.into_iter().find(|key| *key == name)
 }
 
-/// Returns true if the port is as secure without `entry` as it would be with the key `correct`.
+/// Returns true if ignoring the unknown key `entry`, which was meant to be `intended_key`, makes the port no
+/// less secure.
 fn is_redundant(
     assignments: &Assignments,
     is_peer: bool,
-    correct: &str,
+    intended_key: &str,
     entry: &Entry<'_>,
 ) -> bool {
     let flag_for = |key| transport_flag(is_peer, key);
     let has_file = |key| !assignments.get(&flag_for(key)).is_empty();
-    let is_covered = match correct {
+    let is_covered = match intended_key {
         "cert-file" | "key-file" | "trusted-ca-file" | "client-cert-file" | "client-key-file" => {
-            has_file(correct)
+            has_file(intended_key)
         }
         // As in etcd, a trusted CA makes client certificates mandatory.
         "client-cert-auth" => has_file("trusted-ca-file") && has_file("cert-file"),
@@ -200,7 +203,7 @@ fn is_redundant(
         _ => false,
     };
     is_covered
-        || find(&flag_for(correct)).is_some_and(|flag| is_in_effect(assignments, flag, entry))
+        || find(&flag_for(intended_key)).is_some_and(|flag| is_in_effect(assignments, flag, entry))
 }
 
 /// Returns true if `flag` already has the value of `entry`.

@@ -31,20 +31,20 @@ const RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duratio
 pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
     let urls: Vec<String> = settings.advertise_peer_urls.iter().map(Url::to_string).collect();
     let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
-    let folder = format!("/_etcd/registry/{}", registry.token.expose());
+    let key_prefix = format!("/_etcd/registry/{}", registry.token.expose());
     let registration = Registration {
         client: client(registry).map_err(explain_failure)?,
-        size_key: format!("{folder}/_config/size"),
-        members_key: format!("{folder}/members"),
-        own_key: format!("{folder}/members/{id:x}"),
+        size_key: format!("{key_prefix}/_config/size"),
+        members_key: format!("{key_prefix}/members"),
+        own_key: format!("{key_prefix}/members/{id:x}"),
         own_urls: urls::join_members(&settings.initial_cluster),
     };
     let cluster = registration.run().await.map_err(explain_failure)?;
     info!(cluster, "discovery joined cluster successfully");
     let members = urls::parse_members(&cluster)
         .map_err(|_| explain_failure("discovery: invalid peer URL".to_owned()))?;
-    let mut seen = std::collections::BTreeSet::new();
-    if !members.values().flatten().all(|url| seen.insert(url)) {
+    let mut seen_urls = std::collections::BTreeSet::new();
+    if !members.values().flatten().all(|url| seen_urls.insert(url)) {
         bail!("discovery cluster {cluster} has duplicate url");
     }
     Ok(members)
@@ -64,8 +64,8 @@ fn client(registry: &Registry) -> Result<Client, String> {
         (Some(cert), Some(key)) => tls = tls.identity(cert, key),
         (None, None) => {}
         _ => {
-            let what = "--discovery-cert and --discovery-key must be given together";
-            return Err(what.to_owned());
+            let message = "--discovery-cert and --discovery-key must be given together";
+            return Err(message.to_owned());
         }
     }
     if let Some(file) = &registry.cacert {
@@ -102,11 +102,11 @@ struct Registration {
 /// The registered members at a revision, in the order of registration.
 struct Listing {
     size: usize,
-    members: Vec<Registered>,
+    members: Vec<RegisteredMember>,
     revision: i64,
 }
 
-struct Registered {
+struct RegisteredMember {
     key: String,
     urls: String,
     create_revision: i64,
@@ -232,15 +232,16 @@ impl Listing {
             return;
         }
         info!(memberKey = key, memberInfo = urls, "found peer from discovery service");
-        self.members.push(Registered { key, urls, create_revision: pair.create_revision });
+        self.members.push(RegisteredMember { key, urls, create_revision: pair.create_revision });
         self.members.sort_by_key(|member| member.create_revision);
     }
 
     /// Reports whether the member with this key is accepted: it is among the first, or there is
     /// still room.
     fn has_room_for(&self, own_key: &str) -> bool {
-        let first = self.members.iter().take(self.size);
-        self.members.len() < self.size || first.into_iter().any(|member| member.key == own_key)
+        let accepted_members = self.members.iter().take(self.size);
+        self.members.len() < self.size
+            || accepted_members.into_iter().any(|member| member.key == own_key)
     }
 }
 

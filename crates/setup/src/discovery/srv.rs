@@ -43,7 +43,7 @@ impl Records for SystemRecords {
         let records = kvd_client::srv_records(name).await?;
         let mut targets: Vec<Target> =
             records.into_iter().map(|(host, port)| Target { host, port }).collect();
-        // Weights are for clients that choose one record. Here all are used.
+        // Ignore the records' weights, which matter only to a client that picks one record.
         targets.sort();
         Ok(targets)
     }
@@ -143,7 +143,7 @@ async fn own_urls<'a>(urls: &'a [Url], resolver: &impl Resolve) -> Result<Vec<Ow
 enum Failure {
     /// The service has no usable records. The other service may have some.
     NoEntries(String),
-    /// DNS has not said whether the host of a record exists.
+    /// The lookup of a record's host timed out, so it is unknown whether that member exists.
     Unanswered(String),
 }
 
@@ -164,17 +164,18 @@ impl Search<'_> {
     ) -> Result<Vec<String>, Failure> {
         let mut entries = Vec::new();
         let mut other_count = 0;
-        let mut last = format!("lookup {name}: no records");
+        let mut last_error = format!("lookup {name}: no records");
         for Target { host, port } in records.srv(name).await.map_err(Failure::NoEntries)? {
             // A record has the full name of its host, so search domains must not apply.
             let addresses = match resolver.resolve(&absolute(&host)).await {
                 Ok(addresses) => addresses,
-                // Differs from etcd: there, the record is left out.
+                // Fail on a timeout, because omitting a member could create a second cluster. etcd skips the
+                // record instead.
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
                     return Err(Failure::Unanswered(format!("lookup {host}: {error}")));
                 }
                 Err(error) => {
-                    last = format!("lookup {host}: {error}");
+                    last_error = format!("lookup {host}: {error}");
                     warn!(record = name, host, %error, "cannot resolve the host of an SRV record");
                     continue;
                 }
@@ -190,7 +191,7 @@ impl Search<'_> {
                 format!("{}://{host}:{port}", self.scheme)
             };
             // Other members are named 0, 1, 2 and so on, as in etcd.
-            let entry = match matching_own_url {
+            let member_name = match matching_own_url {
                 Some(_) => self.own_name.to_owned(),
                 None => {
                     other_count += 1;
@@ -199,17 +200,17 @@ impl Search<'_> {
             };
             match matching_own_url {
                 Some(own_url) if own_url.url.scheme().is_tls() != (self.scheme == "https") => {
-                    last = format!(
+                    last_error = format!(
                         "bootstrap at {url} from DNS for {name} has scheme mismatch with expected \
                          peer {}",
                         own_url.url
                     );
-                    warn!(record = name, error = last, "ignoring an SRV record");
+                    warn!(record = name, error = last_error, "ignoring an SRV record");
                 }
-                _ => entries.push(format!("{entry}={url}")),
+                _ => entries.push(format!("{member_name}={url}")),
             }
         }
-        if entries.is_empty() { Err(Failure::NoEntries(last)) } else { Ok(entries) }
+        if entries.is_empty() { Err(Failure::NoEntries(last_error)) } else { Ok(entries) }
     }
 }
 

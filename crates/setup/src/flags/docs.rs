@@ -20,13 +20,13 @@ fn render_rows(flags: impl Iterator<Item = &'static Flag>) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     for flag in flags {
         let name = format!("`{}`", flag.name);
-        let rest = other_columns(flag);
+        let columns = other_columns(flag);
         match rows.last_mut() {
-            Some((names, shared)) if *shared == rest => names.push_str(&format!(", {name}")),
-            _ => rows.push((name, rest)),
+            Some((names, shared)) if *shared == columns => names.push_str(&format!(", {name}")),
+            _ => rows.push((name, columns)),
         }
     }
-    rows.iter().map(|(names, rest)| format!("| {names} | {rest} |\n")).collect()
+    rows.iter().map(|(names, columns)| format!("| {names} | {columns} |\n")).collect()
 }
 
 /// Returns the columns after the name.

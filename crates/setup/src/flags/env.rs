@@ -32,9 +32,10 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
 
 /// Returns the variables that have a value for a flag, each with the flag's name.
 pub fn given(environment: &Environment) -> impl Iterator<Item = (String, &'static str)> {
-    let all =
+    let flag_variables =
         table::all().flat_map(|flag| PREFIXES.map(|prefix| (flag.variable(prefix), flag.name)));
-    all.filter(|(variable, _)| environment.get(variable).is_some_and(|value| !value.is_empty()))
+    flag_variables
+        .filter(|(variable, _)| environment.get(variable).is_some_and(|value| !value.is_empty()))
 }
 
 /// Sets flags from the environment.
@@ -42,7 +43,7 @@ pub fn given(environment: &Environment) -> impl Iterator<Item = (String, &'stati
 /// An empty value counts as not set. A flag that is also on the command line is an error. Source:
 /// etcd `pkg/flags/flag.go`, `SetFlagsFromEnv`.
 pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result<()> {
-    let mut variables = root_password::VARIABLES.map(str::to_owned).to_vec();
+    let mut recognized_variables = root_password::VARIABLES.map(str::to_owned).to_vec();
     for prefix in PREFIXES {
         for flag in table::all() {
             let variable = flag.variable(prefix);
@@ -56,7 +57,7 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             if assignments.is_on_command_line(current_name) {
                 return Err(Error::Shadowed { variable });
             }
-            variables.push(variable.clone());
+            recognized_variables.push(variable.clone());
             if value.is_empty() {
                 continue;
             }
@@ -74,13 +75,13 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             .iter()
             .any(|prefix| variable.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('_')));
         if has_known_prefix
-            && !variables.contains(variable)
+            && !recognized_variables.contains(variable)
             && !SILENTLY_IGNORED.contains(&variable.as_str())
         {
-            if let Some(correct) = correct_spelling(variable, assignments, environment)
+            if let Some(intended_name) = correct_spelling(variable, assignments, environment)
                 && !value.is_empty()
             {
-                assignments.record_misspelled(variable, &correct);
+                assignments.record_misspelled(variable, &intended_name);
             }
             let variable = variable.clone();
             assignments.defer_log(move || {
@@ -102,12 +103,12 @@ fn correct_spelling(
     environment: &Environment,
 ) -> Option<String> {
     let (prefix, typed) = variable.split_once('_')?;
-    let is_shared = prefix == "ETCD";
+    let is_etcd_prefix = prefix == "ETCD";
     let names = table::all()
         .map(|flag| flag.name)
         .chain(["root-password", "root-password-file"])
-        .filter(|name| !is_shared || name.contains('-'));
-    let name = misspelled::nearest(typed, names, if is_shared { 1 } else { 2 })?;
+        .filter(|name| !is_etcd_prefix || name.contains('-'));
+    let name = misspelled::nearest(typed, names, if is_etcd_prefix { 1 } else { 2 })?;
     let is_unset = match table::find(name) {
         Some(flag) => flag.has_effect() && !assignments.is_set(name),
         None => !root_password::VARIABLES.iter().any(|it| environment.contains_key(*it)),
@@ -117,17 +118,17 @@ fn correct_spelling(
 
 /// Sets `flag` to the `text` of a variable.
 ///
-/// etcd 3.7 starts with any value in the variable of a flag that it has dropped. So such a variable may say
-/// `yes` or `no`, and is ignored if it cannot be read.
+/// etcd 3.7 ignores the variables of flags that it has removed, whatever their values. To accept the same
+/// environments, kvd allows `yes` and `no` in such a variable, and only warns if its value is invalid.
 fn set(
     assignments: &mut Assignments,
     flag: &'static Flag,
     variable: String,
     text: &str,
 ) -> Result<()> {
-    let is_dropped = flag.group == Group::Legacy || flag.name == "enable-v2";
+    let is_removed_from_etcd = flag.group == Group::Legacy || flag.name == "enable-v2";
     let text = match value::yes_or_no(text) {
-        Some(on) if is_dropped && flag.kind == Kind::Bool => {
+        Some(on) if is_removed_from_etcd && flag.kind == Kind::Bool => {
             if on {
                 "true"
             } else {
@@ -136,21 +137,21 @@ fn set(
         }
         _ => text,
     };
-    let shown = secrets::redact(flag.kind, text);
+    let redacted_value = secrets::redact(flag.kind, text);
     let Err(complaint) = assignments.set(flag, text, Source::Environment) else {
         assignments.defer_log(move || {
             info!(
                 "variable-name" = variable,
-                "variable-value" = shown,
+                "variable-value" = redacted_value,
                 "recognized and used environment variable"
             );
         });
         return Ok(());
     };
-    let shown = excerpt(&shown);
+    let redacted_value = excerpt(&redacted_value);
     let complaint = excerpt(&complaint);
-    let reason = format!("invalid value {shown:?} for {variable}: {complaint}");
-    if !is_dropped {
+    let reason = format!("invalid value {redacted_value:?} for {variable}: {complaint}");
+    if !is_removed_from_etcd {
         return Err(invalid_settings(reason));
     }
     assignments.defer_log(move || warn!(reason, "the environment variable is ignored"));

@@ -19,8 +19,8 @@ Usage:
     Read all settings from a YAML file. Other flags and environment variables are then ignored.
 ";
 
-/// The opening of `--help`. The packages take each line that begins with two spaces and `--` for a flag,
-/// so continued lines are indented further.
+/// The examples at the start of `--help`. The packaging scripts treat every line that starts with two spaces
+/// and `--` as a flag's entry, so continuation lines must be indented further.
 const EXAMPLES: &str = r"Examples:
 
   # Start a single member that serves clients on localhost:2379.
@@ -82,13 +82,13 @@ pub fn help() -> String {
 }
 
 fn append_flag_help(text: &mut String, flag: &Flag) {
-    let mark = match flag.status {
+    let status_note = match flag.status {
         Status::Unsupported(_) => " (not built)",
         Status::Ignored(_) => " (no effect)",
         _ => "",
     };
     let default = if flag.name == "data-dir" { "${name}.etcd" } else { flag.default };
-    text.push_str(&format!("  --{} '{default}'{mark}\n    {}\n", flag.name, flag.help));
+    text.push_str(&format!("  --{} '{default}'{status_note}\n    {}\n", flag.name, flag.help));
     match flag.kind {
         Kind::Gates => {
             for line in crate::gates::known() {

@@ -14,7 +14,7 @@ const DISCOVERY: Status = Unsupported(
             --discovery-endpoints.",
 );
 
-// One row for each flag reads better than one line for each field.
+// Skip rustfmt, which would put each argument on its own line and make the table hard to scan.
 #[rustfmt::skip]
 pub(super) const FLAGS: &[Flag] = &[
     row(Legacy, "cluster-active-size", Bare, "", IGNORED_BY_ETCD,

@@ -33,7 +33,7 @@ pub struct Assignments {
     old_gates: Vec<String>,
     /// The flags on the command line, as the user spelled them, before aliases are resolved.
     command_line_flags: BTreeSet<&'static str>,
-    unsupported: Vec<(&'static str, &'static str)>,
+    unsupported_flags: Vec<(&'static str, &'static str)>,
     misspelled: Vec<Misspelled>,
     deferred_logs: Vec<DeferredLog>,
 }
@@ -59,8 +59,8 @@ impl Assignments {
             }
             Status::Gate(gate) => {
                 self.warn_of_old_name(flag, "feature-gates");
-                let on = value::bool(text).unwrap_or(false);
-                self.old_gates.push(format!("{gate}={on}"));
+                let is_enabled = value::bool(text).unwrap_or(false);
+                self.old_gates.push(format!("{gate}={is_enabled}"));
                 return Ok(());
             }
             Status::Ignored(reason) => {
@@ -71,7 +71,7 @@ impl Assignments {
             Status::Unsupported(sentence)
                 if !value::are_equivalent(flag.kind, text, flag.default) =>
             {
-                self.unsupported.push((flag.name, sentence));
+                self.unsupported_flags.push((flag.name, sentence));
             }
             Status::Unsupported(_) | Status::Works => {}
         }
@@ -81,8 +81,8 @@ impl Assignments {
         } else {
             text.to_owned()
         };
-        let before = self.values.insert(flag.name, (text, source));
-        if source == Source::CommandLine && before.is_some() {
+        let previous_value = self.values.insert(flag.name, (text, source));
+        if source == Source::CommandLine && previous_value.is_some() {
             self.defer_log(move || {
                 warn!(
                     "flag-name" = flag.name,
@@ -109,7 +109,7 @@ impl Assignments {
         self.command_line_flags.iter().copied()
     }
 
-    /// Returns the given text of `name`.
+    /// Returns the value of the flag `name`, or `None` if the user did not set it.
     pub fn given(&self, name: &str) -> Option<&str> {
         debug_assert_is_flag(name);
         self.values.get(name).map(|(text, _)| text.as_str())
@@ -137,11 +137,11 @@ impl Assignments {
 
     /// Refuses unsupported flags that have another value than their default.
     pub fn check_supported(&self) -> Result<()> {
-        if self.unsupported.is_empty() {
+        if self.unsupported_flags.is_empty() {
             return Ok(());
         }
         let sentences =
-            self.unsupported.iter().map(|(name, sentence)| format!("--{name}: {sentence}"));
+            self.unsupported_flags.iter().map(|(name, sentence)| format!("--{name}: {sentence}"));
         Err(invalid_settings(sentences.collect::<Vec<_>>().join(" ")))
     }
 
@@ -213,12 +213,14 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
         )));
     }
     let mut assignments = Assignments::default();
-    let mut rest = arguments.iter();
-    // A stray word may be part of the previous flag's value, so it must be redacted in the same way.
+    let mut remaining_arguments = arguments.iter();
+    // Remember the previous flag's type. A stray word may be the rest of that flag's value, such as a
+    // password with a space, so error messages must redact it like that value.
     let mut last_kind = Kind::Text;
-    while let Some(argument) = rest.next() {
-        let Some(body) = strip_dashes(argument)? else {
-            let positional = if argument == "--" { rest.next() } else { Some(argument) };
+    while let Some(argument) = remaining_arguments.next() {
+        let Some(flag_text) = strip_dashes(argument)? else {
+            let positional =
+                if argument == "--" { remaining_arguments.next() } else { Some(argument) };
             return match positional.map(|word| secrets::redact(last_kind, word)) {
                 Some(word) if assignments.is_set("config") => Err(invalid_settings(format!(
                     "{word:?} is not a valid flag: write --config-file instead of --config"
@@ -227,9 +229,9 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
                 None => Ok(Parsed::Run(assignments)),
             };
         };
-        let (name, inline) = match body.split_once('=') {
+        let (name, inline_value) = match flag_text.split_once('=') {
             Some((name, text)) => (name, Some(text)),
-            None => (body, None),
+            None => (flag_text, None),
         };
         let Some(flag) = find(name) else {
             return match name {
@@ -239,15 +241,17 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
             };
         };
         last_kind = flag.kind;
-        read_flag_value(&mut assignments, flag, inline, || rest.next().map(String::as_str))?;
+        read_flag_value(&mut assignments, flag, inline_value, || {
+            remaining_arguments.next().map(String::as_str)
+        })?;
     }
     Ok(Parsed::Run(assignments))
 }
 
 /// Returns etcd's error for an unknown flag, with a suggestion on a second line.
 fn unknown_flag(name: &str) -> Error {
-    let flags = most_similar(name).join(" or --");
-    let hint = (!flags.is_empty()).then(|| format!("\nDid you mean --{flags}?"));
+    let suggestions = most_similar(name).join(" or --");
+    let hint = (!suggestions.is_empty()).then(|| format!("\nDid you mean --{suggestions}?"));
     Error::Usage(format!("flag provided but not defined: -{name}{}", hint.unwrap_or_default()))
 }
 
@@ -259,37 +263,37 @@ fn strip_dashes(argument: &str) -> Result<Option<&str>> {
     if after_dash.is_empty() || after_dash == "-" {
         return Ok(None);
     }
-    let body = after_dash.strip_prefix('-').unwrap_or(after_dash);
-    if body.is_empty() || body.starts_with(['-', '=']) {
-        let argument = if body.starts_with('=') {
+    let flag_text = after_dash.strip_prefix('-').unwrap_or(after_dash);
+    if flag_text.is_empty() || flag_text.starts_with(['-', '=']) {
+        let argument = if flag_text.starts_with('=') {
             argument.to_owned()
         } else {
             secrets::command_line(&[argument.to_owned()]).concat()
         };
         return Err(Error::Usage(format!("bad flag syntax: {argument}")));
     }
-    Ok(Some(body))
+    Ok(Some(flag_text))
 }
 
 fn read_flag_value<'a>(
     assignments: &mut Assignments,
     flag: &'static Flag,
-    inline: Option<&'a str>,
+    inline_value: Option<&'a str>,
     next: impl FnOnce() -> Option<&'a str>,
 ) -> Result<()> {
     let name = flag.name;
     assignments.command_line_flags.insert(name);
-    let bare = matches!(flag.kind, Kind::Bool | Kind::Bare);
-    let value = match inline {
+    let is_boolean = matches!(flag.kind, Kind::Bool | Kind::Bare);
+    let value = match inline_value {
         Some(text) => text,
-        None if bare => "true",
+        None if is_boolean => "true",
         None => next().ok_or_else(|| Error::Usage(format!("flag needs an argument: -{name}")))?,
     };
     assignments.set(flag, value, Source::CommandLine).map_err(|complaint| {
         let value = secrets::redact(flag.kind, value);
         let value = excerpt(&value);
         let complaint = excerpt(&complaint);
-        Error::Usage(if bare {
+        Error::Usage(if is_boolean {
             format!("invalid boolean value {value:?} for -{name}: {complaint}")
         } else {
             format!("invalid value {value:?} for flag -{name}: {complaint}")

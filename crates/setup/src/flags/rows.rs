@@ -10,7 +10,7 @@ const BBOLT: Status = Ignored("it tunes bbolt, which kvd does not use");
 const V2_STAGES: Kind =
     Choice(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]);
 
-// One row for each flag reads better than one line for each field.
+// Skip rustfmt, which would put each argument on its own line and make the table hard to scan.
 #[rustfmt::skip]
 pub(super) const FLAGS: &[Flag] = &[
     row(Member, "name", Text, "default", Works,

@@ -28,27 +28,27 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
     super::rows::FLAGS.iter().chain(super::legacy::FLAGS)
 }
 
-/// Returns the current flags that `typed` may stand for: one with nearly the same spelling, or else the
+/// Returns the current flags that `typed_name` may stand for: one with nearly the same spelling, or else the
 /// shortest ones that contain all its words.
-pub(crate) fn most_similar(typed: &str) -> Vec<&'static str> {
+pub(crate) fn most_similar(typed_name: &str) -> Vec<&'static str> {
     const SUGGESTIONS_MAX: usize = 3;
-    let typed = typed.to_lowercase();
-    let letters = strip_separators(&typed);
+    let typed_name = typed_name.to_lowercase();
+    let normalized_name = strip_separators(&typed_name);
     let mut names = Vec::from_iter(super::rows::FLAGS.iter().map(|flag| flag.name).chain(["help"]));
     let nearest = names
         .iter()
-        .map(|name| (strsim::osa_distance(&strip_separators(name), &letters), *name))
+        .map(|name| (strsim::osa_distance(&strip_separators(name), &normalized_name), *name))
         .min();
     if let Some((distance, name)) = nearest
-        && distance <= (letters.len() / 3).min(2)
+        && distance <= (normalized_name.len() / 3).min(2)
     {
         return vec![name];
     }
     names.retain(|name| {
         let has_word = |word: &str| name.split('-').any(|it| it.starts_with(word));
-        letters.len() >= 3
-            && (strip_separators(name).starts_with(&letters)
-                || typed.split(['-', '_']).all(has_word))
+        normalized_name.len() >= 3
+            && (strip_separators(name).starts_with(&normalized_name)
+                || typed_name.split(['-', '_']).all(has_word))
     });
     names.sort_by_key(|name| name.len());
     names.truncate(SUGGESTIONS_MAX);

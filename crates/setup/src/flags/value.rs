@@ -17,18 +17,18 @@ pub type ValueError = String;
 
 /// Checks `text` as a value of `flag`. An error begins with etcd's text, and adds what is expected.
 pub fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
-    let expecting = |complaint| format!("{complaint}: expected {}", expected(flag));
+    let with_expectation = |complaint| format!("{complaint}: expected {}", expected(flag));
     match flag.kind {
-        Kind::Bool => bool(text).map(drop).ok_or_else(|| expecting(parse_error())),
+        Kind::Bool => bool(text).map(drop).ok_or_else(|| with_expectation(parse_error())),
         Kind::Bare | Kind::Text | Kind::List => Ok(()),
         Kind::Secret | Kind::Login | Kind::SecretUrl => Ok(()),
         Kind::SizeOrAuto if text == AUTO => Ok(()),
-        Kind::Int => int(text).map(drop).map_err(expecting),
+        Kind::Int => int(text).map(drop).map_err(with_expectation),
         Kind::SizeOrAuto => int(text).map(drop).map_err(with_size_advice),
         Kind::Size => uint(text).map(drop).map_err(with_size_advice),
-        Kind::Uint => uint(text).map(drop).map_err(expecting),
+        Kind::Uint => uint(text).map(drop).map_err(with_expectation),
         Kind::Uint32 => uint32(text).map(drop),
-        Kind::Duration => duration(text).map(drop).ok_or_else(|| expecting(parse_error())),
+        Kind::Duration => duration(text).map(drop).ok_or_else(|| with_expectation(parse_error())),
         Kind::Origins if text == "*" || text.is_empty() => Ok(()),
         Kind::Origins => check_origins(text),
         Kind::Urls => urls::parse_list(text).map(drop).map_err(|e| e.to_string()),
@@ -149,34 +149,36 @@ enum NumberError {
 }
 
 fn parse_uint(text: &str) -> Result<u64, NumberError> {
-    let lower = text.to_ascii_lowercase();
-    let (radix, digits) = if let Some(rest) = lower.strip_prefix("0x") {
+    let lowercase_text = text.to_ascii_lowercase();
+    let (radix, digits) = if let Some(rest) = lowercase_text.strip_prefix("0x") {
         (16, rest)
-    } else if let Some(rest) = lower.strip_prefix("0o") {
+    } else if let Some(rest) = lowercase_text.strip_prefix("0o") {
         (8, rest)
-    } else if let Some(rest) = lower.strip_prefix("0b") {
+    } else if let Some(rest) = lowercase_text.strip_prefix("0b") {
         (2, rest)
-    } else if lower.len() > 1 && lower.starts_with('0') {
-        (8, &lower[1..])
+    } else if lowercase_text.len() > 1 && lowercase_text.starts_with('0') {
+        (8, &lowercase_text[1..])
     } else {
-        (10, lower.as_str())
+        (10, lowercase_text.as_str())
     };
-    let misplaced = lower.starts_with('_') || lower.ends_with('_') || lower.contains("__");
+    let has_misplaced_underscore = lowercase_text.starts_with('_')
+        || lowercase_text.ends_with('_')
+        || lowercase_text.contains("__");
     let digits: String = digits.chars().filter(|c| *c != '_').collect();
-    if misplaced || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
+    if has_misplaced_underscore || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
         return Err(NumberError::Syntax);
     }
     u64::from_str_radix(&digits, radix).map_err(|_| NumberError::Range)
 }
 
 fn uint32(text: &str) -> Result<u32, ValueError> {
-    let complain =
+    let go_error =
         |what: &str| -> ValueError { format!("strconv.ParseUint: parsing {text:?}: {what}") };
-    let wide = parse_uint(text).map_err(|error| match error {
-        NumberError::Syntax => complain("invalid syntax"),
-        NumberError::Range => complain("value out of range"),
+    let value_u64 = parse_uint(text).map_err(|error| match error {
+        NumberError::Syntax => go_error("invalid syntax"),
+        NumberError::Range => go_error("value out of range"),
     })?;
-    u32::try_from(wide).map_err(|_| complain("value out of range"))
+    u32::try_from(value_u64).map_err(|_| go_error("value out of range"))
 }
 
 /// Reads a duration in nanoseconds, as Go's `time.ParseDuration`.

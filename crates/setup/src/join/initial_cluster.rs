@@ -42,9 +42,11 @@ pub async fn verify(
          etcd cluster into a kvd cluster instead",
         cluster.url
     );
-    let pairs = match_members(settings, &cluster, resolver).await?;
-    let this_member =
-        pairs.iter().find(|(name, _)| *name == settings.member.name).map(|(_, member)| *member);
+    let matched_members = match_members(settings, &cluster, resolver).await?;
+    let this_member = matched_members
+        .iter()
+        .find(|(name, _)| *name == settings.member.name)
+        .map(|(_, member)| *member);
     let Some(this_member) = this_member else {
         // `Settings::verify_join` found the name in the list, and every entry has a match, so this
         // does not happen.
@@ -60,11 +62,11 @@ pub async fn verify(
         name = this_member.name,
     );
     check_version(dialer, &cluster, this_member.id).await?;
-    let others = cluster.members.iter().filter(|member| member.id != this_member.id);
+    let other_members = cluster.members.iter().filter(|member| member.id != this_member.id);
     Ok(Join {
         cluster_id: cluster.id,
         member_id: this_member.id,
-        peers: others.flat_map(|other| other.peer_urls.clone()).collect(),
+        peers: other_members.flat_map(|other| other.peer_urls.clone()).collect(),
     })
 }
 
@@ -86,16 +88,13 @@ async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: MemberId)
     }
 }
 
-/// Refuses to start a new cluster if another member runs already and knows this one as started, or
-/// belongs to another cluster. In the second case the new members could be a majority of their own
-/// list, and two clusters would serve the same clients.
+/// Asks the other initial members whether the cluster is already running. Returns [`ClusterState::Existing`]
+/// if any of them lists a member that has started, and otherwise [`ClusterState::New`]. An unreachable member
+/// is only logged, because in a new cluster it may not be running yet.
 ///
-/// A member that does not answer is logged and does not stop the start, because in a new cluster it
-/// may not run yet.
-///
-/// Returns [`ClusterState::Existing`] if the other initial members already run the cluster.
-///
-/// The error names the member that answered, and the remedy.
+/// Fails if a peer reports that this member has started before, which means that its data is missing. Also
+/// fails if a peer belongs to a running cluster with another ID, because bootstrapping could then create a
+/// second cluster for the same clients.
 pub async fn has_been_bootstrapped(
     settings: &Settings,
     dialer: &dyn Dialer,
@@ -106,19 +105,19 @@ pub async fn has_been_bootstrapped(
     let token = &settings.member.initial_cluster_token;
     let id = identity::member_id(&urls::texts(own_urls), token);
     // With a discovery registry, the members and therefore the cluster ID are unknown at this point.
-    let own_cluster = match settings.discovery {
+    let own_cluster_id = match settings.discovery {
         Discovery::Registry(_) => None,
         Discovery::Off | Discovery::Srv(_) => {
-            let all = settings
+            let initial_members = settings
                 .initial_cluster
                 .iter()
                 .map(|(name, urls)| (name.clone(), urls::texts(urls)));
-            identity::first_cluster_id(&all.collect(), token)
+            identity::first_cluster_id(&initial_members.collect(), token)
         }
     };
     let urls = other_peer_urls(settings);
-    let limit = BOOTSTRAP_CHECK_TIMEOUT.max(settings.member.election_timeout);
-    let requests = urls.iter().map(|url| remote::cluster(dialer, url, limit));
+    let response_timeout = BOOTSTRAP_CHECK_TIMEOUT.max(settings.member.election_timeout);
+    let requests = urls.iter().map(|url| remote::cluster(dialer, url, response_timeout));
     let mut state = ClusterState::New;
     let mut failures = Vec::new();
     for (url, response) in urls.iter().zip(tasks::join_all(requests).await) {
@@ -129,13 +128,13 @@ pub async fn has_been_bootstrapped(
                 continue;
             }
         };
-        let started = cluster.started();
-        if !started.is_empty() {
+        let started_ids = cluster.started();
+        if !started_ids.is_empty() {
             state = ClusterState::Existing;
         }
         let url = &cluster.url;
         ensure!(
-            !started.contains(&id),
+            !started_ids.contains(&id),
             "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
              --data-dir is empty; use the data directory that it was started with, or run {}, and \
              start the member with the flags that it prints. That needs a quorum: without one, run \
@@ -143,7 +142,7 @@ pub async fn has_been_bootstrapped(
             replace_command("", id.0)
         );
         if let Some(own_id) =
-            own_cluster.filter(|own_id| !started.is_empty() && *own_id != cluster.id)
+            own_cluster_id.filter(|own_id| !started_ids.is_empty() && *own_id != cluster.id)
         {
             bail!(
                 "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the \
@@ -166,8 +165,10 @@ pub async fn has_been_bootstrapped(
 
 /// Returns the peer URLs of all other members, sorted.
 fn other_peer_urls(settings: &Settings) -> Vec<String> {
-    let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.member.name);
-    let mut urls: Vec<String> = others.flat_map(|(_, urls)| urls).map(Url::to_string).collect();
+    let other_members =
+        settings.initial_cluster.iter().filter(|(name, _)| **name != settings.member.name);
+    let mut urls: Vec<String> =
+        other_members.flat_map(|(_, urls)| urls).map(Url::to_string).collect();
     urls.sort();
     urls
 }
@@ -206,7 +207,7 @@ async fn match_members<'a>(
         .map(|(name, urls)| (name.as_str(), urls.as_slice()))
         .collect();
     let mut members: Vec<&Member> = cluster.members.iter().collect();
-    let mut pairs = Vec::new();
+    let mut matched_members = Vec::new();
     // Most entries match by their texts, which needs no DNS.
     entries.retain(|(name, urls)| {
         let Some(position) =
@@ -214,40 +215,40 @@ async fn match_members<'a>(
         else {
             return true;
         };
-        pairs.push((*name, members.swap_remove(position)));
+        matched_members.push((*name, members.swap_remove(position)));
         false
     });
-    let listed = settings.initial_cluster.len();
-    let running = cluster.members.len();
+    let listed_count = settings.initial_cluster.len();
+    let running_count = cluster.members.len();
     ensure!(
-        listed == running,
-        "error validating peerURLs: member count is unequal: --initial-cluster names {listed} members, \
-         the cluster at {} has {running}; {}",
+        listed_count == running_count,
+        "error validating peerURLs: member count is unequal: --initial-cluster names {listed_count} members, \
+         the cluster at {} has {running_count}; {}",
         cluster.url,
         differences(&entries, &members)
     );
-    let mut unmatched = Vec::new();
+    let mut unmatched_entries = Vec::new();
     for (name, urls) in entries {
         match position_by_address(urls, &members, resolver).await {
-            Some(position) => pairs.push((name, members.swap_remove(position))),
-            None => unmatched.push((name, urls)),
+            Some(position) => matched_members.push((name, members.swap_remove(position))),
+            None => unmatched_entries.push((name, urls)),
         }
     }
     ensure!(
-        unmatched.is_empty(),
+        unmatched_entries.is_empty(),
         "error validating peerURLs: the cluster at {} does not match; {}",
         cluster.url,
-        differences(&unmatched, &members)
+        differences(&unmatched_entries, &members)
     );
-    Ok(pairs)
+    Ok(matched_members)
 }
 
 fn is_same_text(urls: &[Url], texts: &[String]) -> bool {
-    let mut ours: Vec<&str> = urls.iter().map(Url::as_str).collect();
-    let mut theirs: Vec<&str> = texts.iter().map(String::as_str).collect();
-    ours.sort_unstable();
-    theirs.sort_unstable();
-    ours == theirs
+    let mut configured_urls: Vec<&str> = urls.iter().map(Url::as_str).collect();
+    let mut member_urls: Vec<&str> = texts.iter().map(String::as_str).collect();
+    configured_urls.sort_unstable();
+    member_urls.sort_unstable();
+    configured_urls == member_urls
 }
 
 /// Returns the position of the member whose URLs lead to the same addresses.
@@ -257,10 +258,10 @@ async fn position_by_address(
     resolver: &impl Resolve,
 ) -> Option<usize> {
     for (position, member) in members.iter().enumerate() {
-        let theirs: std::result::Result<Vec<Url>, _> =
+        let member_urls: std::result::Result<Vec<Url>, _> =
             member.peer_urls.iter().map(|u| Url::parse(u)).collect();
-        let Ok(theirs) = theirs else { continue };
-        if check_same_addresses(urls, &theirs, resolver).await.is_ok() {
+        let Ok(member_urls) = member_urls else { continue };
+        if check_same_addresses(urls, &member_urls, resolver).await.is_ok() {
             return Some(position);
         }
     }
@@ -327,8 +328,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let other = listener.local_addr().expect("bound");
         let cluster = format!("a=http://127.0.0.1:1,b=http://{other},c=http://127.0.0.1:2");
-        let line = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
-        let Ok(Command::Run(settings, _)) = prepare(&line, &Default::default()) else {
+        let arguments = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
+        let Ok(Command::Run(settings, _)) = prepare(&arguments, &Default::default()) else {
             panic!("the command line is refused");
         };
         let (outcome, ()) = tokio::join!(
@@ -345,8 +346,8 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let other = listener.local_addr().expect("bound");
             let cluster = format!("a=http://127.0.0.1:1,b=http://{other}");
-            let line = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
-            let Ok(Command::Run(settings, _)) = prepare(&line, &Default::default()) else {
+            let arguments = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
+            let Ok(Command::Run(settings, _)) = prepare(&arguments, &Default::default()) else {
                 panic!("the command line is refused");
             };
             let urls = ["http://127.0.0.1:1".to_owned()];

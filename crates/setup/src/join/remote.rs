@@ -51,8 +51,8 @@ pub struct Member {
     pub client_urls: Vec<String>,
 }
 
-/// Asks one URL after the other, and returns the first response. A host that is down and does not refuse
-/// connections delays the next question by [`HEDGE_DELAY`].
+/// Calls `ask` for each URL in turn, and returns the first successful response. If a request is still pending
+/// after [`HEDGE_DELAY`], the next one starts in parallel.
 ///
 /// The error lists each URL with its failure.
 pub async fn first_answer<'a, T, F>(
@@ -110,9 +110,9 @@ pub async fn has_removed(
         .header(CLUSTER_ID, format!("{cluster:x}"))
         .header(FROM_MEMBER, format!("{member:x}"));
     let response = ask(dialer, url, request, limit).await?;
-    let is_own = cluster_id(&response.headers) == Some(cluster);
+    let is_same_cluster = cluster_id(&response.headers) == Some(cluster);
     match response.status {
-        _ if !is_own => Err("the peer belongs to another cluster".to_owned()),
+        _ if !is_same_cluster => Err("the peer belongs to another cluster".to_owned()),
         StatusCode::GONE => Ok(true),
         StatusCode::OK => Ok(false),
         status => Err(format!("the peer returned {status}")),
@@ -160,9 +160,9 @@ async fn ask(
     request: Request<'_>,
     limit: Duration,
 ) -> Result<HttpResponse, String> {
-    let dialing = dialer.dial(MemberId::NONE, vec![url.to_owned()]);
+    let connect = dialer.dial(MemberId::NONE, vec![url.to_owned()]);
     request
-        .send(dialing, limit)
+        .send(connect, limit)
         .await
         .map_err(|why| why.trim_start_matches(&format!("{url}: ")).to_owned())
 }

@@ -1,7 +1,7 @@
 //! Finds out that this member was removed before any leader contacted it.
 //!
-//! No leader contacts a removed member, and it has received no list of the others. So it asks the
-//! members that were there when it joined, and those in `--initial-cluster`.
+//! A leader never contacts a removed member, so the member would wait forever without receiving the
+//! membership. It therefore polls the peers that it saved when it joined, and those in `--initial-cluster`.
 //!
 //! Differs from etcd: there, such a member knows no peer after a restart, and waits forever.
 

@@ -36,8 +36,8 @@ pub(super) async fn compare(
     own_id: MemberId,
     limit: Duration,
 ) -> VersionMatch {
-    let others = cluster.members.iter().filter(|member| member.id != own_id);
-    let mut urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
+    let other_members = cluster.members.iter().filter(|member| member.id != own_id);
+    let mut urls: Vec<String> = other_members.flat_map(|other| other.peer_urls.clone()).collect();
     // Start with the member that has already answered.
     urls.sort_by_key(|url| *url != cluster.url);
     let (downgrading, version) = tokio::join!(
@@ -67,8 +67,8 @@ pub(super) async fn compare(
     }
 }
 
-/// Returns the lowest and the highest version of a cluster that a member of `version` may join. During a
-/// downgrade, only members of the lower version may join.
+/// Returns the lowest and highest cluster version that a member of `version` may join. During a downgrade,
+/// the cluster must be exactly one minor version above the member.
 fn joinable_versions(version: &str, is_downgrading: bool) -> (Version, Version) {
     let (major, minor) = parse(version).unwrap_or(OLDEST_VERSION);
     if is_downgrading {

@@ -49,8 +49,8 @@ impl Addresses {
             )));
         }
         if !from_file
-            && flags.given.is_set("listen-client-urls")
-            && !flags.given.is_set("advertise-client-urls")
+            && flags.assignments.is_set("listen-client-urls")
+            && !flags.assignments.is_set("advertise-client-urls")
         {
             return Err(Error::AdvertiseClientMissing);
         }

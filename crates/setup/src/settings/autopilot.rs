@@ -68,9 +68,9 @@ pub(super) fn read(flags: &FlagReader<'_>, advertise_peer: &[Url]) -> Result<Opt
         port.parse::<u16>().ok()
     });
     let Some(port) = port else {
-        let why = "--initial-cluster-state auto needs a peer URL with a host and a port in \
+        let message = "--initial-cluster-state auto needs a peer URL with a host and a port in \
                    --initial-advertise-peer-urls";
-        return Err(invalid_settings(why));
+        return Err(invalid_settings(message));
     };
     let text = flags.text("discovery-dns");
     let discovery = discovery::parse(&text, port).map_err(|entry| {
@@ -79,14 +79,15 @@ pub(super) fn read(flags: &FlagReader<'_>, advertise_peer: &[Url]) -> Result<Opt
         ))
     })?;
     if discovery.is_empty() {
-        let why = "--initial-cluster-state auto needs --discovery-dns: the names or addresses of \
+        let message = "--initial-cluster-state auto needs --discovery-dns: the names or addresses of \
                    the members";
-        return Err(invalid_settings(why));
+        return Err(invalid_settings(message));
     }
-    let expect = flags.uint("autopilot-bootstrap-expect");
-    if !(1..=BOOTSTRAP_EXPECT_MAX).contains(&expect) {
-        let why = format!("--autopilot-bootstrap-expect must be from 1 to {BOOTSTRAP_EXPECT_MAX}");
-        return Err(invalid_settings(why));
+    let founder_count = flags.uint("autopilot-bootstrap-expect");
+    if !(1..=BOOTSTRAP_EXPECT_MAX).contains(&founder_count) {
+        let message =
+            format!("--autopilot-bootstrap-expect must be from 1 to {BOOTSTRAP_EXPECT_MAX}");
+        return Err(invalid_settings(message));
     }
     let cleanup = if flags.bool("autopilot-cleanup-dead-members") {
         Some(Cleanup {
@@ -96,16 +97,16 @@ pub(super) fn read(flags: &FlagReader<'_>, advertise_peer: &[Url]) -> Result<Opt
     } else {
         None
     };
-    let expect = read_u32(flags, "autopilot-bootstrap-expect")?;
-    let first_ordinal = if flags.given.is_set("autopilot-first-ordinal") {
+    let founder_count = read_u32(flags, "autopilot-bootstrap-expect")?;
+    let first_ordinal = if flags.assignments.is_set("autopilot-first-ordinal") {
         read_u32(flags, "autopilot-first-ordinal")?
     } else {
-        lowest_listed_ordinal(&flags.text("name"), &discovery, expect)
+        lowest_listed_ordinal(&flags.text("name"), &discovery, founder_count)
     };
     Ok(Some(Autopilot {
         discovery,
         find_peers: flags.bool("autopilot-find-peers"),
-        expect,
+        expect: founder_count,
         first_ordinal,
         stabilization: flags.duration("autopilot-stabilization-time")?,
         cleanup,
@@ -118,52 +119,56 @@ fn read_u32(flags: &FlagReader<'_>, flag: &str) -> Result<u32> {
 }
 
 /// Returns the lowest ordinal in `--discovery-dns`, such as 1 for `host-1,host-2`. Returns 0 if fewer than
-/// `expect` members are listed, because the others' ordinals are unknown.
-fn lowest_listed_ordinal(name: &str, discovery: &[Source], expect: u32) -> u32 {
-    let Some((set, own_number)) = ordinal(name) else {
+/// `founder_count` members are listed, because the others' ordinals are unknown.
+fn lowest_listed_ordinal(name: &str, discovery: &[Source], founder_count: u32) -> u32 {
+    let Some((set_name, own_number)) = ordinal(name) else {
         return 0;
     };
-    let listed = discovery.iter().filter_map(|source| match source {
+    let listed_ordinals = discovery.iter().filter_map(|source| match source {
         Source::Host { host, .. } => ordinal(host.split('.').next()?),
         Source::File(_) => None,
     });
-    let mut numbers: BTreeSet<u32> =
-        listed.filter(|(listed_set, _)| *listed_set == set).map(|(_, number)| number).collect();
-    // A name that all members share, such as a headless service, contains no ordinal.
-    if numbers.is_empty() {
+    let mut ordinals: BTreeSet<u32> = listed_ordinals
+        .filter(|(listed_set, _)| *listed_set == set_name)
+        .map(|(_, number)| number)
+        .collect();
+    // No listed host has an ordinal, for example because the list contains only the name of a headless
+    // service.
+    if ordinals.is_empty() {
         return 0;
     }
-    numbers.insert(own_number);
-    match numbers.first() {
-        Some(first) if numbers.len() >= expect as usize => *first,
+    ordinals.insert(own_number);
+    match ordinals.first() {
+        Some(first) if ordinals.len() >= founder_count as usize => *first,
         _ => 0,
     }
 }
 
 fn read_desired_source(flags: &FlagReader<'_>) -> Result<Option<DesiredFrom>> {
-    let set = flags.non_empty("autopilot-statefulset");
+    let set_name = flags.non_empty("autopilot-statefulset");
     let file = flags.non_empty("autopilot-desired-replicas-file");
-    let url = flags.given.secret("autopilot-desired-replicas-url");
-    let set = match (set, file, url) {
+    let url = flags.assignments.secret("autopilot-desired-replicas-url");
+    let set_name = match (set_name, file, url) {
         (None, None, None) => return Ok(None),
         (None, Some(path), None) => return Ok(Some(DesiredFrom::File(path.into()))),
         (None, None, Some(url)) => return parse_desired_url(url.expose()).map(Some),
-        (Some(set), None, None) => set,
+        (Some(set_name), None, None) => set_name,
         _ => {
-            let why = "--autopilot-statefulset, --autopilot-desired-replicas-file and \
+            let message = "--autopilot-statefulset, --autopilot-desired-replicas-file and \
                        --autopilot-desired-replicas-url are mutually exclusive: use one of them";
-            return Err(invalid_settings(why));
+            return Err(invalid_settings(message));
         }
     };
-    let (namespace, name) = match set.split_once('/') {
+    let (namespace, name) = match set_name.split_once('/') {
         Some((namespace, name)) => (Some(namespace), name),
-        None => (None, set.as_str()),
+        None => (None, set_name.as_str()),
     };
     if !is_kubernetes_name(name)
         || namespace.is_some_and(|namespace| !is_kubernetes_name(namespace))
     {
-        let why = format!("--autopilot-statefulset: {set:?} is neither NAME nor NAMESPACE/NAME");
-        return Err(invalid_settings(why));
+        let message =
+            format!("--autopilot-statefulset: {set_name:?} is neither NAME nor NAMESPACE/NAME");
+        return Err(invalid_settings(message));
     }
     Ok(Some(DesiredFrom::StatefulSet {
         namespace: namespace.map(str::to_owned),
@@ -193,10 +198,10 @@ fn parse_desired_url(url: &str) -> Result<DesiredFrom> {
         }),
         _ => {
             let url = hide_credentials(url);
-            let why = format!(
+            let message = format!(
                 "--autopilot-desired-replicas-url: {url:?} is not of the form http://HOST:PORT/PATH"
             );
-            Err(invalid_settings(why))
+            Err(invalid_settings(message))
         }
     }
 }

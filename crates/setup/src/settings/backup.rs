@@ -17,11 +17,11 @@ pub(super) fn read(flags: &FlagReader<'_>) -> Result<Option<Settings>> {
     let Some(url) = flags.non_empty("backup-to") else {
         return Ok(None);
     };
-    let to = Location::parse(&url).map_err(destination_error)?;
+    let destination = Location::parse(&url).map_err(destination_error)?;
     let keys = Keyring::read(flags.path("backup-key-file")).map_err(destination_error)?;
-    let repository = Repository::new(to.open().map_err(destination_error)?, keys);
+    let repository = Repository::new(destination.open().map_err(destination_error)?, keys);
     Ok(Some(Settings {
-        to,
+        to: destination,
         repository,
         owner: owner(flags)?,
         interval: flags.duration_above_zero("backup-interval")?,
@@ -60,11 +60,11 @@ fn own_backup(flags: &FlagReader<'_>) -> Result<Option<(String, String)>> {
     if !flags.bool("restore-own-backup") || flags.non_empty("restore-from").is_some() {
         return Ok(None);
     }
-    let own = flags.non_empty("backup-to").zip(owner(flags)?);
-    if own.is_none() || flags.text("initial-cluster-state") != "auto" {
+    let url_and_owner = flags.non_empty("backup-to").zip(owner(flags)?);
+    if url_and_owner.is_none() || flags.text("initial-cluster-state") != "auto" {
         return Err(invalid_settings("--restore-own-backup needs --backup-to, --backup-owner and --initial-cluster-state=auto".to_owned()));
     }
-    Ok(own)
+    Ok(url_and_owner)
 }
 
 /// Reads the flags of a restore at the first start. Returns `None` if they ask for none.
@@ -106,14 +106,15 @@ pub(super) fn recovery(flags: &FlagReader<'_>, member: &Config) -> Result<Option
             ));
         }
     };
-    let given = choices.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    let chosen_options =
+        choices.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     Ok(Some(Recovery {
         owner,
-        choice: Vec::from_iter(given).join(" "),
-        // `read` above reports a wrong URL.
+        choice: Vec::from_iter(chosen_options).join(" "),
+        // An invalid `--backup-to` can be ignored here, because the function `read` reports it.
         backup_to: flags.non_empty("backup-to").and_then(|url| Location::parse(&url).ok()),
         all_are_empty: false,
-        follows: !value::list(flags.given.get("follow")).is_empty(),
+        follows: !value::list(flags.assignments.get("follow")).is_empty(),
         from: Location::parse(&url)
             .map_err(|error| invalid_settings(format!("--restore-from: {error}")))?,
         key_file: flags.path("backup-key-file"),

@@ -81,34 +81,37 @@ impl Settings {
                 Ok(()) => return Ok(()),
                 Err(cause) => cause,
             };
-        let advertised = &self.advertise_peer_urls;
-        let missing: Vec<String> = listed_urls
+        let advertised_urls = &self.advertise_peer_urls;
+        let missing_urls: Vec<String> = listed_urls
             .iter()
-            .filter(|url| !advertised.contains(url))
+            .filter(|url| !advertised_urls.contains(url))
             .map(|url| format!("{}={url}", self.member.name))
             .collect();
-        if !missing.is_empty() {
-            let missing = missing.join(",");
-            let advertised = urls::join(advertised);
+        if !missing_urls.is_empty() {
+            let missing_urls = missing_urls.join(",");
+            let advertised_urls = urls::join(advertised_urls);
             return Err(invalid_settings(format!(
-                "--initial-cluster has {missing} but missing from \
-                 --initial-advertise-peer-urls={advertised} ({cause})"
+                "--initial-cluster has {missing_urls} but missing from \
+                 --initial-advertise-peer-urls={advertised_urls} ({cause})"
             )));
         }
-        let missing: Vec<&str> =
-            advertised.iter().filter(|url| !listed_urls.contains(url)).map(Url::as_str).collect();
+        let missing_urls: Vec<&str> = advertised_urls
+            .iter()
+            .filter(|url| !listed_urls.contains(url))
+            .map(Url::as_str)
+            .collect();
         let cluster =
             urls::join_members(&Members::from([(self.member.name.clone(), listed_urls.to_vec())]));
         Err(invalid_settings(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={cluster}",
-            missing.join(",")
+            missing_urls.join(",")
         )))
     }
 }
 
 fn check_no_duplicates(members: &Members) -> Result<()> {
-    let mut seen = BTreeSet::new();
-    if members.values().flatten().all(|url| seen.insert(url)) {
+    let mut seen_urls = BTreeSet::new();
+    if members.values().flatten().all(|url| seen_urls.insert(url)) {
         return Ok(());
     }
     let cluster = urls::join_members(members);
@@ -131,24 +134,24 @@ pub(crate) async fn check_same_addresses(
         return Ok(());
     }
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
-    let mut unmatched = Vec::new();
+    let mut unmatched_urls = Vec::new();
     for url in right {
-        unmatched.push((url, addresses(url, deadline, resolver).await?));
+        unmatched_urls.push((url, addresses(url, deadline, resolver).await?));
     }
     for url in left {
         let own_addresses = addresses(url, deadline, resolver).await?;
         let port = url.host_and_port().map(|(_, port)| port);
-        let matching = unmatched.iter().position(|(other, other_addresses)| {
+        let match_position = unmatched_urls.iter().position(|(other, other_addresses)| {
             let same_port = other.host_and_port().map(|(_, port)| port) == port;
             let share_address = !own_addresses.is_disjoint(other_addresses) || *other == url;
             other.scheme() == url.scheme() && same_port && share_address
         });
-        match matching {
-            Some(at) => drop(unmatched.swap_remove(at)),
+        match match_position {
+            Some(at) => drop(unmatched_urls.swap_remove(at)),
             None => {
-                let others: Vec<String> =
-                    unmatched.iter().map(|(url, _)| url.to_string()).collect();
-                return Err(format!("resolved urls: {:?} != {others:?}", url.as_str()));
+                let other_urls: Vec<String> =
+                    unmatched_urls.iter().map(|(url, _)| url.to_string()).collect();
+                return Err(format!("resolved urls: {:?} != {other_urls:?}", url.as_str()));
             }
         }
     }

@@ -37,7 +37,7 @@ impl Resolve for FlakyResolver {
 fn settings(line: &str) -> Settings {
     let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     match command_line(&words).expect("parse") {
-        Parsed::Run(mut given) => resolve(&mut given, false).expect("resolve"),
+        Parsed::Run(mut assignments) => resolve(&mut assignments, false).expect("resolve"),
         Parsed::Help | Parsed::ShortHelp => panic!("help"),
     }
 }

@@ -69,15 +69,16 @@ impl Discovery {
     ///
     /// Fails with etcd's errors if flags exclude or require each other.
     pub(super) fn read(flags: &FlagReader<'_>) -> Result<Discovery> {
-        let given = flags.given;
+        let assignments = flags.assignments;
         let domain = flags.text("discovery-srv");
-        let token = given.secret("discovery-token");
-        let mut endpoints = value::list(given.get("discovery-endpoints"));
+        let token = assignments.secret("discovery-token");
+        let mut endpoints = value::list(assignments.get("discovery-endpoints"));
         endpoints.sort();
         endpoints.dedup();
-        let is_listed = given.given("initial-cluster").is_some_and(|text| !text.is_empty());
-        let methods = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
-        if methods.into_iter().filter(|is_used| *is_used).count() > 1 {
+        let has_initial_cluster =
+            assignments.given("initial-cluster").is_some_and(|text| !text.is_empty());
+        let methods_in_use = [has_initial_cluster, !domain.is_empty(), !endpoints.is_empty()];
+        if methods_in_use.into_iter().filter(|is_used| *is_used).count() > 1 {
             return Err(invalid_settings(
                 "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                  \"discovery-endpoints\" or \"discovery-srv\"",
@@ -88,11 +89,11 @@ impl Discovery {
                 "both --discovery-token and --discovery-endpoints must be set",
             ));
         }
-        let text = given.get("discovery-endpoints");
+        let text = assignments.get("discovery-endpoints");
         if !endpoints.is_empty() && text.split(',').any(|endpoint| endpoint.trim().is_empty()) {
             return Err(invalid_settings("--discovery-endpoints must not contain empty endpoints"));
         }
-        if given.get("discovery-fallback") == "proxy" {
+        if assignments.get("discovery-fallback") == "proxy" {
             return Err(invalid_settings(
                 "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
             ));
@@ -116,8 +117,8 @@ impl Discovery {
             cert: flags.path("discovery-cert"),
             key: flags.path("discovery-key"),
             cacert: flags.path("discovery-cacert"),
-            user: given.secret("discovery-user").cloned(),
-            password: given.secret("discovery-password").cloned(),
+            user: assignments.secret("discovery-user").cloned(),
+            password: assignments.secret("discovery-password").cloned(),
         })))
     }
 }

@@ -9,14 +9,15 @@ use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--follow`.
 ///
-/// Fails if an endpoint or a file cannot be used, or a flag lacks the one that it belongs to.
+/// Fails if an endpoint or a file cannot be used, or a flag is set without another flag that it requires.
 pub(super) fn source_cluster(flags: &FlagReader<'_>) -> Result<Option<SourceCluster>> {
-    let endpoints = value::list(flags.given.get("follow"));
+    let endpoints = value::list(flags.assignments.get("follow"));
     let is_read_only = flags.bool("follow-read-only");
     if endpoints.is_empty() {
-        let others = ["cacert", "cert", "key", "user", "password-file"];
-        let mut others = others.map(|flag| flags.non_empty(&format!("follow-{flag}"))).into_iter();
-        return if is_read_only || others.any(|text| text.is_some()) {
+        let dependent_flags = ["cacert", "cert", "key", "user", "password-file"];
+        let mut dependent_flags =
+            dependent_flags.map(|flag| flags.non_empty(&format!("follow-{flag}"))).into_iter();
+        return if is_read_only || dependent_flags.any(|text| text.is_some()) {
             Err(invalid_settings("the --follow-… flags require endpoints in --follow"))
         } else {
             Ok(None)
@@ -41,11 +42,11 @@ fn with_tls(flags: &FlagReader<'_>, builder: Builder) -> Result<Builder> {
             ));
         }
         (Some(certificate), Some(key)) => {
-            let texts = (load(&certificate)?, load(&key)?);
+            let cert_and_key_pem = (load(&certificate)?, load(&key)?);
             tls = if certificate.is_file() && key.is_file() {
                 tls.identity(certificate, key)
             } else {
-                tls.identity_pem(texts.0, texts.1)
+                tls.identity_pem(cert_and_key_pem.0, cert_and_key_pem.1)
             };
         }
         (None, None) if ca_file.is_none() => return Ok(builder),
@@ -61,8 +62,9 @@ fn with_tls(flags: &FlagReader<'_>, builder: Builder) -> Result<Builder> {
     Ok(builder.tls(tls))
 }
 
-/// Reads a TLS file. The content is used if the path is a pipe, or was deleted before a restart for repair.
-/// The client rereads regular files for each connection.
+/// Reads a TLS file at startup. The client normally rereads the file for each connection, and gets this
+/// content only if that is impossible: the path is a pipe, or the file was deleted before the member
+/// restarted itself.
 fn load(path: &std::path::Path) -> Result<Vec<u8>> {
     kvd_base::settings_file::load(path)
         .map_err(|error| invalid_settings(format!("--follow: open {}: {error}", path.display())))
@@ -70,14 +72,15 @@ fn load(path: &std::path::Path) -> Result<Vec<u8>> {
 
 /// Returns true if every client URL requires a client certificate.
 fn requires_client_certificates(flags: &FlagReader<'_>) -> bool {
-    let urls = ["listen-client-urls", "listen-client-http-urls"].map(|flag| flags.given.get(flag));
+    let urls =
+        ["listen-client-urls", "listen-client-http-urls"].map(|flag| flags.assignments.get(flag));
     let mut urls = urls.into_iter().flat_map(value::list);
     flags.bool("client-cert-auth")
         && !urls.any(|url| url.starts_with("http:") || url.starts_with("unix:"))
 }
 
 fn account(flags: &FlagReader<'_>) -> Result<Option<Account>> {
-    match (flags.given.secret("follow-user"), flags.path("follow-password-file")) {
+    match (flags.assignments.secret("follow-user"), flags.path("follow-password-file")) {
         (Some(user), Some(file)) => {
             Account::read(user.clone(), file.clone()).map(Some).map_err(|error| {
                 invalid_settings(format!("--follow-password-file {}: {error}", file.display()))

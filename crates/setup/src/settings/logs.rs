@@ -14,23 +14,23 @@ use crate::flags::value;
 /// Reads the flags.
 ///
 /// The error names the flag that cannot be used.
-pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
-    let logger = given.get("logger");
+pub(super) fn read(assignments: &mut Assignments) -> Result<LogSettings> {
+    let logger = assignments.get("logger");
     if logger != "zap" {
         return Err(invalid_settings(format!("unknown logger option {logger:?}")));
     }
-    let level = match given.get("log-level").to_ascii_lowercase().as_str() {
+    let level = match assignments.get("log-level").to_ascii_lowercase().as_str() {
         "debug" => LogLevel::Debug,
         "info" | "" => LogLevel::Info,
         "warn" | "warning" => LogLevel::Warn,
         "error" => LogLevel::Error,
         "dpanic" | "panic" | "fatal" => LogLevel::Fatal,
         _ => {
-            let level = given.get("log-level");
+            let level = assignments.get("log-level");
             return Err(invalid_settings(format!("unrecognized level: {level:?}")));
         }
     };
-    let format = match given.get("log-format") {
+    let format = match assignments.get("log-format") {
         "json" | "" => LogFormat::Json,
         "console" => LogFormat::Console,
         other => {
@@ -39,8 +39,8 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
             )));
         }
     };
-    let format = given.is_set("log-format").then_some(format);
-    let names = value::list(given.get("log-outputs"));
+    let format = assignments.is_set("log-format").then_some(format);
+    let names = value::list(assignments.get("log-outputs"));
     if names.len() > 1 && names.iter().any(|name| name == "default") {
         return Err(invalid_settings("multi logoutput for \"default\" is not supported yet"));
     }
@@ -51,7 +51,7 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
             "stdout" => LogOutput::Stdout,
             "systemd/journal" if LogOutput::Stderr.is_journal() => LogOutput::Stderr,
             "systemd/journal" => {
-                given.defer_log(|| {
+                assignments.defer_log(|| {
                     warn!(
                         "log-outputs systemd/journal is written to standard error, which systemd passes to \
                          the journal"
@@ -68,8 +68,8 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
     if outputs.is_empty() {
         outputs.push(LogOutput::Stderr);
     }
-    let rotation = match value::bool(given.get("enable-log-rotation")) {
-        Some(true) => Some(rotation(given.get("log-rotation-config-json"), &outputs)?),
+    let rotation = match value::bool(assignments.get("enable-log-rotation")) {
+        Some(true) => Some(rotation(assignments.get("log-rotation-config-json"), &outputs)?),
         _ => None,
     };
     Ok(LogSettings { level, format, outputs, rotation })
@@ -98,10 +98,10 @@ mod tests {
         let file = LogOutput::File("kvd.log".into());
         let read = |json| rotation(json, &[LogOutput::Stderr, file.clone()]);
         assert_eq!(read("{}").expect("defaults"), Rotation::default());
-        let given = r#"{"maxsize": 5, "MaxAge": 7, "maxbackups": -1, "compress": true, "x": 1}"#;
+        let json = r#"{"maxsize": 5, "MaxAge": 7, "maxbackups": -1, "compress": true, "x": 1}"#;
         let want =
             Rotation { maxsize: 5, maxage: 7, maxbackups: -1, compress: true, localtime: false };
-        assert_eq!(read(given).expect("settings"), want);
+        assert_eq!(read(json).expect("settings"), want);
         for (json, outputs) in [
             ("{", vec![file.clone()]),
             (r#"{"maxsize": "5"}"#, vec![file.clone()]),

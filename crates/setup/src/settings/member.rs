@@ -92,7 +92,7 @@ pub(super) fn config(flags: &FlagReader<'_>, gates: &FeatureGates) -> Result<Con
     })
 }
 
-/// Reads the flags of the features. Those of autopilot are filled in later.
+/// Reads the migration and backup flags. The autopilot settings are filled in later.
 pub(super) fn features(flags: &FlagReader<'_>) -> Result<features::Settings> {
     Ok(features::Settings {
         source: follow::source_cluster(flags)?,
@@ -138,9 +138,9 @@ fn auto_compaction(flags: &FlagReader<'_>) -> Result<AutoCompaction> {
     let number: Option<i64> = retention.parse().ok().filter(|number| *number >= 0);
     match mode.as_str() {
         "periodic" => {
-            let hour = 3_600_000_000_000;
+            let nanos_per_hour = 3_600_000_000_000;
             let nanos = match number {
-                Some(hours) => hours.checked_mul(hour).ok_or_else(invalid_retention)?,
+                Some(hours) => hours.checked_mul(nanos_per_hour).ok_or_else(invalid_retention)?,
                 None => value::duration(&retention).ok_or_else(invalid_retention)?,
             };
             match nanos {
@@ -172,7 +172,7 @@ fn watch_progress(flags: &FlagReader<'_>) -> Result<Duration> {
 fn auth_settings(flags: &FlagReader<'_>) -> Result<auth::Settings> {
     let token_seconds = flags.uint_or_default("auth-token-ttl");
     Ok(auth::Settings {
-        tokens: super::auth::tokens(flags.given.get("auth-token"))?,
+        tokens: super::auth::tokens(flags.assignments.get("auth-token"))?,
         token_lifetime: Duration::from_secs(token_seconds.min(TOKEN_SECONDS_MAX)),
         bcrypt_cost: u32::try_from(flags.uint("bcrypt-cost")).unwrap_or(u32::MAX),
         by_certificate: flags.bool("client-cert-auth"),
@@ -182,9 +182,9 @@ fn auth_settings(flags: &FlagReader<'_>) -> Result<auth::Settings> {
 fn read_store_options(flags: &FlagReader<'_>) -> Result<kvd_mvcc::Options> {
     let defaults = kvd_mvcc::Options::default();
     let batch_limit = usize::try_from(flags.int("compaction-batch-limit")).ok();
-    let sleep = flags.positive_duration("compaction-sleep-interval")?;
+    let sleep_interval = flags.positive_duration("compaction-sleep-interval")?;
     Ok(kvd_mvcc::Options {
-        engine: match flags.given.get("storage-engine") {
+        engine: match flags.assignments.get("storage-engine") {
             "redb" => EngineKind::Redb,
             "memory" => EngineKind::Memory,
             _ => EngineKind::Sled,
@@ -193,7 +193,7 @@ fn read_store_options(flags: &FlagReader<'_>) -> Result<kvd_mvcc::Options> {
         compaction_batch_limit: batch_limit
             .filter(|limit| *limit > 0)
             .unwrap_or(defaults.compaction_batch_limit),
-        compaction_sleep: sleep.unwrap_or(defaults.compaction_sleep),
+        compaction_sleep: sleep_interval.unwrap_or(defaults.compaction_sleep),
         ..defaults
     })
 }

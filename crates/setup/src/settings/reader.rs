@@ -12,12 +12,12 @@ use crate::flags::{table, value};
 
 /// Reads flags as typed values. Their syntax was validated when they were set.
 pub(super) struct FlagReader<'a> {
-    pub(super) given: &'a Assignments,
+    pub(super) assignments: &'a Assignments,
 }
 
 impl FlagReader<'_> {
     pub(super) fn text(&self, name: &str) -> String {
-        self.given.get(name).to_owned()
+        self.assignments.get(name).to_owned()
     }
 
     /// Returns `None` if the text is empty.
@@ -31,11 +31,11 @@ impl FlagReader<'_> {
     }
 
     pub(super) fn bool(&self, name: &str) -> bool {
-        value::bool(self.given.get(name)).unwrap_or(false)
+        value::bool(self.assignments.get(name)).unwrap_or(false)
     }
 
     pub(super) fn uint(&self, name: &str) -> u64 {
-        value::uint(self.given.get(name)).unwrap_or(0)
+        value::uint(self.assignments.get(name)).unwrap_or(0)
     }
 
     /// Reads a number. As in etcd, 0 selects the flag's default.
@@ -47,7 +47,7 @@ impl FlagReader<'_> {
     }
 
     pub(super) fn int(&self, name: &str) -> i64 {
-        value::int(self.given.get(name)).unwrap_or(0)
+        value::int(self.assignments.get(name)).unwrap_or(0)
     }
 
     pub(super) fn size(&self, name: &str) -> usize {
@@ -60,14 +60,14 @@ impl FlagReader<'_> {
     }
 
     pub(super) fn set(&self, name: &str) -> BTreeSet<String> {
-        value::list(self.given.get(name)).into_iter().collect()
+        value::list(self.assignments.get(name)).into_iter().collect()
     }
 
-    /// Fails if the time is negative.
+    /// Reads a duration. Fails if it is negative.
     pub(super) fn duration(&self, name: &'static str) -> Result<Duration> {
-        let nanos = value::duration(self.given.get(name)).unwrap_or(0);
+        let nanos = value::duration(self.assignments.get(name)).unwrap_or(0);
         if nanos < 0 {
-            let value = self.given.get(name);
+            let value = self.assignments.get(name);
             return Err(invalid_settings(format!(
                 "--{name} must not be negative (set to {value})"
             )));
@@ -80,14 +80,14 @@ impl FlagReader<'_> {
         Ok(Some(self.duration(name)?).filter(|duration| !duration.is_zero()))
     }
 
-    /// Fails if the time is 0 or negative.
+    /// Reads a duration. Fails if it is 0 or negative.
     pub(super) fn duration_above_zero(&self, name: &'static str) -> Result<Duration> {
-        self.positive_duration(name)?.ok_or_else(|| not_positive(name, self.given.get(name)))
+        self.positive_duration(name)?.ok_or_else(|| not_positive(name, self.assignments.get(name)))
     }
 
     /// Reads URLs. Empty text means the default, as with etcd's `UniqueURLs`.
     pub(super) fn urls(&self, name: &str) -> Result<Vec<Url>> {
-        let text = match self.given.get(name) {
+        let text = match self.assignments.get(name) {
             "" => table::default_of(name),
             text => text,
         };
@@ -110,7 +110,7 @@ mod tests {
     #[cfg(debug_assertions)]
     #[should_panic(expected = "there is no flag --follow-readonly")]
     fn reading_a_misspelt_flag_fails() {
-        let given = &super::Assignments::default();
-        super::FlagReader { given }.bool("follow-readonly");
+        let assignments = &super::Assignments::default();
+        super::FlagReader { assignments }.bool("follow-readonly");
     }
 }

@@ -24,14 +24,14 @@ use crate::flags::parse::Assignments;
 use crate::flags::table;
 use crate::gates::FeatureGates;
 
-/// Resolves the flags in `given`. `from_file`: they come from a config file, where etcd does not ask
-/// for `--advertise-client-urls`.
+/// Converts the flag values in `assignments` to settings. `from_file` is true if they come from a config
+/// file, in which case etcd does not require `--advertise-client-urls`.
 ///
 /// Fails at the first flag that cannot be used.
-pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
-    given.check_supported()?;
-    let log = logs::read(given)?;
-    let flags = FlagReader { given };
+pub fn resolve(assignments: &mut Assignments, from_file: bool) -> Result<Settings> {
+    assignments.check_supported()?;
+    let log = logs::read(assignments)?;
+    let flags = FlagReader { assignments };
     let addresses = Addresses::read(&flags, from_file)?;
     let feature_gates = feature_gates(&flags)?;
     let member = member::config(&flags, &feature_gates)?;
@@ -71,10 +71,10 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
         worker_threads: flags.positive_size("worker-threads"),
         feature_gates,
         log,
-        misspelled: given.misspelled().to_vec(),
+        misspelled: assignments.misspelled().to_vec(),
     };
-    given.add_deferred_logs(tls_warnings);
-    apply_cross_flag_rules(&mut settings, given).map(|()| settings)
+    assignments.add_deferred_logs(tls_warnings);
+    apply_cross_flag_rules(&mut settings, assignments).map(|()| settings)
 }
 
 /// Reads the interval and the timeout of pings. If either is 0, no pings are sent.
@@ -88,7 +88,7 @@ fn read_monitoring(flags: &FlagReader<'_>) -> Result<Monitoring> {
     Ok(Monitoring {
         ui: flags.bool("enable-ui"),
         pprof: flags.bool("enable-pprof"),
-        is_extensive: flags.given.get("metrics") == "extensive",
+        is_extensive: flags.assignments.get("metrics") == "extensive",
         slow_request: flags.duration("warning-unary-request-duration")?,
         slow_apply: flags.duration("warning-apply-duration")?,
         traces: read_tracing(flags)?,
@@ -117,7 +117,7 @@ fn read_tracing(flags: &FlagReader<'_>) -> Result<Option<traces::Settings>> {
 }
 
 fn cluster_state(flags: &FlagReader<'_>) -> ClusterState {
-    match flags.given.get("initial-cluster-state") {
+    match flags.assignments.get("initial-cluster-state") {
         "existing" => ClusterState::Existing,
         "auto" => ClusterState::Auto,
         _ => ClusterState::New,
@@ -126,8 +126,8 @@ fn cluster_state(flags: &FlagReader<'_>) -> ClusterState {
 
 fn feature_gates(flags: &FlagReader<'_>) -> Result<FeatureGates> {
     let mut gates = FeatureGates::default();
-    gates.set(&flags.given.old_gates()).map_err(invalid_settings)?;
-    gates.set(flags.given.get("feature-gates")).map_err(invalid_settings)?;
+    gates.set(&flags.assignments.old_gates()).map_err(invalid_settings)?;
+    gates.set(flags.assignments.get("feature-gates")).map_err(invalid_settings)?;
     if gates.is_enabled("LeaseCheckpointPersist") && !gates.is_enabled("LeaseCheckpoint") {
         return Err(invalid_settings(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
@@ -142,15 +142,15 @@ fn stream_limit(value: u64) -> u32 {
 }
 
 /// Applies the rules that depend on several flags at once.
-fn apply_cross_flag_rules(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
+fn apply_cross_flag_rules(settings: &mut Settings, assignments: &mut Assignments) -> Result<()> {
     let name = settings.member.name.clone();
     if name.is_empty() || name.contains([',', '=']) {
         return Err(invalid_settings(format!(
             "--name {name:?} cannot be used: it is empty or contains '/', ',' or '='"
         )));
     }
-    if name == "default" && given.get("initial-cluster").contains(',') {
-        given.defer_log(|| {
+    if name == "default" && assignments.get("initial-cluster").contains(',') {
+        assignments.defer_log(|| {
             warn!(
                 name = "default",
                 "it isn't recommended to use default name, please set a value for --name. Note that kvd \
@@ -161,12 +161,12 @@ fn apply_cross_flag_rules(settings: &mut Settings, given: &mut Assignments) -> R
     if settings.member.data_dir.as_os_str().is_empty() {
         let path = PathBuf::from(format!("{name}.etcd"));
         settings.member.data_dir.clone_from(&path);
-        given.defer_log(move || {
+        assignments.defer_log(move || {
             info!("data-dir" = %path.display(), "'data-dir' was empty; using default");
         });
     }
     if settings.monitoring.pprof {
-        given.defer_log(|| {
+        assignments.defer_log(|| {
             warn!(
                 "pprof is enabled: /debug/pprof shows memory usage to anyone who can reach the client \
                  port, and also the command line if authentication is off; Go profiles are not \
@@ -174,31 +174,32 @@ fn apply_cross_flag_rules(settings: &mut Settings, given: &mut Assignments) -> R
             );
         });
     }
-    if (FlagReader { given }).bool("unsafe-no-fsync") {
-        given.defer_log(|| {
+    if (FlagReader { assignments }).bool("unsafe-no-fsync") {
+        assignments.defer_log(|| {
             warn!("--unsafe-no-fsync: a power cut may lose acknowledged writes or leave this member unusable");
         });
     }
     let limit = settings.member.request_bytes_max;
-    if (FlagReader { given }).size("max-request-bytes") > limit {
-        given.defer_log(move || {
+    if (FlagReader { assignments }).size("max-request-bytes") > limit {
+        assignments.defer_log(move || {
             warn!(limit, "--max-request-bytes is too large and was reduced to the maximum")
         });
     }
     let gates = settings.feature_gates.changed();
     if !gates.is_empty() {
-        given.defer_log(move || warn!(?gates, "these feature gates have no effect in kvd"));
+        assignments.defer_log(move || warn!(?gates, "these feature gates have no effect in kvd"));
     }
-    let flags = FlagReader { given };
-    if given.get("audit-log-level") == "metadata" {
+    let flags = FlagReader { assignments };
+    if assignments.get("audit-log-level") == "metadata" {
         let path = flags
             .path("audit-log-path")
             .unwrap_or_else(|| settings.member.data_dir.join("audit.log"));
         settings.member.audit = audit::Settings::Metadata(path);
     }
-    advertise_default_host(settings, given);
-    settings.autopilot = autopilot::read(&FlagReader { given }, &settings.advertise_peer_urls)?;
-    find_members(settings, given)?;
+    advertise_default_host(settings, assignments);
+    settings.autopilot =
+        autopilot::read(&FlagReader { assignments }, &settings.advertise_peer_urls)?;
+    find_members(settings, assignments)?;
     let token = &settings.member.initial_cluster_token;
     settings.member.token_is_explicit = *token != table::default_of("initial-cluster-token");
     Ok(())
@@ -207,10 +208,10 @@ fn apply_cross_flag_rules(settings: &mut Settings, given: &mut Assignments) -> R
 /// Sets the initial members. With discovery, it sets a placeholder until they are found.
 ///
 /// Fails if `--initial-cluster` cannot be read, or a registry is named for a cluster that exists.
-fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
+fn find_members(settings: &mut Settings, assignments: &Assignments) -> Result<()> {
     let urls = settings.advertise_peer_urls.clone();
     let only_this_member = Members::from([(settings.member.name.clone(), urls)]);
-    settings.initial_cluster = match (&settings.discovery, given.given("initial-cluster")) {
+    settings.initial_cluster = match (&settings.discovery, assignments.given("initial-cluster")) {
         (Discovery::Srv(_), _) => Members::new(),
         (Discovery::Registry(registry), _) => {
             if settings.initial_cluster_state == ClusterState::Existing {
@@ -226,7 +227,9 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
         }
         // As in etcd, `--discovery-srv-name` without `--discovery-srv` does not fall back to a single-member
         // cluster.
-        (Discovery::Off, None) if !given.get("discovery-srv-name").is_empty() => Members::new(),
+        (Discovery::Off, None) if !assignments.get("discovery-srv-name").is_empty() => {
+            Members::new()
+        }
         // Differs from etcd: a member named `default` also gets its own advertised URLs here. etcd keeps
         // `default=http://localhost:2380` for it and then fails to start.
         (Discovery::Off, None) => only_this_member,
@@ -235,31 +238,33 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
 }
 
 /// Replaces `localhost` in default advertised URLs if the member listens on all addresses.
-fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
-    let peer = if given.is_set("initial-advertise-peer-urls") || given.is_set("initial-cluster") {
+fn advertise_default_host(settings: &mut Settings, assignments: &mut Assignments) {
+    let peer_port = if assignments.is_set("initial-advertise-peer-urls")
+        || assignments.is_set("initial-cluster")
+    {
         None
     } else {
         find_wildcard_port(&settings.listen_peer_urls)
     };
-    let client = if given.is_set("advertise-client-urls") {
+    let client_port = if assignments.is_set("advertise-client-urls") {
         None
     } else {
         find_wildcard_port(&settings.listen_client_urls)
     };
-    if peer.is_none() && client.is_none() {
+    if peer_port.is_none() && client_port.is_none() {
         return;
     }
     let Some(host) = default_host() else {
         return;
     };
-    if let Some(url) = peer.and_then(|port| make_url(host, &port)) {
+    if let Some(url) = peer_port.and_then(|port| make_url(host, &port)) {
         settings.advertise_peer_urls = vec![url];
     }
-    if let Some(url) = client.and_then(|port| make_url(host, &port)) {
+    if let Some(url) = client_port.and_then(|port| make_url(host, &port)) {
         settings.advertise_client_urls = vec![url];
     }
     let host = host.to_string();
-    given.defer_log(move || info!(host, "detected default host for advertise"));
+    assignments.defer_log(move || info!(host, "detected default host for advertise"));
 }
 
 fn make_url(host: IpAddr, port: &str) -> Option<Url> {

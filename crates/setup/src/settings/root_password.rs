@@ -22,15 +22,16 @@ pub(crate) const VARIABLES: [&str; 4] = [
 ///
 /// Fails if the file cannot be read, or the password cannot be used.
 pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
-    let given = VARIABLES.into_iter().find_map(|name| {
+    let set_variable = VARIABLES.into_iter().find_map(|name| {
         let value = environment.get(name).filter(|value| !value.is_empty());
         value.map(|value| (name, value))
     });
-    let Some((name, value)) = given else {
+    let Some((name, value)) = set_variable else {
         return Ok(None);
     };
     let password = if name.ends_with("_FILE") {
-        // The error leaves the path out, because it may be the password by mistake.
+        // Leave the path out of the error, in case the user put the password itself into the `_FILE`
+        // variable.
         let text = kvd_base::text_file::load(Path::new(value))
             .map_err(|error| invalid_settings(format!("{name}: cannot read the file: {error}")))?;
         text.trim_end_matches(['\r', '\n']).to_owned()

@@ -33,10 +33,10 @@ impl Security {
         from_file: bool,
     ) -> Result<(Security, Vec<DeferredLog>)> {
         let mut deferred_logs = Vec::new();
-        let names = value::list(flags.given.get("cipher-suites"));
+        let names = value::list(flags.assignments.get("cipher-suites"));
         let (protocol, left_out) = Protocol::parse(
-            flags.given.get("tls-min-version"),
-            flags.given.get("tls-max-version"),
+            flags.assignments.get("tls-min-version"),
+            flags.assignments.get("tls-max-version"),
             &names,
         )
         .map_err(invalid_settings)?;
@@ -49,15 +49,15 @@ impl Security {
                 );
             }));
         }
-        let years = match flags.uint("self-signed-cert-validity") {
+        let validity_years = match flags.uint("self-signed-cert-validity") {
             // In etcd's config file, 0 means the default.
             0 if from_file => 1,
-            years => years,
+            validity_years => validity_years,
         };
         let security = Security {
             client: read_client_options(flags, &protocol),
             peer: read_peer_options(flags, &protocol),
-            self_signed_years: years,
+            self_signed_years: validity_years,
             recheck_interval: flags.duration_above_zero("tls-recheck-interval")?,
         };
         security.check_client(addresses, &mut deferred_logs)?;
@@ -82,17 +82,17 @@ impl Security {
                  scheme"
             )));
         }
-        let metrics = &addresses.listen_metrics;
-        if metrics.iter().any(|url| url.scheme().is_tls()) && !has_certificate {
+        let metrics_urls = &addresses.listen_metrics;
+        if metrics_urls.iter().any(|url| url.scheme().is_tls()) && !has_certificate {
             return Err(invalid_settings(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
             ));
         }
-        let is_used = urls().chain(metrics).any(|url| url.scheme().is_tls());
-        if is_used {
+        let has_tls_url = urls().chain(metrics_urls).any(|url| url.scheme().is_tls());
+        if has_tls_url {
             deferred_logs.extend(unverified_clients_warning("", options));
         }
-        if is_used && !options.is_empty() {
+        if has_tls_url && !options.is_empty() {
             options.check().map_err(|error| invalid_settings(error.to_string()))?;
         }
         Ok(())
@@ -126,8 +126,9 @@ impl Security {
     }
 }
 
-/// Returns a warning if a TLS port is meant to require certificates, but would not check them against the
-/// operator's CA. etcd starts in both cases, so neither is an error. `prefix` begins the port's flags.
+/// Returns a warning if a port has `client-cert-auth` but would not verify clients against the operator's CA,
+/// because it uses `auto-tls` or has no `trusted-ca-file`. etcd accepts such settings, so they are not an
+/// error. `prefix` is `peer-` for the peer port, and empty for the client port.
 fn unverified_clients_warning(prefix: &'static str, options: &Options) -> Option<DeferredLog> {
     if !options.client_cert_auth {
         return None;
@@ -199,8 +200,8 @@ fn read_client_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
         trusted_ca_file: flags.path("trusted-ca-file"),
         crl_file: flags.path("client-crl-file"),
         client_cert_auth: flags.bool("client-cert-auth"),
-        allowed_cns: value::list(flags.given.get("client-cert-allowed-cn")),
-        allowed_hostnames: value::list(flags.given.get("client-cert-allowed-hostname")),
+        allowed_cns: value::list(flags.assignments.get("client-cert-allowed-cn")),
+        allowed_hostnames: value::list(flags.assignments.get("client-cert-allowed-hostname")),
         skip_client_san_verification: flags.bool("skip-client-san-verification"),
         auto: flags.bool("auto-tls"),
         is_self_signed: false,
@@ -217,8 +218,8 @@ fn read_peer_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
         trusted_ca_file: flags.path("peer-trusted-ca-file"),
         crl_file: flags.path("peer-crl-file"),
         client_cert_auth: flags.bool("peer-client-cert-auth"),
-        allowed_cns: value::list(flags.given.get("peer-cert-allowed-cn")),
-        allowed_hostnames: value::list(flags.given.get("peer-cert-allowed-hostname")),
+        allowed_cns: value::list(flags.assignments.get("peer-cert-allowed-cn")),
+        allowed_hostnames: value::list(flags.assignments.get("peer-cert-allowed-hostname")),
         skip_client_san_verification: flags.bool("peer-skip-client-san-verification"),
         auto: flags.bool("peer-auto-tls"),
         is_self_signed: false,

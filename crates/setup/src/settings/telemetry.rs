@@ -3,8 +3,8 @@
 //! Lists such as `OTEL_RESOURCE_ATTRIBUTES` have the form `a=1,b=two%20words`. The headers often hold
 //! a token, so their values are never logged.
 //!
-//! Differs from etcd: `OTEL_SERVICE_NAME` and the endpoint count if their flags are not given. etcd
-//! uses the defaults of the flags then.
+//! Differs from etcd: `OTEL_SERVICE_NAME` and the endpoint variables apply if the corresponding flags are not
+//! set. etcd uses the flags' defaults instead.
 //!
 //! Source: the OpenTelemetry specification, "Environment Variable Specification" and "OpenTelemetry
 //! Protocol Exporter".
@@ -28,19 +28,19 @@ const PORT: u16 = 4317;
 /// Adds the variables to the settings from the flags. Warns about each variable that cannot be used.
 pub(crate) fn apply(
     traces: &mut traces::Settings,
-    given: &mut Assignments,
+    assignments: &mut Assignments,
     environment: &Environment,
 ) {
     if let Some(list) = read_variable(environment, ATTRIBUTES) {
         match parse_pairs(list) {
             Some(attributes) => traces.attributes = attributes,
-            None => warn_ignored(given, ATTRIBUTES, "expected a list such as a=1,b=2"),
+            None => warn_ignored(assignments, ATTRIBUTES, "expected a list such as a=1,b=2"),
         }
     }
     if let Some((name, list)) = read_first(environment, HEADERS) {
         match parse_pairs(list).and_then(headers) {
             Some(headers) => traces.headers = headers,
-            None => warn_ignored(given, name, "expected a list of headers such as a=1,b=2"),
+            None => warn_ignored(assignments, name, "expected a list of headers such as a=1,b=2"),
         }
     }
     let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
@@ -53,18 +53,18 @@ pub(crate) fn apply(
             .rfind(|(name, _)| name == "service.name")
             .map(|(_, value)| value.clone())
     });
-    if !given.is_set("distributed-tracing-address") {
+    if !assignments.is_set("distributed-tracing-address") {
         match endpoint {
             Some((_, Some(address))) => traces.address = address,
             Some((name, None)) => {
                 let reason = "kvd exports traces only over gRPC without TLS: use http://HOST:PORT";
-                warn_ignored(given, name, reason);
+                warn_ignored(assignments, name, reason);
             }
             None => {}
         }
     }
     if let Some(service) = service
-        && !given.is_set("distributed-tracing-service-name")
+        && !assignments.is_set("distributed-tracing-service-name")
     {
         traces.service_name = service;
     }
@@ -82,8 +82,8 @@ fn read_first<'a>(
     names.into_iter().find_map(|name| Some((name, read_variable(environment, name)?)))
 }
 
-fn warn_ignored(given: &mut Assignments, variable: &'static str, reason: &'static str) {
-    given.defer_log(move || {
+fn warn_ignored(assignments: &mut Assignments, variable: &'static str, reason: &'static str) {
+    assignments.defer_log(move || {
         warn!("environment-variable" = variable, reason, "the environment variable is ignored");
     });
 }
@@ -129,16 +129,16 @@ mod tests {
     fn read(arguments: &[&str], variables: &[(&str, &str)]) -> (traces::Settings, usize) {
         let arguments = [&["--enable-distributed-tracing"], arguments].concat();
         let arguments: Vec<String> = arguments.into_iter().map(str::to_owned).collect();
-        let Ok(Parsed::Run(mut given)) = command_line(&arguments) else {
+        let Ok(Parsed::Run(mut assignments)) = command_line(&arguments) else {
             panic!("{arguments:?}");
         };
-        let settings = resolve(&mut given, false).expect("settings");
+        let settings = resolve(&mut assignments, false).expect("settings");
         let mut traces = settings.monitoring.traces.expect("enabled");
-        given.take_deferred_logs();
+        assignments.take_deferred_logs();
         let pairs = variables.iter();
         let environment = pairs.map(|(name, value)| (name.to_string(), value.to_string()));
-        apply(&mut traces, &mut given, &environment.collect());
-        (traces, given.take_deferred_logs().len())
+        apply(&mut traces, &mut assignments, &environment.collect());
+        (traces, assignments.take_deferred_logs().len())
     }
 
     #[test]

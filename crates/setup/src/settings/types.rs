@@ -29,7 +29,8 @@ pub struct Settings {
     pub recovery: Option<kvd_archiver::Recovery>,
     /// `--restore-dry-run`.
     pub restore_dry_run: bool,
-    /// The settings of the features. Those of autopilot are filled in when the member starts.
+    /// The migration, backup and autopilot settings. The autopilot settings are filled in when the member
+    /// starts.
     pub features: kvd_server::features::Settings,
     /// `--memory-mlock`.
     pub memory_mlock: bool,
@@ -92,9 +93,12 @@ pub struct Settings {
 impl Settings {
     /// Reports whether a URL for clients or metrics uses TLS.
     pub fn serves_clients_with_tls(&self) -> bool {
-        let clients = self.listen_client_urls.iter();
-        let others = self.listen_client_http_urls.iter();
-        clients.chain(others).chain(&self.listen_metrics_urls).any(|url| url.scheme().is_tls())
+        let client_urls = self.listen_client_urls.iter();
+        let http_urls = self.listen_client_http_urls.iter();
+        client_urls
+            .chain(http_urls)
+            .chain(&self.listen_metrics_urls)
+            .any(|url| url.scheme().is_tls())
     }
 }
 

@@ -96,18 +96,18 @@ impl Disk for RealDisk {
 /// Fills `buffer` from `offset` on, as far as the file reaches. Returns the number of bytes. Repeats a
 /// failed read once.
 pub(crate) fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-    let mut filled = 0;
+    let mut filled_bytes = 0;
     let mut has_failed = false;
-    while filled < buffer.len() {
-        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+    while filled_bytes < buffer.len() {
+        match file.read_at(&mut buffer[filled_bytes..], offset + filled_bytes as u64) {
             Ok(0) => break,
-            Ok(read) => filled += read,
+            Ok(read) => filled_bytes += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if has_failed => return Err(error),
             Err(_) => has_failed = true,
         }
     }
-    Ok(filled)
+    Ok(filled_bytes)
 }
 
 impl DiskFile for RealFile {

@@ -29,17 +29,17 @@ pub(super) struct Replay {
     names: BTreeMap<PathBuf, u64>,
     files: HashMap<u64, Vec<u8>>,
     unsynced_names: Vec<Event>,
-    unsynced: BTreeMap<u64, Vec<Event>>,
+    unsynced_changes: BTreeMap<u64, Vec<Event>>,
     /// Files with a failed sync, as the page cache has them.
-    cached: HashMap<u64, CachedFile>,
+    cached_files: HashMap<u64, CachedFile>,
 }
 
 /// A file in the page cache.
 #[derive(Default)]
 struct CachedFile {
     content: Vec<u8>,
-    /// Blocks that count as clean although the disk has other content.
-    lost: BTreeSet<u64>,
+    /// The blocks that a failed sync marked as clean without writing them to the disk.
+    lost_blocks: BTreeSet<u64>,
 }
 
 impl Replay {
@@ -53,28 +53,28 @@ impl Replay {
                 .map(|((_, content), file)| (file, content.clone()))
                 .collect(),
             unsynced_names: Vec::new(),
-            unsynced: BTreeMap::new(),
-            cached: HashMap::new(),
+            unsynced_changes: BTreeMap::new(),
+            cached_files: HashMap::new(),
         }
     }
 
     pub(super) fn push(&mut self, event: &Event, number: u64) {
         match event {
             Event::Write { file, .. } | Event::Resize { file, .. } => {
-                let event = match self.cached.get_mut(file) {
-                    Some(cached) => cached.change(event),
+                let event = match self.cached_files.get_mut(file) {
+                    Some(cached) => cached.apply_change(event),
                     None => event.clone(),
                 };
-                self.unsynced.entry(*file).or_default().push(event);
+                self.unsynced_changes.entry(*file).or_default().push(event);
             }
             Event::Sync { file } => {
-                for event in self.unsynced.remove(file).unwrap_or_default() {
+                for event in self.unsynced_changes.remove(file).unwrap_or_default() {
                     apply_content(self.files.entry(*file).or_default(), &event, &mut || true);
                 }
             }
             Event::FailedSync { file } => self.fail_sync(*file, number),
             Event::DropCache => {
-                for (file, cached) in &mut self.cached {
+                for (file, cached) in &mut self.cached_files {
                     cached.forget_lost(self.files.entry(*file).or_default());
                 }
             }
@@ -93,36 +93,36 @@ impl Replay {
         }
     }
 
-    /// Writes some of the dirty blocks and forgets that the others are dirty. The length of the
-    /// file is metadata and continues to wait for a sync.
+    /// Simulates a failed sync: a random part of the dirty blocks reaches the disk, and the rest are marked
+    /// as clean without being written. A change of the file's length remains unsynced.
     fn fail_sync(&mut self, file: u64, number: u64) {
-        let durable = self.files.entry(file).or_default();
-        let unsynced = self.unsynced.remove(&file).unwrap_or_default();
-        let cached = self.cached.entry(file).or_insert_with(|| {
-            let mut content = durable.clone();
-            for event in &unsynced {
+        let durable_content = self.files.entry(file).or_default();
+        let unsynced_changes = self.unsynced_changes.remove(&file).unwrap_or_default();
+        let cached_file = self.cached_files.entry(file).or_insert_with(|| {
+            let mut content = durable_content.clone();
+            for event in &unsynced_changes {
                 apply_content(&mut content, event, &mut || true);
             }
-            CachedFile { content, lost: BTreeSet::new() }
+            CachedFile { content, lost_blocks: BTreeSet::new() }
         });
-        // The same event always loses the same blocks, because a reader may have seen the result.
+        // Seed with the event's number, so that every replay loses the same blocks. A test may already have
+        // read the result of an earlier replay.
         let mut rng = StdRng::seed_from_u64(number);
-        let dirty: BTreeSet<u64> = unsynced.iter().flat_map(blocks).collect();
-        for block in dirty {
+        let dirty_blocks: BTreeSet<u64> = unsynced_changes.iter().flat_map(blocks).collect();
+        for block in dirty_blocks {
             if rng.random_bool(0.5) {
-                apply_content(durable, &cached.block(block, file), &mut || true);
+                apply_content(durable_content, &cached_file.block(block, file), &mut || true);
             } else {
-                cached.lost.insert(block);
+                cached_file.lost_blocks.insert(block);
             }
         }
-        let bytes = cached.content.len() as u64;
-        self.unsynced.insert(file, vec![Event::Resize { file, bytes }]);
+        let file_length = cached_file.content.len() as u64;
+        self.unsynced_changes.insert(file, vec![Event::Resize { file, bytes: file_length }]);
     }
 
     /// Returns the files with a failed sync, as readers see them.
     pub(super) fn into_cached(self) -> impl Iterator<Item = (u64, Vec<u8>)> {
-        let cached = self.cached.into_iter();
-        cached.map(|(file, cached)| (file, cached.content))
+        self.cached_files.into_iter().map(|(file, cached_file)| (file, cached_file.content))
     }
 
     /// Simulates a power cut, which keeps or loses each unsynced change at random. Returns the surviving
@@ -135,7 +135,7 @@ impl Replay {
                 apply_name(&mut self.names, event);
             }
         }
-        for (file, events) in &self.unsynced {
+        for (file, events) in &self.unsynced_changes {
             let content = self.files.entry(*file).or_default();
             for event in events {
                 apply_content(content, event, &mut || rng.random_bool(survival_rate));
@@ -152,16 +152,16 @@ impl Replay {
 impl CachedFile {
     /// Applies a change to the cached content. Returns it widened to whole blocks, as the page cache would
     /// write it.
-    fn change(&mut self, event: &Event) -> Event {
+    fn apply_change(&mut self, event: &Event) -> Event {
         apply_content(&mut self.content, event, &mut || true);
         let Event::Write { file, .. } = event else {
             return event.clone();
         };
-        let touched: Vec<u64> = blocks(event).collect();
-        for block in &touched {
-            self.lost.remove(block);
+        let touched_blocks: Vec<u64> = blocks(event).collect();
+        for block in &touched_blocks {
+            self.lost_blocks.remove(block);
         }
-        let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
+        let (Some(first), Some(last)) = (touched_blocks.first(), touched_blocks.last()) else {
             return event.clone();
         };
         self.write_of_blocks(*file, *first, *last)
@@ -182,12 +182,12 @@ impl CachedFile {
     }
 
     /// Drops the lost blocks, so that they are read from the disk again.
-    fn forget_lost(&mut self, durable: &[u8]) {
-        for block in std::mem::take(&mut self.lost) {
+    fn forget_lost(&mut self, durable_content: &[u8]) {
+        for block in std::mem::take(&mut self.lost_blocks) {
             let start = (block * BLOCK_BYTES) as usize;
             let end = self.content.len().min(start + BLOCK_BYTES as usize);
-            for at in start.min(end)..end {
-                self.content[at] = durable.get(at).copied().unwrap_or(0);
+            for position in start.min(end)..end {
+                self.content[position] = durable_content.get(position).copied().unwrap_or(0);
             }
         }
     }
@@ -237,18 +237,18 @@ pub(super) fn apply_content(
     match event {
         Event::Resize { bytes, .. } if survives() => content.resize(*bytes as usize, 0),
         Event::Write { offset, bytes, .. } => {
-            let mut at = *offset;
+            let mut position = *offset;
             let end = *offset + bytes.len() as u64;
-            while at < end {
-                let stop = end.min((at / BLOCK_BYTES + 1) * BLOCK_BYTES);
+            while position < end {
+                let block_end = end.min((position / BLOCK_BYTES + 1) * BLOCK_BYTES);
                 if survives() {
-                    let piece = &bytes[(at - offset) as usize..(stop - offset) as usize];
-                    if content.len() < stop as usize {
-                        content.resize(stop as usize, 0);
+                    let piece = &bytes[(position - offset) as usize..(block_end - offset) as usize];
+                    if content.len() < block_end as usize {
+                        content.resize(block_end as usize, 0);
                     }
-                    content[at as usize..stop as usize].copy_from_slice(piece);
+                    content[position as usize..block_end as usize].copy_from_slice(piece);
                 }
-                at = stop;
+                position = block_end;
             }
         }
         _ => {}

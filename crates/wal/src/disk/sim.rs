@@ -1,12 +1,17 @@
 //! A disk in memory that records the order of all changes.
 //!
 //! ```text
-//!  event 0   create a            crash_image(4, seed): `a` was synced (3), so its first bytes
-//!  event 1   write  a [0, 5000)  are there; the name is durable only if an event 4 or earlier
-//!  event 2   sync_dir            synced the directory, else it is kept or lost at random;
-//!  event 3   sync   a            of the write in event 4 each 4 KiB block is kept or lost.
+//!  event 0   create a
+//!  event 1   write  a [0, 5000)
+//!  event 2   sync_dir
+//!  event 3   sync   a
 //!  event 4   write  a [5000, 20000)
 //! ```
+//!
+//! `crash_image(5, seed)` simulates a power cut after these five events. The name `a` survives because of
+//! event 2, and the first 5,000 bytes because of event 3. Event 4 was never synced, so each 4 KiB block of
+//! that write is kept or lost at random.
+//!
 //! A failed sync treats the written blocks as Linux does: some have reached the disk, and all count
 //! as clean. They read back as written until the cache drops them ([`SimDisk::drop_cache`]). No
 //! later sync writes them, unless the same block is written again.
@@ -60,11 +65,11 @@ pub struct SimDisk {
 #[derive(Debug, Default)]
 struct Recording {
     /// The durable files before the first event.
-    base: BTreeMap<PathBuf, Vec<u8>>,
+    initial_files: BTreeMap<PathBuf, Vec<u8>>,
     events: Vec<Event>,
     names: BTreeMap<PathBuf, u64>,
     files: HashMap<u64, Vec<u8>>,
-    next_file: u64,
+    next_file_id: u64,
     faults: Vec<InjectedFault>,
     space_left: Option<u64>,
 }
@@ -72,13 +77,13 @@ struct Recording {
 #[derive(Debug)]
 struct InjectedFault {
     point: FaultPoint,
-    skip: usize,
+    calls_to_skip: usize,
     fault: Fault,
 }
 
 impl Recording {
     fn replay(&self, events: usize) -> Replay {
-        let mut replay = Replay::new(&self.base);
+        let mut replay = Replay::new(&self.initial_files);
         for (number, event) in self.events.iter().take(events).enumerate() {
             replay.push(event, number as u64);
         }
@@ -94,18 +99,18 @@ impl SimDisk {
 
     /// Creates a disk with these files, all durable.
     pub fn with_files(files: BTreeMap<PathBuf, Vec<u8>>) -> SimDisk {
-        let mut recording = Recording { base: files.clone(), ..Recording::default() };
+        let mut recording = Recording { initial_files: files.clone(), ..Recording::default() };
         for (path, content) in files {
-            let file = recording.next_file;
-            recording.next_file += 1;
+            let file = recording.next_file_id;
+            recording.next_file_id += 1;
             recording.names.insert(path, file);
             recording.files.insert(file, content);
         }
         SimDisk { recording: Arc::new(Mutex::new(recording)) }
     }
 
-    /// Returns the number of recorded events. A test notes it when a write becomes durable: an
-    /// image at this number or later must contain the write.
+    /// Returns the number of events so far. A test can record this number when a write is acknowledged, and
+    /// then check that every [`SimDisk::crash_image`] from that number on contains the write.
     pub fn event_count(&self) -> usize {
         self.recording.lock().events.len()
     }
@@ -122,25 +127,25 @@ impl SimDisk {
     /// data is readable, but a later [`SimDisk::crash_image`] can still lose un-synced data.
     pub fn kill_image(&self, events: usize) -> SimDisk {
         let recording = self.recording.lock();
-        let image = SimDisk::with_files(recording.base.clone());
-        let mut killed = image.recording.lock();
-        killed.events = recording.events.iter().take(events).cloned().collect();
-        killed.next_file = recording.next_file;
+        let image = SimDisk::with_files(recording.initial_files.clone());
+        let mut image_recording = image.recording.lock();
+        image_recording.events = recording.events.iter().take(events).cloned().collect();
+        image_recording.next_file_id = recording.next_file_id;
         for event in recording.events.iter().take(events) {
-            apply_name(&mut killed.names, event);
+            apply_name(&mut image_recording.names, event);
             if let Event::Write { file, .. } | Event::Resize { file, .. } = event {
-                let content = killed.files.entry(*file).or_default();
+                let content = image_recording.files.entry(*file).or_default();
                 apply_content(content, event, &mut || true);
             }
         }
-        let replay = killed.replay(events);
-        killed.files.extend(replay.into_cached());
-        drop(killed);
+        let replay = image_recording.replay(events);
+        image_recording.files.extend(replay.into_cached());
+        drop(image_recording);
         image
     }
 
-    /// Empties the cache. Blocks that a failed sync has marked as clean then read as the disk has
-    /// them.
+    /// Empties the simulated page cache. Blocks that a failed sync never wrote then revert to their content
+    /// on disk.
     pub fn drop_cache(&self) {
         let mut recording = self.recording.lock();
         recording.events.push(Event::DropCache);
@@ -155,10 +160,10 @@ impl SimDisk {
         recording.names.iter().map(|(path, file)| (path.clone(), content(file))).collect()
     }
 
-    /// Injects a fault after `skip` calls of the operation. It affects every later call until
+    /// Injects a fault after `calls_to_skip` calls of the operation. It affects every later call until
     /// [`SimDisk::heal`].
-    pub fn inject(&self, point: FaultPoint, skip: usize, fault: Fault) {
-        self.recording.lock().faults.push(InjectedFault { point, skip, fault });
+    pub fn inject(&self, point: FaultPoint, calls_to_skip: usize, fault: Fault) {
+        self.recording.lock().faults.push(InjectedFault { point, calls_to_skip, fault });
     }
 
     /// Limits the growth of all files together. `None` lifts the limit. A write beyond the limit
@@ -178,8 +183,8 @@ impl SimDisk {
         for injected in
             self.recording.lock().faults.iter_mut().filter(|injected| injected.point == point)
         {
-            if injected.skip > 0 {
-                injected.skip -= 1;
+            if injected.calls_to_skip > 0 {
+                injected.calls_to_skip -= 1;
                 continue;
             }
             match injected.fault {
@@ -204,8 +209,8 @@ impl Disk for SimDisk {
         if recording.names.contains_key(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let file = recording.next_file;
-        recording.next_file += 1;
+        let file = recording.next_file_id;
+        recording.next_file_id += 1;
         recording.names.insert(path.to_owned(), file);
         recording.files.insert(file, Vec::new());
         recording.events.push(Event::Create { path: path.to_owned(), file });
@@ -242,8 +247,8 @@ impl Disk for SimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let recording = self.recording.lock();
-        let inside = recording.names.keys().filter(|path| path.parent() == Some(dir));
-        Ok(inside.filter_map(|path| path.file_name()?.to_str().map(str::to_owned)).collect())
+        let paths_in_dir = recording.names.keys().filter(|path| path.parent() == Some(dir));
+        Ok(paths_in_dir.filter_map(|path| path.file_name()?.to_str().map(str::to_owned)).collect())
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -266,16 +271,17 @@ impl SimFile {
     /// Extends the file to at least `bytes`, as far as space allows. Returns the new length.
     fn grow(recording: &mut Recording, file: u64, bytes: u64) -> u64 {
         let content = recording.files.entry(file).or_default();
-        let old = content.len() as u64;
-        if bytes <= old {
-            return old;
+        let old_length = content.len() as u64;
+        if bytes <= old_length {
+            return old_length;
         }
-        let granted = recording.space_left.map_or(bytes - old, |left| left.min(bytes - old));
+        let added_bytes =
+            recording.space_left.map_or(bytes - old_length, |left| left.min(bytes - old_length));
         if let Some(left) = &mut recording.space_left {
-            *left -= granted;
+            *left -= added_bytes;
         }
-        content.resize((old + granted) as usize, 0);
-        old + granted
+        content.resize((old_length + added_bytes) as usize, 0);
+        old_length + added_bytes
     }
 
     fn resize(&self, bytes: u64) -> io::Result<()> {
@@ -311,9 +317,9 @@ impl DiskFile for SimFile {
         let recording = self.disk.recording.lock();
         let content = recording.files.get(&self.file).map_or(&[][..], Vec::as_slice);
         let start = content.len().min(offset as usize);
-        let read = buffer.len().min(content.len() - start);
-        buffer[..read].copy_from_slice(&content[start..start + read]);
-        Ok(read)
+        let read_bytes = buffer.len().min(content.len() - start);
+        buffer[..read_bytes].copy_from_slice(&content[start..start + read_bytes]);
+        Ok(read_bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -377,16 +383,16 @@ mod tests {
         file.sync_data().expect("sync");
         disk.sync_dir(Path::new("/d")).expect("sync the directory");
         file.write_at(&[2; 16_384], 0).expect("overwrite");
-        let mut mixed = 0;
+        let mut torn_images = 0;
         for seed in 0..100 {
             let image = disk.crash_image(disk.event_count(), seed).files();
             let content = &image[&path("a")];
             for block in content.chunks(4096) {
                 assert!(block.iter().all(|byte| *byte == block[0]), "seed {seed}: a torn block");
             }
-            mixed += usize::from(content.contains(&1) && content.contains(&2));
+            torn_images += usize::from(content.contains(&1) && content.contains(&2));
         }
-        assert!(mixed > 10, "only {mixed} of 100 images mix old and new blocks");
+        assert!(torn_images > 10, "only {torn_images} of 100 images mix old and new blocks");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! One of the two clusters, and the errors of requests to it.
+//! A connection to the kvd or etcd cluster, and the classification of its errors into retryable, blocking and
+//! fatal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,12 +68,12 @@ pub(super) trait ClusterContext<T> {
 impl<T> ClusterContext<T> for kvd_client::Result<T> {
     fn on_cluster(self, cluster: &Cluster) -> StepResult<T> {
         self.map_err(|error| {
-            // Log in again after a timeout. A restored etcd does not reject an old token, but hangs waiting
-            // for the log index in it.
+            // Log in again after a timeout. An etcd token contains a log index, and a restored etcd waits to
+            // reach that index instead of rejecting the old token.
             if matches!(error, Error::DeadlineExceeded) {
                 cluster.members.iter().chain([&cluster.client]).for_each(Client::forget_token);
             }
-            cluster.classify(&error)
+            cluster.classify_error(&error)
         })
     }
 }
@@ -92,7 +93,8 @@ pub(super) struct Cluster {
     /// The cluster ID of each endpoint that has identified itself.
     cluster_ids: RefCell<BTreeMap<String, u64>>,
     requires_tls: bool,
-    /// True once the credentials have proved right. Until then, a refusal ends the command.
+    /// True once the cluster has accepted the credentials. Before that, an authentication error is fatal.
+    /// Afterwards, the mirror keeps retrying.
     pub(super) has_accepted_user: Rc<Cell<bool>>,
     /// The leases granted since the last round of renewals. Their cached TTLs are invalid, because an ID may
     /// have been reused.
@@ -130,7 +132,7 @@ impl Cluster {
         })
     }
 
-    fn classify(&self, error: &Error) -> StepError {
+    fn classify_error(&self, error: &Error) -> StepError {
         let cause = format!("{self}: {}", failure::reason(error));
         match (self.role, error.wire()) {
             (Role::Etcd, Some(WireError::NoSpace)) => blocked(
@@ -177,7 +179,8 @@ impl Cluster {
         Ok(select_ok(reads).await.on_cluster(self)?.0)
     }
 
-    /// Returns the leader, or `None` if no endpoint says in time that it leads.
+    /// Returns the client for the leader, or `None` if no endpoint reports within the timeout that it is the
+    /// leader.
     pub(super) async fn leader(&self) -> Option<&Client> {
         let probes = self.members.iter().map(|member| {
             async move {
@@ -192,10 +195,10 @@ impl Cluster {
     }
 
     pub(super) async fn identity(&self) -> StepResult<ClusterIdentity> {
-        let list = self.client.member_list(false).await.on_cluster(self)?;
+        let member_list = self.client.member_list(false).await.on_cluster(self)?;
         Ok(ClusterIdentity {
-            cluster_id: list.header.unwrap_or_default().cluster_id,
-            urls: list.members.into_iter().map(|it| it.client_ur_ls).collect(),
+            cluster_id: member_list.header.unwrap_or_default().cluster_id,
+            urls: member_list.members.into_iter().map(|it| it.client_ur_ls).collect(),
         })
     }
 
@@ -238,8 +241,8 @@ impl Cluster {
         }
         let client = self.client.only(urls[0]).ok()?;
         client.set_endpoints(urls).ok()?;
-        let direct = Cluster::new(self.role, client, self.requires_tls).ok()?;
-        Some(Cluster { has_accepted_user: Rc::clone(&self.has_accepted_user), ..direct })
+        let direct_cluster = Cluster::new(self.role, client, self.requires_tls).ok()?;
+        Some(Cluster { has_accepted_user: Rc::clone(&self.has_accepted_user), ..direct_cluster })
     }
 }
 
@@ -266,8 +269,8 @@ pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepRes
         }
         report => report.on_cluster(kvd)?,
     };
-    let migration: Status = read_report(&report).map_err(StepError::Fatal)?;
-    if migration.phase != "none" && migration.taken_over_at.is_none() {
+    let migration_status: Status = read_report(&report).map_err(StepError::Fatal)?;
+    if migration_status.phase != "none" && migration_status.taken_over_at.is_none() {
         return Err(fatal(
             "kvd follows another cluster (--follow), and has not taken over from it",
             "Complete the migration first: see `kvctl follow status`.",
@@ -280,5 +283,5 @@ pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepRes
         ));
     }
     etcd.verify_endpoints().await.map_err(StepError::Fatal)?;
-    Ok(migration)
+    Ok(migration_status)
 }

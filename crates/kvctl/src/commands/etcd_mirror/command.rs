@@ -37,20 +37,20 @@ pub(crate) async fn run(
         }
         (None, None, _) => None,
     };
-    let files = Files {
+    let tls_files = Files {
         cert: args.dest_cert.as_deref(),
         key: args.dest_key.as_deref(),
         cacert: args.dest_cacert.as_deref(),
     };
     // Lift the client's size limits, so that only etcd decides whether a revision is too large.
-    let mut unlimited = globals.clone();
-    unlimited.max_request_bytes = i32::MAX.into();
-    unlimited.max_recv_bytes = 0;
+    let mut unlimited_globals = globals.clone();
+    unlimited_globals.max_request_bytes = i32::MAX.into();
+    unlimited_globals.max_recv_bytes = 0;
     let etcd = session.another_cluster(
-        &unlimited,
+        &unlimited_globals,
         endpoints.split(',').map(str::to_owned).collect(),
         identity.as_ref(),
-        files.options(true)?,
+        tls_files.options(true)?,
     )?;
     let etcd = Cluster::new(Role::Etcd, etcd, false)?;
     let kvd = Cluster::new(Role::Kvd, session.client, globals.tls()?.is_some())?;

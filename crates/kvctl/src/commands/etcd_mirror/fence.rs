@@ -19,7 +19,7 @@ use crate::failure::Failure;
 /// The interval between fence checks. Lease checks add `INTERVAL_PER_LEASE` for each lease.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
-/// Time that a lease is held beyond its TTL, for rounding and slow answers.
+/// How long a lease is kept alive at etcd beyond its TTL at kvd, to allow for rounding and slow responses.
 const LEASE_MARGIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
@@ -27,7 +27,8 @@ const LEASE_MARGIN: Duration = Duration::from_secs(2);
 pub(super) enum Stage {
     /// etcd is catching up. No client has been told to move, so this alarm may be disarmed.
     Pausing = PAUSING_FENCE,
-    /// Clients may have moved. No command disarms this alarm.
+    /// Clients may have moved to etcd, so the mirror commands never disarm this alarm. An operator can, with
+    /// `kvctl alarm disarm`, but a running mirror raises it again.
     HandedOver,
 }
 
@@ -59,17 +60,17 @@ pub(super) async fn guard(
         "etcd has taken over. Leave the mirror running until you have stopped kvd: it keeps kvd fenced, and \
          protects the leases of clients that have not moved.",
     );
-    let held_until = RefCell::new(None);
+    let lease_deadlines = RefCell::new(None);
     let guard = FenceGuard {
         kvd,
         etcd,
         cluster_id,
         alarm,
-        since: Instant::now(),
-        held_until,
+        started_at: Instant::now(),
+        lease_deadlines,
         lease_report: RefCell::default(),
     };
-    let is_held = |id| match &*guard.held_until.borrow() {
+    let is_held = |id| match &*guard.lease_deadlines.borrow() {
         Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
         None => true,
     };
@@ -87,9 +88,9 @@ struct FenceGuard<'s> {
     /// etcd.
     cluster_id: u64,
     alarm: AlarmMember,
-    since: Instant,
+    started_at: Instant,
     /// How long a client of kvd may rely on each lease. `None` until kvd was asked.
-    held_until: RefCell<Option<HashMap<i64, Instant>>>,
+    lease_deadlines: RefCell<Option<HashMap<i64, Instant>>>,
     /// The findings of the last check of the leases, each with a leading space.
     lease_report: RefCell<String>,
 }
@@ -129,8 +130,8 @@ impl FenceGuard<'_> {
                 Err(StepError::Fatal(failure)) => return failure,
             };
             self.lease_report.replace(report);
-            let count = self.held_until.borrow_mut().get_or_insert_default().len();
-            sleep(lease_check_interval(count)).await;
+            let lease_count = self.lease_deadlines.borrow_mut().get_or_insert_default().len();
+            sleep(lease_check_interval(lease_count)).await;
         }
     }
 
@@ -157,13 +158,14 @@ impl FenceGuard<'_> {
             );
         }
         let mut report = format!("kvd is fenced.{}", self.lease_report.borrow());
-        let first = *final_revision.get_or_insert(header.revision) + 1;
-        let last = header.revision;
-        if last == first {
-            report += &format!(" kvd accepted revision {last}, which etcd does not have.");
-        } else if last > first {
-            report +=
-                &format!(" kvd accepted revisions {first} to {last}, which etcd does not have.");
+        let first_lost = *final_revision.get_or_insert(header.revision) + 1;
+        let last_lost = header.revision;
+        if last_lost == first_lost {
+            report += &format!(" kvd accepted revision {last_lost}, which etcd does not have.");
+        } else if last_lost > first_lost {
+            report += &format!(
+                " kvd accepted revisions {first_lost} to {last_lost}, which etcd does not have."
+            );
         }
         Ok(report)
     }
@@ -178,29 +180,30 @@ impl FenceGuard<'_> {
             kvd.client.lease_time_to_live(id, false).await.on_cluster(kvd)
         });
         let mut deadlines = HashMap::new();
-        let mut renewed = Vec::new();
+        let mut renewed_ids = Vec::new();
         for lease in answers.await?.iter().filter(|lease| lease.ttl >= 0) {
             let ttl = Duration::from_secs(lease.granted_ttl.unsigned_abs());
             // Assume the full TTL, because the holder may renew just before kvd is stopped.
             deadlines.insert(lease.id, Instant::now() + ttl + grace);
             let since_renewal = ttl.saturating_sub(Duration::from_secs(lease.ttl.unsigned_abs()));
-            if self.since.elapsed() > since_renewal + grace {
-                renewed.push(lease.id);
+            if self.started_at.elapsed() > since_renewal + grace {
+                renewed_ids.push(lease.id);
             }
         }
-        self.held_until.replace(Some(deadlines));
+        self.lease_deadlines.replace(Some(deadlines));
         let mut report = String::new();
-        if let Some(id) = renewed.iter().min() {
-            let count = renewed.len();
-            report +=
-                &format!(" Leases renewed at kvd since the handover: {count}, such as {id:016x}.");
+        if let Some(id) = renewed_ids.iter().min() {
+            let lease_count = renewed_ids.len();
+            report += &format!(
+                " Leases renewed at kvd since the handover: {lease_count}, such as {id:016x}."
+            );
         }
         let etcd_leases = leases::list(self.etcd, self.etcd.up_to_date_member().await?).await?;
-        renewed.retain(|id| !etcd_leases.contains(id));
-        if let Some(id) = renewed.iter().min() {
-            let count = renewed.len();
+        renewed_ids.retain(|id| !etcd_leases.contains(id));
+        if let Some(id) = renewed_ids.iter().min() {
+            let lease_count = renewed_ids.len();
             report += &format!(
-                " WARNING: {count} of them, such as {id:016x}, no longer exist in etcd. Their holders have \
+                " WARNING: {lease_count} of them, such as {id:016x}, no longer exist in etcd. Their holders have \
                  lost their keys and locks without noticing: stop kvd now."
             );
         }

@@ -1,7 +1,8 @@
 //! mirror go-back: fences kvd, waits until etcd has everything, and tells the clients to move.
 //!
-//! All work that depends on the size of the store happens before the fence. The revisions after the hashed
-//! one are compared change by change as they arrive, so equal revision numbers cannot hide a foreign write.
+//! To keep the write pause short, both histories are hashed and compared before kvd is fenced. Later
+//! revisions are compared change by change as they arrive. Comparing only revision numbers would miss a write
+//! that a client made directly to etcd.
 
 use std::time::Duration;
 
@@ -42,20 +43,21 @@ pub(super) async fn go_back(
     args: &GoBackArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let direct = kvd.bypass_load_balancer(&kvd.identity().await?).await;
+    let direct_kvd = kvd.bypass_load_balancer(&kvd.identity().await?).await;
     let cluster_id = etcd.identity().await?.cluster_id;
     let handover = Handover {
-        kvd: direct.as_ref().unwrap_or(kvd),
+        kvd: direct_kvd.as_ref().unwrap_or(kvd),
         etcd,
-        pausing: fence::alarm(cluster_id, Stage::Pausing),
-        handed_over: fence::alarm(cluster_id, Stage::HandedOver),
+        pausing_alarm: fence::alarm(cluster_id, Stage::Pausing),
+        handed_over_alarm: fence::alarm(cluster_id, Stage::HandedOver),
     };
-    let revision = if fence::is_raised(handover.kvd, &handover.handed_over).await? {
-        // Since that handover, the fence may have been lifted for a while, or etcd replaced.
+    let revision = if fence::is_raised(handover.kvd, &handover.handed_over_alarm).await? {
+        // An earlier run completed the handover. Verify it again, because the fence may since have been
+        // lifted for a while, or etcd may have been replaced.
         handover.check_alarms().await?;
         history::check_handover(handover.kvd, etcd).await?
     } else {
-        let was_fenced = fence::is_raised(handover.kvd, &handover.pausing).await?;
+        let was_fenced = fence::is_raised(handover.kvd, &handover.pausing_alarm).await?;
         match handover.prepare(args).await {
             Ok(comparison) => handover.hand_over(comparison).await?,
             Err(error) if was_fenced => {
@@ -78,8 +80,8 @@ pub(super) async fn go_back(
 struct Handover<'s> {
     kvd: &'s Cluster,
     etcd: &'s Cluster,
-    pausing: AlarmMember,
-    handed_over: AlarmMember,
+    pausing_alarm: AlarmMember,
+    handed_over_alarm: AlarmMember,
 }
 
 /// Compares both clusters' revisions as they arrive, starting after the revision whose hashes matched.
@@ -98,13 +100,13 @@ impl LiveComparison {
         while self.equal_through < revision {
             self.kvd.fill().await?;
             self.etcd.fill().await?;
-            let next = self.equal_through + 1;
+            let next_revision = self.equal_through + 1;
             if self.kvd.peek() != self.etcd.peek() {
-                return Err(history::diverged(format!("revision {next} differs")));
+                return Err(history::diverged(format!("revision {next_revision} differs")));
             }
             self.kvd.pop();
             self.etcd.pop();
-            self.equal_through = next;
+            self.equal_through = next_revision;
         }
         Ok(())
     }
@@ -123,13 +125,14 @@ impl Handover<'_> {
         }
         self.check_alarms().await?;
         let auth_revision = self.auth_revision().await?;
-        let passwords = if args.ignore_passwords { Passwords::Ignore } else { Passwords::Compare };
-        users::compare(kvd, etcd, passwords).await?;
+        let password_mode =
+            if args.ignore_passwords { Passwords::Ignore } else { Passwords::Compare };
+        users::compare(kvd, etcd, password_mode).await?;
         notify("Comparing the histories.");
         let mut comparison = with_retries(async || self.compare(auth_revision).await).await?;
         self.check_lease_ttls().await?;
         notify("Waiting for the mirror.");
-        let catching_up = async {
+        let catch_up = async {
             self.wait_for_mirror().await?;
             loop {
                 let started = Instant::now();
@@ -139,7 +142,7 @@ impl Handover<'_> {
                 }
             }
         };
-        match timeout(MIRROR_TIMEOUT, catching_up).await {
+        match timeout(MIRROR_TIMEOUT, catch_up).await {
             Ok(caught_up) => caught_up.map(|()| comparison),
             Err(_) => Err(fatal(
                 format!(
@@ -166,7 +169,7 @@ impl Handover<'_> {
         }
         let client = &self.kvd.client;
         let mut alarms = client.alarm_list().await.on_cluster(self.kvd)?.alarms;
-        alarms.retain(|alarm| ![self.pausing, self.handed_over].contains(alarm));
+        alarms.retain(|alarm| ![self.pausing_alarm, self.handed_over_alarm].contains(alarm));
         let members = client.member_list(false).await.on_cluster(self.kvd)?.members;
         if kvd_health::fence(&alarms, &members).is_some() {
             return Err(fatal(
@@ -203,11 +206,11 @@ impl Handover<'_> {
     async fn check_lease_ttls(&self) -> StepResult {
         let Handover { kvd, etcd, .. } = *self;
         let checks = leases::for_each(leases::list(kvd, &kvd.client).await?, |id| async move {
-            let original = leases::granted_ttl(kvd, id).await?;
-            match original.zip(leases::granted_ttl(etcd, id).await?) {
-                Some((original, copied)) if copied < original => Err(fatal(
+            let kvd_ttl = leases::granted_ttl(kvd, id).await?;
+            match kvd_ttl.zip(leases::granted_ttl(etcd, id).await?) {
+                Some((kvd_ttl, etcd_ttl)) if etcd_ttl < kvd_ttl => Err(fatal(
                     format!(
-                        "lease {id:016x} has a TTL of {original} s in kvd, but {copied} s in etcd"
+                        "lease {id:016x} has a TTL of {kvd_ttl} s in kvd, but {etcd_ttl} s in etcd"
                     ),
                     "The same lease ID was granted twice. Revoke the lease in kvd, or restore etcd again.",
                 )),
@@ -221,8 +224,8 @@ impl Handover<'_> {
     async fn wait_for_mirror(&self) -> StepResult {
         let etcd = self.etcd;
         let ttl = 2 * MIRROR_TIMEOUT.as_secs().cast_signed();
-        let probe = etcd.client.lease_grant(ttl, 0).await.on_cluster(etcd)?;
-        while leases::granted_ttl(etcd, probe.id).await?.is_some() {
+        let probe_lease = etcd.client.lease_grant(ttl, 0).await.on_cluster(etcd)?;
+        while leases::granted_ttl(etcd, probe_lease.id).await?.is_some() {
             sleep(POLL_PAUSE).await;
         }
         Ok(())
@@ -234,9 +237,9 @@ impl Handover<'_> {
         let started = Instant::now();
         // Do not let a signal cancel this request: an alarm in flight could take effect after it was
         // disarmed.
-        let fenced = self.raise(&self.pausing).await;
-        let finishing = async {
-            fenced?;
+        let fence_result = self.raise(&self.pausing_alarm).await;
+        let final_copy = async {
+            fence_result?;
             timeout(HANDOVER_TIMEOUT, self.finish_copy(&mut comparison)).await.unwrap_or_else(
                 |_| {
                     Err(StepError::Retry(format!(
@@ -246,11 +249,11 @@ impl Handover<'_> {
             )
         };
         let copy_result = tokio::select! {
-            copy_result = finishing => copy_result,
+            copy_result = final_copy => copy_result,
             _ = signals.next() => Err(StepError::Retry("interrupted".to_owned())),
         };
         if let Err(error) = copy_result {
-            let state = match with_retries(async || self.lift(&mut comparison).await).await {
+            let fence_advice = match with_retries(async || self.lift(&mut comparison).await).await {
                 Ok(()) => {
                     "The fence is lifted, and kvd accepts writes again. Leave the clients on kvd.\n"
                         .to_owned()
@@ -260,11 +263,12 @@ impl Handover<'_> {
                     Failure::from(lift_error).message
                 ),
             };
-            return Err(Failure::from(error).with_more(&state));
+            return Err(Failure::from(error).with_more(&fence_advice));
         }
-        // This alarm is the point of no return: no command lifts the fence after it.
-        let committed = self.raise(&self.handed_over).await;
-        committed.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))?;
+        // This alarm commits the handover. The mirror commands never lift the fence after it; only an
+        // operator's `kvctl alarm disarm` does.
+        let commit_result = self.raise(&self.handed_over_alarm).await;
+        commit_result.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))?;
         // Check that kvd has accepted no further writes, in case somebody disarmed the first alarm meanwhile.
         let revision = with_retries(async || self.kvd.revision().await).await;
         match revision.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))? {
@@ -287,15 +291,16 @@ impl Handover<'_> {
     /// Waits until etcd has all revisions and leases of the fenced kvd, and nothing else.
     async fn finish_copy(&self, comparison: &mut LiveComparison) -> StepResult {
         let Handover { kvd, etcd, .. } = *self;
-        let last = kvd.revision().await?;
-        comparison.compare_through(last).await?;
+        let kvd_revision = kvd.revision().await?;
+        comparison.compare_through(kvd_revision).await?;
         let kvd_leases = leases::list(kvd, kvd.up_to_date_member().await?).await?;
         let etcd_leases = leases::list(etcd, etcd.up_to_date_member().await?).await?;
-        let missing = kvd_leases.difference(&etcd_leases).copied();
-        leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
-        // The mirror revokes ended leases with a delay, and not at all after the handover.
-        let ended = etcd_leases.difference(&kvd_leases).copied();
-        leases::for_each(ended, |id| leases::revoke_if_empty(etcd, id)).await?;
+        let missing_leases = kvd_leases.difference(&etcd_leases).copied();
+        leases::for_each(missing_leases, |id| leases::copy(kvd, etcd, id)).await?;
+        // Revoke the leases that have ended in kvd. `mirror run` does that only after a delay, and stops
+        // doing it at the handover.
+        let ended_leases = etcd_leases.difference(&kvd_leases).copied();
+        leases::for_each(ended_leases, |id| leases::revoke_if_empty(etcd, id)).await?;
         self.check_alarms().await?;
         if self.auth_revision().await? != comparison.auth_revision {
             let reason = "kvd's users or roles have changed since they were compared";
@@ -306,14 +311,15 @@ impl Handover<'_> {
 
     async fn check_no_direct_etcd_write(&self, comparison: &mut LiveComparison) -> StepResult {
         let revision = self.etcd.revision().await?;
-        let last = self.kvd.revision().await?;
-        if revision > last {
+        let kvd_revision = self.kvd.revision().await?;
+        if revision > kvd_revision {
             return Err(history::diverged(format!(
-                "etcd is at revision {revision}, but kvd only at {last}"
+                "etcd is at revision {revision}, but kvd only at {kvd_revision}"
             )));
         }
-        let compared = timeout(HANDOVER_TIMEOUT, comparison.compare_through(revision)).await;
-        compared.unwrap_or_else(|_| {
+        let comparison_result =
+            timeout(HANDOVER_TIMEOUT, comparison.compare_through(revision)).await;
+        comparison_result.unwrap_or_else(|_| {
             Err(StepError::Retry(
                 "etcd's latest revisions could not be read in time to compare them with kvd's"
                     .to_owned(),
@@ -325,14 +331,14 @@ impl Handover<'_> {
     async fn lift(&self, comparison: &mut LiveComparison) -> StepResult {
         let kvd = self.kvd;
         self.check_no_direct_etcd_write(comparison).await?;
-        if fence::is_raised(kvd, &self.handed_over).await? {
+        if fence::is_raised(kvd, &self.handed_over_alarm).await? {
             return Err(fatal(
                 "another run of `kvctl mirror go-back` has already completed the handover, and has told the \
                  clients to move to etcd. Run this command again to confirm that",
                 "",
             ));
         }
-        kvd.client.alarm_disarm(&self.pausing).await.on_cluster(kvd)?;
+        kvd.client.alarm_disarm(&self.pausing_alarm).await.on_cluster(kvd)?;
         Ok(())
     }
 }

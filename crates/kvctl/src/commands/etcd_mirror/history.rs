@@ -23,7 +23,7 @@ const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// kvd stores its v2 keys after this key. It hides them from v3 clients, but etcd does not.
 const V3_KEYSPACE_END: [u8; 16] = [0xff; 16];
-/// Number of keys that must match before etcd is compacted.
+/// How many keys are compared before the mirror compacts etcd, as a check that etcd really is a copy of kvd.
 const SAMPLE_KEYS: i64 = 8;
 /// Number of keys per request when all keys are compared.
 const PAGE_KEYS: i64 = 500;
@@ -64,7 +64,7 @@ pub(super) struct RevisionFeed {
     on_disconnect: OnDisconnect,
     queue: VecDeque<Revision>,
     /// The last revision that was received.
-    last: i64,
+    last_revision: i64,
 }
 
 impl RevisionFeed {
@@ -83,7 +83,7 @@ impl RevisionFeed {
             stream,
             on_disconnect,
             queue: VecDeque::new(),
-            last,
+            last_revision: last,
         })
     }
 
@@ -98,7 +98,7 @@ impl RevisionFeed {
                     return Err(StepError::Retry(format!("{}: connection lost", self.cluster)));
                 }
             };
-            if response.is_progress_notify() && response.header.revision > self.last {
+            if response.is_progress_notify() && response.header.revision > self.last_revision {
                 return Err(self.skipped_revision_error());
             }
             for event in response.events {
@@ -107,10 +107,12 @@ impl RevisionFeed {
                 let number = pair.mod_revision;
                 match self.queue.back_mut() {
                     Some(last) if last.number == number => last.changes.push((kind, pair)),
-                    _ if number != self.last + 1 => return Err(self.skipped_revision_error()),
+                    _ if number != self.last_revision + 1 => {
+                        return Err(self.skipped_revision_error());
+                    }
                     _ => self.queue.push_back(Revision { number, changes: vec![(kind, pair)] }),
                 }
-                self.last = number;
+                self.last_revision = number;
             }
         }
         Ok(())
@@ -134,7 +136,7 @@ impl RevisionFeed {
             "{} skipped revision {}: it was written through the v2 API, which cannot be mirrored, or \
              the revision was bumped",
             self.cluster,
-            self.last + 1
+            self.last_revision + 1
         ))
     }
 }
@@ -146,10 +148,10 @@ pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> Step
         Err(error) if error.is_compacted() => {}
         answer => return answer.map(|_| lower_bound).on_cluster(cluster),
     }
-    // Only the cancellation of a watch contains the compacted revision.
+    // A failed read does not report the compacted revision, but the cancellation of a watch does.
     let options = WatchOptions::new().revision(lower_bound);
-    let watching = async { cluster.client.watch(b"\0", options).await?.next().await };
-    match timeout(cluster.client.request_timeout(), watching).await {
+    let first_response = async { cluster.client.watch(b"\0", options).await?.next().await };
+    match timeout(cluster.client.request_timeout(), first_response).await {
         Ok(Err(Error::WatchCanceled { compact_revision, .. })) if compact_revision > 0 => {
             Ok(compact_revision)
         }
@@ -184,18 +186,20 @@ pub(super) async fn compare(
     etcd: &Cluster,
     revision: i64,
 ) -> StepResult<Comparison> {
-    let current = kvd.revision().await?;
-    if current < revision {
-        return Err(diverged(format!("etcd is at revision {revision}, but kvd only at {current}")));
+    let kvd_revision = kvd.revision().await?;
+    if kvd_revision < revision {
+        return Err(diverged(format!(
+            "etcd is at revision {revision}, but kvd only at {kvd_revision}"
+        )));
     }
-    let oldest = oldest_revision(kvd, 1).await?;
-    if oldest > revision {
-        return Ok(Comparison::Compacted(oldest));
+    let oldest_readable = oldest_revision(kvd, 1).await?;
+    if oldest_readable > revision {
+        return Ok(Comparison::Compacted(oldest_readable));
     }
     // Compare a sample first, so that the compaction below cannot destroy an unrelated cluster's history.
     let key_count = compare_samples(kvd, etcd, revision).await?;
-    let etcd_oldest = oldest_revision(etcd, oldest).await?;
-    if etcd_oldest > oldest_revision(kvd, oldest).await? {
+    let etcd_oldest = oldest_revision(etcd, oldest_readable).await?;
+    if etcd_oldest > oldest_revision(kvd, oldest_readable).await? {
         return Err(blocked(
             format!(
                 "etcd is compacted at revision {etcd_oldest}, ahead of kvd, so the hashes cannot be compared"
@@ -205,14 +209,15 @@ pub(super) async fn compare(
             ),
         ));
     }
-    if oldest > 1 {
+    if oldest_readable > 1 {
         // If etcd has no keys, its hash depends on the compaction's progress, so wait for the compaction to
         // finish.
-        compact(etcd, oldest, key_count == 0).await?;
+        compact(etcd, oldest_readable, key_count == 0).await?;
     }
-    // For the compacted revision, servers return an error or an older hash. 0 asks for the current revision.
-    let hash_revision = if oldest == revision { 0 } else { revision };
-    if hash_revision == 0 && current != revision {
+    // Servers cannot hash exactly at the compacted revision: they return an error or an older hash. In that
+    // case pass 0, which means the current revision.
+    let hash_revision = if oldest_readable == revision { 0 } else { revision };
+    if hash_revision == 0 && kvd_revision != revision {
         return Ok(Comparison::Postponed);
     }
     let (kvd_hash, etcd_hash) =
@@ -221,7 +226,7 @@ pub(super) async fn compare(
     let is_comparable = [&kvd_hash, &etcd_hash].iter().all(|answer| {
         let has_moved =
             hash_revision == 0 && answer.header.unwrap_or_default().revision != revision;
-        answer.compact_revision.max(1) == oldest && !has_moved
+        answer.compact_revision.max(1) == oldest_readable && !has_moved
     });
     if !is_comparable {
         Ok(Comparison::Postponed)
@@ -247,16 +252,19 @@ async fn compare_samples(kvd: &Cluster, etcd: &Cluster, revision: i64) -> StepRe
 /// Checks after a handover that etcd has everything that kvd has, and returns kvd's revision. Unlike
 /// [`compare`], it does not compact etcd, because clients may be using it.
 pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<i64> {
-    let last = kvd.revision().await?;
-    let revision = etcd.revision().await?;
-    if revision < last {
-        return Err(lost_writes(last, &format!("etcd is only at revision {revision}")));
+    let kvd_revision = kvd.revision().await?;
+    let etcd_revision = etcd.revision().await?;
+    if etcd_revision < kvd_revision {
+        return Err(lost_writes(
+            kvd_revision,
+            &format!("etcd is only at revision {etcd_revision}"),
+        ));
     }
-    let oldest = oldest_revision(etcd, 1).await?;
-    if oldest > last {
+    let oldest_readable = oldest_revision(etcd, 1).await?;
+    if oldest_readable > kvd_revision {
         return Err(fatal(
             format!(
-                "kvd is fenced at revision {last}, which etcd has compacted, so kvd and etcd cannot be \
+                "kvd is fenced at revision {kvd_revision}, which etcd has compacted, so kvd and etcd cannot be \
                  compared"
             ),
             "If the clients use this etcd, and the handover printed the same revision, there is nothing \
@@ -264,17 +272,20 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
         ));
     }
     let mut do_hashes_differ = false;
-    if oldest < last && oldest == oldest_revision(kvd, 1).await? {
-        let (kvd_hash, etcd_hash) = tokio::try_join!(hash(kvd, last), hash(etcd, last))?;
+    if oldest_readable < kvd_revision && oldest_readable == oldest_revision(kvd, 1).await? {
+        let (kvd_hash, etcd_hash) =
+            tokio::try_join!(hash(kvd, kvd_revision), hash(etcd, kvd_revision))?;
         if kvd_hash.hash == etcd_hash.hash {
-            return Ok(last);
+            return Ok(kvd_revision);
         }
-        do_hashes_differ = etcd_hash.compact_revision.max(1) == oldest;
+        do_hashes_differ = etcd_hash.compact_revision.max(1) == oldest_readable;
     }
-    match first_different_key(kvd, etcd, last).await? {
-        Some(key) => Err(lost_writes(last, &format!("the keys differ, first at {}", quote(&key)))),
-        None if do_hashes_differ => Err(lost_writes(last, "the hashes differ")),
-        None => Ok(last),
+    match first_different_key(kvd, etcd, kvd_revision).await? {
+        Some(key) => {
+            Err(lost_writes(kvd_revision, &format!("the keys differ, first at {}", quote(&key))))
+        }
+        None if do_hashes_differ => Err(lost_writes(kvd_revision, "the hashes differ")),
+        None => Ok(kvd_revision),
     }
 }
 
@@ -298,32 +309,32 @@ async fn first_different_key(
     etcd: &Cluster,
     revision: i64,
 ) -> StepResult<Option<Bytes>> {
-    let mut start = vec![0];
+    let mut start_key = vec![0];
     loop {
         let ((_, originals), (_, copies)) = tokio::try_join!(
-            read_page(kvd, revision, &start, PAGE_KEYS),
-            read_page(etcd, revision, &start, PAGE_KEYS)
+            read_page(kvd, revision, &start_key, PAGE_KEYS),
+            read_page(etcd, revision, &start_key, PAGE_KEYS)
         )?;
         let equal_count =
             originals.iter().zip(&copies).take_while(|(one, other)| one == other).count();
-        let different = originals.get(equal_count).into_iter().chain(copies.get(equal_count));
-        match (different.map(|pair| &pair.key).min(), originals.last()) {
-            (None, Some(last)) => start = [&last.key[..], b"\0"].concat(),
+        let differing_pairs = originals.get(equal_count).into_iter().chain(copies.get(equal_count));
+        match (differing_pairs.map(|pair| &pair.key).min(), originals.last()) {
+            (None, Some(last)) => start_key = [&last.key[..], b"\0"].concat(),
             (key, _) => return Ok(key.cloned()),
         }
     }
 }
 
-/// Returns the number of keys from `start` at `revision`, and the first `limit` of them.
+/// Returns the number of keys from `start_key` at `revision`, and the first `limit` of them.
 async fn read_page(
     cluster: &Cluster,
     revision: i64,
-    start: &[u8],
+    start_key: &[u8],
     limit: i64,
 ) -> StepResult<(i64, Vec<KeyValue>)> {
     let options = GetOptions::new().range(V3_KEYSPACE_END).revision(revision);
     let client = cluster.client.with_timeout(SCAN_TIMEOUT);
-    let page = client.get(start, options.limit(limit)).await.on_cluster(cluster)?;
+    let page = client.get(start_key, options.limit(limit)).await.on_cluster(cluster)?;
     Ok((page.count, page.kvs))
 }
 

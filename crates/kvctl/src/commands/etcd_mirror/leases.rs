@@ -24,7 +24,7 @@ pub(super) const MARKER_LEASE: i64 = i64::from_be_bytes(*b"kvmirror");
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// The maximum number of renewals in a round, so that many long leases do not delay a short one.
 const RENEWALS_PER_ROUND: usize = 1000;
-/// Kept short, so that one stuck member cannot cause a lease to expire.
+/// The timeout of a renewal request. It is short, so that one stuck member cannot make a lease expire.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a lease is assumed to have left until its first renewal shows its TTL.
 const ASSUMED_TIME_LEFT: Duration = Duration::from_secs(10);
@@ -91,7 +91,7 @@ pub(super) async fn wait_for_marker(etcd: &Cluster) {
 
 /// The last renewal of a lease.
 struct Renewal {
-    sent: Instant,
+    sent_at: Instant,
     ttl: Duration,
 }
 
@@ -101,7 +101,8 @@ pub(super) async fn keep_alive(etcd: &Cluster, should_renew: impl Fn(i64) -> boo
     loop {
         match renew_due(etcd, &should_renew, &mut renewals).await {
             Ok(count) if count == RENEWALS_PER_ROUND => {}
-            // The caller's own requests report an outage.
+            // Retry silently. The caller sends its own requests to etcd, and reports an outage when they
+            // fail.
             Ok(_) | Err(StepError::Retry(_)) => sleep(ROUND_PAUSE).await,
             Err(StepError::Blocked(_)) => sleep(RENEW_TIMEOUT).await,
             Err(StepError::Fatal(failure)) => return failure,
@@ -116,34 +117,35 @@ async fn renew_due(
     renewals: &mut HashMap<i64, Renewal>,
 ) -> StepResult<usize> {
     let client = &etcd.client.with_timeout(RENEW_TIMEOUT);
-    let mut listed = client.leases().await.on_cluster(etcd)?.leases;
-    // If there are too many unseen leases for one round, ask the leader, which alone lists them in order of
-    // expiry.
-    let unknown = listed.iter().filter(|it| should_renew(it.id) && !renewals.contains_key(&it.id));
-    if unknown.count() > RENEWALS_PER_ROUND
+    let mut etcd_leases = client.leases().await.on_cluster(etcd)?.leases;
+    // If one round cannot renew all the leases that have never been renewed, start with the most urgent. Only
+    // the leader lists leases in order of expiry, so use its list.
+    let never_renewed =
+        etcd_leases.iter().filter(|it| should_renew(it.id) && !renewals.contains_key(&it.id));
+    if never_renewed.count() > RENEWALS_PER_ROUND
         && let Some(leader) = etcd.leader().await
         && let Ok(answer) = leader.with_timeout(RENEW_TIMEOUT).leases().await
     {
-        listed = answer.leases;
+        etcd_leases = answer.leases;
     }
-    let ids: HashSet<i64> = listed.iter().map(|lease| lease.id).collect();
+    let ids: HashSet<i64> = etcd_leases.iter().map(|lease| lease.id).collect();
     let new_leases = etcd.new_leases.take();
     renewals.retain(|id, _| ids.contains(id) && !new_leases.contains(id));
     let now = Instant::now();
-    let mut due = Vec::new();
-    for id in listed.iter().map(|lease| lease.id).filter(|id| should_renew(*id)) {
+    let mut due_leases = Vec::new();
+    for id in etcd_leases.iter().map(|lease| lease.id).filter(|id| should_renew(*id)) {
         match renewals.get(&id) {
-            None if new_leases.contains(&id) => due.push((now + RENEW_TIMEOUT, id)),
-            None => due.push((now + ASSUMED_TIME_LEFT, id)),
-            Some(last) if now >= last.sent + last.ttl / 3 => {
-                due.push((last.sent + last.ttl, id));
+            None if new_leases.contains(&id) => due_leases.push((now + RENEW_TIMEOUT, id)),
+            None => due_leases.push((now + ASSUMED_TIME_LEFT, id)),
+            Some(last) if now >= last.sent_at + last.ttl / 3 => {
+                due_leases.push((last.sent_at + last.ttl, id));
             }
             Some(_) => {}
         }
     }
-    due.sort_by_key(|(expiry, _)| *expiry);
-    due.truncate(RENEWALS_PER_ROUND);
-    let answers = for_each(due.iter().map(|(_, id)| *id), |id| async move {
+    due_leases.sort_by_key(|(expiry, _)| *expiry);
+    due_leases.truncate(RENEWALS_PER_ROUND);
+    let answers = for_each(due_leases.iter().map(|(_, id)| *id), |id| async move {
         match client.lease_renew(id).await.on_cluster(etcd) {
             // The next round retries this lease.
             Err(StepError::Retry(_)) => Ok(None),
@@ -152,7 +154,7 @@ async fn renew_due(
     });
     for (id, ttl) in answers.await?.into_iter().flatten() {
         let ttl = Duration::from_secs(ttl.unsigned_abs());
-        renewals.insert(id, Renewal { sent: now, ttl });
+        renewals.insert(id, Renewal { sent_at: now, ttl });
     }
-    Ok(due.len())
+    Ok(due_leases.len())
 }

@@ -39,16 +39,16 @@ pub(super) async fn replay(
             answer => answer.on_cluster(etcd)?.header,
         }
     } else {
-        let attached = revision.changes.iter().map(|(_, pair)| pair.lease);
-        let attached: BTreeSet<i64> = attached.filter(|id| *id != 0).collect();
-        leases::for_each(attached, |id| leases::copy(kvd, etcd, id)).await?;
+        let lease_ids = revision.changes.iter().map(|(_, pair)| pair.lease);
+        let lease_ids: BTreeSet<i64> = lease_ids.filter(|id| *id != 0).collect();
+        leases::for_each(lease_ids, |id| leases::copy(kvd, etcd, id)).await?;
         let operations = build_operations(etcd, revision).await?;
-        let count = operations.len();
+        let operation_count = operations.len();
         let txn = Txn::new().when(duplicate_guard(revision)).and_then(operations);
         match etcd.client.txn(txn).await {
             Ok(answer) if answer.succeeded => answer.header,
             Ok(_) => return Ok(ReplayOutcome::Overtaken),
-            Err(error) => return explain_rejection(etcd, revision, count, error),
+            Err(error) => return explain_rejection(etcd, revision, operation_count, error),
         }
     };
     match header.unwrap_or_default().revision {
@@ -57,15 +57,16 @@ pub(super) async fn replay(
     }
 }
 
-/// Returns conditions that hold before `revision`, and not after it.
+/// Returns transaction conditions that hold before `revision` is applied but not afterwards, so that etcd
+/// cannot apply it twice.
 ///
-/// If the revision changes an existing key, the conditions stay false forever. If it only creates keys, they
-/// hold again once its first key is deleted, because etcd cannot compare against a deleted key. A duplicate
-/// that arrives that late is reported as a foreign write.
+/// If the revision changes an existing key, the conditions stay false forever. If it only creates keys, the
+/// conditions become true again once the first key is deleted, because to etcd a deleted key looks like one
+/// that never existed. A duplicate that arrives that late is reported as a divergence.
 fn duplicate_guard(revision: &Revision) -> Vec<Compare> {
-    let mut seen = HashSet::new();
+    let mut seen_keys = HashSet::new();
     let pairs = revision.changes.iter().map(|(_, pair)| pair);
-    let mut first_changes = pairs.filter(|pair| seen.insert(&pair.key));
+    let mut first_changes = pairs.filter(|pair| seen_keys.insert(&pair.key));
     match first_changes.find(|pair| pair.version != 1) {
         Some(existing) => vec![
             Compare::version(&existing.key).greater(0),
@@ -84,19 +85,20 @@ fn explain_rejection(
     let cause = format!("etcd refuses revision {}: {error}", revision.number);
     let is_too_large = error.wire() == Some(WireError::RequestIsTooLarge)
         || error.wire().is_none() && error.code() == Some(Code::ResourceExhausted);
-    let limit = match error.wire() {
+    let required_flag = match error.wire() {
         Some(WireError::TooManyOps) => format!("--max-txn-ops={}", operations.max(2)),
         Some(WireError::DuplicateKey) => return Err(needs_restore(cause)),
         Some(WireError::RequestedLeaseNotFound) => return Err(StepError::Retry(cause)),
         _ if is_too_large => {
-            // The guard repeats a key twice, and each operation has some framing.
+            // Estimate the request's size generously: a key appears once in its operation and up to twice in
+            // the conditions, and each operation has some encoding overhead.
             let pairs = revision.changes.iter().map(|(_, pair)| pair);
-            let bytes: usize = pairs.map(|it| 3 * it.key.len() + it.value.len() + 32).sum();
-            format!("--max-request-bytes={}", bytes + 1024)
+            let request_bytes: usize = pairs.map(|it| 3 * it.key.len() + it.value.len() + 32).sum();
+            format!("--max-request-bytes={}", request_bytes + 1024)
         }
         _ => return Err(error).on_cluster(etcd),
     };
-    Err(blocked(cause, &format!("Restart etcd's members with {limit} or more.")))
+    Err(blocked(cause, &format!("Restart etcd's members with {required_flag} or more.")))
 }
 
 /// Returns the lease whose end caused `revision`. Returns `None` for a revision that fits a transaction.
@@ -109,27 +111,28 @@ async fn ended_lease(
     if changes.len() <= OPERATIONS_MAX || changes.iter().any(|(kind, _)| *kind == EventType::Put) {
         return Ok(None);
     }
-    let first = etcd.client.get(&changes[0].1.key, GetOptions::new()).await;
-    let lease = first.on_cluster(etcd)?.kvs.first().map_or(0, |pair| pair.lease);
+    let first_key_response = etcd.client.get(&changes[0].1.key, GetOptions::new()).await;
+    let lease = first_key_response.on_cluster(etcd)?.kvs.first().map_or(0, |pair| pair.lease);
     if lease == 0 || leases::granted_ttl(kvd, lease).await?.is_some() {
         return Ok(None);
     }
-    let mut attached = etcd.client.lease_time_to_live(lease, true).await.on_cluster(etcd)?;
-    attached.keys.sort();
-    let deleted = changes.iter().map(|(_, pair)| &pair.key);
-    Ok(attached.keys.iter().eq(deleted).then_some(lease))
+    let mut lease_info = etcd.client.lease_time_to_live(lease, true).await.on_cluster(etcd)?;
+    lease_info.keys.sort();
+    let deleted_keys = changes.iter().map(|(_, pair)| &pair.key);
+    Ok(lease_info.keys.iter().eq(deleted_keys).then_some(lease))
 }
 
 async fn build_operations(etcd: &Cluster, revision: &Revision) -> StepResult<Vec<Op>> {
     let changes = &revision.changes;
-    let puts = changes.iter().filter(|(kind, _)| *kind == EventType::Put);
-    let puts: BTreeSet<&Bytes> = puts.map(|(_, pair)| &pair.key).collect();
+    let put_keys = changes.iter().filter(|(kind, _)| *kind == EventType::Put);
+    let put_keys: BTreeSet<&Bytes> = put_keys.map(|(_, pair)| &pair.key).collect();
     let mut operations = Vec::new();
-    // A run is a put, or deletions in the order in which one range delete would make them.
-    let runs = changes.chunk_by(|(kind, pair), (next_kind, next)| {
+    // Split the changes into groups: a single put, or consecutive deletions in ascending key order, which may
+    // have come from one range delete.
+    let change_groups = changes.chunk_by(|(kind, pair), (next_kind, next)| {
         (*kind, *next_kind) == (EventType::Delete, EventType::Delete) && pair.key < next.key
     });
-    for run in runs {
+    for run in change_groups {
         let (kind, first) = &run[0];
         if *kind == EventType::Put {
             let options = PutOptions::new().lease(first.lease);
@@ -141,7 +144,7 @@ async fn build_operations(etcd: &Cluster, revision: &Revision) -> StepResult<Vec
             // Merge deletions into ranges only while that can keep the transaction within etcd's limit,
             // because the search is slow.
             let should_merge = changes.len() > OPERATIONS_MAX && operations.len() < OPERATIONS_MAX;
-            let (length, span) = next_deletion(etcd, keys, &puts, should_merge).await?;
+            let (length, span) = next_deletion(etcd, keys, &put_keys, should_merge).await?;
             operations.push(Op::delete(&first.key, DeleteOptions::new().span(span)));
             keys = &keys[length..];
         }
@@ -149,16 +152,18 @@ async fn build_operations(etcd: &Cluster, revision: &Revision) -> StepResult<Vec
     Ok(operations)
 }
 
-/// Returns how many of the first `keys` one operation deletes, and its span from the first key.
+/// Plans one delete operation that starts at `keys[0]`. Returns how many of `keys` it deletes, and its key
+/// range.
 async fn next_deletion(
     etcd: &Cluster,
     keys: &[&KeyValue],
-    puts: &BTreeSet<&Bytes>,
+    put_keys: &BTreeSet<&Bytes>,
     should_merge: bool,
 ) -> StepResult<(usize, Span)> {
     let first = &keys[0].key;
-    // etcd lets a transaction put a key that it has deleted only if the range has no end.
-    let is_put_again = !puts.is_empty() && keys.iter().any(|pair| puts.contains(&pair.key));
+    // etcd rejects a transaction that deletes a key and puts it again, unless the deleted range is
+    // open-ended.
+    let is_put_again = !put_keys.is_empty() && keys.iter().any(|pair| put_keys.contains(&pair.key));
     if is_put_again && count_keys(etcd, first, Span::FromKey).await? == keys.len() {
         return Ok((keys.len(), Span::FromKey));
     }
@@ -166,16 +171,16 @@ async fn next_deletion(
         |length: usize| Span::Range([&keys[length - 1].key[..], b"\0"].concat().into());
     // A binary search for the longest range that contains no other key. It tries all keys first.
     let mut valid_length = 1;
-    let mut too_long = if should_merge { keys.len() + 1 } else { 2 };
+    let mut invalid_length = if should_merge { keys.len() + 1 } else { 2 };
     let mut length = keys.len();
-    while too_long - valid_length > 1 {
-        let has_put = puts.range::<&Bytes, _>(first..=&keys[length - 1].key).next().is_some();
+    while invalid_length - valid_length > 1 {
+        let has_put = put_keys.range::<&Bytes, _>(first..=&keys[length - 1].key).next().is_some();
         if !has_put && count_keys(etcd, first, span_of_first(length)).await? == length {
             valid_length = length;
         } else {
-            too_long = length;
+            invalid_length = length;
         }
-        length = valid_length.midpoint(too_long);
+        length = valid_length.midpoint(invalid_length);
     }
     Ok((valid_length, if valid_length == 1 { Span::Key } else { span_of_first(valid_length) }))
 }

@@ -26,8 +26,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// stores, so the pause is [`BLOCKED_PAUSE_FACTOR`] times the duration of the last comparison.
 const BLOCKED_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 const BLOCKED_PAUSE_FACTOR: u32 = 10;
-/// For this long into an outage, the mirror assumes that etcd may have applied the revision that was in
-/// flight.
+/// For this long after etcd becomes unreachable, the mirror allows for etcd having applied one more revision
+/// than it confirmed.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(30);
 /// The interval between checks of leases, compactions and alarms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,22 +43,22 @@ const OVERTAKEN_MAX: u32 = 3;
 /// Mirrors kvd, and guards it after a handover. Returns only with the reason why it cannot continue.
 pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure> {
     notify(LIMITATIONS_NOTICE);
-    let mut log = StatusPrinter::default();
-    // Nothing is renewed until either cluster shows that the mirror is needed. Otherwise a forgotten mirror
-    // would keep all leases alive in an etcd that has taken over.
+    let mut printer = StatusPrinter::default();
+    // Renew no lease until kvd answers, or etcd's marker lease shows that etcd is still a mirror. Otherwise a
+    // forgotten mirror would keep all leases alive in an etcd that has taken over.
     let identity = tokio::select! {
-        identity = wait_for_identity(kvd, &mut log) => identity?,
+        identity = wait_for_identity(kvd, &mut printer) => identity?,
         () = leases::wait_for_marker(etcd) => ClusterIdentity::default(),
     };
     let mut mirror = Mirror {
         kvd: kvd.clone(),
         etcd,
         identity,
-        log,
+        printer,
         revision: 0,
-        verified: None,
+        verified_revision: None,
         verify_at: Instant::now(),
-        compacted: 1,
+        compacted_revision: 1,
         overtaken_count: 0,
         is_pausing: false,
         is_blocked: false,
@@ -72,7 +72,8 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
         handover = mirror.run(kvd) => handover?,
     };
     let recheck = async {
-        // A mirror that starts after the handover has not seen whether the fence has held.
+        // If this process started after the handover, it has compared nothing yet. Check that kvd has
+        // accepted no writes that etcd lacks.
         if mirror.verify_duration.is_none()
             && let Err(error) = history::check_handover(&mirror.kvd, etcd).await
         {
@@ -86,11 +87,15 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
     }
 }
 
-async fn wait_for_identity(kvd: &Cluster, log: &mut StatusPrinter) -> StepResult<ClusterIdentity> {
+async fn wait_for_identity(
+    kvd: &Cluster,
+    printer: &mut StatusPrinter,
+) -> StepResult<ClusterIdentity> {
     loop {
         match kvd.identity().await {
             Err(StepError::Retry(reason)) => {
-                log.wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
+                printer
+                    .wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
                     .await;
             }
             identity => return identity,
@@ -114,10 +119,10 @@ struct StatusPrinter {
 }
 
 impl StatusPrinter {
-    fn print(&mut self, line: String) {
-        if line != self.last_line {
-            notify(&line);
-            self.last_line = line;
+    fn print(&mut self, status_line: String) {
+        if status_line != self.last_line {
+            notify(&status_line);
+            self.last_line = status_line;
         }
     }
 
@@ -132,14 +137,14 @@ struct Mirror<'s> {
     etcd: &'s Cluster,
     /// kvd's members, as last seen. Empty until kvd has answered.
     identity: ClusterIdentity,
-    log: StatusPrinter,
+    printer: StatusPrinter,
     /// The revision that etcd is known to have. 0 until etcd has answered.
     revision: i64,
     /// The last revision at which the hashes were equal.
-    verified: Option<i64>,
+    verified_revision: Option<i64>,
     verify_at: Instant,
     /// The last compaction that was copied.
-    compacted: i64,
+    compacted_revision: i64,
     /// How often etcd's revision has changed unexpectedly since the last outage.
     overtaken_count: u32,
     /// True if a go-back has fenced kvd, but has not completed the handover.
@@ -148,9 +153,11 @@ struct Mirror<'s> {
     is_blocked: bool,
     /// The duration of the last comparison.
     verify_duration: Option<Duration>,
-    /// Since when etcd is unreachable, and the highest revision that it can have confirmed.
+    /// While etcd is unreachable: when the outage began, and an upper bound on the last revision that etcd
+    /// confirmed.
     outage: Option<(Instant, i64)>,
-    /// Leases that only etcd has, and the revision of kvd by which their keys are deleted.
+    /// A kvd revision, and the leases that etcd had but kvd no longer had at that revision. They can be
+    /// revoked once etcd reaches the revision, because their keys are then deleted.
     ended_leases: (i64, Vec<i64>),
 }
 
@@ -160,28 +167,29 @@ impl Mirror<'_> {
     async fn run(&mut self, configured_kvd: &Cluster) -> Result<AlarmMember, Failure> {
         loop {
             let session = async {
-                if let Some(alarm) = self.locate(configured_kvd).await? {
+                if let Some(alarm) = self.read_cluster_states(configured_kvd).await? {
                     return Ok(Some(alarm));
                 }
-                self.follow().await.map(|()| None)
+                self.replay_revisions().await.map(|()| None)
             };
             match session.await {
                 Ok(Some(alarm)) => {
-                    if let Some(direct) = configured_kvd.bypass_load_balancer(&self.identity).await
+                    if let Some(direct_kvd) =
+                        configured_kvd.bypass_load_balancer(&self.identity).await
                     {
-                        self.kvd = direct;
+                        self.kvd = direct_kvd;
                     }
                     return Ok(alarm);
                 }
                 Ok(None) => self.overtaken_count += 1,
                 Err(StepError::Retry(reason)) => {
                     self.overtaken_count = 0;
-                    self.log.wait(&reason).await;
+                    self.printer.wait(&reason).await;
                 }
                 Err(StepError::Blocked(failure)) => {
                     self.overtaken_count = 0;
                     self.is_blocked = true;
-                    self.log.print(format!(
+                    self.printer.print(format!(
                         "{} Until then the mirror copies nothing, but keeps retrying, and renews the \
                          leases if etcd allows it.",
                         warning(&failure)
@@ -195,8 +203,12 @@ impl Mirror<'_> {
     }
 
     /// Finds both clusters and reads etcd's revision. Returns the alarm of the handover if kvd has it.
-    async fn locate(&mut self, configured_kvd: &Cluster) -> StepResult<Option<AlarmMember>> {
-        // Read before the alarms, so that a write after a handover is not mistaken for a divergence.
+    async fn read_cluster_states(
+        &mut self,
+        configured_kvd: &Cluster,
+    ) -> StepResult<Option<AlarmMember>> {
+        // Read etcd's revision before kvd's alarms. In the opposite order, a handover between the two reads
+        // would make a client's write to etcd look like a divergence.
         let revision = match self.etcd.revision().await {
             Ok(revision) => revision,
             Err(error) => return Err(self.detect_compacted_gap().await.unwrap_or(error)),
@@ -208,8 +220,9 @@ impl Mirror<'_> {
         self.kvd = match configured_kvd.revision().await {
             Ok(_) => configured_kvd.clone(),
             Err(error) => match configured_kvd.bypass_load_balancer(&self.identity).await {
-                Some(direct) => direct,
-                // One revision may have been in flight. More mean that etcd has replaced a lost kvd.
+                Some(direct_kvd) => direct_kvd,
+                // A transaction that was in flight explains one extra revision. If there are more, clients
+                // are writing to etcd, probably because kvd is lost.
                 None if revision > self.revision + 1 => {
                     return Err(history::diverged(format!(
                         "etcd went from revision {} to {revision} while kvd was unreachable",
@@ -232,8 +245,8 @@ impl Mirror<'_> {
     /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None` if it
     /// has not, or cannot be asked.
     async fn detect_compacted_gap(&mut self) -> Option<StepError> {
-        // An etcd that has never answered cannot be ahead of kvd.
-        let highest =
+        // If etcd has never answered, use kvd's revision as an upper bound on etcd's.
+        let etcd_revision_max =
             if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
         if self.revision == 0 && self.outage.is_none() {
             let oldest = history::oldest_revision(&self.kvd, 1).await.ok()?;
@@ -244,26 +257,27 @@ impl Mirror<'_> {
                 ));
             }
         }
-        let (since, highest) = *self.outage.get_or_insert((Instant::now(), highest));
-        let oldest = history::oldest_revision(&self.kvd, highest).await.ok()?;
-        let in_flight = i64::from(since.elapsed() < IN_FLIGHT_WAIT);
-        (oldest > highest + in_flight).then(|| {
+        let (since, etcd_revision_max) =
+            *self.outage.get_or_insert((Instant::now(), etcd_revision_max));
+        let oldest_readable = history::oldest_revision(&self.kvd, etcd_revision_max).await.ok()?;
+        let in_flight_count = i64::from(since.elapsed() < IN_FLIGHT_WAIT);
+        (oldest_readable > etcd_revision_max + in_flight_count).then(|| {
             history::needs_restore(format!(
-                "etcd is unavailable and has confirmed no revision after {highest}, but kvd has compacted \
-                 the revisions before {oldest}"
+                "etcd is unavailable and has confirmed no revision after {etcd_revision_max}, but kvd has \
+                 compacted the revisions before {oldest_readable}"
             ))
         })
     }
 
     /// Replays revisions. Returns when the state of the clusters must be read again.
-    async fn follow(&mut self) -> StepResult {
-        self.verified = None;
+    async fn replay_revisions(&mut self) -> StepResult {
+        self.verified_revision = None;
         self.verify_at = Instant::now();
-        self.compacted = 1;
+        self.compacted_revision = 1;
         self.ended_leases = (0, Vec::new());
-        if let Comparison::Compacted(oldest) = self.verify().await? {
+        if let Comparison::Compacted(oldest_readable) = self.verify().await? {
             return Err(history::needs_restore(format!(
-                "etcd is at revision {}, but kvd has compacted the revisions before {oldest}",
+                "etcd is at revision {}, but kvd has compacted the revisions before {oldest_readable}",
                 self.revision
             )));
         }
@@ -316,7 +330,7 @@ impl Mirror<'_> {
         self.kvd.has_accepted_user.set(true);
         self.etcd.has_accepted_user.set(true);
         if comparison == Comparison::Equal {
-            self.verified = Some(self.revision);
+            self.verified_revision = Some(self.revision);
             self.verify_at =
                 Instant::now() + VERIFY_INTERVAL.max(started.elapsed() * VERIFY_INTERVAL_FACTOR);
         }
@@ -325,18 +339,19 @@ impl Mirror<'_> {
 
     fn report(&mut self, kvd_revision: i64) {
         let revision = self.revision;
-        let hashes = match self.verified {
-            Some(verified) => format!("hashes equal at revision {verified}"),
+        let hash_status = match self.verified_revision {
+            Some(verified_revision) => format!("hashes equal at revision {verified_revision}"),
             None => "hashes not compared yet".to_owned(),
         };
         let lag = kvd_revision - revision;
-        let mut line =
-            format!("mirroring: revision {revision} of {kvd_revision}, {lag} behind, {hashes}");
+        let mut status_line = format!(
+            "mirroring: revision {revision} of {kvd_revision}, {lag} behind, {hash_status}"
+        );
         if self.is_pausing {
-            line += ". kvd rejects writes until `kvctl mirror go-back` has finished: if that command was \
+            status_line += ". kvd rejects writes until `kvctl mirror go-back` has finished: if that command was \
                      interrupted, run it again";
         }
-        self.log.print(line);
+        self.printer.print(status_line);
     }
 
     /// Copies leases and compactions. Returns kvd's revision, or `None` if the state of the clusters must be
@@ -352,9 +367,9 @@ impl Mirror<'_> {
         }
         // Listing alarms writes to kvd's log, so the status is asked first.
         let errors = kvd.client.any_status().await.on_cluster(kvd)?.errors;
-        let corrupt = AlarmType::Corrupt.as_str_name();
+        let corrupt_alarm_name = AlarmType::Corrupt.as_str_name();
         self.is_pausing = false;
-        if errors.iter().any(|error| error.contains(corrupt)) {
+        if errors.iter().any(|error| error.contains(corrupt_alarm_name)) {
             let cluster_id = etcd.identity().await?.cluster_id;
             let alarms = kvd.client.alarm_list().await.on_cluster(kvd)?.alarms;
             if alarms.contains(&fence::alarm(cluster_id, Stage::HandedOver)) {
@@ -362,31 +377,33 @@ impl Mirror<'_> {
             }
             self.is_pausing = alarms.contains(&fence::alarm(cluster_id, Stage::Pausing));
         }
-        // A go-back revokes the marker, like every lease that kvd does not have.
+        // Keep the marker lease in etcd, except during a handover. `mirror go-back` revokes it then, and it
+        // must not be granted again.
         if !self.is_pausing {
             kvd_leases.insert(leases::MARKER_LEASE);
         }
-        let missing = kvd_leases.difference(&etcd_leases).copied();
-        leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
+        let missing_leases = kvd_leases.difference(&etcd_leases).copied();
+        leases::for_each(missing_leases, |id| leases::copy(kvd, etcd, id)).await?;
         // Revoke only leases found in an earlier round. A newer lease could belong to a client that has just
         // moved to etcd.
         let (deleted_by, ended) = &self.ended_leases;
         if self.revision >= *deleted_by {
             leases::for_each(ended.iter().copied(), |id| async move {
-                // The member that listed kvd's leases may have lagged.
+                // Confirm that the lease has ended, because the member that listed kvd's leases may have
+                // lagged.
                 if leases::granted_ttl(kvd, id).await?.is_none() {
                     leases::revoke_if_empty(etcd, id).await?;
                 }
                 Ok(())
             })
             .await?;
-            let unmatched = etcd_leases.difference(&kvd_leases);
-            self.ended_leases = (kvd_revision, unmatched.copied().collect());
+            let etcd_only_leases = etcd_leases.difference(&kvd_leases);
+            self.ended_leases = (kvd_revision, etcd_only_leases.copied().collect());
         }
-        let oldest = history::oldest_revision(kvd, self.compacted).await?;
-        if oldest > self.compacted && oldest <= self.revision {
-            history::compact(etcd, oldest, false).await?;
-            self.compacted = oldest;
+        let oldest_readable = history::oldest_revision(kvd, self.compacted_revision).await?;
+        if oldest_readable > self.compacted_revision && oldest_readable <= self.revision {
+            history::compact(etcd, oldest_readable, false).await?;
+            self.compacted_revision = oldest_readable;
         }
         Ok(Some(kvd_revision))
     }

@@ -76,8 +76,8 @@ async fn download(cluster: &Cluster) -> StepResult<Reader> {
 
 fn read(file: &Reader, passwords: Passwords) -> StepResult<AuthSettings> {
     let mut settings = AuthSettings::new();
-    let enabled = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
-    let is_enabled = enabled.is_some_and(|value| value[..] == [1]);
+    let enabled_value = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
+    let is_enabled = enabled_value.is_some_and(|value| value[..] == [1]);
     let name = "whether authentication is on".to_owned();
     settings.insert(name, vec![vec![is_enabled.into()]]);
     for user in records::<User>(file, b"authUsers")? {
