@@ -1,7 +1,7 @@
 //! Empties or reverts data directories at the end of a run.
 //!
-//! One voter misses a write. The victims then forget it, and start beside that voter before the others return.
-//! Raft promises nothing in this case, but kvd does:
+//! One voter misses a write. The victims then forget it, and start beside that voter before the others
+//! return. Raft promises nothing in this case, but kvd does:
 //!
 //! - No member [leads without an election](crate::logs::check_elections).
 //! - No repair erases a store that was only outvoted.

@@ -28,8 +28,8 @@ pub(crate) async fn make_sole_member(
     };
     let membership = last_membership(log, stored).await.map_err(failed)?;
     if membership::split(&membership).0 == [member.id] && membership.nodes().count() == 1 {
-        // Replace even an equal initial membership, so that former peers cannot stop this member; see
-        // `transport::loss`.
+        // Replace even an equal initial membership, so that former peers do not take it for an emptied disk;
+        // see `transport::loss`.
         if stored.log_id().is_none_or(|id| id.index == 0) {
             log.append_and_sync(last, EntryPayload::Membership(membership))
                 .await

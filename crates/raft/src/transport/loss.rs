@@ -49,21 +49,25 @@ fn find(context: &NodeContext, witness: MemberId, evidence: pb::Evidence) -> Opt
     // Read the doubt first: it ends only after the missing entries have arrived.
     let is_in_doubt = context.log.doubt().is_some();
     let memberships = context.log.memberships.get().memberships;
-    // A restore or `--force-new-cluster` drops data on purpose, so the members that it has left behind are no
-    // witnesses. Either one replaces the initial membership.
-    if !memberships.is_initial() && context.peer(witness).is_none() {
+    let is_sole_voter = memberships.voters().into_keys().eq([context.options.member_id]);
+    // An unknown witness has either joined in the forgotten entries, or was left behind by a restore or
+    // `--force-new-cluster`, which drop data on purpose. Both of those replace the initial membership, and
+    // usually leave a sole voter.
+    let is_leader =
+        context.log.wal().vote().is_some_and(|vote| vote.committed && vote.node == witness.0);
+    let is_credible =
+        context.peer(witness).is_some() || memberships.is_initial() || is_leader && !is_sole_voter;
+    if !is_credible {
         return None;
     }
     // The only founder of a cluster elects itself at once, so its log is never empty for long. But the log
     // would contain the addition of the witness.
-    let has_always_been_alone = memberships.is_initial()
-        && memberships.voters().into_keys().eq([context.options.member_id]);
-    if evidence.has_started && !is_in_doubt && has_always_been_alone {
+    if evidence.has_started && !is_in_doubt && is_sole_voter && memberships.is_initial() {
         return Some(format!(
             "member {witness:x} knows this member as started, but its data directory was empty and now \
              holds a cluster of its own. Keep that directory if clients have written to it. If you have \
-             founded this cluster on purpose, stop the old members, start this one once with \
-             --force-new-cluster, and ignore the following advice"
+             founded this cluster on purpose, all you need to do is stop the old members permanently, and \
+             start this one once with --force-new-cluster"
         ));
     }
     if evidence.has_started && has_empty_log(context) {

@@ -310,6 +310,35 @@ fn a_member_that_has_learned_of_a_loss_elects_no_leader_while_it_stops() {
     assert_no_leader(&cluster);
 }
 
+#[test]
+fn a_reverted_member_believes_a_leader_that_joined_later() {
+    // With this timeout, no pause lets a founder take over.
+    let mut cluster = Cluster::prepare(2, Setup { election: 20 * ELECTION, ..Setup::default() });
+    cluster.begin_with_first_as_leader();
+    let leader = cluster.leader();
+    let reverted = grow(&mut cluster, leader);
+    cluster.members[reverted].shutdown();
+    let image = cluster.members[reverted].copy_log();
+    cluster.members[reverted].start(None);
+    let leader = cluster.leader();
+    let late = grow(&mut cluster, leader);
+    eventually("the new member leads", || {
+        let leader = &cluster.members[cluster.leader()];
+        leader.wait(leader.node().transfer_leadership(Some(cluster.members[late].id))).ok()
+    });
+    cluster.members[late].write(1);
+    let written = cluster.members[late].status().applied_index;
+    let id = cluster.members[reverted].id;
+    eventually("the write is acknowledged", || {
+        cluster.members[late].node().matched_index(id).filter(|index| *index >= written)
+    });
+    cluster.members[reverted].shutdown();
+    cluster.net.isolate(id, &[cluster.members[0].id, cluster.members[1].id]);
+    cluster.members[reverted].restore(&image);
+    cluster.members[reverted].start(None);
+    eventually("it learns of the loss", || cluster.members[reverted].status().outdated);
+}
+
 /// Adds a voter, starts it, and waits until it votes.
 fn grow(cluster: &mut Cluster, leader: usize) -> usize {
     let place = cluster.prepare_member(Setup::default());

@@ -42,8 +42,8 @@ pub(crate) fn keep_writing(
 }
 
 /// Runs a scenario whose leader must stay in office. Members rightly hold an election after a long pause of
-/// the process, so an attempt that returns [`Deposed`] after such a pause is repeated, at most twice. A failed
-/// assertion is never repeated.
+/// the process, so an attempt that returns [`Deposed`] after such a pause is repeated, at most twice. A
+/// failed assertion is never repeated.
 pub(crate) fn repeat_if_paused(scenario: impl Fn() -> Result<(), Deposed> + Sync) {
     for _ in 0..3 {
         let mut pause = Duration::ZERO;

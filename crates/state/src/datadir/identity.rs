@@ -223,7 +223,7 @@ pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
     format!(
         "{OUTDATED}: {lost}. Its latest votes and acknowledgements are gone, so it must not \
          take part any more. If its volume was not mounted, mount it and start the member again. If this is \
-         a clone of a member that runs elsewhere, only delete the clone; otherwise {}. That needs a quorum. \
+         a clone of a member that runs elsewhere, only delete the clone; otherwise {}. \
          If you are reverting all members to images of the same moment, finish that instead: stop all \
          members, {revival}, and start them. This is safe only if no member keeps newer data, and it loses \
          all writes since the images were taken",
@@ -255,7 +255,7 @@ fn replacement(config: &Config, member_id: MemberId) -> String {
             config.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect();
         format!(
             "replace the member: while all other members are up, run {}, move {}{wal} away, and start it \
-             with the flags that the command prints",
+             with the flags that the command prints. That needs a quorum: without one, run `kvctl doctor`",
             kvd_api::health::replace_command(&config.name, member_id.0),
             config.member_dir().display(),
         )

@@ -1,4 +1,4 @@
-//! A member whose store passes its checksums but differs from the majority's. Its repair must keep that store.
+//! A member whose store passes its checksums but differs from the majority's. A repair must keep it.
 
 use std::fs;
 

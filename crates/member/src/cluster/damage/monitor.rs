@@ -11,7 +11,7 @@ use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_mvcc::Store;
 use kvd_state::apply;
-use kvd_state::datadir::damage::Checks;
+use kvd_state::datadir::damage::{Checks, DamageKind};
 use kvd_state::datadir::outvoted;
 use kvd_state::datadir::spare::{self, Peer};
 use kvd_state::error::Result;
@@ -178,7 +178,10 @@ impl Monitor {
             counted(checks.findings, "finding"),
             counted(checks.repairs, "repair"),
         );
-        if (0..RECENT).contains(&(unix_seconds() - repair.unwrap_or(found))) {
+        // An outvoted store has its own condition, and is no sign of bad hardware.
+        if kind != DamageKind::Minority
+            && (0..RECENT).contains(&(unix_seconds() - repair.unwrap_or(found)))
+        {
             Condition::bad(
                 "damage",
                 text,

@@ -263,8 +263,8 @@ impl<'a> Repair<'a> {
                 return Err(StartError::Unrepairable(format!(
                     "{}. It may hold the only copy of acknowledged writes, and there is no room to keep it \
                      beside a new one: {error}. Nothing was removed. Free some space, or move {} to \
-                     DIR/member/store on another disk, where `kvutl snapshot save --data-dir=DIR` can read it. \
-                     Then start the member again",
+                     DIR/member/store on another disk, where `kvutl snapshot save --data-dir=DIR` can \
+                     read it. Then start the member again",
                     self.marker.damage,
                     self.fetcher.config.member_dir().join("store").display()
                 ))
