@@ -57,7 +57,7 @@ async fn find_reason(client: &Client, contact: &Contact, committed: u64) -> Opti
                 let check = body.lines().find_map(|line| line.strip_prefix("[-]"));
                 return Some(escape::line(check.unwrap_or("/readyz fails")).to_string());
             }
-            Err(Error::DeadlineExceeded { .. }) if contact.inspection.is_some() => {
+            Err(Error::DeadlineExceeded) if contact.inspection.is_some() => {
                 return Some("/readyz does not respond in time".to_owned());
             }
             // The member may serve HTTP on another port, or be an etcd without this probe.
