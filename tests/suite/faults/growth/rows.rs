@@ -44,7 +44,7 @@ pub const ROWS: &[Row] = &[
     // Also Meter::history
     stored("revisions-of-one-key-with-quotas", Data::MeteredRevisions, 160),
     // Also Table::Meta
-    stored("revisions-of-one-key-with-times", Data::DatedRevisions, 160),
+    stored("revisions-with-times", Data::DatedRevisions, 160),
     // Lessor::leases, RenewalTimes::renewed, Expiry, Table::Lease
     stored("leases", Data::Leases { keys_each: 0 }, 160),
     stored("leases-with-a-key", Data::Leases { keys_each: 1 }, 192),

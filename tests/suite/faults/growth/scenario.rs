@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvd_api::health::VERIFICATION_EXCEEDS_MEMORY;
 use kvd_client::DeleteOptions;
 use kvd_tests::cgroup::Cgroup;
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
@@ -122,7 +123,7 @@ async fn run_steps(
     let mut snapshot = connect(member)?.snapshot().await?;
     while snapshot.next().await?.is_some() {}
     progress.begin("verifying the backup");
-    retry_if_busy(|| async { kvctl(member, &["backup", "verify"]) }).await?;
+    verify_backup(member, row.growth).await?;
     progress.begin("following the runbook");
     if let Growth::Stored(data) = row.growth {
         data.remove(member, count).await?;
@@ -140,6 +141,19 @@ async fn run_steps(
     progress.begin("comparing the members");
     cluster.equal_hashes(DEADLINE).await?;
     Ok(format!("{count} | {} | {}", measured / count, counted / count))
+}
+
+/// At NOSPACE, a member has more data than the manual allows for its memory. It may then abandon the
+/// verification, but must survive it.
+async fn verify_backup(member: &Member, growth: Growth) -> Result<()> {
+    let is_full = matches!(growth, Growth::Stored(_));
+    match retry_if_busy(|| async { kvctl(member, &["backup", "verify"]) }).await {
+        Err(error) if is_full && error.to_string().contains(VERIFICATION_EXCEEDS_MEMORY) => {
+            eprintln!("  {VERIFICATION_EXCEEDS_MEMORY}");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 async fn find_leader(cluster: &Cluster) -> Result<usize> {

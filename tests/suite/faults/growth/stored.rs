@@ -26,7 +26,7 @@ pub enum Data {
     },
     /// Under a quota for each prefix of the key.
     MeteredRevisions,
-    /// Ten seconds apart, by a preloaded clock.
+    /// Ten seconds apart, by a preloaded clock. Each changes four keys, which takes fewer requests to NOSPACE.
     DatedRevisions,
     Leases {
         keys_each: u64,
@@ -113,7 +113,11 @@ impl Data {
                 put_all(client, numbers.map(|it| (it, 0))).await?;
                 delete_all(client).await?;
             }
-            Data::MeteredRevisions | Data::DatedRevisions => {
+            Data::DatedRevisions => {
+                call_each(numbers, async |_| put_all(client, (0..4).map(|it| (it, 0))).await)
+                    .await?;
+            }
+            Data::MeteredRevisions => {
                 call_each(numbers, async |_| client.set(key(0), "value").await).await?;
             }
             Data::Leases { keys_each } => {
