@@ -97,6 +97,8 @@ async fn run_steps(
     // After the first compaction, verifying the backup takes memory for each key.
     retry_if_busy(|| member.put("first", "value")).await?;
     kvctl(member, &["compaction", "now"])?;
+    // Leases alone create no revision that the runbook could compact.
+    retry_if_busy(|| member.put("second", "value")).await?;
     let empty_bytes = cgroups[leader].private_bytes()?;
 
     progress.begin("growing");
