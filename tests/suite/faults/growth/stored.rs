@@ -26,7 +26,7 @@ pub enum Data {
     },
     /// Under a quota for each prefix of the key.
     MeteredRevisions,
-    /// Ten seconds apart, by a preloaded clock. Each changes four keys, which takes fewer requests to NOSPACE.
+    /// Ten seconds apart, by a preloaded clock. Each changes four keys, to reach NOSPACE sooner.
     DatedRevisions,
     Leases {
         keys_each: u64,
