@@ -91,8 +91,8 @@ impl Backup {
             }
             _ => lag_problem,
         };
-        // Without a quorum, uploads cannot be recorded in the log, so the replicated state may show a lag
-        // that the destination does not have.
+        // Without a quorum, uploads cannot be recorded in the Raft log, so the backup may only appear to lag.
+        // Do not report a lag if the destination already contains the current revision.
         let revision = self.member.store.current_revision();
         let lag_problem =
             if lag_problem.is_some() && self.status.is_restorable_without_quorum(revision) {

@@ -42,7 +42,8 @@ const AUDITS_PER_PARENT_LISTING: u32 = 60;
 /// The interval between warnings that objects cannot be removed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The last upload that an audit found to be unrestorable, and when that was first seen.
+/// An upload that was the cluster's newest when an audit found that it cannot be restored, and the time of
+/// that audit.
 #[derive(Clone, Copy)]
 struct UnrestorableHead {
     head: Head,
@@ -286,7 +287,7 @@ impl<'a> Monitor<'a> {
         Ok(())
     }
 
-    /// Passes the result of an audit to the status, and sets the time of the next one.
+    /// Records an audit's result in the backup status, and schedules the next audit.
     fn publish_audit(
         &mut self,
         epoch: FullBackupEpoch,

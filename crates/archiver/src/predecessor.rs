@@ -40,8 +40,9 @@ impl Uploader {
             && apply::ancestors(store).is_empty()
     }
 
-    /// If this cluster is new, records the earlier histories that contain data and have not been superseded.
-    /// `catalog` lists `own_history`.
+    /// If this cluster is new, looks for older backup histories that it should perhaps have restored, and
+    /// records them in the status. Empty and superseded histories are ignored. `catalog` is the listing of
+    /// `own_history`.
     pub(crate) async fn find_predecessor(
         &self,
         own_history: &str,

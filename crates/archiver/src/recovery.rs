@@ -40,7 +40,8 @@ pub struct Recovery {
     pub branch: Option<String>,
     /// The point to restore.
     pub target: Target,
-    /// The flags that choose history, branch and point, as the user wrote them. Empty if there are none.
+    /// The flags that select the history, branch and restore point, as the user wrote them. Empty if none was
+    /// given.
     pub choice: String,
     /// The destination of the new cluster's backup.
     pub backup_to: Option<Location>,

@@ -31,7 +31,7 @@ fn to_span(range: &RestorableRange) -> Span {
     }
 }
 
-/// Returns the revisions between two ranges.
+/// Returns the gap between two consecutive restorable ranges, which is the revisions that neither contains.
 fn gap_between(pair: &[RestorableRange]) -> RestorableRange {
     RestorableRange {
         first: pair[0].last + 1,
@@ -41,7 +41,8 @@ fn gap_between(pair: &[RestorableRange]) -> RestorableRange {
     }
 }
 
-/// Returns the time at which any member has last completed `action`, in seconds since 1970.
+/// Returns the Unix time at which `action` last succeeded on any member. For a verification, returns 0 if the
+/// latest one failed.
 fn last_success(state: &BackupState, action: &str) -> i64 {
     if action == BackupJob::Full.name() {
         state.full_uploaded
@@ -75,7 +76,7 @@ impl Backup {
             .max(oldest_pending.map_or(0, |(_, written)| unix_seconds().saturating_sub(written)))
     }
 
-    /// Returns the age in seconds of the oldest change that may be missing in a restore.
+    /// Returns the age in seconds of the oldest change that a restore could lose.
     fn age(&self, state: &BackupState) -> i64 {
         match self.status.restorability(state) {
             Restorability::Broken { since, .. } => self.lag(state).max(seconds_since(since)),

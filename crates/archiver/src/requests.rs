@@ -20,9 +20,9 @@ const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Backup {
-    /// Uploads a full backup, and waits until an audit has found it.
+    /// Uploads a full backup, and waits until an audit confirms that it is in the destination.
     ///
-    /// Fails if this member takes no part in a backup, or the upload has failed.
+    /// Fails if the backup is not running on this member, or if the upload fails.
     pub fn upload_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.run_on_backup_threads(|uploader| async move {
@@ -42,13 +42,14 @@ impl Backup {
 
     /// Verifies every segment in the retention window.
     ///
-    /// Fails if this member takes no part in a backup, the verification has failed, or the members' backup
+    /// Fails if the backup is not running on this member, the verification fails, or the members' backup
     /// settings differ.
     pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.run_on_backup_threads(|uploader| async move {
                 uploader.catch_up().await?;
-                // Wait for a full backup that is in progress, because it may be the first.
+                // Wait for any full backup in progress. If it is the first one, there is nothing to verify
+                // until it finishes.
                 drop(uploader.full_upload.lock().await);
                 let result = verification::verify(&uploader, Scope::Window).await;
                 uploader.backup.status.record_outcome(
@@ -57,7 +58,8 @@ impl Backup {
                     &result,
                 );
                 result?;
-                // A member with its own key can verify what it has uploaded, but the others cannot read that.
+                // Compare the members' settings even after a success. A member with a different encryption
+                // key can verify its own uploads, although no other member can read them.
                 uploader.check_settings_match().await
             })
             .await

@@ -113,20 +113,22 @@ pub(crate) struct Status {
     /// When the backup task started.
     started: Mutex<Instant>,
     failure: Mutex<Option<Failure>>,
-    /// While changes await upload: the log index at which the backup ends, and when this member first saw
-    /// them.
+    /// The log index that the backup has reached, and when this member first saw changes beyond that index.
+    /// `None` if no changes are waiting to be uploaded.
     pending_changes: Mutex<Option<(u64, Instant)>>,
     /// The `BackupState::number` at which this member last failed to upload a delta, or 0.
     stuck_state_number: AtomicU64,
-    /// The name and description of each earlier cluster's history that this cluster, which started empty,
-    /// should perhaps have restored.
+    /// The name and description of each backup history that an earlier cluster left behind. They are reported
+    /// if this cluster started empty, because it should perhaps have been restored from one of them.
     pub(crate) predecessors: Mutex<Vec<(String, String)>>,
     /// The histories that contain writes lost by `--force-new-cluster`, each with the first and last lost
     /// revision.
     pub(crate) lost_writes: Mutex<Vec<(String, i64, i64)>>,
-    /// The ends of the histories that may hold the newest state. Empty while this member has a leader.
+    /// How far each relevant backup history reaches, so that the operator can find the newest data after a
+    /// quorum loss. Empty while this member has a leader.
     pub(crate) ends: Mutex<Vec<HistoryEnd>>,
-    /// The difference between the members that explains why objects seem to be missing.
+    /// A difference in the members' backup settings that explains why this member cannot find or read some
+    /// objects.
     pub(crate) mismatch: Mutex<Option<SettingsMismatch>>,
     /// The last audit, and when the backup last changed between restorable and broken.
     audit_outcome: Mutex<Option<(AuditOutcome, Instant)>>,
@@ -171,14 +173,16 @@ impl Status {
         *self.started.lock()
     }
 
-    /// Records whether changes await upload. Their wait restarts whenever the backup's log `index` advances.
+    /// Records whether any changes are waiting to be uploaded. `index` is the log index that the backup has
+    /// reached. The waiting time is reset whenever `index` changes.
     pub(crate) fn record_pending_changes(&self, has_changed: bool, index: u64) {
         let mut pending_changes = self.pending_changes.lock();
         let ongoing_wait = pending_changes.filter(|(recorded_index, _)| *recorded_index == index);
         *pending_changes = has_changed.then(|| ongoing_wait.unwrap_or((index, Instant::now())));
     }
 
-    /// The time since which this member has seen changes that the backup lacks.
+    /// Returns when this member first saw the changes that are waiting to be uploaded, or `None` if there are
+    /// none.
     pub(crate) fn pending_since(&self) -> Option<Instant> {
         self.pending_changes.lock().map(|(_, since)| since)
     }
@@ -188,7 +192,8 @@ impl Status {
         self.stuck_state_number.store(state.number, Ordering::Relaxed);
     }
 
-    /// Returns true if this member has failed to upload the changes after `state`.
+    /// Returns true if this member failed to upload a delta, and the replicated backup state has not changed
+    /// since.
     pub(crate) fn is_stuck(&self, state: &BackupState) -> bool {
         state.number > 0 && self.stuck_state_number.load(Ordering::Relaxed) == state.number
     }
@@ -224,7 +229,8 @@ impl Status {
         });
     }
 
-    /// Returns true if a listing made while there is no leader shows that `revision` can be restored.
+    /// Returns true if the destination is known to contain a restorable backup up to `revision`. This is
+    /// known only while the member has no leader, because only then does it fill in `ends`.
     pub(crate) fn is_restorable_without_quorum(&self, revision: i64) -> bool {
         let ends = self.ends.lock();
         ends.iter()
@@ -235,7 +241,7 @@ impl Status {
         self.failure.lock().clone()
     }
 
-    /// Asks for an audit now, because the last one may no longer hold.
+    /// Requests an immediate audit, because the last audit's result may be outdated.
     pub(crate) fn request_audit(&self) {
         self.is_audit_due.store(true, Ordering::Relaxed);
     }

@@ -18,7 +18,7 @@ use kvd_state::error::{Error, Result};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// How often to try reading the store's content and its hash with no compaction in between.
+/// The maximum number of attempts to read the store's content and its hash with no compaction in between.
 const ATTEMPTS_MAX: usize = 10;
 /// How long a chunk's upload may delay an urgent compaction before it is cancelled.
 const CHUNK_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -120,9 +120,10 @@ pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
 }
 
 impl FullBackup {
-    /// Reads the current state. `parent` is the ID of the segment before it.
+    /// Starts a full backup of the store's current content. `parent` is the ID of the preceding backup
+    /// segment.
     ///
-    /// Fails with the errors of the store.
+    /// Fails if the store cannot be read.
     pub(crate) fn begin(
         store: &Store,
         previous_state: &BackupState,

@@ -1,7 +1,7 @@
 //! Uploads deltas and full backups, and records them in the Raft log.
 //!
-//! Every member knows the state of the backup, because each upload ends with a log entry
-//! ([`BackupState`]). So every member can go on where another one has stopped.
+//! Each upload ends with a log entry that updates the replicated [`BackupState`], so any member can continue
+//! where another stopped.
 //!
 //! Concurrent uploads by two members are harmless; see [`kvd_backup`].
 //!
@@ -30,7 +30,8 @@ use crate::threads::Threads;
 use crate::upload::{self, FullBackup, Sink};
 use crate::upload_rate::ThrottledStore;
 
-/// How often to retry an update of the replicated state that conflicts with another member's.
+/// The maximum number of attempts at a state update or an upload, either of which can conflict with another
+/// member's.
 const ATTEMPTS_MAX: usize = 5;
 /// A full backup of a store up to this size is spooled to a temporary file, if the disk has room.
 const SPOOL_BYTES_MAX: u64 = 256 << 20;
@@ -62,12 +63,12 @@ pub(crate) struct Uploader {
     pub(crate) verification: Mutex<()>,
 }
 
-/// Returns the last segment of `state`.
+/// Returns the ID and log index of the newest uploaded segment, according to `state`.
 pub(crate) fn head(state: &BackupState) -> Head {
     Head { id: state.link, index: state.index }
 }
 
-/// Returns the state after `member` has added `segment`.
+/// Returns a copy of `state` that records that `member` has uploaded `segment`.
 fn state_after_upload(state: &BackupState, segment: &Segment, member: MemberId) -> BackupState {
     BackupState {
         link: segment.id,
@@ -105,7 +106,8 @@ impl Uploader {
         apply::backup(&self.member.store)
     }
 
-    /// Returns true if `state` is about this cluster's history in this member's destination.
+    /// Returns true if this cluster has started a backup history, and that history is in this member's
+    /// `--backup-to`.
     pub(crate) fn has_started_history(&self, state: &BackupState) -> bool {
         state.number > 0 && state.place == self.settings.to.to_string()
     }

@@ -24,7 +24,7 @@ use crate::status::Restorability;
 use crate::upload;
 use crate::uploader::{LISTING_RETRY_DELAYS, Uploader, head};
 
-/// How often a verification tries to find a log index at which the backup and this member's store can be
+/// The maximum number of attempts to find a log index at which the backup and this member's store can be
 /// compared.
 const ATTEMPTS_MAX: usize = 3;
 /// The limit on a verification's wait for memory, and the time between its checks.

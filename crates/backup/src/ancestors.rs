@@ -24,8 +24,8 @@ use crate::fork::Fork;
 use crate::repository::Repository;
 use crate::retention::Retention;
 
-/// A history may be in use for this many seconds after its last upload, because an idle cluster uploads only
-/// once a day.
+/// A history's cluster may be running even if it has uploaded nothing for this many seconds, because an idle
+/// cluster uploads only once a day.
 pub const IN_USE: i64 = 25 * 3600;
 /// A running cluster answers an expiry notice with an upload within this many seconds, however it is
 /// configured.
@@ -64,12 +64,12 @@ impl Ancestors {
         }
     }
 
-    /// Writes an expiry notice for `ancestor` or deletes the ancestor, whichever is due. Returns the number
+    /// Takes the next step towards deleting `ancestor`, a history that this cluster was restored from: first
+    /// it announces the deletion with an expiry notice, and later it deletes the objects. Returns the number
     /// of deleted objects.
     ///
-    /// An ancestor is kept if it may contain changes that this cluster lacks. That is the case if it
-    /// continues past `fork`, or if it was written to after the next history in the line, `successor`, was
-    /// created.
+    /// The ancestor is kept if it may contain changes that this cluster lacks: it continues past `fork`, or
+    /// it received an upload after its `successor` history was created.
     ///
     /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn expire(
@@ -129,16 +129,18 @@ impl Ancestors {
     }
 }
 
-/// Chooses the next step from the ages, in seconds, of the ancestor's last upload and of the last notice
-/// about it.
+/// Decides whether to wait, announce an ancestor history's deletion, or delete it. `age` is the time since
+/// its last upload, and `notice_age` is the time since the last announcement. All times are in seconds.
 fn next_step(age: i64, notice_age: Option<i64>, keep: i64, answer_time: i64) -> ExpiryStep {
     let answer_timeout = answer_time.max((keep / 2).min(ANSWER_SECONDS_MAX));
     match notice_age {
         _ if age > keep.max(IN_USE) => ExpiryStep::Remove,
         None => ExpiryStep::Notify,
-        // An upload answered the last notice, but the ancestor has been idle since. Ask again.
+        // The ancestor's cluster uploaded after the last expiry notice, but has since been idle for half the
+        // retention period. Write a new notice.
         Some(answered) if answered >= age && age > keep / 2 => ExpiryStep::Notify,
-        // The notice went unanswered, and the retention window has passed.
+        // The ancestor's cluster has not uploaded in response to the expiry notice, and its last upload is
+        // older than the retention period.
         Some(waited) if waited < age && waited > answer_timeout && age > keep => ExpiryStep::Remove,
         Some(_) => ExpiryStep::Wait,
     }

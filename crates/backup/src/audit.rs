@@ -266,7 +266,7 @@ impl Auditor {
             .collect())
     }
 
-    /// Reads segments. Returns those that are unusable.
+    /// Reads `segments` in full. Returns a damage mark and the error for each segment that is unusable.
     async fn find_damage(
         &self,
         mut segments: Vec<Arc<StoredSegment>>,

@@ -159,7 +159,7 @@ impl Catalog {
         &self.marks
     }
 
-    /// The time of the newest segment by the clock of the destination, in seconds since 1970.
+    /// Returns the Unix time of the newest segment's upload, according to the destination's clock.
     pub fn last_written(&self) -> Option<i64> {
         self.segments.iter().map(|stored| stored.written).max()
     }

@@ -84,7 +84,8 @@ pub enum Error {
         /// Its format.
         version: u8,
     },
-    /// The wanted point cannot be restored. The text says what is missing and what can be restored.
+    /// The requested revision or time cannot be restored. The message says what is missing and what can be
+    /// restored.
     #[error("{0}")]
     Unreachable(String),
 }

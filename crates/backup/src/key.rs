@@ -13,12 +13,13 @@ use crate::error::{Error, Result};
 /// Length of a key in bytes.
 const KEY_LEN: usize = 32;
 
-/// The public name of a key: the first four digits of the SHA-256 of its bytes, or 0001 instead of 0000.
+/// A non-secret ID for an encryption key: the first four hexadecimal digits of its SHA-256 hash. 0000 means
+/// no encryption, so a hash that starts with 0000 gives the ID 0001.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyId(pub(crate) u16);
 
 impl KeyId {
-    /// Stands for no encryption.
+    /// The ID that means that no encryption is used.
     pub const NONE: KeyId = KeyId(0);
 }
 
@@ -76,7 +77,8 @@ impl Key {
     }
 }
 
-/// The keys of a backup. The first one encrypts, and all decrypt. The default has none.
+/// A backup's encryption keys. New chunks are encrypted with the first key, and any key can be used to
+/// decrypt. The default keyring is empty.
 #[derive(Clone, Debug, Default)]
 pub struct Keyring {
     keys: Vec<Arc<Key>>,
@@ -114,8 +116,8 @@ impl Keyring {
         (!keys.is_empty()).then_some(Keyring { keys, allows_unencrypted: false })
     }
 
-    /// Accepts or refuses unencrypted chunks beside encrypted ones. They are refused by default, because
-    /// everybody who can write to the destination can forge them.
+    /// Sets whether unencrypted chunks are accepted even though the keyring has a key. They are rejected by
+    /// default, because anyone who can write to the destination could forge them.
     pub fn allow_unencrypted(self, allows_unencrypted: bool) -> Keyring {
         Keyring { allows_unencrypted, ..self }
     }
@@ -130,7 +132,7 @@ impl Keyring {
         self.first().map_or(KeyId::NONE, |key| key.id)
     }
 
-    /// Returns true if chunks with this key can be read.
+    /// Returns true if this keyring can read chunks that were written with the key `id`.
     pub(crate) fn accepts(&self, id: KeyId) -> bool {
         match id {
             KeyId::NONE => self.keys.is_empty() || self.allows_unencrypted,
@@ -142,7 +144,7 @@ impl Keyring {
         self.keys.first().map(|key| &**key)
     }
 
-    /// Decrypts with the key that fits. Returns `None` if none does.
+    /// Tries each key until one decrypts `sealed`. Returns `None` if all fail.
     pub(crate) fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         self.keys.iter().find_map(|key| key.open(name, sealed))
     }

@@ -48,7 +48,8 @@ struct Forest<'a> {
     nodes: Vec<&'a Arc<StoredSegment>>,
     position_by_id: HashMap<u64, usize>,
     committed_ids: HashSet<u64>,
-    /// Maps the ID of each parent of a segment in `nodes` to whether it has a committed child.
+    /// Has an entry for each segment ID that a segment in `nodes` refers to as its parent. The value is true
+    /// if at least one of those children is in `committed_ids`.
     parents: HashMap<u64, bool>,
 }
 
@@ -142,7 +143,8 @@ impl Lineage {
             .filter(|id| forest.position_by_id.contains_key(id) || forest.parents.contains_key(id));
         let candidate_ids = chosen_id.map(|id| forest.descendants(id));
         let is_candidate = |id: u64| candidate_ids.as_ref().is_none_or(|ids| ids.contains(&id));
-        // Walk back from the newest eligible segment to find the trunk.
+        // Find the newest eligible segment, and follow its parent links back to the oldest. That path is the
+        // trunk.
         let head = (0..forest.nodes.len()).rev().find(|position| {
             is_candidate(forest.segment(*position).id) && !forest.is_dead_end(*position)
         });
@@ -156,8 +158,9 @@ impl Lineage {
         let mut fork_ids = HashSet::new();
         for position in (0..forest.nodes.len()).rev().filter(is_off_trunk) {
             let end = forest.segment(position);
-            // A single uncommitted segment that is consistent with the trunk merely lost an upload race. Any
-            // other segment off the trunk must come from a second cluster.
+            // Decide whether a second cluster wrote this segment, which is not on the trunk. The only
+            // harmless case is a lone, childless segment whose revision is consistent with the trunk: two
+            // members uploaded at once, and the Raft log recorded the other upload.
             let is_branch = forest.committed_ids.contains(&end.id)
                 || forest.parent(position).filter(is_off_trunk).is_some()
                 || !is_consistent(&trunk, end)

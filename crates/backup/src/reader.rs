@@ -28,7 +28,8 @@ impl Pages {
         }
     }
 
-    /// As [`Pages::new`], but fetches only small segments ahead, because a serving member has little memory.
+    /// Like [`Pages::new`], but prefetches only small segments, because a running member has little memory to
+    /// spare.
     pub fn in_member(
         repository: &Repository,
         history: &str,

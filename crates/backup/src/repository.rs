@@ -24,9 +24,9 @@ const OWNERS_FOLDER: &str = "owners";
 pub struct Location(String);
 
 impl Location {
-    /// Checks a URL. Opens nothing.
+    /// Validates a backup URL without accessing the destination.
     ///
-    /// Fails with [`Error::Url`], without the password that a URL may have.
+    /// Fails with [`Error::Url`], whose message omits any password in the URL.
     pub fn parse(url: &str) -> Result<Location> {
         let url = url.trim_end_matches('/');
         let Some((scheme, rest)) = url.split_once("://") else {

@@ -32,10 +32,10 @@ pub struct Retention {
 /// The objects that a history does not need.
 #[derive(Clone, Debug, Default)]
 pub struct Expired {
-    /// Their names in the history.
+    /// The names of the expired objects, relative to the history's folder.
     pub names: Vec<String>,
-    /// The full backup on which the window now depends, if an older one expires. The caller should verify it
-    /// before deleting anything.
+    /// Set if a full backup is among the expired objects: the newer full backup that replaces it as the start
+    /// of the retention window. The caller should verify the replacement before deleting anything.
     pub new_base: Option<Arc<StoredSegment>>,
 }
 
@@ -77,7 +77,8 @@ fn is_older_than(stored: &StoredSegment, window_start: i64) -> bool {
     stored.seconds() < window_start && stored.written < window_start
 }
 
-/// Returns the base of the window that begins at `window_start`, or `None` if no full backup is that old.
+/// Returns the full backup that must be kept to restore the time `window_start`. It is the newest one before
+/// that time whose deltas reach as far as those of any older full backup. Returns `None` if there is none.
 fn find_base(planner: &Planner, window_start: i64) -> Option<&Arc<StoredSegment>> {
     let mut base = None;
     let mut furthest_chain_ends = (0, 0);
@@ -175,8 +176,8 @@ fn expired_before_window(
 /// Returns the chunks of uploads that will never finish, because they were superseded or abandoned.
 fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String> {
     let failed_segments = catalog.segments.iter().filter(|stored| {
-        // Keep an incomplete delta that has children: it did finish once, and its name links them to the
-        // chain.
+        // Keep an incomplete delta if later segments refer to it as their parent. Its upload must once have
+        // finished, and its name is what links those segments to the earlier ones.
         !stored.is_finished()
             && (is_abandoned(stored.written, now)
                 || planner.segments().any(|other| replaces(other, stored)))

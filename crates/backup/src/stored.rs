@@ -31,7 +31,7 @@ impl StoredSegment {
         }
     }
 
-    /// Returns true if its upload has ended.
+    /// Returns true if the segment's last chunk exists, which shows that its upload finished.
     pub fn is_finished(&self) -> bool {
         self.chunks.last().is_some_and(|(_, is_last)| *is_last)
     }

@@ -32,7 +32,7 @@ pub(crate) struct Access {
     pub(crate) cors: BTreeSet<String>,
     /// Host names that clients may use over plain HTTP. Empty, or with `*`, it allows all.
     pub(crate) hosts: BTreeSet<String>,
-    /// True if the common name of a client's certificate names a user.
+    /// True if the common name in a client certificate is used as the user name.
     pub(crate) client_cert_auth: bool,
     pub(crate) gateway_enabled: bool,
 }
@@ -61,10 +61,10 @@ impl Access {
             && !(request.uri().path().starts_with("/v3") && self.member.auth_enabled())
     }
 
-    /// Returns true if the request relies on a certificate's common name for its user. `/v3` ignores that
-    /// name, so it must refuse the request.
+    /// Returns true if a `/v3` request tries to authenticate with only a client certificate's common name.
+    /// The JSON gateway does not support that, so the request must be rejected.
     ///
-    /// Differs from etcd, which also refuses logins and requests with a token.
+    /// Differs from etcd, which rejects such a certificate even for a login or a request with a token.
     fn ignores_cert_name(&self, request: &Request) -> bool {
         let path = request.uri().path();
         let rpc = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));

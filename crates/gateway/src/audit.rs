@@ -74,7 +74,7 @@ impl Drop for PendingAuditEntry {
     }
 }
 
-/// Passes a request on to `next`, and reports it.
+/// Middleware that runs the request and then writes its audit log entry.
 pub(crate) async fn record(
     State(member): State<Arc<dyn Member>>,
     request: Request,
@@ -117,7 +117,7 @@ fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
     Some((op, form::unescape(escaped_key, false).ok()?.into()))
 }
 
-/// Returns gRPC's code in a response, or else the one that is closest to its status.
+/// Returns the gRPC code attached to `response`. If there is none, derives a code from the HTTP status.
 fn grpc_code(response: &Response) -> Code {
     if let Some(code) = response.extensions().get::<Code>() {
         return *code;

@@ -23,8 +23,8 @@ use crate::rest;
 /// The size limit of a join request. axum's own limit is far higher.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
 
-/// Answers the questions of processes that look for a cluster or want to be added to one. Requests and
-/// responses are JSON.
+/// Handles requests from processes that are discovering or joining a cluster. Requests and responses are
+/// JSON.
 pub trait AutopilotPeer: Send + Sync + 'static {
     /// The identity of this process.
     fn identity(&self) -> String;

@@ -127,7 +127,7 @@ pub(crate) async fn call(
     Ok(Replies { messages: before(deadline, call).await?, deadline })
 }
 
-/// Calls an RPC with one message each way for the client at `peer`.
+/// Calls a unary RPC on behalf of the client at `peer`.
 ///
 /// Fails if the RPC fails.
 pub(crate) async fn call_unary<M: Message + Default>(

@@ -1,7 +1,7 @@
 //! Delays an error response until the request's body has arrived, if the body is small.
 //!
-//! HTTP/2 resets a stream whose response ends before its request. curl 7 then reports an error of the framing
-//! layer in place of the response.
+//! HTTP/2 resets a stream if the response finishes before the request does. curl 7 then reports a framing
+//! error instead of showing the response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
-/// Length of the longest body that is waited for.
+/// An error response waits for the request body only if the body is at most this large.
 const BODY_BYTES_MAX: u64 = 64 << 10;
 /// How long to wait for the body.
 const WAIT_MAX: Duration = Duration::from_secs(1);

@@ -321,7 +321,7 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
                 Some(Value::Bytes(bytes.into()))
             }
             Kind::Enum(descriptor) => {
-                // An unknown name counts as an unknown field, which is skipped.
+                // Skip an unknown enum name, in the same way as an unknown field.
                 let number = descriptor.get_value_by_name(text).map(|value| value.number());
                 return Ok(number.map(Value::EnumNumber));
             }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::call::{self, Rpcs};
 use crate::member::Member;
 
-/// The RPC that returns a token for a password.
+/// The RPC that exchanges a password for a token.
 pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// An RPC that any user may call, and that needs no leader.
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
@@ -74,7 +74,7 @@ pub(crate) fn basic_credentials(headers: &HeaderMap) -> Option<(String, String)>
     Some((name.to_owned(), password.to_owned()))
 }
 
-/// The fields of autopilot's status that decide what a caller without a login gets.
+/// The autopilot status fields that are needed to answer an unauthenticated caller.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct AutopilotSummary {

@@ -29,7 +29,7 @@ impl MemberError {
 pub struct Versions {
     /// The etcd release whose API this member speaks.
     pub server: String,
-    /// The version that the cluster agreed on, if it has.
+    /// The version that the cluster has agreed on, or `None` until it has agreed on one.
     pub cluster: Option<String>,
     /// The version of the stored data, if known.
     pub storage: Option<String>,
@@ -104,7 +104,7 @@ pub struct HttpCall {
     pub is_root: bool,
     /// The operation and the key of a request to `/v2/keys`.
     pub op: Option<(&'static str, Bytes)>,
-    /// The status, and gRPC's code for it. `None` if the client left before the response.
+    /// The response's HTTP status and the corresponding gRPC code. `None` if the client disconnected first.
     pub outcome: Option<(StatusCode, Code)>,
 }
 
@@ -192,7 +192,7 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if authentication is on, or this member cannot yet rule that out.
     fn requires_login(&self) -> bool;
 
-    /// Returns true if the certificate of `peer` stands for a user.
+    /// Returns true if the client certificate of `peer` identifies a user.
     fn is_certified_user(&self, peer: &PeerInfo) -> bool;
 
     /// Returns true if the password is correct according to this member's local state. The check queues for
@@ -203,7 +203,7 @@ pub trait Member: Send + Sync + 'static {
         login: &'a etcdserverpb::AuthenticateRequest,
     ) -> BoxFuture<'a, bool>;
 
-    /// Returns false if an RPC would refuse the token in `metadata`, so that a new login is due.
+    /// Returns true if RPCs would accept the token in `metadata`. If not, the caller must log in again.
     fn accepts_token(&self, metadata: &HeaderMap) -> BoxFuture<'_, bool>;
 
     /// Returns once the member serves clients. Before that, it may not know that auth is enabled.

@@ -33,7 +33,7 @@ pub struct Options {
     /// The maximum size of a request (`--max-request-bytes`). The protobuf message may be 512 KiB larger, for
     /// its overhead, and the JSON body may be twice as large as that message.
     pub max_request_bytes: usize,
-    /// True if the common name of a client's certificate names a user in gRPC calls
+    /// True if gRPC calls use the common name in a client certificate as the user name
     /// (`--client-cert-auth`).
     pub client_cert_auth: bool,
     /// Enables `/ui` (`--enable-ui`).

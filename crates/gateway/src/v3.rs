@@ -30,8 +30,7 @@ use crate::routes;
 /// How far an encoded message may exceed `--max-request-bytes`, to allow for gRPC overhead. Source: etcd
 /// `embed.grpcOverheadBytes`.
 const OVERHEAD_BYTES: usize = 512 * 1024;
-/// Limit for the size of a request's JSON, relative to its protobuf form. Base64 needs a third
-/// more.
+/// A request's JSON may be this many times as large as the protobuf size limit. Base64 alone adds a third.
 const JSON_FACTOR: usize = 2;
 
 /// The JSON gateway: the routes, and the RPCs that they lead to.
@@ -74,7 +73,8 @@ impl Gateway {
         self.max_message_bytes.saturating_mul(JSON_FACTOR)
     }
 
-    /// Returns the head of a request, the converter for its client, and its body.
+    /// Splits a request into its head and a reader for its JSON body, and creates a transcoder for its
+    /// client.
     pub(crate) fn open(&self, request: Request) -> (Parts, Transcoder, Requests) {
         let (head, body) = request.into_parts();
         let transcoder = Transcoder {
@@ -100,7 +100,7 @@ impl Gateway {
 
     /// Returns the RPC for `path`.
     fn find_rpc(&self, path: &str) -> Option<&Rpc> {
-        // The beta paths lead to the current ones, as in etcd.
+        // `/v3beta/` is an alias for `/v3/`, as in etcd.
         match path.strip_prefix("/v3beta/") {
             Some(rest) => self.routes.get(format!("/v3/{rest}").as_str()),
             None => self.routes.get(path),
@@ -167,7 +167,7 @@ impl Rpc {
     }
 }
 
-/// Answers a request by the RPC for its path.
+/// Handles an HTTP request by calling the RPC that its path maps to.
 pub(crate) async fn respond(gateway: Arc<Gateway>, request: Request) -> Response {
     let path = request.uri().path().to_string();
     let outcome = match gateway.rpc(&request) {
@@ -198,7 +198,7 @@ fn explain_password(mut error: Error, headers: &HeaderMap) -> Error {
     error
 }
 
-/// Returns the time at which a request with `headers` must be answered, or `None` if there is none.
+/// Returns the deadline that the `Grpc-Timeout` header specifies, or `None` if there is no deadline.
 ///
 /// Fails with [`Error::BadTimeout`].
 fn deadline(headers: &HeaderMap) -> Result<Option<Instant>> {

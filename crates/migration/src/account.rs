@@ -48,7 +48,7 @@ impl Account {
             .refused_login_pause(LOGIN_RETRY_PAUSE)
     }
 
-    /// Returns the password in the file, or `None` if that cannot be read.
+    /// Returns the password from the password file, or `None` if the file cannot be read.
     fn stored_password(&self) -> Option<Secret> {
         kvd_raft::let_others_run(|| text_file::read(&self.password_file))
             .map(|text| parse_password(&text))

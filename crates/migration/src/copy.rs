@@ -55,7 +55,8 @@ const FIRST_FOLLOWING_STATE: u64 = 2;
 
 type PendingProposal<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
 
-/// Copies whenever this member leads, until the task is aborted. Does nothing without `--follow`.
+/// Runs the migration's background tasks until it is aborted. The source's data is copied only while this
+/// member is the leader. Does nothing without `--follow`.
 pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let Some(source) = &migration.source else {

@@ -264,7 +264,8 @@ async fn check_source_is_lost(migration: &Migration, force: bool) -> Result<()> 
     Err(failed(format!("{objection}, or add --force to take over anyway")))
 }
 
-/// Opens this cluster without the source cluster. Returns the last copied revision.
+/// Makes this cluster accept writes without contacting the source cluster, which is lost. Returns the last
+/// copied revision.
 async fn open_without_source(migration: &Migration, state: FollowState) -> Result<i64> {
     let revision = migration.member.store.current_revision();
     // Clients may have seen later revisions at the source. Skip far ahead and compact, so that their watches

@@ -88,7 +88,8 @@ pub(crate) async fn wait_until_quiet(
     Ok(None)
 }
 
-/// Returns the seconds for which a lease with the TTL `granted_ttl` must not have been renewed.
+/// Returns how many seconds to observe a lease with the TTL `granted_ttl` before concluding that no client
+/// renews it directly at the source.
 fn quiet_time(quiet_for: Duration, granted_ttl: f64) -> f64 {
     let base_seconds = quiet_for.max(QUIET_MIN).as_secs_f64();
     let renewal_period = granted_ttl / RENEWALS_PER_TTL;
@@ -133,9 +134,9 @@ fn estimate_age(sample: &LeaseSample) -> f64 {
     (sample.answer.granted_ttl - sample.answer.ttl) as f64 + sample.asked_at.elapsed().as_secs_f64()
 }
 
-/// Returns one of the leases `ids` that a member has renewed less than its TTL ago, if there is one.
+/// Returns any lease in `ids` for which a member forwarded a renewal less than one TTL ago.
 ///
-/// Fails if the members cannot be asked.
+/// Fails if the members cannot be polled.
 pub(crate) async fn find_recently_renewed(
     migration: &Migration,
     ids: HashSet<i64>,
@@ -156,7 +157,8 @@ async fn poll_forwarded_renewals(migration: &Migration) -> Result<Arc<[PolledMem
     members::ask_all(&migration.member, request).await
 }
 
-/// Returns the seconds since a member has last forwarded a renewal of a lease, or `None` if none has.
+/// Returns how many seconds ago any member last forwarded a renewal of the lease `id`, or `None` if no member
+/// reports one.
 fn forwarded_age(statuses: &[PolledMember], id: i64) -> Option<f64> {
     statuses
         .iter()

@@ -40,7 +40,7 @@ const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(6);
 const REMEMBERED_MAX: usize = 1 << 16;
 /// Shortest time for which a cutover looks for direct writes.
 pub(crate) const OBSERVATION_TIME_MIN: Duration = Duration::from_secs(2);
-/// The data's owner once the initial copy is complete and revisions arrive through the watch.
+/// The state in which direct writes are tracked: the source owns the data, and the initial copy is complete.
 const FOLLOWING_OWNER: Owner = Owner::Source { has_copy: true };
 
 /// What this member knows about writes that bypassed this cluster.
@@ -94,7 +94,8 @@ fn push_bounded(revisions: &mut VecDeque<i64>, revision: i64) {
     revisions.push_back(revision);
 }
 
-/// Classifies the copied revisions whenever this cluster follows. Never returns.
+/// Checks the copied revisions for direct writes whenever this cluster is following the source. Never
+/// returns.
 pub(crate) async fn run(migration: &Migration) {
     loop {
         migration.following.wait_for_owner(|owner| owner == FOLLOWING_OWNER).await;
@@ -176,7 +177,8 @@ fn lease_at(store: &Store, key: &[u8], revision: i64) -> Option<i64> {
 struct UnclassifiedRevisions {
     /// Maps each revision to the time when it was collected, and its key prefix.
     revisions: BTreeMap<i64, (Instant, String)>,
-    /// The revisions that only deleted keys of one lease, each with the first key and its prefix.
+    /// The revisions that may be lease expiries, because they only deleted keys of a single lease. Each item
+    /// is the revision, its first deleted key, and that key's prefix.
     deletions: Vec<(i64, Bytes, String)>,
     /// The last collected revision.
     newest_revision: i64,
@@ -195,7 +197,8 @@ impl UnclassifiedRevisions {
         }
     }
 
-    /// Takes the new revisions. Returns false if some are missing, because they came with a snapshot.
+    /// Adds the revisions that were copied since the last call. Returns false if some were missed because
+    /// they arrived in a snapshot.
     fn collect(&mut self, migration: &Migration) -> bool {
         let now = Instant::now();
         let previous_newest = self.newest_revision;
@@ -270,8 +273,9 @@ impl UnclassifiedRevisions {
         self.legacy_forwarded_count = Some(legacy_forwarded_count);
     }
 
-    /// Records revisions as direct if they were copied at least `longest_response_wait` before the poll, so
-    /// that no write in flight can explain them.
+    /// Records pending revisions as direct writes if they were copied at least `longest_response_wait` before
+    /// the members were polled. A newer revision stays pending, because it could belong to a forwarded write
+    /// whose response has not arrived.
     fn record_direct_writes(
         &mut self,
         direct_write_log: &mut DirectWriteLog,

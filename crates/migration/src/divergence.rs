@@ -108,10 +108,10 @@ pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
     Ok(header.revision)
 }
 
-/// The effect of one revision's events on its first [`COMPARED_KEYS_MAX`] keys.
+/// The changes that one revision made, limited to the first [`COMPARED_KEYS_MAX`] keys that it changed.
 #[derive(Default)]
 pub(crate) struct RevisionEffects {
-    /// The pair after each key's last event, or `None` if that deletes it.
+    /// Each key's final key-value pair in this revision, or `None` if the key was deleted.
     pairs: BTreeMap<Bytes, Option<KeyValue>>,
     /// True if one of these keys has several events.
     has_repeated_key: bool,
@@ -147,7 +147,7 @@ pub(crate) async fn check_events(
     Err(record(migration, &evidence).await)
 }
 
-/// Returns true if `effects` are the pairs that `store` has at `revision`.
+/// Returns true if `store` at `revision` reflects every put and deletion in `effects`.
 fn matches_store(store: &Store, revision: i64, effects: &RevisionEffects) -> Result<bool> {
     let can_check_previous = !effects.has_repeated_key && store.compacted_revision() < revision;
     for (key, pair) in &effects.pairs {
@@ -171,7 +171,8 @@ fn read_pair(store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue
         .map_err(|error| Error::Internal(error.to_string()))
 }
 
-/// Records a divergence. Returns the error for the request that has found it.
+/// Records that the source's history differs from the copy. Returns the error with which the current request
+/// should fail.
 pub(crate) async fn record(migration: &Migration, evidence: &str) -> Error {
     let divergence = format!("{evidence}; {REMEDY}");
     if detected(migration).is_none() && migration.following.owner().is_source() {

@@ -107,7 +107,8 @@ impl Migration {
         reasons.find(|reason| !reason.is_empty()).unwrap_or_default()
     }
 
-    /// Returns true if this member leads, and all endpoints lead to other clusters.
+    /// Returns true if the leader cannot update the completed copy because no `--follow` endpoint belongs to
+    /// the source cluster. Only the leader detects this.
     fn is_source_replaced(&self) -> bool {
         self.following.owner() == (Owner::Source { has_copy: true })
             && !self.local_state.blocker.lock().is_empty()
@@ -146,7 +147,8 @@ impl Migration {
         self.source.is_none() && held_leases::guarded_since(self).is_some()
     }
 
-    /// Returns a sentence about each endpoint of `--follow` that is skipped while this cluster follows.
+    /// Returns a message for each `--follow` endpoint that is being skipped, with the reason. Empty after the
+    /// cutover.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
         match &self.source {
             Some(source) if self.owns_data() => source.identity.skipped_endpoints(),

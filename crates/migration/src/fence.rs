@@ -1,7 +1,8 @@
-//! The fence around the source cluster: an alarm that makes it refuse every change of keys and leases.
+//! Fences the source cluster, by raising an alarm that makes it reject all changes to keys and leases.
 //!
-//! It is the alarm CORRUPT, which goes through the source cluster's log. So every write before it is final,
-//! and it survives a restart. Reads, watches and renewals go on. Lifting the alarm undoes all of it.
+//! The fence is a CORRUPT alarm. Alarms go through the source's Raft log, so the fence is ordered after every
+//! accepted write, and survives a restart. Reads, watches and lease renewals continue to work. Disarming the
+//! alarm returns the source to normal.
 //!
 //! The alarm is raised for a member that does not exist. The upper half of that member ID comes from the
 //! migration's ID, and the lower half is the cutover's number. This distinguishes the current fence from a
@@ -40,18 +41,18 @@ fn alarm(migration: &Migration, cutover_number: u64) -> AlarmMember {
     }
 }
 
-/// Returns true if this cluster has raised the alarm.
+/// Returns true if `alarm` is a fence that this migration raised.
 pub(crate) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
     alarm.alarm() == AlarmType::Corrupt
         && alarm.member_id & !CUTOVER_NUMBER_MASK == alarm_id_prefix(migration)
 }
 
-/// Returns true if `alarm` is an alarm CORRUPT that this cluster has not raised.
+/// Returns true if `alarm` is a CORRUPT alarm that this migration did not raise.
 pub(crate) fn is_foreign(migration: &Migration, alarm: &AlarmMember) -> bool {
     alarm.alarm() == AlarmType::Corrupt && !is_own(migration, alarm)
 }
 
-/// Returns true if the source cluster has an alarm CORRUPT that this cluster has not raised.
+/// Returns true if the source cluster has a CORRUPT alarm that this migration did not raise.
 pub(crate) async fn has_foreign(
     migration: &Migration,
     client: &Client,
@@ -131,7 +132,8 @@ pub(crate) async fn lift(
     Ok(())
 }
 
-/// Lifts a fence that was raised after its cutover was given up.
+/// Lifts any fence left by an aborted cutover, whose alarm request may have reached the source after the
+/// abort.
 ///
 /// Fails with [`WireError::CorruptCluster`] if the source cluster has a CORRUPT alarm that this migration did
 /// not raise.

@@ -83,7 +83,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     fence_result
 }
 
-/// Raises the fence if it is gone.
+/// Raises the fence on the source cluster again if someone has disarmed it.
 ///
 /// Fails like [`check`].
 async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
@@ -103,7 +103,8 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
     }
 }
 
-/// Describes the writes that the source cluster took after the cutover, until the migration is finished.
+/// Returns a warning if the source cluster accepted writes after the cutover, which this cluster therefore
+/// lacks. Returns `None` once the migration is finished.
 pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     let state = migration.following.state();
     let local_revision = migration.local_state.lost_write_revision.load(Ordering::Relaxed);
@@ -117,7 +118,8 @@ pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     })
 }
 
-/// Logs the source cluster's `revision` if it has grown since the cutover, and replicates it.
+/// Checks whether the source's `revision` shows new writes since the cutover. If so, logs an error and
+/// records the revision in the Raft log.
 async fn record_lost_writes(migration: &Migration, state: &FollowState, revision: i64) {
     let cutover_revision = last_copied_revision(state);
     if revision <= cutover_revision.max(state.slipped_revision) {

@@ -72,7 +72,7 @@ impl History<'_> {
             };
         };
         let hash = live_pairs.into_values().fold(0, u64::wrapping_add);
-        // An empty store has revision 1 without a record.
+        // An empty store is at revision 1 although it contains no records.
         Ok((last_revision.max(1) >= revision).then_some((hash, following_record)))
     }
 }

@@ -73,7 +73,7 @@ impl Identity {
             })
     }
 
-    /// Returns a sentence about each endpoint that does not lead to the source cluster.
+    /// Returns a message for each endpoint that is being skipped, with the reason.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
         self.skip_reasons
             .lock()
@@ -82,7 +82,7 @@ impl Identity {
             .collect()
     }
 
-    /// Returns the IDs of the source cluster and of the migration, or `None` before that has begun.
+    /// Returns the source's cluster ID and the migration's ID, or `None` if the migration has not started.
     fn ids(&self) -> Option<(u64, u64)> {
         let state_updates = self.state_updates.lock();
         let state = state_updates.as_ref()?.borrow();
@@ -213,7 +213,8 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     Err(source_error(error.unwrap_or(kvd_client::Error::NoEndpoints)))
 }
 
-/// Returns true if the server behind `client` is a kvd that waits for its own source cluster.
+/// Returns true if `client` is connected to a kvd that is itself following a cluster, and has not finished
+/// its initial copy.
 async fn has_no_copy(client: &Client) -> bool {
     // Probe with a write, because the client would keep retrying a read. It is harmless, because no lease has
     // the ID 0.

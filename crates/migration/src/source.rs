@@ -33,15 +33,16 @@ pub struct SourceCluster {
     /// One client per endpoint that checks only the cluster ID. They are used to detect [clusters that share
     /// an ID](super::duplicate_ids).
     revision_probes: Arc<[Client]>,
-    /// Refuses the writes of clients instead of forwarding them.
+    /// If true, client writes are rejected instead of being forwarded to the source.
     pub(crate) is_read_only: bool,
-    /// The account with a password, if there is one.
+    /// The user and password with which this cluster logs in to the source, if configured.
     pub(crate) account: Option<Arc<Account>>,
     pub(crate) identity: Arc<Identity>,
 }
 
 impl SourceCluster {
-    /// Makes clients with the endpoints and credentials of `builder`. They connect when they are used.
+    /// Creates the clients for the source cluster from the endpoints and credentials in `builder`. They
+    /// connect on first use.
     ///
     /// Fails if an endpoint or a certificate cannot be used.
     pub fn new(
@@ -121,7 +122,7 @@ impl SourceCluster {
     }
 }
 
-/// Returns true if the source cluster runs, but refuses this cluster's account.
+/// Returns true if `error` shows that the source cluster is reachable but rejects this cluster's account.
 pub(crate) fn refuses_account(error: &kvd_client::Error) -> bool {
     error.is_permission_denied()
         || error.wire() == Some(WireError::AuthFailed)
@@ -158,7 +159,7 @@ pub(crate) async fn unless_cut_over<T>(
     }
 }
 
-/// Returns the error for a client whose request failed at the source cluster.
+/// Converts an error from the source cluster to the error that this cluster's client receives.
 pub(crate) fn to_client_error(error: kvd_client::Error) -> Error {
     if let Some(wire) = error.wire() {
         return wire.into();

@@ -19,7 +19,7 @@ use crate::{Migration, direct_writes, divergence, held_leases};
 
 /// The copy counts as up to date if it reaches the source's current revision within this time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long writes are counted.
+/// How long a status request observes the source cluster in order to count its writes.
 const WRITE_SAMPLING_TIME: Duration = Duration::from_secs(2);
 
 /// Returns the migration's status. It takes a few seconds, because it samples the source's writes.
@@ -99,7 +99,8 @@ pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
     matches!(timeout(CATCH_UP_TIMEOUT, wait_for_revision(migration, revision)).await, Ok(Ok(())))
 }
 
-/// Counts the new revisions of the source cluster, and those that did not come through this one.
+/// Observes the source cluster for `WRITE_SAMPLING_TIME`. Returns the total number of writes in that time,
+/// and the number that bypassed this cluster.
 async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i64)> {
     let start_revision = revision_of(client).await.map_err(source_error)?;
     sleep(WRITE_SAMPLING_TIME).await;

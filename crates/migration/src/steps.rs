@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::Migration;
 
-/// How often a failed proposal of a copied batch is retried.
+/// The maximum number of retries when proposing a copied batch fails.
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -76,7 +76,7 @@ pub(crate) async fn propose_follow(migration: &Migration, follow: Follow) -> Res
     }
 }
 
-/// Goes from `state` to the next phase. Returns false if another member was faster.
+/// Moves the migration from `state` to `phase`. Returns false if the state has changed in the meantime.
 pub(crate) async fn advance_phase(
     migration: &Migration,
     state: FollowState,
@@ -92,7 +92,8 @@ pub(crate) async fn compact(migration: &Migration, compacted: i64) -> Result<()>
     propose_step(migration, Step::Copy(copy)).await.map(drop)
 }
 
-/// Gives up the cutover that `state` belongs to, unless it has ended.
+/// Aborts the cutover, and records `failure` as the reason. Does nothing if the migration has moved on from
+/// `state`.
 pub(crate) async fn abort_cutover(
     migration: &Migration,
     state: FollowState,

@@ -90,7 +90,7 @@ async fn warn_if_backup_is_unreadable(settings: &Settings) {
     );
 }
 
-/// Runs the checks with which a start opens the data directory. Returns true if it contains a member's data.
+/// Checks the data directory in the same way as startup does. Returns true if it contains a member's data.
 fn check_data_dir(settings: &Settings, config: &mut Config) -> Result<bool> {
     let path = identity::path(config);
     let has_identity = path.try_exists().with_context(|| {

@@ -13,7 +13,7 @@ use crate::flags::parse::{Assignments, Parsed, command_line};
 use crate::flags::value;
 use crate::settings::{Settings, resolve, root_password, telemetry};
 
-/// The work that the command line asks for.
+/// The action that the command line requests.
 #[derive(Debug)]
 pub enum Command {
     /// `-h`.

@@ -41,7 +41,7 @@ const COMMAND_LINE_ONLY: [&str; 6] = [
 /// Maximum size of the file, in bytes.
 const BYTES_MAX: u64 = 1024 * 1024;
 
-/// The maps with the settings of TLS.
+/// The config file sections that contain TLS settings.
 const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
 
 /// Reads the file at `path` and checks the value of each key.
@@ -251,7 +251,7 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
     Ok((!(text.is_empty() && empty_is_default)).then_some(text))
 }
 
-/// Reads a boolean. YAML 1.1 has words for them that are texts in YAML 1.2.
+/// Parses a boolean, including YAML 1.1 spellings such as `yes` and `no`, which YAML 1.2 treats as strings.
 fn parse_yaml_bool(value: &Value) -> Option<bool> {
     match plain::typed(value) {
         Value::Bool(on) => Some(on),

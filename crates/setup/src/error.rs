@@ -13,7 +13,7 @@ pub const EXIT_FAILURE: u8 = 1;
 /// The result of reading settings.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Returns the part of a text that messages quote: at most its first line.
+/// Shortens `text` for quoting in an error message, to its first line and at most 200 characters.
 pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
     const CHARACTERS_MAX: usize = 200;
     let first_line = text.lines().next().unwrap_or_default();
@@ -27,7 +27,7 @@ pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
 /// The reason why the settings cannot be used. Error messages match etcd's where possible.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The form of the command line is wrong.
+    /// The command line has a syntax error.
     #[error("{0}")]
     Usage(String),
     /// A flag is set both on the command line and in the environment.
@@ -39,7 +39,7 @@ pub enum Error {
         /// The variable's full name, such as `ETCD_NAME`.
         variable: String,
     },
-    /// Clients would not know the member's address.
+    /// Client listen URLs were set without advertised URLs, so clients could not learn the member's address.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseClientMissing,
     /// The values cannot be used.

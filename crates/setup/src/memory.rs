@@ -22,7 +22,7 @@ pub(crate) const STORE_TO_INDEX: u64 = 8;
 /// Events that await their watchers may use `memory limit / WATCH_EVENTS_DIVISOR`.
 const WATCH_EVENTS_DIVISOR: u64 = 8;
 
-/// Returns how many bytes of events may wait for their watchers, in a process with `limit` bytes.
+/// Returns how many bytes of events may be queued for watchers, given a memory limit of `limit` bytes.
 pub fn watch_bytes(limit: u64) -> usize {
     usize::try_from(limit / WATCH_EVENTS_DIVISOR).unwrap_or(usize::MAX)
 }
@@ -43,8 +43,8 @@ pub fn available() -> u64 {
         .min(parse_mem_total(&meminfo).unwrap_or(u64::MAX))
 }
 
-/// Returns how many bytes of applied writes may wait for the disk, in a process with `limit` bytes. After
-/// a kill the next start reads them again from the log.
+/// Returns how many bytes of applied writes the store may buffer before they are flushed, given a memory
+/// limit of `limit` bytes. After a crash, unflushed writes are replayed from the log.
 pub fn write_back_bytes(limit: u64) -> usize {
     let default_bytes = kvd_mvcc::Options::default().unflushed_bytes_max;
     usize::try_from(limit / WRITE_BACK_DIVISOR)
@@ -105,9 +105,9 @@ fn cgroup_limit(cgroup_list: &str, root: &Path) -> u64 {
     limits.min().unwrap_or(u64::MAX)
 }
 
-/// Keeps all pages of the process in memory, also later ones.
+/// Locks the process's current and future pages in memory, so that they are never swapped out.
 ///
-/// Fails if the limit is below the memory that the process needs, or the kernel refuses.
+/// Fails if the amount of lockable memory is limited, or the kernel rejects the request.
 pub fn lock() -> Result<()> {
     if let Some(bytes) = kvd_os::lockable_bytes() {
         bail!(

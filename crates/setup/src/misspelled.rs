@@ -24,7 +24,8 @@ pub struct Misspelled {
     pub name: String,
     /// The name that would have an effect.
     pub correct: String,
-    /// True if the mistake is a duration without a unit, which `--check-config` refuses for any start.
+    /// True if the mistake is a duration without a unit. `--check-config` rejects that even for a member that
+    /// already has data.
     pub lacks_unit: bool,
 }
 

@@ -206,7 +206,8 @@ impl Security {
         Arc::new(self.peer_dialer())
     }
 
-    /// Returns the dialer for other members, which can also connect to an address.
+    /// Returns the dialer for peer connections as its concrete type, which can connect to a socket address as
+    /// well as a URL.
     pub fn peer_dialer(&self) -> PeerDialer {
         PeerDialer::new(Arc::clone(&self.peer)).finding(self.finder.clone())
     }
@@ -251,13 +252,13 @@ fn options(settings: &Settings, port: Port, urls: &[&Vec<Url>]) -> anyhow::Resul
         info!("tls-info" = options.to_string(), "starting with {} TLS", port.name());
     }
     if port == Port::Client && !settings.serves_clients_with_tls() {
-        // As in etcd, files that no URL needs are not read.
+        // As in etcd, do not read the client port's certificate files if no client or metrics URL uses TLS.
         options = tls::Options::default();
     }
     Ok(options)
 }
 
-/// Returns the hosts of the URLs, each once, for a generated certificate.
+/// Returns the distinct hosts in `urls`, to be listed in a generated certificate.
 fn hosts(urls: &[&Vec<Url>]) -> Vec<String> {
     let mut hosts: Vec<String> = urls
         .iter()

@@ -1,4 +1,4 @@
-//! `--quota-backend-bytes=auto`: takes the quota from the sizes of the disk and the memory.
+//! `--quota-backend-bytes=auto`: derives the quota from the disk size and the available memory.
 //!
 //! It uses the disk's total size, because the free space changes while the member runs.
 
@@ -43,7 +43,7 @@ pub fn choose(config: &mut Config) {
 fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
     let disk_quota = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
     let memory_quota = index_bytes_max.saturating_mul(STORE_TO_INDEX);
-    // Never 0, which means the default.
+    // Round down to whole MiB, but to at least 1 MiB, because a quota of 0 would select the default.
     (disk_quota.min(memory_quota) / MIB).max(1) * MIB
 }
 

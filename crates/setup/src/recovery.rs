@@ -17,9 +17,10 @@ use crate::auto::early::Ports;
 /// added to the two election timeouts within which a running cluster contacts its members.
 const CONNECT_MARGIN: Duration = Duration::from_secs(1);
 
-/// Restores a member without autopilot, unless a running cluster counts it as a member.
+/// Restores a backup as a single-member cluster. Used when autopilot is off.
 ///
-/// Fails if the cluster has several members, or the restore has failed.
+/// Fails if `--initial-cluster` lists several members, a running cluster contacts this member, or the restore
+/// fails.
 pub async fn restore_alone(
     recovery: &Recovery,
     ports: &Ports<'_>,

@@ -25,7 +25,7 @@ use kvd_telemetry::metrics::Metrics;
 
 use crate::auto::early::{BootstrapServer, Ports};
 
-/// The variable that tells a process that it has replaced another one.
+/// The environment variable that tells a process that it was started by re-executing kvd.
 const RESTARTED_VARIABLE: &str = "_KVD_RESTARTED";
 /// Carries the process name across the restart. The system would otherwise name the process after the file
 /// that it executes.
@@ -54,7 +54,8 @@ impl Waiting for RepairStatus {
     }
 }
 
-/// Repairs the store if it is marked as damaged. The process is alive and not ready until then.
+/// Repairs the store if it is marked as damaged. During the repair, liveness probes succeed and readiness
+/// probes fail.
 ///
 /// Fails if the member cannot be repaired.
 pub(crate) async fn run(
@@ -103,7 +104,8 @@ fn export_settings() -> io::Result<File> {
     Ok(file)
 }
 
-/// Takes over the name and the settings of the process before a [`restart`], if there was one.
+/// If this process was started by [`restart`], restores the previous process's name and reads its settings
+/// from standard input.
 ///
 /// Fails if they cannot be read.
 pub fn import_settings() -> io::Result<()> {

@@ -11,7 +11,7 @@ use kvd_client::http1;
 use kvd_raft::Dialing;
 use tokio::time::timeout;
 
-/// Largest body that is read. The list of members is the longest answer.
+/// The size limit of a response body. The largest expected response is the member list.
 const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// A GET, or a POST of JSON.
@@ -56,9 +56,9 @@ impl<'a> Request<'a> {
         self
     }
 
-    /// Sends the request over the connection that `dialing` makes.
+    /// Waits for `dialing` to connect, sends the request, and reads the response.
     ///
-    /// Fails if the connection failed, or the response was not complete within `limit`.
+    /// Fails on a connection error, or if the response is not complete within `limit`.
     pub async fn send(self, dialing: Dialing, limit: Duration) -> Result<HttpResponse, String> {
         match timeout(limit, self.exchange(dialing)).await {
             Ok(response) => response.map_err(|error| error.to_string()),

@@ -1,9 +1,11 @@
-//! Turns flags into settings by etcd's rules.
+//! Converts flags to settings, following etcd's rules. The entry point is [`resolve()`].
 //!
-//! [`resolve()`] is the entry. `reader` reads one flag as a type; `addresses`, `member`, `security`,
-//! `discovery`, `autopilot`, `backup`, `follow` and `logs` each read a group of flags; `telemetry` reads the
-//! variables of OpenTelemetry, `root_password` those of Bitnami's image; `bootstrap` checks a
-//! member without data.
+//! - `reader` parses typed flag values.
+//! - `addresses`, `member`, `security`, `discovery`, `autopilot`, `backup`, `follow` and `logs` each read one
+//!   group of flags.
+//! - `telemetry` reads the OpenTelemetry environment variables.
+//! - `root_password` reads the root password variables that Bitnami's image uses.
+//! - `bootstrap` validates the settings for a member's first start.
 
 mod addresses;
 mod auth;

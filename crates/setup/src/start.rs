@@ -65,8 +65,8 @@ async fn complete_config(
     Ok(auto::start::passive_settings(settings))
 }
 
-/// Checks what the data directory records about the member's place in its cluster. It changes nothing,
-/// because `--check-config` calls it too.
+/// Rejects a start if the member was removed, or if `--force-new-cluster` is set but there is no data. It
+/// must not modify anything, because `--check-config` calls it too.
 pub(crate) fn check_membership(
     settings: &Settings,
     config: &Config,
@@ -106,8 +106,8 @@ struct FirstStart {
     cluster: Members,
 }
 
-/// Checks a member without data: it must fit into the running cluster, or the new cluster must
-/// be valid.
+/// Runs discovery for a member without data, and checks that its settings allow it to bootstrap a new cluster
+/// or join the existing one.
 async fn first_start(
     original_settings: &Settings,
     security: &Security,
@@ -146,7 +146,7 @@ async fn first_start(
 /// so that discovery must run again. A member that joined gets its log from the others.
 fn was_first_start_interrupted(settings: &Settings, config: &Config) -> bool {
     let identity = identity::load(&config.data_dir);
-    // An error is reported when the member starts.
+    // Ignore an unreadable identity file here, because the member reports that error when it starts.
     let has_joined = matches!(identity, Ok(Some(identity)) if !identity.peers.is_empty());
     // Look for log files rather than for an empty directory, because a mount point may contain other files.
     let wal_entries = config.wal_path().read_dir();
@@ -160,9 +160,9 @@ fn is_log(file: std::fs::DirEntry) -> bool {
     file.path().extension() == Some("wal".as_ref())
 }
 
-/// Waits until a peer reveals that this member was removed or has lost its data directory, and then until the
-/// member has stopped. Peers are asked only until a leader contacts this member. After that, this never
-/// returns.
+/// Polls the peers to find out whether this member was removed or has lost its data directory. If so, returns
+/// once the member has stopped. Polling ends when a leader contacts this member, and the future then never
+/// completes.
 pub fn wait_for_early_exclusion<'a>(
     server: &'a Server,
     security: &'a Security,

@@ -71,7 +71,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Returns the length in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Cuts the file, or extends it by zeros.
+    /// Sets the file's length, truncating it or extending it with zeros.
     fn truncate(&self, bytes: u64) -> io::Result<()>;
 
     /// Reserves space, so that writes below `bytes` do not fail because the disk is full. New space
@@ -81,7 +81,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Tells the system that this file's cached pages are no longer needed.
     fn drop_cache(&self) {}
 
-    /// Returns true if the file is known to have no name left, not even a hard link.
+    /// Returns true if the file is known to have been deleted, with no hard links remaining.
     fn is_unlinked(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! Finds the frames in a segment file, also those after damage.
+//! Finds the frames in a segment file, including frames that follow a damaged region.
 
 use std::path::{Path, PathBuf};
 
@@ -144,7 +144,8 @@ impl<'a> FrameReader<'a> {
         }))
     }
 
-    /// Returns the frame with `sequence` at `offset`, or what follows instead.
+    /// Reads the frame numbered `sequence` at `offset`. If it is missing or invalid, searches the rest of the
+    /// file for a later frame or for end marks.
     pub(crate) fn next(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<NextFrame> {
         if let Some(frame) = self.frame(offset, sequence, seed)? {
             return Ok(NextFrame::Frame(frame));

@@ -40,9 +40,9 @@ enum WritingThread {
 
 /// An open write-ahead log. Clones share it.
 ///
-/// Changes take effect in memory at once, and in the file in the order of the calls. A change is
-/// durable when its callback reports success. The writer's thread ends with [`Wal::close`], or with
-/// the last clone.
+/// Changes take effect in memory immediately, and are written to the file in call order. A change is durable
+/// when its callback reports success. The writer thread exits when [`Wal::close`] is called or the last clone
+/// is dropped.
 #[derive(Clone)]
 pub struct Wal {
     writer: Arc<WriterHandle>,
@@ -176,8 +176,8 @@ impl Wal {
         self.writer.memberships.clone()
     }
 
-    /// Records that everything up to `id` is committed. The position is stored with the next batch.
-    /// After a crash an older position may come back, but never a newer one.
+    /// Records that all entries up to `id` are committed. The position is stored with the next batch, so
+    /// recovery after a crash may return an older position, but never a newer one.
     pub fn save_committed(&self, id: Option<LogId>) {
         self.writer.context.log.lock().committed = id;
     }
@@ -190,8 +190,8 @@ impl Wal {
         })
     }
 
-    /// Removes the entries up to `upto`. Segments without other entries are recycled once this is
-    /// durable.
+    /// Removes the entries up to and including `upto`. Once that is durable, segments that contain only
+    /// removed entries are recycled.
     pub fn purge(&self, upto: LogId) -> Result<()> {
         self.apply_change(|log| {
             log.purge(upto);
@@ -205,8 +205,8 @@ impl Wal {
         self.apply_change(|_| Ok(Op::LimitDoubt(bound, done)))
     }
 
-    /// Changes the log in memory and queues the change for the file, in one step. So the file has
-    /// the same order as the memory.
+    /// Applies a change in memory and queues it for writing, in one atomic step, so that changes reach the
+    /// file in the same order.
     fn apply_change(&self, make: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
         self.apply_change_on_thread(WritingThread::Writer, make)
     }
@@ -264,7 +264,8 @@ impl Wal {
         loop {
             let drain_signal = context.queue_drained.notified();
             tokio::pin!(drain_signal);
-            // Registered before the check, so that no signal between the two is missed.
+            // Register for the notification before checking the queue, so that a wake-up right after the
+            // check is not lost.
             drain_signal.as_mut().enable();
             if context.queued_bytes.load(Ordering::Relaxed) <= bytes {
                 return;
@@ -378,11 +379,10 @@ impl Wal {
         self.writer.context.log.lock().last_of_each_term(first, last)
     }
 
-    /// Returns the entries of `range` that the log holds, from its start, until it has found
-    /// `bytes_max` bytes of data. Returns at least one entry if there is any. Blocks if it has to
-    /// read entries from files.
+    /// Returns the log's entries in `range`, in order, up to a total of `bytes_max` bytes. The first entry is
+    /// returned even if it exceeds that limit. Blocks if entries must be read from disk.
     ///
-    /// Fails with [`Error::Corrupt`] if a file does not return the written data.
+    /// Fails with [`Error::Corrupt`] if an entry on disk is damaged.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
         load(self.find(range, bytes_max)).inspect_err(|error| self.note_damage(error))
     }
@@ -398,7 +398,8 @@ impl Wal {
     }
 }
 
-/// Reads the entries that were not in memory. Reads neighbours together and checks each record.
+/// Reads the entries that are not cached from disk, and verifies their checksums. Adjacent entries share one
+/// read.
 pub fn load(locations: Vec<EntrySource>) -> Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(locations.len());
     let mut read_buffer: Option<ReadBuffer> = None;
@@ -440,7 +441,7 @@ struct ReadBuffer {
 }
 
 impl ReadBuffer {
-    /// Reads from `location` on. Reads more than the entry, because the next one is usually needed, too.
+    /// Reads the entry at `location`, and reads ahead, because the following entries are usually needed too.
     fn read(location: Location, segment: &Segment) -> Result<ReadBuffer> {
         let read_error = |error| Error::io("read", &segment.path, error);
         let size = segment.file.size().map_err(read_error)?;

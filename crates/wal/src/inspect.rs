@@ -33,15 +33,15 @@ pub struct Inspection {
     pub damage: Vec<Finding>,
     /// The vote files that are damaged or missing.
     pub damaged_votes: Vec<Finding>,
-    /// The last write, if it is incomplete and nothing shows that it was synced.
+    /// Set if the log ends with a torn write: an incomplete frame with no evidence that it was ever synced.
     pub torn: Option<Finding>,
     /// The [`Doubt`] about lost entries that an earlier recovery saved.
     pub doubt: Option<Doubt>,
 }
 
-/// Returns true if `dir` has at least one segment of a log.
+/// Returns true if `dir` contains at least one log segment.
 ///
-/// Fails if the directory cannot be read, as when it is missing.
+/// Fails if the directory is missing or unreadable.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     let names = disk.list(dir)?;
     Ok(names.iter().any(|name| segment_number(name).is_some()))
@@ -92,7 +92,7 @@ pub fn examine(
     })
 }
 
-/// Takes the lock of the log in `dir`. Returns `None` if its file is missing.
+/// Locks the log in `dir`. Returns `None` if there is no `LOCK` file.
 fn lock(dir: &Path) -> Result<Option<File>> {
     let path = dir.join("LOCK");
     let file = match File::open(&path) {

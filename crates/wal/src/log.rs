@@ -225,8 +225,8 @@ impl Log {
         older_entry_count.checked_sub(1).map(|last| self.first_index + last)
     }
 
-    /// Returns the entries of `range` that are present, from its start, until it has found
-    /// `bytes_max` bytes of data. Returns at least one entry if there is any.
+    /// Locates the log's entries in `range`, in order, up to a total of `bytes_max` bytes. The first entry is
+    /// returned even if it exceeds that limit.
     pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntrySource> {
         let stored_range = self.range();
         let start = range.start.max(stored_range.start);

@@ -22,7 +22,7 @@ pub struct Options {
     pub member_id: u64,
     /// The second vote file. It belongs outside of `dir`, so that it outlives the log.
     pub vote_copy: Option<PathBuf>,
-    /// True if the log was created before. An empty `dir` then means that it is lost.
+    /// True if this member has had a log before. An empty `dir` then means that the log was lost.
     pub has_begun: bool,
     /// The last entry that the state machine has stored durably. Losing log entries up to this one is
     /// harmless.

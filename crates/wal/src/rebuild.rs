@@ -73,7 +73,8 @@ pub(crate) fn rebuild(
     let dir = &options.dir;
     let header = SegmentHeader {
         identity: options.identity(),
-        // Skip a number, so that after a crash the old segments and the new one are read as separate runs.
+        // Skip a segment number. If a crash leaves the old segments in place, recovery then does not mistake
+        // the new segment for their continuation.
         number: scan.segment_numbers.last().map_or(1, |last| last + 2),
         segment_id: rand::random(),
         sequence: sequence + SEQUENCE_GAP,

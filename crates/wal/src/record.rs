@@ -55,7 +55,7 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// Returns a vote that is granted to no member. The member can vote in later terms only.
+    /// Returns a vote for nobody in `term`. Saving it prevents this member from voting until a later term.
     pub fn spent(term: u64) -> Vote {
         Vote { term, node: 0, committed: false }
     }
@@ -204,7 +204,7 @@ fn decode_id(bytes: &mut Bytes) -> Option<LogId> {
     (bytes.len() >= 16).then(|| LogId { term: bytes.get_u64_le(), index: bytes.get_u64_le() })
 }
 
-/// Reads a byte that is 0 or 1. Returns `None` for any other.
+/// Reads a boolean that is encoded as 0 or 1. Returns `None` for any other byte.
 pub(crate) fn decode_flag(bytes: &mut Bytes) -> Option<bool> {
     match bytes.try_get_u8().ok()? {
         0 => Some(false),

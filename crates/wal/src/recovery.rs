@@ -128,7 +128,8 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     Ok((recovered, findings))
 }
 
-/// Returns the error about a log that ends with `last`, and has lost entries that no other member has.
+/// Builds the error for a log that has lost entries which no other member can supply. `last` is the last
+/// surviving entry.
 fn lost_entries_error(
     saved_votes: &SavedVotes,
     scan: &Scan,
@@ -188,8 +189,9 @@ fn treat_as_torn(saved_votes: &SavedVotes, scan: &mut Scan) {
     }
 }
 
-/// Returns the newest vote in any file. If the entry `last` has a later term, the member may have voted in
-/// that term, so the result is a [spent](Vote::spent) vote.
+/// Returns the newest vote in the segments and vote files. If a vote may have been lost and the entry `last`
+/// has a later term, returns a [vote for nobody](Vote::spent) in that term, so that the member cannot vote in
+/// it twice.
 fn newest_vote(saved_votes: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<Vote> {
     let run_votes = scan.earlier_runs.iter().chain([&scan.log]).map(|run| run.vote);
     let vote = Vote::newest(run_votes.chain([saved_votes.record.and_then(|record| record.vote)]));
@@ -264,7 +266,8 @@ fn remove_spares(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Repeats the newest frame, ends the log with a mark, and syncs everything.
+/// Writes the newest frame again in case it never reached the disk, appends an end mark, and syncs all
+/// segments and the directory.
 fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
     let Some((segment, _)) = scan.segments.last().cloned() else {
         return Ok(());

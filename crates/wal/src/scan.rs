@@ -174,7 +174,8 @@ impl Scan {
         }
     }
 
-    /// Returns the damage between `segment` and its predecessor, unless it is already recorded.
+    /// Checks for a missing segment or missing frames just before `segment`. Returns `None` if nothing is
+    /// missing, or the damage has already been recorded.
     fn gap_before(&self, segment: &Segment, dir: &Path) -> Option<Finding> {
         let (previous, _) = self.segments.last()?;
         if segment.number != previous.number + 1 {

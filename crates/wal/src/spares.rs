@@ -63,7 +63,8 @@ pub fn remove_spares(dir: &Path) -> Result<()> {
 /// The disk space, in bytes, that a log can release when the disk is nearly full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Surplus {
-    /// Spare files, which the next write removes.
+    /// The bytes in preallocated spare files. When space is tight, the next write to the log triggers their
+    /// removal.
     pub spares: u64,
     /// All segments but the newest. They are removed once the store has their entries on disk.
     pub old_segments: u64,
@@ -191,7 +192,8 @@ impl Drop for Spares {
 struct Worker {
     pool: Arc<SparePool>,
     inbox: mpsc::Receiver<Request>,
-    /// A request that has arrived during a pause.
+    /// A request that was received while this thread was pausing between steps of its work. It is handled
+    /// next.
     next_request: Option<Request>,
     next_spare_number: u64,
     /// Purged segments that are waiting to be recycled or deleted, oldest first.
@@ -262,7 +264,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Fills a spare with zeros. The zeros only make later syncs quicker, so it may end early.
+    /// Fills a spare file with zeros. This may stop early, because the zeros are only an optimisation that
+    /// speeds up later syncs.
     fn fill_with_zeros(&mut self, spare: &Spare) -> Result<()> {
         let bytes = self.pool.segment_bytes;
         let zeros = vec![0; ZERO_FILL_STEP_BYTES.min(bytes) as usize];

@@ -39,7 +39,7 @@ const RECORD_BYTES: usize = 115;
 const SYNC_MARK_OFFSET: usize = 4096;
 /// The vote copy is padded to whole pages, so that its length rarely changes.
 const PAGE_BYTES: usize = 4096;
-/// Maximum number of bytes that are read of a vote file.
+/// The maximum number of bytes to read from a vote file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Records that the log may have lost entries which this member had acknowledged.
@@ -48,7 +48,8 @@ pub struct Doubt {
     /// The highest entry that may have been lost. The doubt is cleared once the log reaches this entry again.
     /// An index of `u64::MAX` stands for any entry of the term.
     pub bound: LogId,
-    /// The last entry that was durable for certain. `None` if the loss may be a torn write.
+    /// The last entry that is known to have been synced before the loss. `None` if a torn write can explain
+    /// the loss.
     pub synced: Option<LogId>,
 }
 
@@ -56,7 +57,7 @@ impl Doubt {
     /// The bound to use if the vote was lost too, so that the lost entries may be of any term.
     pub const ANY_TERM: LogId = Doubt::any_entry_of(u64::MAX);
 
-    /// Returns the bound above all entries of `term`.
+    /// Returns a log ID that is higher than that of any real entry in `term`.
     pub const fn any_entry_of(term: u64) -> LogId {
         let index = u64::MAX;
         LogId { term, index }
@@ -220,7 +221,8 @@ impl SavedVotes {
         {
             record.mark = mark;
         }
-        // The copy is written second, so it may be one generation behind.
+        // Read the memberships from the second vote file. That file is written last, so accept it even if it
+        // is one generation behind.
         if let Some((path, Some(bytes), Some(copy))) = files.get(1)
             && copy.generation + 1 >= generation
         {
@@ -239,8 +241,8 @@ impl SavedVotes {
     }
 }
 
-/// Returns the bytes of the last [`Wal::save_memberships`](super::Wal::save_memberships), or none if they are
-/// lost or outdated. Changes nothing.
+/// Reads the memberships last passed to [`Wal::save_memberships`](super::Wal::save_memberships), without
+/// modifying any file. The result is empty if they were lost or are outdated.
 pub fn saved_memberships(options: &Options) -> Result<Bytes> {
     Ok(SavedVotes::read(options)?.memberships)
 }
@@ -256,7 +258,8 @@ fn encode_copy(record: &[u8], memberships: &[u8]) -> Vec<u8> {
     copy
 }
 
-/// Reads the memberships after the record of a copy. Returns `None` if they are damaged.
+/// Decodes the memberships that follow the vote record in the second vote file. Returns `None` if they are
+/// damaged, and empty bytes if they are absent or outdated.
 fn decode_memberships(copy: &[u8]) -> Option<Bytes> {
     let (record, mut rest) = copy.split_at(RECORD_BYTES);
     if rest.iter().all(|byte| *byte == 0) {
@@ -313,7 +316,8 @@ impl VoteFiles {
         Ok(())
     }
 
-    /// Writes `record` to both files without a sync. Returns a function that makes the last file durable.
+    /// Writes `record` to both vote files without syncing. Returns a closure that syncs the second file, or
+    /// the first if there is no second.
     pub(crate) fn write(
         &mut self,
         record: VoteRecord,

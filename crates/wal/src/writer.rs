@@ -62,7 +62,7 @@ pub(crate) enum Op {
     /// Records that no entry after this one can have been lost, which narrows the [`Doubt`]. `None` clears
     /// the doubt.
     LimitDoubt(Option<LogId>, Done),
-    /// Writes the rest of the queue and ends.
+    /// Writes any queued changes, and then stops the writer thread.
     Close(Done),
 }
 
@@ -301,7 +301,7 @@ impl Writer {
         write_result.and(sync_thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
-    /// Encodes the batch. Entries' locations count from the start of the frame.
+    /// Encodes `batch` as one frame. The returned entry offsets are relative to the start of the frame.
     fn encode_batch(&mut self, batch: &[Op], state: LogState) -> EncodedFrame {
         let frame = &mut self.frame;
         frame.clear();
@@ -492,7 +492,7 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
     }
 }
 
-/// Number of bytes to write to a segment before the next one is begun.
+/// Returns how many bytes may be written to `segment` before the writer switches to a new segment.
 fn segment_capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
     let size = segment.file.size().map_err(|error| Error::io("measure", &segment.path, error))?;
     Ok(size.min(segment_bytes))

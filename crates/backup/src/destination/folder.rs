@@ -226,7 +226,7 @@ fn list_recursively(
             continue;
         };
         let name = format!("{prefix}/{name}");
-        // A file may be removed at the same time.
+        // Skip a file whose metadata cannot be read, because it may have been deleted during the listing.
         let Ok(metadata) = entry.metadata() else {
             continue;
         };

@@ -34,7 +34,7 @@ const UNSUPPORTED_SETTINGS: [&str; 4] =
 
 /// The settings of a profile, by their names in lower case.
 type Profile = HashMap<String, String>;
-/// Returns the value of a variable, unless it is unset or empty.
+/// A function that looks up an environment variable. It returns `None` if the variable is unset or empty.
 type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Builds the S3 settings from the environment. Unless a variable supplies credentials, it adds those of the
@@ -54,8 +54,8 @@ pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<Ama
             builder = builder.with_config(key, value);
         }
     }
-    // Use the profile's endpoint only with the profile's own keys, because instance role credentials are
-    // meant for AWS itself.
+    // Ignore the profile's custom endpoint if the environment sets one, or if the profile has no access key.
+    // Without a key, the client uses the instance role, whose credentials are meant only for AWS.
     if endpoint(&builder).is_some() || !profile.contains_key(KEY_ID) {
         profile.remove(ENDPOINT);
     }

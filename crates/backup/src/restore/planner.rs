@@ -15,7 +15,7 @@ use crate::lineage::{Branch, Lineage};
 use crate::segment::Segment;
 use crate::stored::StoredSegment;
 
-/// The segments that restore a point.
+/// The segments that must be read to restore a particular revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// A full backup, and the deltas to read after it.
@@ -64,12 +64,12 @@ impl<'a> Chain<'a> {
     }
 }
 
-/// How completely the first delta must connect to its full backup.
+/// Specifies what may be missing between a full backup and the first delta that is replayed after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkRequirement {
     /// No change is missing between the full backup and the delta.
     Exact,
-    /// No revision is missing between them, but changes to leases or users may be.
+    /// No revision is missing between the full backup and the delta, but changes to leases or users may be.
     Records,
 }
 
@@ -88,7 +88,7 @@ impl Planner {
         Planner { lineage: Lineage::select(catalog, chosen), excluded_ids: HashSet::new() }
     }
 
-    /// Plans without the segments with these IDs.
+    /// Excludes the segments with these IDs from all plans.
     pub fn without(mut self, ids: impl IntoIterator<Item = u64>) -> Planner {
         self.excluded_ids.extend(ids);
         self
@@ -109,7 +109,8 @@ impl Planner {
         self.without(undecryptable_ids)
     }
 
-    /// Plans without the segments after a log index, so that later uploads change no plan.
+    /// Excludes the segments that end after the log index `index`, so that later uploads cannot affect a
+    /// plan.
     ///
     /// Fails with [`Error::Unreachable`] if no segment ends at that index.
     pub fn up_to(mut self, index: u64) -> Result<Planner> {
@@ -135,7 +136,7 @@ impl Planner {
         self.lineage.fulls.iter().chain(&self.lineage.deltas)
     }
 
-    /// The newest segment whose upload has ended, even if it cannot be read.
+    /// Returns the newest segment whose upload finished, even if the segment is unreadable.
     pub fn newest(&self) -> Option<&Arc<StoredSegment>> {
         self.segments()
             .filter(|stored| stored.is_finished())
@@ -280,8 +281,8 @@ impl Planner {
         if let Some(chain) = covering_chain {
             return Ok(chain.plan(target_revision));
         }
-        // No chain leads forward to the revision, but a later full backup contains it unless it was
-        // compacted.
+        // The target cannot be reached by replaying deltas on an earlier full backup. Try a later full
+        // backup, which contains every revision since the store's last compaction.
         let later_full = self
             .chains(LinkRequirement::Exact)
             .map(|chain| chain.full)

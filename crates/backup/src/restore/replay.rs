@@ -43,7 +43,7 @@ pub struct Replay<T = Tables> {
     delta_starts: BTreeMap<u64, i64>,
     /// The encoded revision of the last record.
     last_record: Bytes,
-    /// The log index of the dump that `tables` is based on.
+    /// The log index of the complete table dump (`Entry::AllTables`) from which `tables` was loaded.
     dump_index: Option<u64>,
     /// The log index of the dump in `later_tables`.
     later_dump_index: Option<u64>,
@@ -61,7 +61,7 @@ impl<T: TableSink> Replay<T> {
         }
     }
 
-    /// Leaves out the changes of tables after a log index.
+    /// Makes the replay ignore changes to the metadata tables after the log index `index`.
     pub fn stop_at(&mut self, index: u64) {
         self.index = index;
     }
@@ -95,7 +95,8 @@ impl<T: TableSink> Replay<T> {
 
     fn begin_table_dump(&mut self, index: u64, revision: i64) {
         let is_after_target = self.is_after_target(index, revision);
-        // The first dump is used even if it is too new, because there are no other tables to restore.
+        // Load the first table dump even if it is newer than the restore point, because the backup has no
+        // older one.
         if !is_after_target || self.dump_index.is_none() {
             self.tables = T::default();
             self.dump_index = Some(index);

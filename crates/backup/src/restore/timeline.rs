@@ -13,7 +13,7 @@ use crate::restore::planner::{LinkRequirement, Planner};
 use crate::segment::{Kind, Segment};
 use crate::stored::{CLOCK_SKEW_MAX, StoredSegment};
 
-/// Reads the times in a segment: revisions, with seconds since 1970.
+/// A function that reads a segment's timestamps, as pairs of revision and Unix time.
 pub(crate) type ReadTimes<'a> = dyn FnMut(&Arc<StoredSegment>) -> Result<Vec<(i64, i64)>> + 'a;
 
 /// Returns the revision and timestamp of an `Entry::Time`, or `None` for other entries.
@@ -85,10 +85,11 @@ fn has_revision(segment: &Segment, revision: i64) -> bool {
     segment.revision == revision || segment.kind == Kind::Delta && segment.since < revision
 }
 
-/// Returns the last revision that was written up to a time, and a warning if the answer may be wrong.
+/// Returns the last revision written at or before the Unix time `seconds`, with a warning if the result may
+/// be wrong.
 ///
-/// Fails with [`Error::Unreachable`] if the time is before the backup or in a gap, or if clocks disagree, and
-/// with the errors of `read`.
+/// Fails with [`Error::Unreachable`] if that time precedes the backup or falls into a gap, or if the clocks
+/// disagree. Errors from `read` are passed on.
 pub(crate) fn revision_at(
     planner: &Planner,
     seconds: i64,
@@ -112,8 +113,8 @@ pub(crate) fn revision_at(
             Ok((planner.plan(None)?.revision, warning))
         };
     };
-    // `step` is the first segment that ends after the requested time. If it was uploaded late and its
-    // successor is suspect, either clock could be the wrong one.
+    // `step` is the first segment that ends after the requested time. If it was uploaded long after its
+    // timestamp, and the next segment's timestamp is implausible, either timestamp could be wrong.
     let is_contradicted = later.get(1).is_some_and(|next| next.has_suspect_time)
         && step.uploaded_at > step.seconds + CLOCK_SKEW_MAX;
     let segment = step.stored.segment;
@@ -160,8 +161,9 @@ pub(crate) fn revision_at(
     }))
 }
 
-/// Looks up a time that no delta covers, using a full backup's coarser timestamps. The result is at most the
-/// revision `since`.
+/// Finds the revision that was current at the Unix time `seconds` from a full backup's timestamps, which are
+/// less precise than a delta's. Used if no delta covers that time. The result is capped at the revision
+/// `since`.
 fn revision_in_full(
     planner: &Planner,
     seconds: i64,
@@ -177,8 +179,8 @@ fn revision_in_full(
     Ok(covers_time.then(|| last_revision_until(&times, seconds, since).min(since)))
 }
 
-/// Returns the revision before the first one that is later than `seconds`, or `last_revision` if there is
-/// none.
+/// Returns the revision that was current at the Unix time `seconds`. `times` contains pairs of revision and
+/// Unix time. If none of them is later than `seconds`, returns `last_revision`.
 fn last_revision_until(times: &[(i64, i64)], seconds: i64, last_revision: i64) -> i64 {
     times
         .iter()

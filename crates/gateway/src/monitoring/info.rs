@@ -28,11 +28,11 @@ pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Metho
     ok(JSON, body)
 }
 
-/// Answers `/debug/vars` with those of etcd's Go variables that have a counterpart here.
+/// Serves `/debug/vars`, with the subset of etcd's variables that apply to kvd.
 ///
-/// `memstats` uses the names of Go's heap for the process's own numbers. `Alloc`, `HeapAlloc` and
-/// `HeapInuse` are the resident memory without file mappings. `Sys` and `HeapSys` are all resident
-/// memory. Go's counters of garbage collections have no counterpart and are left out.
+/// `memstats` reports the process's memory under Go's field names. `Alloc`, `HeapAlloc` and `HeapInuse` are
+/// the resident memory excluding file mappings. `Sys` and `HeapSys` are the total resident memory. Garbage
+/// collection counters are omitted.
 pub(crate) async fn vars(State(login_checker): State<LoginChecker>, head: Parts) -> Response {
     if head.method != Method::GET {
         return error::method_not_get();

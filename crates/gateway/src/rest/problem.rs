@@ -1,4 +1,4 @@
-//! The errors of `/v1/kv`: HTTP's status, and a message that ends with the remedy.
+//! Error responses for `/v1/kv`. Each has an HTTP status, and a message that ends with advice on what to do.
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};

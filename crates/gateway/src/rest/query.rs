@@ -186,7 +186,7 @@ impl Query {
         format!("{link}&limit={}&revision={revision}&from={from}", self.limit)
     }
 
-    /// Returns the first key and the end of the range, as etcd's messages have them.
+    /// Returns the `key` and `range_end` fields for the gRPC request.
     pub(super) fn bounds(&self) -> (Bytes, Bytes) {
         if !self.is_prefix {
             return (self.key.clone(), Bytes::new());
@@ -195,7 +195,7 @@ impl Query {
     }
 }
 
-/// Refuses requests that would lose data by accident.
+/// Rejects requests that are probably mistakes and could destroy data, such as a put with `Content-Range`.
 fn reject_likely_mistakes(head: &Parts) -> Result<()> {
     // `all=` is what an unset shell variable produces, so it must not confirm a delete.
     if head.uri.query().unwrap_or_default().split('&').any(|part| part == "all=") {

@@ -1,4 +1,5 @@
-//! Gets a value, and lists the keys of a prefix or one level of them.
+//! Handles reads: gets a single value, or lists the keys under a prefix, either recursively or one level
+//! deep.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;

@@ -24,7 +24,8 @@ use crate::member::Member;
 use crate::metadata;
 use crate::v3::transcoder::Transcoder;
 
-/// How often one call may log in again. Every user or role change invalidates a JWT.
+/// The maximum number of new logins during one call. Several may be needed, because every user or role change
+/// invalidates a JWT.
 const LOGINS_MAX: usize = 3;
 
 /// The caller's identity and credentials for the duration of one HTTP request.
@@ -108,7 +109,8 @@ impl Session {
         self.call_once(rpc, request, None).await
     }
 
-    /// Returns true if another login with the client's password may solve a problem.
+    /// Returns true if `problem` is a token error and the client sent a password, so that logging in again
+    /// may help.
     pub(super) fn can_recover_from(&self, problem: &Problem) -> bool {
         self.login.is_some() && problem.is_token_error()
     }
@@ -122,7 +124,8 @@ impl Session {
         Ok(M::decode(self.call(rpc, request).await?.0)?)
     }
 
-    /// Calls an RPC with the present token. `later_requests` follow the first request in a stream.
+    /// Calls an RPC with the current token, without retrying. For a streaming RPC, `later_requests` are sent
+    /// after `request`.
     pub(super) async fn call_once(
         &self,
         rpc: &str,

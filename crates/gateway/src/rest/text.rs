@@ -28,9 +28,8 @@ use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder, run_long};
 const SLICE_BYTES: usize = 6 * 1024;
 /// The buffered JSON may be this many times as large as the protobuf reply.
 const BUFFER_FACTOR: usize = 2;
-/// The most extra buffer space that a list may use beyond `BUFFER_FACTOR`, because short entries grow about
-/// fourfold as JSON. The memory that the member reserved for the read covers this, since the read has
-/// finished.
+/// Caps the buffer space that a list gets on top of `BUFFER_FACTOR`. The extra space is for short entries,
+/// which grow about fourfold as JSON. It reuses the memory that was reserved for the finished read.
 const EXTRA_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// The size limit of one piece of the response, however large the reply is.
 const PIECE_BYTES_MAX: usize = 1 << 20;
@@ -60,7 +59,7 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// The target of `write!`.
+    /// Appends formatted text. This method lets the `write!` macro be used on an `Output`.
     pub(super) fn write_fmt(&mut self, text: fmt::Arguments<'_>) {
         if self.pending_parts.is_empty() {
             self.piece.write_fmt(text).expect("a String accepts any text");
@@ -124,7 +123,7 @@ impl PendingPart {
                 bytes.is_empty()
             }
             PendingPart::Escaped(bytes) => {
-                // A character that the slice cuts in two is left for the next slice.
+                // If the slice would end inside a UTF-8 character, leave that character for the next slice.
                 let mut end = bytes.len().min(SLICE_BYTES);
                 while bytes.get(end).is_some_and(|byte| byte & 0xc0 == 0x80) {
                     end -= 1;

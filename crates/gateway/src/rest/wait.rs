@@ -26,7 +26,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How a wait ended.
 pub(super) enum Outcome {
     Changed,
-    /// The time is over, and nothing has changed up to `revision`.
+    /// The wait timed out, and the keys have not changed up to `revision`.
     Unchanged {
         revision: i64,
         /// `None` for a prefix or a missing key.
@@ -78,8 +78,8 @@ async fn wait_until(
         change?;
         return Ok(Outcome::Changed);
     }
-    // The absence of events proves nothing if the watcher or the member lags, so wait until the watcher
-    // reaches the current revision.
+    // The wait timed out, but a lagging watcher may just not have delivered a change yet. Let it reach the
+    // current revision before reporting that nothing changed.
     let revision = current_revision(session, query).await?;
     if revision != after {
         let catch_up_deadline = Instant::now() + session.member.request_timeout();

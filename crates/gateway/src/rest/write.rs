@@ -1,4 +1,4 @@
-//! Puts and deletes. With a condition they are transactions.
+//! Handles puts and deletes. A request with `If-Match` or `If-None-Match` runs as a transaction.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;

@@ -15,7 +15,7 @@ use crate::member::Member;
 pub(super) struct V1 {
     pub(super) rpcs: Arc<dyn Rpcs>,
     pub(super) member: Arc<dyn Member>,
-    /// False on a port for monitoring, which shows no names of keys or users.
+    /// True if responses may reveal key names and user names. False on a metrics port.
     pub(super) with_keys: bool,
 }
 

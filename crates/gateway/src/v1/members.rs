@@ -36,7 +36,7 @@ use super::findings;
 use crate::error::{self, Error, Result, uncached_json};
 use crate::member::MemberError;
 
-/// The RPC whose permission a caller needs.
+/// A caller must be allowed to call this RPC in order to see the other members' state.
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Response {

@@ -37,7 +37,7 @@ pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Respon
     get(&v1, request, "Times", TEXT).await
 }
 
-/// Answers for this member, or for the one that the query names.
+/// Serves `/v1/busiest` for this member, or for the member given in the `member` query parameter.
 pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Response {
     let message = match relay_request(&request, Task::Busiest(ReportRequest {})) {
         Ok(Some(message)) if request.method() == Method::GET => message,
@@ -49,7 +49,7 @@ pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Resp
     reply.map(|Report { text }| uncached(JSON, text)).into_response()
 }
 
-/// Defragments this member, or the one that the query names.
+/// Defragments this member, or the member given in the `member` query parameter.
 pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> Response {
     let task = Task::Defragment(DefragmentRequest {});
     let message = match relay_request(&request, task) {
@@ -61,7 +61,8 @@ pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> R
     post(&v1, request, "Relay", &message, |_: Report| "{}\n".to_owned()).await
 }
 
-/// Addresses a task to the `member` in the query. Returns `None` if the query has none.
+/// Builds a request that relays `task` to the member given in the `member` query parameter. Returns `None` if
+/// that parameter is absent.
 ///
 /// Fails if the query is malformed, or `member` is not an ID.
 fn relay_request(request: &Request, task: Task) -> Result<Option<RelayRequest>> {

@@ -16,8 +16,8 @@ use crate::member::{Member, MemberError};
 
 /// The v2 key tree behind the endpoints. An error's message becomes the `cause` in the response.
 pub trait V2: Send + Sync + 'static {
-    /// Changes the tree. The implementation fills in time and lease. `as_root` is true if the
-    /// client is root.
+    /// Applies a write to the v2 key tree. The implementation fills in the request's time and lease.
+    /// `as_root` is true if the client is logged in as root.
     fn write(
         &self,
         peer: &PeerInfo,
@@ -84,8 +84,8 @@ pub trait V2: Send + Sync + 'static {
 pub struct V2Watching {
     /// The store's index when the watch began.
     pub index: u64,
-    /// The events, until the member stops or the client is too slow. Or the reason why there is no
-    /// watch.
+    /// The stream of events, or the error that prevented the watch from starting. The stream ends if the
+    /// member stops or the client reads too slowly.
     pub events: Result<BoxStream<'static, V2Event>, V2Error>,
 }
 

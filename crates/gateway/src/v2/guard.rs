@@ -22,8 +22,8 @@ pub(super) enum Caller {
     Root(HeaderMap),
 }
 
-/// Decides about one request. Every v2 request that needs permission is checked here. Returns
-/// `None` if it is refused.
+/// Authorizes a v2 request. Returns the caller's identity, or `None` if access is denied. Every v2 request
+/// that needs permission is checked here.
 pub(super) async fn admit(api: &Api, peer: &PeerInfo, headers: &HeaderMap) -> Option<Caller> {
     api.member.opened().await;
     if !api.member.auth_enabled() {

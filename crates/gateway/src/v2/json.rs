@@ -56,7 +56,8 @@ impl From<&V2Node> for Node {
     }
 }
 
-/// Writes one event in one line. With `no_value`, events that set a value have no nodes.
+/// Formats an event as one line of JSON. If `no_value` is true and the event sets a value, the current and
+/// previous nodes are omitted.
 pub(super) fn event(event: &V2Event, no_value: bool) -> String {
     let sets_value = matches!(&event.action[..], "set" | "compareAndSwap" | "create" | "update");
     if no_value && sets_value {
@@ -84,7 +85,7 @@ pub(super) fn escape_overhead(nodes: &[V2Node]) -> u64 {
     bytes
 }
 
-/// Writes a string of any bytes.
+/// Formats `bytes` as a JSON string, replacing any invalid UTF-8.
 pub(super) fn string(bytes: &[u8]) -> String {
     json(&lossy_string(bytes))
 }
@@ -95,7 +96,7 @@ fn json(value: &impl Serialize) -> String {
     escape_html(&json).replace(char::REPLACEMENT_CHARACTER, "\\ufffd")
 }
 
-/// Replaces each invalid byte by one character, as Go does.
+/// Decodes UTF-8, replacing each invalid byte with U+FFFD, as Go does.
 fn lossy_string(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

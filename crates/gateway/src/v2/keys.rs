@@ -270,8 +270,8 @@ fn is_creation(event: &V2Event) -> bool {
     event.action == "create" || (event.action == "set" && event.prev_node.is_none())
 }
 
-/// Answers with the events as they come, one per line. Without `stream` it ends after the first
-/// event.
+/// Streams the watch's events as they arrive, one per line. If `stream` is false, the response ends after the
+/// first event.
 fn watch(api: &Api, watching: V2Watching, stream: bool) -> Response {
     let events = match watching.events {
         Ok(events) => events,

@@ -53,17 +53,17 @@ async fn stats(api: &Api, head: &Parts, page: impl FnOnce() -> Response) -> Resp
     anonymous_response(api, head).await.unwrap_or_else(page)
 }
 
-/// Answers with this member's counts of operations.
+/// Serves `/v2/stats/store`: this member's operation counters.
 pub(super) async fn store_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
     stats(&api, &head, || ok(JSON, api.tree.store_stats())).await
 }
 
-/// Answers with this member and its leader.
+/// Serves `/v2/stats/self`: information about this member and its leader.
 pub(super) async fn self_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
     stats(&api, &head, || ok(JSON, api.tree.self_stats())).await
 }
 
-/// Answers with the leader's followers.
+/// Serves `/v2/stats/leader`: per-follower statistics, or a 403 if this member is not the leader.
 pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
     stats(&api, &head, || match api.tree.leader_stats() {
         Some(stats) => ok(JSON, stats),

@@ -20,7 +20,7 @@ use crate::call::{Messages, Replies};
 use crate::error::{Error, Result};
 use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder};
 
-/// The texts before and after the JSON of a reply.
+/// The prefix and suffix that wrap each reply's JSON to form one line of the stream.
 const LINE_WRAPPER: [&str; 2] = ["{\"result\":", "}\n"];
 
 /// The kind of message that comes next.

@@ -34,7 +34,7 @@ const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-con
 /// How long to keep draining a body that was rejected as too large.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The JSON objects in a request's body.
+/// Reads JSON objects from a request body, one at a time.
 pub(crate) struct Requests {
     body: Body,
     buffer: BytesMut,
@@ -52,7 +52,7 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Reads the objects in `body`, each of at most `max_bytes`.
+    /// Creates a reader for the JSON objects in `body`. Each object may be up to `max_bytes` long.
     pub(crate) fn new(
         body: Body,
         transcoder: Transcoder,

@@ -46,7 +46,7 @@ pub(crate) fn is_upgrade_request(request: &Request) -> bool {
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Switches to websocket and lets `gateway` answer the messages.
+/// Upgrades the connection to a WebSocket, and passes its messages to `gateway`.
 pub(crate) async fn serve(gateway: Arc<Gateway>, request: Request) -> Response {
     let (mut parts, _) = request.into_parts();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
@@ -90,8 +90,8 @@ async fn run_connection(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) 
     let _gone = timeout(CLOSE_TIMEOUT, to_client.close()).await;
 }
 
-/// Passes on the client's messages until it leaves. Without `is_stream`, only the first message
-/// counts.
+/// Forwards the client's messages to `request_sender` until the client disconnects. If `is_stream` is false,
+/// all messages after the first are discarded.
 async fn forward_requests(
     mut from_client: SplitStream<WebSocket>,
     request_sender: mpsc::Sender<Bytes>,

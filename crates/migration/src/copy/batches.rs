@@ -16,8 +16,8 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// The deletions in the open batch are [run-length encoded](runs), or *folded*, each time the batch has grown
 /// by this many bytes. Ordinary batches are closed before they get this large.
 pub(super) const FOLD_BYTES: usize = 2 * BATCH_BYTES;
-/// The size limit, before folding, of a *gap*: the single batch that spans revisions which the source has
-/// compacted. Reads and writes wait while it is applied.
+/// The size limit, before run-length encoding, of the single batch that catches up on revisions which the
+/// source has compacted. Reads and writes wait while that batch is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
 /// How many copies of a log entry the leader of a three-member cluster holds in memory at once.
 const ENTRY_COPIES: usize = 6;
@@ -27,20 +27,20 @@ const RECORD_MEMORY: usize = 200;
 /// The records that are waiting to be proposed.
 pub(crate) struct Batches {
     full_batches: VecDeque<FollowCopy>,
-    /// The last batch, which still grows.
+    /// The batch to which new records are being added.
     open_batch: FollowCopy,
-    /// The size of the open batch's records before folding.
+    /// The size of the records in `open_batch`, before their tombstones are run-length encoded.
     open_bytes: usize,
-    /// The value of `open_bytes` at the last fold.
+    /// The value of `open_bytes` when the batch's tombstones were last run-length encoded.
     folded_bytes: usize,
-    /// The part of `open_bytes` that folding has saved.
+    /// The number of bytes that run-length encoding has saved in `open_batch`.
     saved_bytes: usize,
     deletion_folder: DeletionFolder,
     last: Revision,
 }
 
 impl Batches {
-    /// Starts with the revision after `revision`.
+    /// Creates an empty queue of batches, for the records after `revision`.
     pub(crate) fn after(revision: i64) -> Batches {
         Batches {
             full_batches: VecDeque::new(),
@@ -94,13 +94,15 @@ impl Batches {
         self.open_batch.records.push(record);
     }
 
-    /// Returns true if the open batch should be folded before more records are added.
+    /// Returns true if the open batch has grown so much that its tombstones should be run-length encoded
+    /// (folded) before more records are added.
     pub(crate) fn needs_folding(&self, store: &Store) -> bool {
         self.open_bytes - self.folded_bytes >= FOLD_BYTES
             && apply::protocol_level(store) >= runs::PROTOCOL_LEVEL
     }
 
-    /// Shrinks the deletions in the open batch. Fails unless `store` has applied all earlier batches.
+    /// Run-length encodes the tombstones in the open batch. Fails unless `store` has applied all earlier
+    /// batches.
     pub(crate) fn fold(&mut self, store: &Store) -> Result<()> {
         self.folded_bytes = self.open_bytes;
         self.saved_bytes += self.deletion_folder.fold(&mut self.open_batch, store)?;

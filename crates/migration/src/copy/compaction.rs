@@ -1,4 +1,5 @@
-//! Follows the compactions of the source cluster, which no watch reports.
+//! Repeats the source cluster's compactions in this cluster. Watches do not report compactions, so they are
+//! found by polling.
 
 use kvd_client::{Client, GetOptions};
 use kvd_state::error::Result;

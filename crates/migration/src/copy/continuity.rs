@@ -22,7 +22,8 @@ use prost::Message;
 
 use crate::steps::failed;
 
-/// Returns a revision of the copy that contradicts the `records` of a snapshot, or `None` if there is none.
+/// Checks that the source's snapshot `records` are consistent with the data already copied to `store`.
+/// Returns a revision at which they conflict, or `None` if they are consistent.
 pub(crate) fn find_contradiction(
     mut records: Cursor<'_>,
     compacted: i64,
@@ -73,7 +74,7 @@ fn descends_from_copy(pair: &KeyValue, store: &Store, options: &RangeOptions) ->
     Ok(pair.create_revision == copied_pair.create_revision && pair.version > copied_pair.version)
 }
 
-/// Returns the newest revision of an existing key.
+/// Returns the highest mod revision among the store's current keys, or 0 if there are no keys.
 fn newest_mod_revision(store: &Store) -> Result<i64> {
     let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
     let mut pairs = store.range(b"\0", b"\0", &options)?.kvs.into_iter();

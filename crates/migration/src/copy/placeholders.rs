@@ -30,9 +30,11 @@ pub(super) struct Placeholders<'a> {
 }
 
 impl<'a> Placeholders<'a> {
-    /// Plans the placeholders for the revisions between the last one of `store` and `compacted`. `open`
-    /// returns the snapshot's records. Returns `None` if the deletion is small, or if there is no such
-    /// revision.
+    /// Prepares to insert placeholders for the keys that the snapshot deletes in revision `compacted`. They
+    /// are spread over the unused revisions between the store's current revision and `compacted`. `open`
+    /// opens a cursor over the snapshot's records.
+    ///
+    /// Returns `None` if the deletion is too small to need placeholders, or there is no unused revision.
     pub(super) fn plan(
         open: impl Fn() -> Result<Cursor<'a>>,
         store: &'a Store,

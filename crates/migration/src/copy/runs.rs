@@ -36,17 +36,18 @@ pub(super) fn tombstone(key: Bytes) -> Bytes {
 /// Run-length encodes the deletions in one batch, incrementally as the batch grows.
 #[derive(Default)]
 pub(super) struct DeletionFolder {
-    /// Number of the batch's records that are already folded.
+    /// The number of records at the start of the batch that have already been processed.
     folded_records: usize,
     /// The revision and key of the last record, if that record was a tombstone.
     last_deleted: Option<(Revision, Bytes)>,
-    /// The keys that the batch puts. Runs must not cover them, because a put may erase a key's history.
+    /// The keys that this batch puts. A run of encoded deletions must not include or skip over them, because
+    /// a put may erase a key's history.
     put_keys: HashSet<Bytes>,
 }
 
 impl DeletionFolder {
-    /// Folds the records that were added to `batch` since the last call. Returns the approximate number of
-    /// bytes that this saves.
+    /// Run-length encodes the tombstones that were added to `batch` since the last call. Returns the
+    /// approximate number of bytes saved.
     ///
     /// Fails if `store` cannot be read at the revision before the batch.
     pub(super) fn fold(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<usize> {
@@ -92,7 +93,8 @@ impl DeletionFolder {
         Ok(saved_bytes)
     }
 
-    /// Counts the keys between `from` and `to` at `revision`. Returns `None` if a run cannot reach `to`.
+    /// Counts the keys strictly between `from` and `to` at `revision`. Returns `None` if `to` does not exist
+    /// or is too far away, or if this batch puts a key in that range.
     fn count_between(
         &self,
         store: &Store,

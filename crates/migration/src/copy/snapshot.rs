@@ -36,14 +36,14 @@ use crate::steps::{compact, failed, propose_copy, propose_step};
 /// Number of batches that are read ahead.
 const BATCHES_AHEAD: usize = 2;
 
-/// The percentage of `--memory-limit` available to the single batch (the *gap*) that spans the revisions
-/// which the source has compacted.
+/// Revisions that the source has compacted are copied in a single batch, called the gap. That batch may use
+/// this percentage of `--memory-limit`.
 const GAP_MEMORY_PERCENT: u64 = 33;
 
-/// Number of the copy's keys that are read at once, in the search for deleted ones.
+/// The page size for scanning the local store for keys that the source has deleted.
 const KEYS_PER_PAGE: usize = 1024;
 
-/// A batch, and the sender that reports that it has been applied.
+/// A batch to propose, and a channel that is signalled once the batch has been applied.
 type Proposal = (FollowCopy, oneshot::Sender<()>);
 
 /// The outcome of reading a snapshot.
@@ -80,7 +80,8 @@ pub(crate) async fn copy(
                     "another member is copying the source cluster at the same time",
                 ));
             }
-            // The receiver may be gone, because the reading thread waits only before it folds a batch.
+            // Ignore a failed send. The thread that reads the snapshot needs this acknowledgement only before
+            // it run-length encodes a batch, and otherwise drops the receiver.
             let _ = apply_ack.send(());
         }
         Ok(())
@@ -130,7 +131,7 @@ fn read(
     };
     let mut placeholders =
         if has_gap { None } else { Placeholders::plan(|| records(file), store, compacted)? };
-    // Even a copy one revision behind needs tombstones: old etcd drops those of the compacted revision.
+    // Insert tombstones even if the copy is only one revision behind, because old etcd releases omit them.
     let deleted_at = (compacted - 1).max(copied_revision + 1);
     let batches = if has_gap {
         Batches::with_gap(copied_revision, compacted)
@@ -194,8 +195,8 @@ pub(crate) fn compacted_revision(file: &Reader) -> Result<i64> {
     Ok(compacted)
 }
 
-/// The keys that have a record in a snapshot up to its compacted revision. To save memory, only their
-/// 128-bit hashes are kept.
+/// The keys that survived the source's compaction: each has a record in the snapshot at or before the
+/// compacted revision. To save memory, only their 128-bit hashes are kept.
 struct SurvivingKeys {
     hasher: RandomState,
     sorted_hashes: Vec<[u64; 2]>,
@@ -254,7 +255,7 @@ impl BatchSender<'_> {
         self.batches.is_gap_too_large(self.gap_memory_max)
     }
 
-    /// Returns the position after the records that `revision` already has.
+    /// Returns the next unused sub-revision of `revision`.
     fn next_position_in(&self, revision: i64) -> Revision {
         let last = self.batches.last();
         Revision::new(revision, if last.main == revision { last.sub + 1 } else { 0 })

@@ -41,9 +41,10 @@ const FIRST_COPY_STATE: u64 = 1;
 /// The pause between requests for users and roles, because each request adds an entry to etcd's log.
 const LISTING_PAUSE: Duration = Duration::from_millis(100);
 
-/// Refuses a call while the users of the source cluster are unknown.
+/// Fails if this cluster cannot authorize calls, because the source's users have not been copied or may be
+/// outdated.
 ///
-/// Fails with [`WireError::StillCopying`] or [`Error::Unavailable`].
+/// The error is [`WireError::StillCopying`] or [`Error::Unavailable`].
 pub(crate) fn check_known(migration: &Migration) -> Result<()> {
     if !migration.following.owner().is_source() {
         return Ok(());
@@ -279,7 +280,7 @@ pub(crate) fn wait_for_users(migration: &Migration) -> BoxFuture<'_, ()> {
     })
 }
 
-/// Refuses a request that the caller may not make.
+/// Checks that the copied users and roles permit `caller` to make `request`.
 pub(crate) async fn check(
     migration: &Migration,
     client: &Client,
@@ -299,7 +300,7 @@ pub(crate) async fn check(
     Ok(commands::permit(&migration.member.auth.view(), &attached_keys, request, caller)?)
 }
 
-/// Refuses a renewal that the caller may not make.
+/// Checks that `caller` has permission to renew the lease `id`.
 pub(crate) async fn check_renewal(
     migration: &Migration,
     client: &Client,

@@ -14,10 +14,10 @@ use crate::copy::users;
 use crate::divergence;
 use crate::source::unless_cut_over;
 
-/// Renews a lease at the source cluster, if that manages the leases. Returns its TTL, or `None` if there is
-/// no such lease.
+/// Forwards a lease renewal to the source cluster, and returns the lease's TTL, or `None` if the lease does
+/// not exist. Returns `Routed::Here` after the cutover.
 ///
-/// Fails with the errors of the source cluster.
+/// Errors from the source are passed on.
 pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Option<i64>>> {
     if !migration.following.owner().is_source() {
         if let Some(source) = &migration.source
@@ -45,9 +45,10 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
     unless_cut_over(migration, answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0))).await
 }
 
-/// Refuses a renewal that the caller may not make, if the source cluster manages the leases.
+/// Checks that the caller has permission to renew a lease. Does nothing unless the source cluster owns the
+/// data.
 ///
-/// Fails with the errors of the source cluster, or if the caller lacks the permission.
+/// Fails if permission is denied, or a request to the source fails.
 pub(crate) async fn check_renewal(
     migration: &Migration,
     caller: Option<&Caller>,
@@ -60,9 +61,9 @@ pub(crate) async fn check_renewal(
     }
 }
 
-/// Returns the remaining time of a lease at the source cluster, if that manages the leases.
+/// Asks the source cluster for a lease's remaining TTL. Returns `Routed::Here` after the cutover.
 ///
-/// Fails with the errors of the source cluster.
+/// Errors from the source are passed on.
 pub(crate) async fn time_to_live(
     migration: &Migration,
     id: i64,
@@ -81,9 +82,9 @@ pub(crate) async fn time_to_live(
     unless_cut_over(migration, lease_ttl).await
 }
 
-/// Returns the IDs of the leases at the source cluster, if that manages the leases.
+/// Lists the source cluster's lease IDs. Returns `Routed::Here` after the cutover.
 ///
-/// Fails with the errors of the source cluster.
+/// Errors from the source are passed on.
 pub(crate) async fn leases(migration: &Migration) -> Result<Routed<Vec<i64>>> {
     if !migration.following.owner().is_source() {
         return Ok(Routed::Here);

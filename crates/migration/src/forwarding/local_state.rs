@@ -35,10 +35,11 @@ pub(crate) struct LocalState {
     renewal_times: Mutex<HashMap<i64, Instant>>,
     /// The revisions that did not come through this cluster.
     pub(crate) direct_write_log: watch::Sender<DirectWriteLog>,
-    /// The bytes and the key prefix of the largest write that the source cluster has accepted.
+    /// The largest write that the source cluster is known to have accepted, as its size in bytes and its key
+    /// prefix.
     pub(crate) largest_write: Mutex<(usize, String)>,
-    /// The number of puts and the key prefix of the transaction with most puts in the source cluster's
-    /// history.
+    /// The largest transaction seen in the source cluster's history, as its number of puts and its key
+    /// prefix.
     pub(crate) largest_txn: Mutex<(usize, String)>,
     /// The sequence number of the latest linearizable read. Each read takes the next number when it starts.
     pub(crate) read_sequence: AtomicU64,
@@ -62,7 +63,7 @@ pub(crate) struct LocalState {
     pub(crate) held_leases: Mutex<HashMap<i64, Instant>>,
     /// True if the source cluster did not answer the leader's last check after the cutover.
     pub(crate) is_source_unreachable: AtomicBool,
-    /// True if the source cluster had the fence of another migration at its last response.
+    /// True if the last check found that another migration has fenced the source cluster.
     pub(crate) has_foreign_fence: AtomicBool,
     /// True if the source cluster had a NOSPACE alarm at the last check.
     pub(crate) is_source_full: AtomicBool,
@@ -81,7 +82,7 @@ impl Drop for InFlight {
 }
 
 impl LocalState {
-    /// Counts a write as forwarded and unanswered.
+    /// Records that a forwarded write is in flight, until the returned guard is dropped.
     pub(crate) fn begin_write(self: &Arc<Self>) -> InFlight {
         let mut in_flight_writes = self.in_flight_writes.lock();
         let sequence = in_flight_writes.last_key_value().map_or(0, |(last, _)| last + 1);

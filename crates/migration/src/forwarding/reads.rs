@@ -11,10 +11,10 @@ use tokio::time::timeout;
 use crate::source::{SourceCluster, header_of, to_client_error};
 use crate::{Migration, divergence, fence};
 
-/// Waits until a read is linearizable, whichever cluster takes the writes.
+/// Waits until the local store is up to date with whichever cluster owns the data, so that a read from it is
+/// linearizable.
 ///
-/// Fails with [`WireError::StillCopying`] or [`WireError::Timeout`], and with the errors of the source
-/// cluster.
+/// Fails with [`WireError::StillCopying`], [`WireError::Timeout`], or an error from the source cluster.
 pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
     let catch_up_loop = async {
         loop {

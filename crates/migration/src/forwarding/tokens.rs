@@ -77,7 +77,7 @@ where
 /// Asks the source cluster whether the caller's token permits these reads, because the copied roles may be
 /// stale.
 ///
-/// Fails with the errors of the source cluster about users and roles.
+/// Fails if the source denies permission or rejects the token.
 pub(crate) fn check_reads<'a>(
     migration: &'a Migration,
     caller: Option<&'a Caller>,

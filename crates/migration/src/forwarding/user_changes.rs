@@ -65,7 +65,8 @@ pub(crate) fn change_users<'a>(
     })
 }
 
-/// Waits for the outcome of a cutover that is under way. Returns true if the source cluster takes the writes.
+/// Waits for any cutover in progress to succeed or be aborted. Returns true if the source cluster then owns
+/// the data.
 async fn is_following(migration: &Migration) -> Result<bool> {
     migration.member.read_barrier().await?;
     let mut state_updates = migration.following.subscribe();

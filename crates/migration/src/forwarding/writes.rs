@@ -65,7 +65,8 @@ pub(crate) async fn write(
                 }
             }
             Phase::Fencing | Phase::Lifting => {
-                // The loop's condition handles a timeout.
+                // Wait for the cutover's outcome. A timeout can be ignored here, because the loop checks the
+                // deadline.
                 let _timed_out = timeout_at(deadline, state_updates.changed()).await;
             }
             Phase::Copying | Phase::Following => {
@@ -146,8 +147,8 @@ async fn forward(
     Ok(Reply { revision, applied })
 }
 
-/// Sends a write, and records its revision and size. It continues even if the caller disconnects, because the
-/// revision would otherwise count as a direct write.
+/// Sends a write to the source, and records its revision and size. This runs to completion even if the caller
+/// disconnects, because an unrecorded revision would be mistaken for a write that bypassed this cluster.
 async fn send_and_record(
     local_state: Arc<LocalState>,
     client: Client,
@@ -216,7 +217,7 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseH
             let header = client.lease_revoke(revoke.id).await?.header;
             (header, Applied::LeaseRevoked)
         }
-        // No other command has the scope `Data`.
+        // Unreachable in practice: only data commands are forwarded, and all of them are handled above.
         _ => return Err(kvd_client::Error::Canceled),
     };
     Ok((header.unwrap_or_default(), applied))

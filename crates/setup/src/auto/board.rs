@@ -1,4 +1,4 @@
-//! Shows the state of a process until it is a member: its identity, and the reason why it waits.
+//! Publishes this process's identity, and what it is waiting for, until it becomes a cluster member.
 
 use std::sync::Arc;
 

@@ -42,9 +42,9 @@ const DESIRED_COUNT_INTERVAL: Duration = Duration::from_secs(2);
 pub enum BootstrapOutcome {
     /// The member founds a new cluster. The promise lists the founders that it has agreed on with the others.
     Founders(Promise),
-    /// It restores a backup as a single member. The other founders then join it.
+    /// The member restores a backup as a single-member cluster, which the other founders then join.
     Restorer(Promise),
-    /// It has joined a running cluster as a learner.
+    /// The member has joined a running cluster as a learner.
     Joined {
         /// The ID of that cluster.
         cluster_id: u64,
@@ -124,7 +124,7 @@ impl<'a> Bootstrapper<'a> {
         }
     }
 
-    /// Returns the board that shows the progress.
+    /// Returns the `StatusBoard` through which the bootstrap's progress is published.
     pub fn board(&self) -> &Arc<StatusBoard> {
         &self.board
     }
@@ -286,7 +286,8 @@ impl<'a> Bootstrapper<'a> {
         }
     }
 
-    /// Reports that the data belongs to a cluster with another token. Never returns.
+    /// Reports that the data directory belongs to a cluster with a different `--initial-cluster-token`. Never
+    /// returns.
     pub async fn refuse_token(&self, identity: &Identity) {
         self.board.record_auth_enabled(&self.poll_peers().await);
         let explanation = format!(
@@ -430,7 +431,8 @@ pub fn founding_promise(disk: &Disk, identity: &Identity, token: &str) -> Option
     is_founder.then_some(promise)
 }
 
-/// Returns the peer URLs of all members that the responses from `cluster` name, each once.
+/// Returns the peer URLs of the members of `cluster`, without duplicates, as reported by the peers that
+/// answered in `round`.
 fn peers(round: &Round, cluster: &str) -> Vec<String> {
     let member_state = round.answers.iter().filter_map(|(_, response)| response.started.as_ref());
     let members = member_state

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 /// The subdirectory that receives a directory's content if the directory itself cannot be renamed.
 const SET_ASIDE_DIR: &str = "set-aside";
 
-/// The state of a disk in auto mode. Each change is durable when its method returns.
+/// Autopilot's bootstrap state in the data directory. Every method syncs its changes before it returns.
 #[derive(Debug)]
 pub struct Disk {
     data_dir: PathBuf,
@@ -186,8 +186,8 @@ fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
         // An earlier attempt moved everything already.
         return Ok(None);
     }
-    // `removed` marks the member as removed. It moves last, so that an interrupted move is
-    // repeated.
+    // Move the `removed` marker file last. If the move is interrupted, the next startup then finds the marker
+    // and tries again.
     paths_to_move.sort_by_key(|name| name == "removed");
     remove_previous_copy(&aside_path)?;
     fs::create_dir(&aside_path)?;
@@ -199,7 +199,7 @@ fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(aside_path))
 }
 
-/// Removes an older copy.
+/// Deletes any data that was previously moved aside to `aside_path`.
 fn remove_previous_copy(aside_path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(aside_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -1,4 +1,4 @@
-//! Serves the ports until the process is a member.
+//! A temporary server that answers on the member's ports until the member itself starts.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub struct Ports<'a> {
     pub security: &'a Security,
     /// The threads that serve connections.
     pub workers: &'a Workers,
-    /// The limit of open connections.
+    /// Limits the number of open connections.
     pub connections: &'a limits::Connections,
 }
 
@@ -59,7 +59,8 @@ impl BootstrapServer {
         })
     }
 
-    /// Stops. Open requests are finished, and new connections wait for the member.
+    /// Stops the temporary server, giving open requests a moment to finish. New connections wait until the
+    /// member accepts them.
     pub async fn stop(self) {
         for serving in self.serving {
             serving.stop(Duration::from_millis(500)).await;

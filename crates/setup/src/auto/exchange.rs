@@ -1,4 +1,4 @@
-//! Asks another member about autopilot, on its peer port.
+//! Sends autopilot requests to another member's peer port.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::request::Request;
 
-/// Sends `request` over the connection that `dialing` makes, and reads the JSON of the response.
+/// Waits for `dialing` to connect, sends `request`, and parses the JSON response.
 ///
 /// Fails if there was no response within `limit`, or it cannot be used.
 pub async fn json<T: DeserializeOwned>(

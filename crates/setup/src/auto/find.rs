@@ -36,7 +36,8 @@ const NOT_FOUND_TTL: Duration = Duration::from_millis(500);
 /// How long to wait for a peer's response. The election timeout is used instead if it is longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the port and the scheme of this member's own peer URLs. The other members use the same.
+/// Returns the port and scheme of this member's first peer URL. All members are assumed to use the same port
+/// and scheme.
 pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
     let first_url = settings.advertise_peer_urls.first();
     let port = first_url.and_then(|url| url.host_and_port()?.1.parse().ok());

@@ -85,7 +85,8 @@ impl DesiredSource for StatefulSet {
     }
 }
 
-/// Returns host and port of the API from the variables that each pod has.
+/// Returns the Kubernetes API server's host and port, from the environment variables that are set in every
+/// pod.
 fn api_server() -> Result<(String, u16), String> {
     const NOT_IN_POD: &str = "this process is not running in a Kubernetes pod";
     let host = std::env::var("KUBERNETES_SERVICE_HOST").map_err(|_| NOT_IN_POD)?;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kvd_autopilot::discovery::{self, Source};
 use kvd_base::tasks;
 
-/// More addresses than this for one name indicate a DNS misconfiguration, and are ignored.
+/// Only this many addresses of a DNS name are used. Any more would indicate a misconfiguration.
 const ADDRESSES_PER_NAME_MAX: usize = 256;
 
 /// The result of a lookup.

@@ -1,4 +1,4 @@
-//! Answers other members' questions about autopilot.
+//! Handles autopilot requests from other members.
 
 use std::sync::Arc;
 

@@ -88,7 +88,7 @@ pub async fn resolve_identity(
     })
 }
 
-/// Restores the backup as a cluster of this member alone.
+/// Restores the backup as a new cluster whose only member is this one.
 async fn restore(
     settings: &Settings,
     bootstrapper: &Bootstrapper<'_>,

@@ -24,7 +24,7 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
     VerbatimSeed(&shape).deserialize(serde_yaml_ng::Deserializer::from_str(text))
 }
 
-/// Returns the number or boolean that `value` means, or `value` itself.
+/// Converts a string that is a YAML number or boolean to that type. Returns any other value unchanged.
 pub(super) fn typed(value: &Value) -> Value {
     let typed_value = value.as_str().map(serde_yaml_ng::from_str);
     match typed_value {

@@ -21,7 +21,7 @@ use crate::flags::table::{self, Flag, Group, find, strip_separators};
 use crate::flags::value;
 use crate::misspelled::nearest;
 
-/// The keys of both TLS maps.
+/// The valid keys in the client and peer TLS sections.
 const TLS_KEYS: [&str; 11] = [
     "cert-file",
     "key-file",
@@ -35,7 +35,7 @@ const TLS_KEYS: [&str; 11] = [
     "skip-client-san-verification",
     "crl-file",
 ];
-/// Number of typos that a long key may have.
+/// The maximum number of typos with which a long key is recognised as a misspelling.
 const EDITS_MAX: usize = 2;
 
 /// Logs that the key is ignored. `assignments` must contain all known keys of the file.
@@ -64,7 +64,7 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
     Ok(())
 }
 
-/// Returns true if the client port has a certificate, but no CA to check those of clients.
+/// Returns true if the client port has a server certificate, but no CA for verifying client certificates.
 fn accepts_any_client(assignments: &Assignments) -> bool {
     !assignments.get("cert-file").is_empty() && assignments.get("trusted-ca-file").is_empty()
 }
@@ -74,12 +74,12 @@ fn has_value(value: &Value) -> bool {
     !value.is_null() && parse_yaml_bool(value) != Some(false) && !is_empty
 }
 
-/// Returns the valid key that the unknown `key` is a near miss of.
+/// If the unknown `key` looks like a misspelling of a valid key, returns the valid key.
 fn correct_spelling(key: &str) -> Option<String> {
     let (path, leaf_key) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
     // A section's keys map to flags with a common prefix. `other_keys` lists the valid keys that do not.
     let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
-        // Keys such as `.name` and `x-name` hold YAML anchors.
+        // By convention, keys such as `.name` and `x-name` only define YAML anchors, so they are not typos.
         "" if !path.is_empty() || key.starts_with("x-") => return None,
         "" => ("", &["socket-options", "discovery-config"]),
         "socket-options" => ("socket-", &[]),
@@ -171,7 +171,8 @@ fn check_tls_key(
     Err(unknown_key_error(entry, &hint))
 }
 
-/// Returns the key of a TLS map for the name of a flag, such as `peer-cert-file`, or for an old name.
+/// Maps a current or obsolete flag name to its key in a TLS section. For example, `peer-cert-file` maps to
+/// `cert-file`.
 fn tls_key_for(name: &str) -> Option<&'static str> {
     let name = match name.strip_prefix("peer-").unwrap_or(name) {
         "ca-file" => "trusted-ca-file",
@@ -214,7 +215,8 @@ fn is_in_effect(assignments: &Assignments, flag: &Flag, entry: &Entry<'_>) -> bo
     )
 }
 
-/// Returns false for the settings that cannot expose a member or move its data.
+/// Returns true if ignoring this setting could make the member less secure, or change where its data is
+/// stored.
 fn concerns_security(flag: &Flag) -> bool {
     let is_tuning = matches!(
         flag.group,

@@ -89,7 +89,7 @@ fn client(registry: &Registry) -> Result<Client, String> {
     builder.build().map_err(|error| error.to_string())
 }
 
-/// A member and its keys in the registry.
+/// The client and key names with which this member registers in the discovery cluster.
 struct Registration {
     client: Client,
     size_key: String,
@@ -236,8 +236,8 @@ impl Listing {
         self.members.sort_by_key(|member| member.create_revision);
     }
 
-    /// Reports whether the member with this key is accepted: it is among the first, or there is
-    /// still room.
+    /// Returns true if the cluster has room for the member with `own_key`: either it is among the first
+    /// `size` members to register, or fewer than `size` have registered.
     fn has_room_for(&self, own_key: &str) -> bool {
         let accepted_members = self.members.iter().take(self.size);
         self.members.len() < self.size

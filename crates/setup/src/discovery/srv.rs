@@ -49,10 +49,10 @@ impl Records for SystemRecords {
     }
 }
 
-/// Returns the members in the records of `domain`, including this one.
+/// Returns the members listed in the SRV records of `domain`, including this member.
 ///
-/// Fails if DNS has no usable records, they form no cluster, or none leads to this member. Texts are etcd's
-/// where etcd has one.
+/// Fails if there are no usable records, they do not describe a valid cluster, or none points to this member.
+/// Error messages match etcd's where possible.
 pub async fn members(
     settings: &Settings,
     domain: &SrvDomain,
@@ -111,7 +111,8 @@ fn explain_failure(why: String) -> anyhow::Error {
     anyhow!("error setting up initial cluster: {why}")
 }
 
-/// Adds the dot that makes a name absolute for the resolver.
+/// Appends a dot to a host name, so that the resolver applies no search domains. Returns an IP address
+/// unchanged.
 fn absolute(host: &str) -> String {
     match host.parse::<IpAddr>() {
         Ok(_) => host.to_owned(),
@@ -147,7 +148,7 @@ enum Failure {
     Unanswered(String),
 }
 
-/// The search for one of the two services.
+/// An SRV lookup for one service, either `_etcd-server-ssl` or `_etcd-server`.
 struct Search<'a> {
     scheme: &'static str,
     own_name: &'a str,

@@ -20,7 +20,7 @@ const SILENTLY_IGNORED: [&str; 2] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA"];
 /// The variables by name. A map, so that they are logged in order.
 pub type Environment = BTreeMap<String, String>;
 
-/// Returns the config file that a variable names.
+/// Returns the config file path from the environment, if it is set there.
 pub fn config_file(environment: &Environment) -> Option<&str> {
     let path = PREFIXES
         .iter()

@@ -5,9 +5,9 @@
 pub enum Kind {
     /// `true` or `false` in Go's spellings. The flag alone means true.
     Bool,
-    /// No value, or any value, which is ignored.
+    /// The flag needs no value. If one is given, it is ignored.
     Bare,
-    /// Any text; further rules apply when settings are made.
+    /// Any string. It is validated further when the flags are converted to settings.
     Text,
     /// A password or token.
     Secret,
@@ -29,7 +29,7 @@ pub enum Kind {
     Duration,
     /// URLs, separated by commas.
     Urls,
-    /// Texts, separated by commas.
+    /// A comma-separated list of strings.
     List,
     /// `*`, or URLs, separated by commas.
     Origins,
@@ -84,7 +84,7 @@ pub enum Group {
     Unsafe,
     /// Flags that etcd does not have.
     Own,
-    /// Names of etcd 3.4 and 3.5, which the help leaves out.
+    /// Flags from etcd 3.4 and 3.5, which are not listed in the help.
     Legacy,
 }
 

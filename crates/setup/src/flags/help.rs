@@ -38,7 +38,7 @@ const EXAMPLES: &str = r"Examples:
   kvd --config-file=/etc/kvd/kvd.yaml --check-config
 ";
 
-/// The text of `-h`. It fits a screen of 80 by 24.
+/// The text of `-h`. It fits an 80 by 24 terminal.
 pub const SHORT: &str = "\
 Usage: kvd [flags]        Without flags, one member serves localhost:2379.
 

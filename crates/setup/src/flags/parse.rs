@@ -22,7 +22,7 @@ pub enum Source {
     File,
 }
 
-/// The given values by flag. Each was checked against the flag's type.
+/// The flag values that the user has set. Each has been validated against its flag's type.
 #[derive(Clone, Debug, Default)]
 pub struct Assignments {
     /// Each flag's value, with secrets redacted, and where it came from.
@@ -130,12 +130,12 @@ impl Assignments {
         secret.filter(|secret| !secret.expose().is_empty())
     }
 
-    /// Returns the old flags that are feature gates today, as text for `--feature-gates`.
+    /// Returns the values of deprecated flags that became feature gates, in the syntax of `--feature-gates`.
     pub fn old_gates(&self) -> String {
         self.old_gates.join(",")
     }
 
-    /// Refuses unsupported flags that have another value than their default.
+    /// Fails if any unsupported flag is set to a non-default value.
     pub fn check_supported(&self) -> Result<()> {
         if self.unsupported_flags.is_empty() {
             return Ok(());
@@ -189,7 +189,7 @@ impl Assignments {
     }
 }
 
-/// The request in a command line.
+/// The result of parsing a command line.
 #[derive(Debug)]
 pub enum Parsed {
     /// `-h`.

@@ -27,7 +27,8 @@ pub fn redact(kind: Kind, text: &str) -> String {
     }
 }
 
-/// Refuses an address with a login or a query, unless the flag is made for secrets.
+/// Rejects an address that contains credentials or a query string, unless the flag's value is treated as a
+/// secret.
 pub(super) fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
     let has_addresses = matches!(flag.kind, Kind::Urls | Kind::Origins)
         || ADDRESS_FLAGS.contains(&flag.name)
@@ -43,7 +44,7 @@ pub(super) fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
     Err(format!("an address must not contain a user, a password or a query: {remedy}"))
 }
 
-/// Reports whether an address, or a `NAME=ADDRESS`, has a login or a query.
+/// Returns true if `entry`, an address or `NAME=ADDRESS`, contains credentials or a query string.
 fn has_credentials(entry: &str) -> bool {
     let address = match entry.split_once('=') {
         Some((name, address)) if !name.contains([':', '?']) => address,

@@ -89,7 +89,7 @@ pub fn are_equivalent(kind: Kind, left: &str, right: &str) -> bool {
     }
 }
 
-/// Returns a size with a unit as its number of bytes, and any other value as it is.
+/// Converts a size such as `8GiB` to a plain number of bytes. Returns any other value unchanged.
 pub fn without_unit(kind: Kind, text: &str) -> String {
     let has_unit =
         matches!(kind, Kind::Size | Kind::SizeOrAuto) && text.ends_with(char::is_alphabetic);

@@ -1,8 +1,9 @@
-//! Asks the other founders whether they know this member as started, although its log is empty.
+//! Detects that a founding member has lost its data directory: its log is empty, but a peer reports that it
+//! has run before.
 //!
-//! Since 0.6.0, a peer says so in every request, and `kvd_raft` stops the member. This poll gets the same
-//! fact from older peers, although it can lose the race against their vote requests. It also gets it from
-//! restored peers, whose requests an emptied founder refuses.
+//! Since 0.6.0, peers include that fact in every Raft request, and `kvd_raft` stops the member. This module
+//! polls the peers to cover two other cases. Older peers do not send the fact, and their vote requests may
+//! arrive before the poll succeeds. Restored peers do send it, but the emptied member rejects their requests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use super::remote;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns a description of the loss if one of the members at `urls` knows this member as started, although
-/// its log is empty. Otherwise it never returns.
+/// Waits until a peer at `urls` reports that this member has run before, although the local log is empty.
+/// Returns a description of the data loss. Never returns if no data was lost.
 pub async fn learned(
     dialer: &dyn Dialer,
     urls: &BTreeSet<String>,
@@ -32,7 +33,8 @@ pub async fn learned(
         while has_empty_log() {
             // A member that does not respond may not have started yet.
             let cluster = remote::cluster(dialer, url, RESPONSE_TIMEOUT).await;
-            // This member may have caught up and published its URLs while the question was under way.
+            // Check the log again, because this member may have caught up and published its URLs while the
+            // request was in flight.
             if cluster.is_ok_and(knows_as_started) && has_empty_log() {
                 return Some(format!(
                     "the member at {url} knows this member as started, but its data directory was empty"

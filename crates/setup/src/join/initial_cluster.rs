@@ -208,7 +208,7 @@ async fn match_members<'a>(
         .collect();
     let mut members: Vec<&Member> = cluster.members.iter().collect();
     let mut matched_members = Vec::new();
-    // Most entries match by their texts, which needs no DNS.
+    // First match the URLs as strings, which handles most entries without a DNS lookup.
     entries.retain(|(name, urls)| {
         let Some(position) =
             members.iter().position(|member| is_same_text(urls, &member.peer_urls))
@@ -251,7 +251,7 @@ fn is_same_text(urls: &[Url], texts: &[String]) -> bool {
     configured_urls == member_urls
 }
 
-/// Returns the position of the member whose URLs lead to the same addresses.
+/// Returns the index of the member whose peer URLs resolve to the same addresses as `urls`.
 async fn position_by_address(
     urls: &[Url],
     members: &[&Member],

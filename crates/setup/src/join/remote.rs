@@ -18,7 +18,7 @@ const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// If a member has not answered within this time, the next one is asked in parallel.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
-/// A cluster in the view of one of its members.
+/// A cluster's ID and membership, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
     /// The peer URL that answered.

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::remote;
 
-/// The interval between rounds of questions.
+/// The interval between polls of the peers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for one peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -29,7 +29,7 @@ pub(super) enum VersionMatch {
     Unknown,
 }
 
-/// Compares this member's version with that of the cluster, as a member other than `own_id` knows it.
+/// Asks the other members for the cluster version, and checks whether this member supports it.
 pub(super) async fn compare(
     dialer: &dyn Dialer,
     cluster: &Cluster,

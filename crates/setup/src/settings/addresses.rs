@@ -5,7 +5,7 @@ use kvd_base::urls::{self, Url};
 use super::reader::FlagReader;
 use crate::error::{Error, Result, invalid_settings};
 
-/// The URLs by flag. They were checked against each other.
+/// The listen URLs and advertised URLs, after they have been checked for consistency.
 pub(super) struct Addresses {
     pub(super) listen_peer: Vec<Url>,
     pub(super) listen_client: Vec<Url>,
@@ -16,10 +16,10 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    /// Reads the flags. `from_file`: they come from a config file, which may leave out
-    /// `advertise-client-urls`.
+    /// Reads the URL flags. `from_file` is true if they come from a config file, in which
+    /// `advertise-client-urls` is optional.
     ///
-    /// Fails if a URL cannot be bound or advertised, in etcd's words.
+    /// Fails with etcd's error message if a URL is not valid for listening or advertising.
     pub(super) fn read(flags: &FlagReader<'_>, from_file: bool) -> Result<Addresses> {
         let addresses = Addresses {
             listen_peer: read_listen_urls(flags, "listen-peer-urls")?,

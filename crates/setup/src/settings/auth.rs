@@ -14,7 +14,7 @@ use crate::flags::value;
 /// Lifetime of a JSON web token without `ttl`. etcd: 5 minutes.
 const JWT_LIFETIME: Duration = Duration::from_secs(300);
 
-/// Reads a kind of token and, after commas, its options.
+/// Parses the value of `--auth-token`: a token type, followed by comma-separated options.
 ///
 /// The error names the part that is wrong. The key files are read when the member starts.
 pub(super) fn tokens(text: &str) -> Result<TokenKind> {

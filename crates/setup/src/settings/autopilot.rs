@@ -1,4 +1,4 @@
-//! The flags of auto mode.
+//! Reads the autopilot flags, which apply with `--initial-cluster-state auto`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

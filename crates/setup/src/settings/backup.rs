@@ -1,4 +1,4 @@
-//! The flags of the continuous backup.
+//! Reads the continuous backup and restore flags.
 
 use std::time::SystemTime;
 
@@ -55,7 +55,8 @@ fn is_allowed_in_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._-".contains(c)
 }
 
-/// Returns the destination and the owner of `--restore-own-backup`, or `None` if it does not apply.
+/// Returns the values of `--backup-to` and `--backup-owner` if `--restore-own-backup` is set. Returns `None`
+/// if it is not set, or `--restore-from` overrides it.
 fn own_backup(flags: &FlagReader<'_>) -> Result<Option<(String, String)>> {
     if !flags.bool("restore-own-backup") || flags.non_empty("restore-from").is_some() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Finds the address of this host that others most likely reach.
+//! Finds the local IP address that other hosts are most likely able to reach.
 
 use std::net::{IpAddr, UdpSocket};
 

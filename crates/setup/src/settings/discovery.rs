@@ -15,12 +15,12 @@ use crate::flags::value;
 /// The source of the initial members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Discovery {
-    /// `--initial-cluster` lists them.
+    /// No discovery: the members are listed in `--initial-cluster`.
     #[default]
     Off,
     /// The SRV records of a domain.
     Srv(SrvDomain),
-    /// Keys in another cluster, where the members register.
+    /// The members find each other by registering in another running cluster.
     Registry(Box<Registry>),
 }
 
@@ -48,7 +48,7 @@ pub struct Registry {
     pub keepalive_time: Duration,
     /// `--discovery-keepalive-timeout`.
     pub keepalive_timeout: Duration,
-    /// `--discovery-insecure-transport`. TLS is used all the same if there are certificate files.
+    /// `--discovery-insecure-transport`. TLS is used regardless if certificate files are given.
     pub insecure_transport: bool,
     /// `--discovery-insecure-skip-tls-verify`.
     pub insecure_skip_verify: bool,

@@ -1,4 +1,4 @@
-//! The flags of the logs.
+//! Reads the logging flags.
 //!
 //! Source: etcd `embed/config_logging.go`, `setupLogging`.
 

@@ -1,4 +1,4 @@
-//! The flags that the member itself uses, as its configuration.
+//! Builds the member's `Config` from the flags.
 //!
 //! Source: etcd `server/embed/config.go` (`Validate`), `server/embed/etcd.go` (`StartEtcd`).
 

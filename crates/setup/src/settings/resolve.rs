@@ -136,7 +136,7 @@ fn feature_gates(flags: &FlagReader<'_>) -> Result<FeatureGates> {
     Ok(gates)
 }
 
-/// Returns the limit of streams. As in grpc-go, 0 means no limit.
+/// Converts `--max-concurrent-streams` to a limit. As in grpc-go, 0 means no limit.
 fn stream_limit(value: u64) -> u32 {
     u32::try_from(value).ok().filter(|count| *count > 0).unwrap_or(u32::MAX)
 }
@@ -205,9 +205,11 @@ fn apply_cross_flag_rules(settings: &mut Settings, assignments: &mut Assignments
     Ok(())
 }
 
-/// Sets the initial members. With discovery, it sets a placeholder until they are found.
+/// Sets `settings.initial_cluster`. With discovery, the value is a placeholder until the members have been
+/// discovered.
 ///
-/// Fails if `--initial-cluster` cannot be read, or a registry is named for a cluster that exists.
+/// Fails if `--initial-cluster` is invalid, or `--discovery-endpoints` is combined with
+/// `--initial-cluster-state existing`.
 fn find_members(settings: &mut Settings, assignments: &Assignments) -> Result<()> {
     let urls = settings.advertise_peer_urls.clone();
     let only_this_member = Members::from([(settings.member.name.clone(), urls)]);

@@ -1,4 +1,4 @@
-//! The flags of TLS, and the checks between them.
+//! Reads the TLS flags, and checks that they are consistent.
 //!
 //! Source: etcd `server/embed/etcd.go` (`configurePeerListeners`, `configureClientListeners`,
 //! `createMetricsListener`), `server/embed/config.go` (`Validate`, `ClientSelfCert`).

@@ -86,7 +86,7 @@ pub struct Settings {
     pub feature_gates: FeatureGates,
     /// The `--log-*` flags.
     pub log: LogSettings,
-    /// The settings that are ignored because of their spelling.
+    /// The settings that are ignored because they are misspelled or lack a unit.
     pub misspelled: Vec<Misspelled>,
 }
 
@@ -105,9 +105,9 @@ impl Settings {
 /// `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// All initial members start together.
+    /// This member bootstraps a new cluster together with the other initial members.
     New,
-    /// This member joins members that run.
+    /// This member joins a running cluster.
     Existing,
     /// Autopilot decides whether this member founds a cluster or joins one.
     Auto,
@@ -159,7 +159,8 @@ impl Default for LogSettings {
 }
 
 impl LogSettings {
-    /// Returns the format of the lines: the given one, or else plain on a terminal and JSON elsewhere.
+    /// Returns the configured log format. The default is plain text if all outputs are terminals, and JSON
+    /// otherwise.
     pub fn line_format(&self) -> LogFormat {
         match self.format {
             Some(format) => format,
@@ -194,7 +195,7 @@ pub struct Monitoring {
     pub traces: Option<kvd_telemetry::traces::Settings>,
 }
 
-/// `--log-level`. With `panic` or `fatal`, only the line that ends the process is written.
+/// `--log-level`. With `panic` or `fatal`, only an error that makes the process exit is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     /// Everything from kvd, plus informational lines from libraries.
@@ -205,7 +206,7 @@ pub enum LogLevel {
     Warn,
     /// Errors only.
     Error,
-    /// Only the line that ends the process.
+    /// Only an error that makes the process exit.
     Fatal,
 }
 

@@ -93,8 +93,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// Fills `buffer` from `offset` on, as far as the file reaches. Returns the number of bytes. Repeats a
-/// failed read once.
+/// Reads from `offset` until `buffer` is full or the file ends, and returns the number of bytes read. Retries
+/// once after an error.
 pub(crate) fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled_bytes = 0;
     let mut has_failed = false;

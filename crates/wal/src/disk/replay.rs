@@ -30,7 +30,8 @@ pub(super) struct Replay {
     files: HashMap<u64, Vec<u8>>,
     unsynced_names: Vec<Event>,
     unsynced_changes: BTreeMap<u64, Vec<Event>>,
-    /// Files with a failed sync, as the page cache has them.
+    /// The page cache's content for each file on which a sync has failed. It may differ from the content on
+    /// disk.
     cached_files: HashMap<u64, CachedFile>,
 }
 
@@ -120,7 +121,7 @@ impl Replay {
         self.unsynced_changes.insert(file, vec![Event::Resize { file, bytes: file_length }]);
     }
 
-    /// Returns the files with a failed sync, as readers see them.
+    /// Returns the page cache's content for each file on which a sync has failed.
     pub(super) fn into_cached(self) -> impl Iterator<Item = (u64, Vec<u8>)> {
         self.cached_files.into_iter().map(|(file, cached_file)| (file, cached_file.content))
     }

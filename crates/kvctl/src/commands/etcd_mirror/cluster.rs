@@ -15,7 +15,7 @@ use kvd_client::{Client, Code, Error, GetOptions, Subject, WireError};
 use crate::commands::session::read_report;
 use crate::failure::{self, Failure};
 
-/// Time for a member to identify itself.
+/// The timeout for the status requests that find a member's cluster ID and whether it is the leader.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The remedy for a CORRUPT alarm at etcd.

@@ -46,10 +46,10 @@ pub(super) async fn is_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepResult<
     Ok(answer.alarms.contains(alarm))
 }
 
-/// Keeps kvd fenced after the handover, and keeps each lease alive at etcd while it is alive at kvd.
+/// Keeps kvd fenced after the handover, and renews each lease in etcd for as long as the lease exists in kvd.
 ///
-/// The fence does not stop renewals, so a lock holder that is still connected to kvd would not notice that
-/// its lease has expired at etcd. Returns only if etcd refuses the renewals for good.
+/// A fenced kvd accepts renewals, so a lock holder that is still connected to kvd would not notice if its
+/// lease expired in etcd. Returns only on a fatal error.
 pub(super) async fn guard(
     kvd: &Cluster,
     etcd: &Cluster,
@@ -89,9 +89,10 @@ struct FenceGuard<'s> {
     cluster_id: u64,
     alarm: AlarmMember,
     started_at: Instant,
-    /// How long a client of kvd may rely on each lease. `None` until kvd was asked.
+    /// For each lease, the time until which a kvd client may consider it valid. `None` until the first check.
     lease_deadlines: RefCell<Option<HashMap<i64, Instant>>>,
-    /// The findings of the last check of the leases, each with a leading space.
+    /// The messages from the last lease check. Each starts with a space, so that they can be appended to the
+    /// status line.
     lease_report: RefCell<String>,
 }
 

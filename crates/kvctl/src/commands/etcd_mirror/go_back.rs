@@ -23,11 +23,11 @@ use crate::commands::silence::notify;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// Time after which a handover is given up, and the fence is lifted.
+/// If a handover takes longer than this, it is aborted and kvd's fence is lifted.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// kvd is fenced only once etcd lags by no more than this.
 const LAG_MAX: Duration = Duration::from_millis(500);
-/// Time for the mirror to show that it runs, or to catch up.
+/// How long to wait for a sign that `mirror run` is running, and how long to wait for it to catch up.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a step is repeated while a cluster is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ struct Handover<'s> {
 struct LiveComparison {
     kvd: RevisionFeed,
     etcd: RevisionFeed,
-    /// The last revision that is known to be the same in both.
+    /// The last revision that is known to be identical in kvd and etcd.
     equal_through: i64,
     /// The revision of kvd's users and roles before they were compared.
     auth_revision: u64,
@@ -327,7 +327,8 @@ impl Handover<'_> {
         })
     }
 
-    /// Lifts the fence, unless a client may have used etcd.
+    /// Lets kvd accept writes again. Fails if a client has written directly to etcd, or another run has
+    /// completed the handover.
     async fn lift(&self, comparison: &mut LiveComparison) -> StepResult {
         let kvd = self.kvd;
         self.check_no_direct_etcd_write(comparison).await?;
@@ -343,7 +344,7 @@ impl Handover<'_> {
     }
 }
 
-/// Repeats `step` while it may succeed later, for at most [`RETRY_TIMEOUT`].
+/// Runs `step`, and retries it after temporary errors for up to [`RETRY_TIMEOUT`].
 async fn with_retries<T>(mut step: impl AsyncFnMut() -> StepResult<T>) -> StepResult<T> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {

@@ -52,7 +52,8 @@ pub(super) struct Revision {
 #[derive(Clone, Copy)]
 pub(super) enum OnDisconnect {
     Reconnect,
-    /// Returns [`StepError::Retry`], because the cluster may come back with another history.
+    /// Fail with [`StepError::Retry`] instead of reconnecting, because the cluster may come back with a
+    /// different history.
     Abort,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct RevisionFeed {
 }
 
 impl RevisionFeed {
-    /// Starts with the revision that follows `last`.
+    /// Opens a feed of the cluster's revisions after `last`.
     pub(super) async fn after(
         cluster: &Cluster,
         last: i64,
@@ -141,7 +142,7 @@ impl RevisionFeed {
     }
 }
 
-/// Returns the oldest revision that can be read, which is not before `lower_bound`.
+/// Returns the oldest revision at or after `lower_bound` that has not been compacted.
 pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> StepResult<i64> {
     let options = GetOptions::new().count_only().revision(lower_bound);
     match cluster.client.get(b"\0", options).await {
@@ -174,7 +175,7 @@ pub(super) async fn compact(etcd: &Cluster, revision: i64, physical: bool) -> St
 #[derive(PartialEq, Eq)]
 pub(super) enum Comparison {
     Equal,
-    /// A compaction got in the way. A later revision can be compared.
+    /// The hashes could not be compared, for example because of a compaction. Try again at a later revision.
     Postponed,
     /// kvd has already compacted the requested revision. This is the oldest revision that it has.
     Compacted(i64),
@@ -289,7 +290,7 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
     }
 }
 
-/// Returns the error for a kvd that is fenced at revision `last`, with writes that etcd lacks.
+/// Builds the error which reports that kvd, fenced at revision `last`, contains writes that etcd lacks.
 pub(super) fn lost_writes(last: i64, evidence: &str) -> StepError {
     fatal(
         format!(

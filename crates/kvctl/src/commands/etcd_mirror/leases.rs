@@ -15,7 +15,8 @@ use crate::failure::Failure;
 
 /// Number of concurrent requests about leases.
 const CONCURRENT_REQUESTS: usize = 64;
-/// TTL in seconds for [`MARKER_LEASE`], and for a lease that kvd has ended before its keys were replayed.
+/// The TTL in seconds for a lease that is granted in etcd but does not exist in kvd. That applies to
+/// [`MARKER_LEASE`], and to a lease that expired or was revoked before its keys were replayed.
 const FALLBACK_TTL: i64 = 60;
 /// The ID of a lease without keys that marks etcd as a mirror until the handover. Unlike a marker key, it
 /// creates no revision.
@@ -26,10 +27,11 @@ const ROUND_PAUSE: Duration = Duration::from_millis(250);
 const RENEWALS_PER_ROUND: usize = 1000;
 /// The timeout of a renewal request. It is short, so that one stuck member cannot make a lease expire.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that a lease is assumed to have left until its first renewal shows its TTL.
+/// Renewals are ordered by expiry time. A lease that the mirror has never renewed has no known expiry time,
+/// so it is assumed to expire after this long.
 const ASSUMED_TIME_LEFT: Duration = Duration::from_secs(10);
 
-/// Runs `request` for each lease, some at a time. Returns the results in any order.
+/// Runs `request` for each lease, with limited concurrency. Returns the results in no particular order.
 pub(super) async fn for_each<T, F: Future<Output = StepResult<T>>>(
     ids: impl IntoIterator<Item = i64>,
     request: impl Fn(i64) -> F,
@@ -69,7 +71,8 @@ pub(super) async fn copy(kvd: &Cluster, etcd: &Cluster, id: i64) -> StepResult {
     }
 }
 
-/// Revokes a lease at etcd if that creates no revision. Returns true if the lease is gone.
+/// Revokes a lease in etcd unless keys are attached to it, because deleting them would create a revision.
+/// Returns true if the lease no longer exists.
 pub(super) async fn revoke_if_empty(etcd: &Cluster, id: i64) -> StepResult<bool> {
     let lease = etcd.client.lease_time_to_live(id, true).await.on_cluster(etcd)?;
     if !lease.keys.is_empty() {

@@ -101,7 +101,8 @@ fn explain_rejection(
     Err(blocked(cause, &format!("Restart etcd's members with {required_flag} or more.")))
 }
 
-/// Returns the lease whose end caused `revision`. Returns `None` for a revision that fits a transaction.
+/// If `revision` deleted its keys because a lease expired or was revoked, returns that lease's ID. Returns
+/// `None` without checking if the revision is small enough to replay as one transaction.
 async fn ended_lease(
     kvd: &Cluster,
     etcd: &Cluster,

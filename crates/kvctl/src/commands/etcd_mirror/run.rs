@@ -1,7 +1,8 @@
 //! mirror run: replays kvd's revisions into etcd until etcd takes over.
 //!
-//! After every interruption the mirror starts as it does after a crash: it reads etcd's revision, compares
-//! the histories, and watches from the next revision. Renewals run beside all of this.
+//! The mirror resumes in the same way after any interruption, including a crash: it reads etcd's revision,
+//! compares the histories, and watches kvd from the next revision. Leases are renewed concurrently
+//! throughout.
 
 use std::time::Duration;
 
@@ -36,11 +37,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// least [`VERIFY_INTERVAL_FACTOR`] times the duration of the last comparison.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(30);
 const VERIFY_INTERVAL_FACTOR: u32 = 100;
-/// If etcd advances unexpectedly this often, a second mirror must be running. A delayed transaction explains
-/// only one such event.
+/// If etcd's revision advances unexpectedly this many times, a second mirror must be running. A delayed
+/// transaction can explain only one occurrence.
 const OVERTAKEN_MAX: u32 = 3;
 
-/// Mirrors kvd, and guards it after a handover. Returns only with the reason why it cannot continue.
+/// Mirrors kvd to etcd until the handover, and then keeps kvd fenced. Returns only on a fatal error.
 pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure> {
     notify(LIMITATIONS_NOTICE);
     let mut printer = StatusPrinter::default();
@@ -145,11 +146,11 @@ struct Mirror<'s> {
     verify_at: Instant,
     /// The last compaction that was copied.
     compacted_revision: i64,
-    /// How often etcd's revision has changed unexpectedly since the last outage.
+    /// The number of times that etcd's revision has changed unexpectedly since the last outage.
     overtaken_count: u32,
     /// True if a go-back has fenced kvd, but has not completed the handover.
     is_pausing: bool,
-    /// True from an error that needs the operator until the mirror makes progress.
+    /// Set by an error that the operator must fix, and cleared when the mirror makes progress again.
     is_blocked: bool,
     /// The duration of the last comparison.
     verify_duration: Option<Duration>,
@@ -202,7 +203,8 @@ impl Mirror<'_> {
         }
     }
 
-    /// Finds both clusters and reads etcd's revision. Returns the alarm of the handover if kvd has it.
+    /// Contacts both clusters and reads etcd's revision. If the handover is complete, returns the kvd alarm
+    /// that records it.
     async fn read_cluster_states(
         &mut self,
         configured_kvd: &Cluster,
@@ -365,7 +367,8 @@ impl Mirror<'_> {
         if etcd.revision().await? != self.revision || kvd_revision < self.revision {
             return Ok(None);
         }
-        // Listing alarms writes to kvd's log, so the status is asked first.
+        // Look for alarms in the member's status first, because listing the alarms adds an entry to kvd's
+        // Raft log.
         let errors = kvd.client.any_status().await.on_cluster(kvd)?.errors;
         let corrupt_alarm_name = AlarmType::Corrupt.as_str_name();
         self.is_pausing = false;

@@ -22,7 +22,7 @@ pub(super) enum Passwords {
 /// A cluster's authentication settings in comparable form, keyed by a description such as `user "ann"`.
 type AuthSettings = BTreeMap<String, Vec<Vec<u8>>>;
 
-/// Fails with the names of everything that differs.
+/// Compares the users and roles of kvd and etcd. If they differ, fails with a list of the differences.
 pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords) -> StepResult {
     if is_empty(kvd).await? && is_empty(etcd).await? {
         return Ok(());
