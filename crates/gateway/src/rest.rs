@@ -43,7 +43,7 @@ use crate::login::token_cache::TokenCache;
 use crate::member::Member;
 use crate::paths::KV_PATH;
 use crate::v3::Gateway;
-use crate::v3::stream::Requests;
+use crate::v3::stream::JsonRequestReader;
 use crate::v3::transcoder::Transcoder;
 use problem::{Problem, Result};
 pub(crate) use query::may_wait;
@@ -157,7 +157,7 @@ async fn execute(
     rest: &RestApi,
     head: Parts,
     transcoder: Transcoder,
-    body: Requests,
+    body: JsonRequestReader,
 ) -> Result<Response> {
     // Read the body before validating, because a client that is still sending may miss an early error
     // response.

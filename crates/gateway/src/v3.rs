@@ -20,7 +20,7 @@ use kvd_api::error::WireError;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
 
-use self::stream::Requests;
+use self::stream::JsonRequestReader;
 use self::transcoder::Transcoder;
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
@@ -75,7 +75,7 @@ impl Gateway {
 
     /// Splits a request into its head and a reader for its JSON body, and creates a transcoder for its
     /// client.
-    pub(crate) fn open(&self, request: Request) -> (Parts, Transcoder, Requests) {
+    pub(crate) fn open(&self, request: Request) -> (Parts, Transcoder, JsonRequestReader) {
         let (head, body) = request.into_parts();
         let transcoder = Transcoder {
             rpcs: Arc::clone(&self.rpcs),
@@ -86,7 +86,8 @@ impl Gateway {
             .headers
             .get(header::CONTENT_LENGTH)
             .and_then(|length| length.to_str().ok()?.parse().ok());
-        let requests = Requests::new(body, transcoder.clone(), self.max_body_bytes(), length);
+        let requests =
+            JsonRequestReader::new(body, transcoder.clone(), self.max_body_bytes(), length);
         (head, transcoder, requests)
     }
 

@@ -84,7 +84,7 @@ impl Migration {
         }
         let lost_writes = guard::lost_writes(self).unwrap_or_default();
         let blocker = self.local_state.blocker.lock().clone();
-        let lockout_message = (self.owns_data() && users::is_locked(self)).then(|| {
+        let lockout_message = (self.source_owns_data() && users::is_locked(self)).then(|| {
             format!(
                 "clients are refused until the users and roles are copied, which needs an account with \
                  the role root on the source cluster \
@@ -118,7 +118,7 @@ impl Migration {
     /// Returns a failing health condition if the source cluster had a NOSPACE alarm at the last check, or a
     /// CORRUPT alarm that this migration did not raise. Returns `None` after the cutover or a divergence.
     pub(crate) fn source_alarm(&self) -> Option<Condition> {
-        if !self.owns_data() || divergence::detected(self).is_some() {
+        if !self.source_owns_data() || divergence::detected(self).is_some() {
             return None;
         }
         let source = self.source.as_ref()?;
@@ -151,7 +151,7 @@ impl Migration {
     /// cutover.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
         match &self.source {
-            Some(source) if self.owns_data() => source.identity.skipped_endpoints(),
+            Some(source) if self.source_owns_data() => source.identity.skipped_endpoints(),
             _ => Vec::new(),
         }
     }
@@ -189,7 +189,7 @@ let prefix = escape::line(prefix);
 }
 
 impl Upstream for Migration {
-    fn owns_data(&self) -> bool {
+    fn source_owns_data(&self) -> bool {
         self.following.owner().is_source()
     }
 
@@ -295,7 +295,7 @@ impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
         let condition = if !self.describe_problem().is_empty() {
-            let cause = if self.owns_data() || guard::lost_writes(self).is_some() {
+            let cause = if self.source_owns_data() || guard::lost_writes(self).is_some() {
                 format!(
                     "{name} cannot copy the source cluster (--follow) to this one, or the two differ"
                 )
@@ -303,7 +303,7 @@ impl Reporter for Migration {
                 format!("{name} cannot make sure that only this cluster accepts writes")
             };
             Condition::bad(CONDITION_NAME, cause, REMEDY)
-        } else if !self.owns_data() {
+        } else if !self.source_owns_data() {
             return Vec::new();
         } else if let Some(alarm) = self.source_alarm() {
             return vec![alarm];
@@ -352,7 +352,7 @@ impl Reporter for Migration {
         reply.passed_on = self.local_state.forwarded_write_count.load(Ordering::Relaxed);
         reply.forwarded_revisions = self.local_state.forwarded_revisions();
         reply.follow_trouble = self.describe_problem();
-        reply.needs_old_cluster = self.owns_data() || oldest_write_age.is_some();
+        reply.needs_old_cluster = self.source_owns_data() || oldest_write_age.is_some();
     }
 }
 

@@ -14,8 +14,8 @@ use crate::memory::STORE_TO_INDEX;
 /// itself holds both the old and the new store. Room for a third copy is a margin for the log, which grows
 /// during the transfer.
 const STORE_COPIES: u64 = 3;
-/// The space set aside for the log: `min(LOG_BYTES, disk size / LOG_SHARE_DIVISOR)`.
-const LOG_BYTES: u64 = 256 << 20;
+/// The space set aside for the log: `min(WAL_RESERVE_BYTES_MAX, disk size / LOG_SHARE_DIVISOR)`.
+const WAL_RESERVE_BYTES_MAX: u64 = 256 << 20;
 const LOG_SHARE_DIVISOR: u64 = 4;
 const MIB: u64 = 1 << 20;
 
@@ -41,7 +41,8 @@ pub fn choose(config: &mut Config) {
 }
 
 fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
-    let disk_quota = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
+    let disk_quota =
+        (disk_bytes - WAL_RESERVE_BYTES_MAX.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
     let memory_quota = index_bytes_max.saturating_mul(STORE_TO_INDEX);
     // Round down to whole MiB, but to at least 1 MiB, because a quota of 0 would select the default.
     (disk_quota.min(memory_quota) / MIB).max(1) * MIB

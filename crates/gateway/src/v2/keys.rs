@@ -180,10 +180,12 @@ async fn respond(
     let as_root = matches!(caller, Caller::Root(_));
     Ok(match request {
         KeysRequest::Get { path, recursive, quorum } => {
-            reply(api, peer, api.tree.get(peer, path, recursive, quorum).await?, false).await
+            to_http_response(api, peer, api.tree.get(peer, path, recursive, quorum).await?, false)
+                .await
         }
         KeysRequest::Write(request, no_value) => {
-            reply(api, peer, api.tree.write(peer, request, as_root).await?, no_value).await
+            to_http_response(api, peer, api.tree.write(peer, request, as_root).await?, no_value)
+                .await
         }
         KeysRequest::Watch { path, recursive, stream, since } => {
             watch(api, api.tree.watch(path, recursive, since, as_root).await?, stream)
@@ -191,7 +193,7 @@ async fn respond(
     })
 }
 
-async fn reply(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Response {
+async fn to_http_response(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Response {
     match reply.outcome {
         Some(Outcome::Event(event)) => {
             let is_creation = is_creation(&event);

@@ -35,7 +35,7 @@ const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-con
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Reads JSON objects from a request body, one at a time.
-pub(crate) struct Requests {
+pub(crate) struct JsonRequestReader {
     body: Body,
     buffer: BytesMut,
     scanner: ObjectScanner,
@@ -51,15 +51,15 @@ pub(crate) struct Requests {
     upload_step: Option<(usize, BoxFuture<'static, Status>)>,
 }
 
-impl Requests {
+impl JsonRequestReader {
     /// Creates a reader for the JSON objects in `body`. Each object may be up to `max_bytes` long.
     pub(crate) fn new(
         body: Body,
         transcoder: Transcoder,
         max_bytes: usize,
         length: Option<usize>,
-    ) -> Requests {
-        Requests {
+    ) -> JsonRequestReader {
+        JsonRequestReader {
             body,
             buffer: BytesMut::new(),
             scanner: ObjectScanner::default(),
@@ -73,14 +73,14 @@ impl Requests {
 
     /// Returns the whole body.
     ///
-    /// Fails like [`Requests::read`].
+    /// Fails like [`JsonRequestReader::read`].
     pub(crate) async fn read_all(mut self) -> Result<Bytes> {
         while self.read().await? {}
         Ok(self.take(self.buffer.len()))
     }
 
-    /// Like [`Requests::read_all`], but if the body is too large, reads and discards the rest before failing.
-    /// Over HTTP/2, curl 7 ignores a response that arrives while it is still sending.
+    /// Like [`JsonRequestReader::read_all`], but if the body is too large, reads and discards the rest before
+    /// failing. Over HTTP/2, curl 7 ignores a response that arrives while it is still sending.
     pub(crate) async fn read_all_or_discard(mut self) -> Result<Bytes> {
         let refusal = loop {
             match self.read().await {
@@ -99,8 +99,8 @@ impl Requests {
 
     /// Returns the next object as an encoded message of type `input`, or `None` at the end of the body.
     ///
-    /// Fails with [`Error::BadJson`] if it is incomplete or not an object, and like [`Requests::read`] and
-    /// [`Transcoder::decode`].
+    /// Fails with [`Error::BadJson`] if it is incomplete or not an object, and like
+    /// [`JsonRequestReader::read`] and [`Transcoder::decode`].
     pub(crate) async fn message(&mut self, input: &MessageDescriptor) -> Result<Option<Bytes>> {
         loop {
             if let Some(end) = self.scanner.next_end(&self.buffer)? {
@@ -181,7 +181,7 @@ impl Requests {
 pub(crate) fn messages(
     input: MessageDescriptor,
     first: Option<Bytes>,
-    requests: Requests,
+    requests: JsonRequestReader,
 ) -> Messages {
     let state = (input, first, requests);
     let messages = stream::unfold(state, |(input, first, mut requests)| async move {

@@ -52,7 +52,7 @@ pub enum Freshness {
 /// with that cluster's error or a timeout.
 pub trait Upstream: Send + Sync {
     /// Returns true while writes go to the source cluster.
-    fn owns_data(&self) -> bool;
+    fn source_owns_data(&self) -> bool;
 
     /// Returns true once all of the source's keys and leases have been copied.
     fn is_copied(&self) -> bool;
@@ -150,7 +150,7 @@ impl UpstreamLink {
     /// Returns true if this cluster, rather than a source cluster, executes writes.
     #[inline]
     pub fn is_data_ours(&self) -> bool {
-        self.get().is_none_or(|upstream| !upstream.owns_data())
+        self.get().is_none_or(|upstream| !upstream.source_owns_data())
     }
 
     /// Returns false while the store is an incomplete copy of another cluster.

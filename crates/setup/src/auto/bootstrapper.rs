@@ -253,7 +253,7 @@ impl<'a> Bootstrapper<'a> {
             let this_member = self.this_member();
             self.board.set_seen(bootstrap::seen(&this_member, &round), &self.desired.last());
             let mut foreign_members = Vec::new();
-            let mut own_cluster_count = 0;
+            let mut same_cluster_member_count = 0;
             for (_, response) in &round.answers {
                 let Some(started) = &response.started else {
                     continue;
@@ -264,12 +264,12 @@ impl<'a> Bootstrapper<'a> {
                     continue;
                 }
                 if started.cluster_id == own_cluster_id {
-                    own_cluster_count += 1;
+                    same_cluster_member_count += 1;
                 } else {
                     foreign_members.push(format!("{} ({})", response.name, started.cluster_id))
                 }
             }
-            if foreign_members.is_empty() || own_cluster_count > 0 {
+            if foreign_members.is_empty() || same_cluster_member_count > 0 {
                 return;
             }
             let explanation = format!(

@@ -111,7 +111,7 @@ async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn
     if member.upstream.get().is_some() {
         member.read_barrier().await?;
     }
-    Ok(member.upstream.get().filter(|upstream| upstream.owns_data()))
+    Ok(member.upstream.get().filter(|upstream| upstream.source_owns_data()))
 }
 
 /// Returns the error for a request that timed out. As in etcd, a missing leader has its own error.
