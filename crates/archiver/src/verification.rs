@@ -27,7 +27,7 @@ use crate::uploader::{LISTING_RETRY_DELAYS, Uploader, head};
 /// The maximum number of attempts to find a log index at which the backup and this member's store can be
 /// compared.
 const ATTEMPTS_MAX: usize = 3;
-/// The limit on a verification's wait for memory, and the time between its checks.
+/// How long a verification waits for free memory before it fails.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The scratch directory that kvd 0.2.0 left behind if it was killed during a verification.

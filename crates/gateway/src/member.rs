@@ -72,7 +72,7 @@ pub enum Check {
     DataCorruption,
     /// A read of local state succeeds.
     SerializableRead,
-    /// A read that a quorum confirms succeeds.
+    /// The member can serve a read that is confirmed by a quorum.
     LinearizableRead,
     /// The member has a vote.
     NonLearner,

@@ -47,7 +47,7 @@ const UNKNOWN_LEASE_TTL: i64 = 60;
 /// ahead of any revision that clients saw at the source. A restore of the source typically adds a billion
 /// revisions, so this allows for hundreds of restores. It is still far below 2^53, the limit of exact
 /// integers in JavaScript.
-const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
+const FORCED_REVISION_BUMP: i64 = 1_000_000_000_000;
 
 /// Performs the cutover, after which this cluster accepts the writes. Returns the source cluster's last
 /// revision.
@@ -272,10 +272,11 @@ async fn open_without_source(migration: &Migration, state: FollowState) -> Resul
     // fail instead of silently missing new writes.
     let bump = FollowCopy {
         after: revision,
-        compacted: revision + LOST_REVISIONS_MAX,
+        compacted: revision + FORCED_REVISION_BUMP,
         ..FollowCopy::default()
     };
-    let state = FollowState { skipped_revisions: LOST_REVISIONS_MAX, keeps_fence: false, ..state };
+    let state =
+        FollowState { skipped_revisions: FORCED_REVISION_BUMP, keeps_fence: false, ..state };
     if propose_copy(migration, &bump).await?
         && users::unlock(migration).await?
         && open_at(migration, &state, bump.compacted, Vec::new()).await?

@@ -28,7 +28,7 @@ pub enum Error {
     EndsEarly {
         /// Where the log ends.
         finding: Finding,
-        /// The last entry in the log or the state machine.
+        /// The highest index that survives in either the log or the state machine.
         last_index: u64,
     },
     /// The log belongs to another cluster.

@@ -184,7 +184,7 @@ pub(crate) fn encode_optional_id(id: Option<LogId>, out: &mut Vec<u8>) {
     encode_id(id.unwrap_or(LogId { term: 0, index: 0 }), out);
 }
 
-/// Reads the bytes of [`encode_optional_id`]. Returns `None` if they are malformed.
+/// Decodes an ID that [`encode_optional_id`] wrote. Returns `None` if it is malformed.
 pub(crate) fn decode_optional_id(bytes: &mut Bytes) -> Option<Option<LogId>> {
     let is_present = decode_flag(bytes)?;
     decode_id(bytes).map(|id| is_present.then_some(id))

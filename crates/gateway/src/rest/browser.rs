@@ -51,9 +51,8 @@ pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Opt
     ))
 }
 
-/// Returns an error response if a cross-site page tries to use the browser's client certificate outside
-/// `/v1/kv`. Following a link is allowed. So are non-browser clients, whose WebSocket libraries invent an
-/// origin.
+/// Rejects cross-site browser requests, which could misuse a client certificate. Allows following a link, and
+/// non-browser clients, whose WebSocket libraries invent an origin. `/v1/kv` has a stricter check.
 pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -> Option<Response> {
     let headers = request.headers();
     // Recognise a browser by its user agent too, because a WebSocket handshake may lack `Sec-Fetch-Site`. A

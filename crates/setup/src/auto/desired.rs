@@ -77,7 +77,7 @@ impl DesiredSource for CountUrl {
     }
 }
 
-/// Returns the error for a response of `source` that is not a success.
+/// Converts an HTTP failure status from `source` into an error.
 pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
     let text = format!("{source} returned {status}");
     let is_overloaded =

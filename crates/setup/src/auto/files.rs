@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 /// timeout, so repeated polling could otherwise exhaust the blocking threads that consensus needs.
 static READ_PERMITS: Semaphore = Semaphore::const_new(8);
 
-/// Returns the text of a file. The caller limits the time.
+/// Returns the text of a file. The caller must apply a timeout.
 pub(super) async fn read(path: &Path) -> io::Result<String> {
     let permit = READ_PERMITS.acquire().await.map_err(io::Error::other)?;
     let path = path.to_owned();

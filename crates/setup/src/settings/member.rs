@@ -61,7 +61,7 @@ pub(super) fn config(flags: &FlagReader<'_>, gates: &FeatureGates) -> Result<Con
         memory_available: u64::MAX,
         auto_finalize_after: flags.positive_duration("auto-finalize-upgrade-after")?,
         auto_compaction: auto_compaction(flags)?,
-        watch_progress_interval: watch_progress(flags)?,
+        watch_progress_interval: watch_progress_interval(flags)?,
         watchers_per_stream_max: flags.size("max-watches-per-stream").max(1),
         leases_per_user_max: flags.positive_size("max-leases-per-user"),
         initial_corrupt_check: gates.is_enabled("InitialCorruptCheck"),
@@ -162,7 +162,7 @@ fn auto_compaction(flags: &FlagReader<'_>) -> Result<AutoCompaction> {
     }
 }
 
-fn watch_progress(flags: &FlagReader<'_>) -> Result<Duration> {
+fn watch_progress_interval(flags: &FlagReader<'_>) -> Result<Duration> {
     let interval = flags.positive_duration("watch-progress-notify-interval")?;
     Ok(interval.map_or(limits::WATCH_PROGRESS_INTERVAL, |interval| {
         interval.max(limits::WATCH_PROGRESS_INTERVAL_MIN)
