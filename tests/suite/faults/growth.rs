@@ -15,22 +15,23 @@ use anyhow::{Context, Result, ensure};
 
 use self::rows::ROWS;
 
-async fn run_small(name: &str) -> Result<()> {
+async fn run_small(name: &str, mib: Option<u64>) -> Result<()> {
     let row = ROWS.iter().find(|row| row.name == name).context("no such row")?;
-    println!("{}", scenario::run(row, None).await?);
+    println!("{}", scenario::run(row, mib).await?);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs memory cgroups"]
 async fn leases_with_a_key_each_kill_no_member() -> Result<()> {
-    run_small("leases-with-a-key").await
+    // With less memory, a test build comes too close to the limit.
+    run_small("leases-with-a-key", Some(256)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs memory cgroups"]
 async fn a_deletion_with_many_watchers_kills_no_member() -> Result<()> {
-    run_small("watchers-of-one-prefix").await
+    run_small("watchers-of-one-prefix", None).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
