@@ -232,7 +232,7 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
         let mut saved = None;
         loop {
             let peers = peers(&member.store, member.member_id);
-            if has_joined(&member) {
+            if knows_its_peers(&member) {
                 if saved.as_ref() != Some(&peers) {
                     let saving = Arc::clone(&member);
                     match tasks::spawn_blocking(move || save_spare(&saving)).await {
@@ -257,16 +257,19 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// Rewrites `member/spare`, the file with the other members' URLs, if it is missing, damaged or outdated.
 /// Blocks, and fails on an I/O error.
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
-    if has_joined(member) {
+    if knows_its_peers(member) {
         spare::update(&member.config.member_dir(), peers(&member.store, member.member_id))
     } else {
         Ok(())
     }
 }
 
-/// Returns true once the store lists this member. Before that, its member list is incomplete.
-fn has_joined(member: &MemberContext) -> bool {
-    apply::member(&member.store, member.member_id).is_ok_and(|record| record.is_some())
+/// Returns false while the store's member list is known to be incomplete: before it includes this member, and
+/// while a founder replays the time when it was alone. A member that really is alone also leads.
+fn knows_its_peers(member: &MemberContext) -> bool {
+    let members = apply::members(&member.store).unwrap_or_default();
+    members.iter().any(|record| record.id == member.member_id.0)
+        && (members.len() > 1 || member.status().leader == Some(member.member_id))
 }
 
 fn peers(store: &Store, own_id: MemberId) -> Vec<Peer> {
