@@ -9,6 +9,7 @@ use kvd_base::ids::LogIndex;
 
 use super::liveness::is_configured;
 use super::run::{MACHINES, Run, place};
+use crate::control::StoreFault;
 use crate::faults::Effect;
 
 /// The value of [`Run::lag_max`] if all members have the same election timeout.
@@ -49,7 +50,7 @@ impl Run {
         Ok(())
     }
 
-    /// Reports whether a member is paused, has a faulty disk or a slow or lossy link, or receives a snapshot.
+    /// Reports whether a member is paused, has a faulty disk or a slow or lossy link, or awaits a snapshot.
     fn may_lag(&self, one: usize) -> bool {
         let effects = self.cluster.effects.iter();
         let mut faults = effects.filter(|it| it.machine == one && !is_configured(it));
@@ -57,6 +58,19 @@ impl Run {
             Effect::Link(_, link) => !link.latency.is_zero() || link.loss > 0.0,
             _ => true,
         });
-        is_impaired || self.cluster.machines[one].is_receiving_snapshot()
+        is_impaired
+            || self.cluster.machines[one].is_receiving_snapshot()
+            || self.awaits_hung_store(one)
+    }
+
+    /// Reports whether a member needs a snapshot from a leader whose store hangs.
+    fn awaits_hung_store(&self, one: usize) -> bool {
+        let machines = &self.cluster.machines;
+        self.cluster.effects.iter().any(|it| {
+            matches!(it.effect, Effect::Store(StoreFault::Hung, _))
+                && self.cluster.leader() == Some(it.machine)
+                && machines[it.machine].status().map(|leader| leader.purged_index)
+                    > machines[one].status().map(|member| member.last_index)
+        })
     }
 }
