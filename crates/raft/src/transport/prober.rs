@@ -190,13 +190,13 @@ pub(crate) async fn report_loss(
     notice: pb::ProbeRequest,
     sender: Option<SocketAddr>,
 ) {
-    match timeout(
-        context.limits.response_timeout().max(PROBE_TIMEOUT_MIN),
-        peer.probe(context.process),
-    )
-    .await
+    // A clone looks like a restart, which has just closed the connections. So a single probe could fail.
+    let limit = context.limits.response_timeout().max(PROBE_TIMEOUT_MIN);
+    if reach(&context, &peer, limit).await == Reach::Responds
+        && peer.report().is_some_and(|reply| reply.process != notice.process)
     {
-        Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
-        _ => peer.has_lost(&notice.lost, sender),
+        peer.has_clone(sender);
+    } else {
+        peer.has_lost(&notice.lost, sender);
     }
 }
