@@ -13,7 +13,7 @@ use crate::status::Restorability;
 
 /// The `backup_age` condition turns bad when a change has waited this long for its upload.
 const LAG_SECONDS_MAX: u64 = 300;
-/// How long a backup may be unrestorable before it is reported. This gives the first full backup time to
+/// The delay before the member reports an unrestorable backup. This gives the first full backup time to
 /// finish.
 const UNRESTORABLE_GRACE: Duration = Duration::from_secs(10);
 /// A full backup or a verification is overdue after twice its interval plus this margin.

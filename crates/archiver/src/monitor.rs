@@ -33,7 +33,7 @@ const AUDITS_PER_FULL_LISTING: u32 = 120;
 /// An audit skips listing the segments before the newest full backup only if there are at least this many. A
 /// partial listing needs one request per subfolder, so a smaller history is cheaper to list in full.
 const OLD_SEGMENTS_MIN: usize = 3000;
-/// How long to wait for a missing object to appear in listings before repairing the backup. The delay doubles
+/// The time that the member waits for a missing object to be listed before it repairs the backup. It doubles
 /// after each repair that does not help.
 const LISTING_DELAY: Duration = Duration::from_secs(10);
 const DELAY_DOUBLINGS_MAX: u32 = 8;

@@ -13,10 +13,10 @@ use crate::status::Restorability;
 use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
-/// How long a stopping member may spend on its last upload. This leaves most of Kubernetes' 30 s grace period
+/// The time limit for a stopping member's last upload. This leaves most of Kubernetes' 30 s grace period
 /// for the other shutdown steps.
 const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for an audit to confirm a new full backup.
+/// The time limit for an audit to confirm a new full backup.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Backup {

@@ -65,7 +65,7 @@ pub(crate) struct HistoryEnd {
     pub(crate) state: EndState,
 }
 
-/// Whether an operator could recover this cluster from a [`HistoryEnd`].
+/// Tells whether an operator could recover this cluster from a [`HistoryEnd`].
 #[derive(Clone, Copy)]
 pub(crate) enum EndState {
     /// The history can restore this cluster's state up to the log index `index`.
@@ -108,7 +108,7 @@ impl From<Failure> for BackupFailure {
     }
 }
 
-/// What this member has most recently observed about the backup.
+/// This member's latest observations of the backup.
 pub(crate) struct Status {
     /// When the backup task started.
     started: Mutex<Instant>,
