@@ -1,4 +1,4 @@
-//! Arguments of the commands about members, endpoints and their storage. Texts are etcdctl's.
+//! Arguments of the commands about members, endpoints and their storage. Most texts are etcdctl's.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -197,7 +197,7 @@ pub(crate) struct DefragArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum SnapshotCommand {
-    /// Stores an etcd node backend snapshot to a given file
+    /// Saves a snapshot of one member to the given file
     #[command(override_usage = "save <filename>")]
     Save(Ignored),
     /// Gets backend snapshot status of a given file

@@ -1,4 +1,4 @@
-//! All commands. Texts are etcdctl's.
+//! All commands. Most texts are etcdctl's.
 
 use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use kvd_base::go::number;
@@ -76,23 +76,20 @@ pub(crate) enum Command {
     /// Help about any command
     #[command(override_usage = "help [command]")]
     Help(Ignored),
-    /// Defragments the storage of the etcd members with given endpoints
+    /// Defragments the storage of the members at the given endpoints
     Defrag(DefragArgs),
-    /// Transfers leadership to another etcd cluster member.
-    #[command(
-        about = "Transfers leadership to another etcd cluster member.",
-        override_usage = "move-leader <transferee-member-id|name>"
-    )]
+    /// Transfers leadership to another member
+    #[command(override_usage = "move-leader <transferee-member-id|name>")]
     MoveLeader(Ignored),
     /// Watches events stream on keys or prefixes
     Watch(WatchArgs),
     /// Grants, renews and revokes leases, which make keys expire
     #[command(subcommand)]
     Lease(LeaseCommand),
-    /// Manages etcd node snapshots
+    /// Saves a snapshot of a member's data
     #[command(subcommand, long_about = SNAPSHOT_LONG)]
     Snapshot(SnapshotCommand),
-    /// Makes a mirror at the destination etcd cluster
+    /// Copies keys and their changes to another cluster
     MakeMirror(Box<MirrorArgs>),
     /// Acquires a named lock
     #[command(long_about = LOCK_LONG)]
@@ -235,7 +232,7 @@ const LOCK_LONG: &str = "Acquires a named lock and holds it until kvctl is inter
     SIGTERM is passed on to the command and its descendants, and the lock is held until they end.\n\
     If the lock is lost, the command gets SIGTERM, then SIGKILL after 10 s, and kvctl fails.";
 
-const SNAPSHOT_LONG: &str = "Manages etcd node snapshots\n\n\
+const SNAPSHOT_LONG: &str = "Saves a snapshot of a member's data\n\n\
     Restoring a snapshot requires kvutl, which works offline:\n\n\
     $ kvutl snapshot restore FILE --data-dir=DIR\n";
 
