@@ -9,10 +9,9 @@
 //!                    exchange (POST /autopilot/join) ◀──┴─▶ Start
 //! ```
 //!
-//! Until then, [`early`] serves the ports: other members ask for this one's identity, and
-//! `/v1/autopilot` shows the reason why it waits ([`board`]). [`desired`] and [`kubernetes`] read
-//! the desired member count. [`find`] locates members, and [`report`] gets the status of the
-//! cluster from its leader.
+//! Until the member starts, [`early`] serves its ports: peers can ask for its identity, and `/v1/autopilot`
+//! shows the reason why it waits ([`board`]). [`desired`] and [`kubernetes`] read the desired member count.
+//! [`find`] locates members, and [`report`] gets the status of the cluster from its leader.
 
 pub mod board;
 pub mod bootstrapper;

@@ -28,9 +28,9 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Fails if the start would fail.
 pub fn run(settings: &Settings) -> Result<String> {
-    let mistakes = settings.misspelled.iter().filter(|setting| setting.lacks_unit);
-    let mistakes = Vec::from_iter(mistakes.map(ToString::to_string));
-    ensure!(mistakes.is_empty(), "{}", mistakes.join("; "));
+    let missing_units = settings.misspelled.iter().filter(|setting| setting.lacks_unit);
+    let missing_units = Vec::from_iter(missing_units.map(ToString::to_string));
+    ensure!(missing_units.is_empty(), "{}", missing_units.join("; "));
     let config = &mut settings.member.clone();
     config.peer_urls = texts(&settings.advertise_peer_urls);
     for output in &settings.log.outputs {
@@ -74,7 +74,8 @@ pub fn run(settings: &Settings) -> Result<String> {
     Ok(format!("The settings are valid for a first start: {data_dir} contains no member data."))
 }
 
-/// Lists a backup directory. A failure is only a warning, because a member starts without its backup.
+/// Checks that a `file://` backup destination can be listed. A failure is only a warning, because a member
+/// starts without its backup.
 async fn warn_if_backup_is_unreadable(settings: &Settings) {
     let Some(backup) = &settings.features.backup else { return };
     if !backup.to.to_string().starts_with("file://") {
@@ -139,7 +140,7 @@ async fn check_first_start(settings: &Settings) -> Result<()> {
         ClusterState::New if knows_members => {
             settings.verify_bootstrap(&SystemResolver).await?;
             if settings.recovery.is_some() {
-                recovery::check_alone(settings.initial_cluster.len())?;
+                recovery::check_single_member(settings.initial_cluster.len())?;
             }
         }
         ClusterState::New | ClusterState::Auto => {}
@@ -148,7 +149,7 @@ async fn check_first_start(settings: &Settings) -> Result<()> {
         if recovery.owner.is_none() {
             recovery.check_not_following().context("--restore-from")?;
         }
-        recovery::check_folder(recovery).await?;
+        recovery::check_local_backup(recovery).await?;
     }
     match &settings.recovery {
         Some(recovery) if recovery.owner.is_none() => Ok(()),

@@ -28,7 +28,7 @@ pub enum Command {
     Check(Box<Settings>, Vec<DeferredLog>),
 }
 
-/// A start that failed before logging was set up.
+/// A startup error that occurred before logging was set up.
 #[derive(Debug)]
 pub struct Failure {
     /// The reason, with its exit code.

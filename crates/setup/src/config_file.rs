@@ -5,8 +5,8 @@
 //! A file replaces all flags and variables. As in etcd, unknown keys are ignored, but kvd logs
 //! them.
 //!
-//! etcd reads YAML 1.1, the library here 1.2. This module adds the differences: merge keys (`<<`),
-//! the words for booleans, numbers such as `8_589_934_592` and `010`, and UTF-16.
+//! etcd reads YAML 1.1, but kvd's YAML library reads 1.2. This module adds what is missing: merge keys
+//! (`<<`), the words for booleans, numbers such as `8_589_934_592` and `010`, and UTF-16.
 //!
 //! Differs from etcd: a name or token that looks like a number stays as it is written, where etcd
 //! takes `1.10` for `1.1`. Numbers and booleans may be quoted, and a duration may be a text (`5s`). A
@@ -39,7 +39,7 @@ const COMMAND_LINE_ONLY: [&str; 6] = [
 ];
 
 /// Maximum size of the file, in bytes.
-const BYTES_MAX: u64 = 1024 * 1024;
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The config file sections that contain TLS settings.
 const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
@@ -61,16 +61,16 @@ pub fn read(path: &Path) -> Result<Assignments> {
     Ok(assignments)
 }
 
-/// Reads the file. Refuses one that is too long for a config file.
+/// Reads the file. Fails if it is larger than `FILE_BYTES_MAX`.
 fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = kvd_base::settings_file::load_at_most(path, BYTES_MAX + 1)?;
-    if bytes.len() as u64 > BYTES_MAX {
+    let bytes = kvd_base::settings_file::load_at_most(path, FILE_BYTES_MAX + 1)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other("the file is larger than 1 MiB"));
     }
     Ok(bytes)
 }
 
-/// Decodes a file, and refuses one that is nested too deeply.
+/// Decodes the file's bytes as text. Fails if the YAML is nested too deeply.
 fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let text = kvd_base::text_file::decode(bytes)?;
     kvd_base::text_file::check_depth(&text)?;
@@ -89,7 +89,7 @@ fn has_merge_key(value: &Value) -> bool {
 fn parse(path: &Path, text: &str) -> Result<Assignments> {
     let yaml_error = |error: serde_yaml_ng::Error| {
         let path = path.display();
-        let error = without_value(&error.to_string());
+        let error = redact_quoted_value(&error.to_string());
         invalid_settings(format!("error converting YAML to JSON: {path}: {error}"))
     };
     let mut document = plain::read(text).map_err(yaml_error)?;
@@ -120,7 +120,7 @@ fn parse(path: &Path, text: &str) -> Result<Assignments> {
 struct Entry<'a> {
     /// A key inside a map is written as `map.key`.
     key: String,
-    /// The flag that the key stands for, if there is one with this name.
+    /// The flag name that is derived from the key. No such flag exists if the key is misspelled.
     flag: String,
     value: &'a Value,
 }
@@ -142,7 +142,7 @@ fn entries(document: &Mapping) -> Result<Vec<Entry<'_>>> {
                     entries.push(Entry { key, flag, value });
                 }
             }
-            "discovery-config" => add_discovery(&mut entries, &key, as_map(&key, value)?),
+            "discovery-config" => add_discovery_entries(&mut entries, &key, as_map(&key, value)?),
             _ => {
                 let flag = key.clone();
                 entries.push(Entry { key, flag, value });
@@ -152,8 +152,8 @@ fn entries(document: &Mapping) -> Result<Vec<Entry<'_>>> {
     Ok(entries)
 }
 
-/// Removes the value that an error of the YAML library quotes, because it may be a password.
-fn without_value(error: &str) -> String {
+/// Hides the quoted value in a YAML parser error, because the value may be a password.
+fn redact_quoted_value(error: &str) -> String {
     match (error.find(['"', '`']), error.rfind(", expected")) {
         (Some(start), Some(end)) if start < end => {
             format!("{}{HIDDEN}{}", &error[..start], &error[end..])
@@ -163,8 +163,8 @@ fn without_value(error: &str) -> String {
 }
 
 /// Returns the flag for a key of a transport-security map.
-fn transport_flag(peer: bool, key: &str) -> String {
-    match (peer, key) {
+fn transport_flag(is_peer: bool, key: &str) -> String {
+    match (is_peer, key) {
         (true, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
         (false, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
         (true, _) => format!("peer-{key}"),
@@ -174,13 +174,13 @@ fn transport_flag(peer: bool, key: &str) -> String {
     }
 }
 
-fn add_discovery<'a>(entries: &mut Vec<Entry<'a>>, path: &str, map: &'a Mapping) {
+fn add_discovery_entries<'a>(entries: &mut Vec<Entry<'a>>, path: &str, map: &'a Mapping) {
     for (nested_key, value) in map {
         let nested_key = key_text(nested_key);
         let key = format!("{path}.{nested_key}");
         let flag = match (nested_key.as_str(), value) {
             ("client" | "secure" | "auth", Value::Mapping(map)) => {
-                add_discovery(entries, &key, map);
+                add_discovery_entries(entries, &key, map);
                 continue;
             }
             ("username", _) => "discovery-user".to_owned(),
@@ -197,14 +197,14 @@ fn set(assignments: &mut Assignments, key: &str, flag: &'static Flag, value: &Va
     };
     if let Some(number) = number_text(value).filter(|number| units::is_unit_forgotten(flag, number))
     {
-        text = units::replace(assignments, flag, &number).to_owned();
+        text = units::record_and_substitute(assignments, flag, &number).to_owned();
     }
-    assignments.set(flag, &text, Source::File).map_err(|complaint| {
+    assignments.set(flag, &text, Source::File).map_err(|value_error| {
         invalid_settings(format!(
             "config file: invalid value {:?} for {}: {}",
             excerpt(&secrets::redact(flag.kind, &text)),
             excerpt(key),
-            excerpt(&complaint)
+            excerpt(&value_error)
         ))
     })
 }
@@ -213,8 +213,8 @@ fn is_file_key(flag: &Flag) -> bool {
     flag.group != Group::Legacy && !COMMAND_LINE_ONLY.contains(&flag.name)
 }
 
-/// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the
-/// default.
+/// Converts a YAML value to command-line syntax. Returns `None` if the flag keeps its default: the value is
+/// null, or is an empty list or choice.
 fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
     let type_error = || wrong_type(key, value::expected(flag), value);
     let text = match (flag.kind, value) {
@@ -237,14 +237,14 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
             _ => return Err(type_error()),
         },
         (Kind::List, Value::Sequence(items)) => {
-            let items: Option<Vec<String>> = items.iter().map(scalar).collect();
+            let items: Option<Vec<String>> = items.iter().map(scalar_text).collect();
             items
                 .ok_or_else(|| {
                     invalid_settings(format!("config file: each item of {key} must be a string"))
                 })?
                 .join(",")
         }
-        (_, value) => scalar(value).ok_or_else(type_error)?,
+        (_, value) => scalar_text(value).ok_or_else(type_error)?,
     };
     let empty_is_default =
         matches!(flag.kind, Kind::Urls | Kind::List | Kind::Origins | Kind::Choice(_));
@@ -253,7 +253,7 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
 
 /// Parses a boolean, including YAML 1.1 spellings such as `yes` and `no`, which YAML 1.2 treats as strings.
 fn parse_yaml_bool(value: &Value) -> Option<bool> {
-    match plain::typed(value) {
+    match plain::infer_type(value) {
         Value::Bool(on) => Some(on),
         Value::String(word) => value::yes_or_no(&word),
         _ => None,
@@ -276,12 +276,12 @@ fn number_text(value: &Value) -> Option<String> {
     }
 }
 
-fn scalar(value: &Value) -> Option<String> {
+fn scalar_text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
 fn describe_type(value: &Value) -> &'static str {
-    match plain::typed(value) {
+    match plain::infer_type(value) {
         Value::Null => "nothing",
         Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
@@ -293,7 +293,7 @@ fn describe_type(value: &Value) -> &'static str {
 
 /// Returns the text of a key in lower case, because etcd's reader ignores the case.
 fn key_text(key: &Value) -> String {
-    let text = scalar(key).unwrap_or_else(|| describe_type(key).to_owned());
+    let text = scalar_text(key).unwrap_or_else(|| describe_type(key).to_owned());
     // Messages quote the key, so hide the value in a mistyped line such as `password:x` or `password=x`.
     let text = match text.split_once([':', '=']) {
         Some((key, _)) => format!("{key}:{HIDDEN}"),
@@ -652,8 +652,8 @@ mod tests {
         for text in
             ["heartbeat-interval: x", "pre-vote: 1", "name: [a]", "socket-options: 4", "[a]"]
         {
-            let complaint = parsed(text).expect_err(text).to_string();
-            assert!(complaint.contains(" must be "), "{complaint}");
+            let value_error = parsed(text).expect_err(text).to_string();
+            assert!(value_error.contains(" must be "), "{value_error}");
         }
         for (text, reason) in [
             ("data-dir: [", "error converting YAML to JSON: kvd.yml: "),
@@ -667,8 +667,8 @@ mod tests {
             ("heartbeat-interval: 100.5", "invalid value \"100.5\""),
             ("listen-peer-urls: x", "invalid value \"x\""),
         ] {
-            let complaint = parsed(text).expect_err(text).to_string();
-            assert!(complaint.contains(reason), "{complaint}");
+            let value_error = parsed(text).expect_err(text).to_string();
+            assert!(value_error.contains(reason), "{value_error}");
         }
     }
 }

@@ -42,18 +42,18 @@ pub enum Error {
     /// Client listen URLs were set without advertised URLs, so clients could not learn the member's address.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseClientMissing,
-    /// The values cannot be used.
+    /// A setting is invalid, or conflicts with another.
     #[error("{0}")]
     Unusable(String),
 }
 
 /// Builds an [`Error::Unusable`], hiding the credentials of any URL in the message.
-pub(crate) fn invalid_settings(sentence: impl Into<String>) -> Error {
-    Error::Unusable(hide_credentials_in(&sentence.into()))
+pub(crate) fn invalid_settings(message: impl Into<String>) -> Error {
+    Error::Unusable(hide_credentials_in(&message.into()))
 }
 
 impl Error {
-    /// Returns the exit code. With 2 the usage is printed, with 1 the error is logged.
+    /// Returns the exit code. It is 2 for a command-line syntax error, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Usage(_) => EXIT_USAGE,

@@ -23,8 +23,8 @@ const IMPLEMENTED_GATES: &[&str] = &["CompactHashCheck", "InitialCorruptCheck"];
 
 /// The gates that were set, with their values.
 ///
-/// Few gates have an effect. [`FeatureGates::changed`] lists the others that differ from their
-/// default, for a warning at the start.
+/// Most gates have no effect in kvd. [`FeatureGates::changed`] lists the ineffective gates that the user
+/// changed, for a startup warning.
 ///
 /// Differs from etcd: an unknown gate is accepted, because each release of etcd adds some and users
 /// move settings between releases. A name that looks mistyped is refused.
@@ -35,7 +35,7 @@ pub struct FeatureGates {
 }
 
 impl FeatureGates {
-    /// Reads `A=true,B=false` and adds it to the earlier values. The error is etcd's text.
+    /// Sets the gates listed in `text`, such as `A=true,B=false`. Error messages match etcd's.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
             let Some((name, value_text)) = pair.split_once('=') else {

@@ -12,10 +12,10 @@
 //! 3. [`ports`] binds the listeners.
 //! 4. A member without data finds the others ([`discovery`]) and asks them about the cluster
 //!    ([`join`]). In auto mode, [`auto`] does both.
-//! 5. A member whose store is damaged fetches another one ([`repair`]).
+//! 5. A member whose store is damaged fetches a replacement ([`repair`]).
 //!
 //! No request passes through this crate, so it is built without optimisation. It returns its large futures
-//! boxed, because the caller's crate would compile them otherwise.
+//! boxed, because they would otherwise be compiled, with optimisation, in the caller's crate.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -11,15 +11,15 @@ use anyhow::{Context, Result, bail};
 use kvd_member::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
 use tracing::warn;
 
-/// Applied writes that await the disk may use `memory limit / WRITE_BACK_DIVISOR`.
+/// The buffer of unflushed writes may use `memory limit / WRITE_BACK_DIVISOR`.
 const WRITE_BACK_DIVISOR: u64 = 16;
-const WRITE_BACK_MIN: usize = 4 << 20;
+const WRITE_BACK_BYTES_MIN: usize = 4 << 20;
 /// The ratio of a store's size to the size of its in-memory index, assuming 1 KiB per key-value pair and 128
 /// bytes per index entry (for a 44-byte key). Deleting every key grows the index by a fifth, which the
 /// headroom above `--memory-limit` covers.
-pub(crate) const STORE_TO_INDEX: u64 = 8;
+pub(crate) const STORE_TO_INDEX_RATIO: u64 = 8;
 
-/// Events that await their watchers may use `memory limit / WATCH_EVENTS_DIVISOR`.
+/// Events queued for watchers may use `memory limit / WATCH_EVENTS_DIVISOR`.
 const WATCH_EVENTS_DIVISOR: u64 = 8;
 
 /// Returns how many bytes of events may be queued for watchers, given a memory limit of `limit` bytes.
@@ -48,7 +48,7 @@ pub fn available() -> u64 {
 pub fn write_back_bytes(limit: u64) -> usize {
     let default_bytes = kvd_mvcc::Options::default().unflushed_bytes_max;
     usize::try_from(limit / WRITE_BACK_DIVISOR)
-        .map_or(default_bytes, |part| part.clamp(WRITE_BACK_MIN, default_bytes))
+        .map_or(default_bytes, |part| part.clamp(WRITE_BACK_BYTES_MIN, default_bytes))
 }
 
 /// Warns if the memory is too small for the index of a store as large as its quota.
@@ -66,9 +66,9 @@ pub fn check_quota(quota: u64) {
     }
 }
 
-/// Returns the bytes of memory that a member with a full store takes.
+/// Estimates a member's memory use, in bytes, when its store has grown to `quota` bytes.
 fn memory_needed(quota: u64) -> u64 {
-    MEMORY_WITHOUT_INDEX.saturating_add(quota / STORE_TO_INDEX)
+    MEMORY_WITHOUT_INDEX.saturating_add(quota / STORE_TO_INDEX_RATIO)
 }
 
 /// Reads the line `MemTotal:  1234 kB`.
@@ -77,14 +77,14 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
     Some(total_text.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
 
-/// Returns the lowest limit of the control groups that hold the process, below `root`. `u64::MAX` means
-/// none. Source: Linux `cgroups(7)`, versions 1 and 2.
+/// Returns the lowest memory limit of the process's cgroups in bytes, or `u64::MAX` if there is no limit.
+/// `root` is the cgroup mount point. Source: Linux `cgroups(7)`, versions 1 and 2.
 fn cgroup_limit(cgroup_list: &str, root: &Path) -> u64 {
     let limits = cgroup_list.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
         let (folder, files): (_, &[&str]) = match fields.next()? {
             "" => (root.to_owned(), &["memory.max", "memory.high"]),
-            kinds if kinds.split(',').any(|kind| kind == "memory") => {
+            controllers if controllers.split(',').any(|controller| controller == "memory") => {
                 (root.join("memory"), &["memory.limit_in_bytes"])
             }
             _ => return None,

@@ -14,15 +14,15 @@ use crate::flags::table::strip_separators;
 
 /// The minimum length of a setting's name at which one typo, or two typos, are still recognised as a
 /// misspelling of it.
-const ONE_TYPO_LENGTH: usize = 4;
-const TWO_TYPOS_LENGTH: usize = 10;
+const ONE_TYPO_LENGTH_MIN: usize = 4;
+const TWO_TYPOS_LENGTH_MIN: usize = 10;
 
-/// An ignored setting.
+/// A setting that is ignored because it is misspelled or lacks a unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Misspelled {
     /// The flag, variable or key that the user wrote.
     pub name: String,
-    /// The name that would have an effect.
+    /// What the user should write instead.
     pub correct: String,
     /// True if the mistake is a duration without a unit. `--check-config` rejects that even for a member that
     /// already has data.
@@ -35,31 +35,31 @@ impl fmt::Display for Misspelled {
     }
 }
 
-/// Returns the name in `names` of which `typed` is most likely a misspelling. `typed` may use other
+/// Returns the name in `names` of which `user_input` is most likely a misspelling. `user_input` may use other
 /// separators, omit a trailing `file`, or have up to `edits_max` wrong, missing, extra or swapped letters.
 /// Fewer edits are allowed for short names.
 pub(crate) fn nearest<'a>(
-    typed: &str,
+    user_input: &str,
     names: impl Iterator<Item = &'a str>,
     edits_max: usize,
 ) -> Option<&'a str> {
-    let typed = strip_separators(&typed.to_lowercase());
+    let user_input = strip_separators(&user_input.to_lowercase());
     let candidates = names.filter_map(|name| {
         let normalized_name = strip_separators(&name.to_lowercase());
         // A name with different digits is not a typo: `enable-v3` does not mean `enable-v2`.
-        if !digits(&normalized_name).eq(digits(&typed)) {
+        if !digits(&normalized_name).eq(digits(&user_input)) {
             return None;
         }
-        let edit_distance = if normalized_name.strip_suffix("file") == Some(&typed)
-            && typed.len() >= TWO_TYPOS_LENGTH - 1
+        let edit_distance = if normalized_name.strip_suffix("file") == Some(&user_input)
+            && user_input.len() >= TWO_TYPOS_LENGTH_MIN - 1
         {
             1
         } else {
-            strsim::osa_distance(&normalized_name, &typed)
+            strsim::osa_distance(&normalized_name, &user_input)
         };
         let allowed_edits = match normalized_name.len() {
-            ..ONE_TYPO_LENGTH => 0,
-            ONE_TYPO_LENGTH..TWO_TYPOS_LENGTH => 1,
+            ..ONE_TYPO_LENGTH_MIN => 0,
+            ONE_TYPO_LENGTH_MIN..TWO_TYPOS_LENGTH_MIN => 1,
             _ => 2,
         };
         (edit_distance <= allowed_edits.min(edits_max)).then_some((edit_distance, name))

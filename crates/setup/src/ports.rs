@@ -58,13 +58,13 @@ impl Listeners {
                     .transpose()
                     .with_context(|| format!("cannot listen on {url} (--{flag})"))?;
                 for &(other_flag, other_url, other_address) in &checked_urls {
-                    let is_shared = flag == other_flag && url.is_same_place(other_url);
+                    let shares_socket = flag == other_flag && url.is_same_place(other_url);
                     let collides = match address.zip(other_address) {
                         Some((a, b)) => !settings.socket_reuse_port && overlaps(a, b),
                         None => url.is_same_place(other_url),
                     };
                     ensure!(
-                        is_shared || !collides,
+                        shares_socket || !collides,
                         "cannot listen on both {other_url} (--{other_flag}) and {url} (--{flag}), because \
                          their addresses overlap: change or remove one of them"
                     );
@@ -85,8 +85,7 @@ impl Listeners {
         }
     }
 
-    /// Duplicates the TCP sockets, so that something else can be served on them until the member
-    /// starts.
+    /// Duplicates the TCP sockets, so that a temporary server can use them until the member starts.
     ///
     /// Fails if the process has no free file descriptors.
     pub fn try_clone(&self) -> io::Result<Listeners> {
@@ -143,7 +142,7 @@ pub struct Security {
     peer: Arc<Live>,
     finder: Option<Arc<dyn Find>>,
     reporter: Arc<TlsReporter>,
-    _watch: Option<Watch>,
+    _certificate_watch: Option<Watch>,
 }
 
 impl Security {
@@ -171,7 +170,7 @@ impl Security {
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
         let name = settings.member.name.clone();
         let reporter = Arc::new(TlsReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
-        Ok(Security { client, peer, finder, reporter, _watch: watch })
+        Ok(Security { client, peer, finder, reporter, _certificate_watch: watch })
     }
 
     /// Reads the certificates as [`Security::open`] does, but generates none.

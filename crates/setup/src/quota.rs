@@ -8,18 +8,18 @@ use std::path::Path;
 use kvd_mvcc::DiskSpace;
 use kvd_server::Config;
 
-use crate::memory::STORE_TO_INDEX;
+use crate::memory::STORE_TO_INDEX_RATIO;
 
 /// The disk must have room for this many copies of the store. A member that receives a snapshot or repairs
 /// itself holds both the old and the new store. Room for a third copy is a margin for the log, which grows
 /// during the transfer.
 const STORE_COPIES: u64 = 3;
-/// The space set aside for the log: `min(WAL_RESERVE_BYTES_MAX, disk size / LOG_SHARE_DIVISOR)`.
+/// The space set aside for the log: `min(WAL_RESERVE_BYTES_MAX, disk size / WAL_RESERVE_DIVISOR)`.
 const WAL_RESERVE_BYTES_MAX: u64 = 256 << 20;
-const LOG_SHARE_DIVISOR: u64 = 4;
+const WAL_RESERVE_DIVISOR: u64 = 4;
 const MIB: u64 = 1 << 20;
 
-/// Sets the quota of `config`. It stays the default if the disk cannot be measured.
+/// Sets the quota in `config`. Keeps the default quota if the disk size is unknown.
 pub fn choose(config: &mut Config) {
     let disk_bytes = match disk_bytes(&config.data_dir) {
         Ok(bytes) => bytes,
@@ -42,8 +42,8 @@ pub fn choose(config: &mut Config) {
 
 fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
     let disk_quota =
-        (disk_bytes - WAL_RESERVE_BYTES_MAX.min(disk_bytes / LOG_SHARE_DIVISOR)) / STORE_COPIES;
-    let memory_quota = index_bytes_max.saturating_mul(STORE_TO_INDEX);
+        (disk_bytes - WAL_RESERVE_BYTES_MAX.min(disk_bytes / WAL_RESERVE_DIVISOR)) / STORE_COPIES;
+    let memory_quota = index_bytes_max.saturating_mul(STORE_TO_INDEX_RATIO);
     // Round down to whole MiB, but to at least 1 MiB, because a quota of 0 would select the default.
     (disk_quota.min(memory_quota) / MIB).max(1) * MIB
 }

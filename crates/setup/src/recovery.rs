@@ -26,7 +26,7 @@ pub async fn restore_alone(
     ports: &Ports<'_>,
     config: &mut Config,
 ) -> anyhow::Result<()> {
-    check_alone(config.initial_cluster.len())?;
+    check_single_member(config.initial_cluster.len())?;
     ensure!(
         !is_contacted_by_peer(ports, 2 * config.election_timeout + CONNECT_MARGIN).await?,
         "--restore-from: a running cluster is contacting this member, so only this member's data is lost, \
@@ -42,19 +42,19 @@ pub async fn restore_alone(
     restore(recovery, config).await
 }
 
-/// Checks that a cluster of this many initial members may restore a backup without autopilot.
-pub(crate) fn check_alone(members: usize) -> anyhow::Result<()> {
+/// Fails unless there is exactly one initial member, which a restore without autopilot requires.
+pub(crate) fn check_single_member(member_count: usize) -> anyhow::Result<()> {
     ensure!(
-        members == 1,
+        member_count == 1,
         "--restore-from needs a single member or autopilot, because only one member may restore: start one \
          member and add the others, or run kvutl restore for each"
     );
     Ok(())
 }
 
-/// Chooses the backup as a restore would, if it is in a folder. A bucket is not checked, because that needs
-/// the network.
-pub(crate) async fn check_folder(recovery: &Recovery) -> anyhow::Result<()> {
+/// Checks that the backup to restore can be opened, if it is in a local directory. A bucket is not checked,
+/// because that needs the network.
+pub(crate) async fn check_local_backup(recovery: &Recovery) -> anyhow::Result<()> {
     if !recovery.from.to_string().starts_with("file://") {
         return Ok(());
     }
@@ -74,8 +74,8 @@ pub fn rehearse(recovery: Option<&Recovery>) -> anyhow::Result<()> {
     recovery.context("--restore-dry-run needs --restore-from")?.rehearse().context("--restore-from")
 }
 
-/// Serves the peer port for `time`. Returns true as soon as a member of a cluster calls.
-async fn is_contacted_by_peer(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
+/// Serves the peer port for up to `duration`. Returns true as soon as a cluster member sends a request.
+async fn is_contacted_by_peer(ports: &Ports<'_>, duration: Duration) -> anyhow::Result<bool> {
     let (sender, mut calls) = mpsc::channel(1);
     let options = Options {
         protocols: Protocols::Both,
@@ -90,7 +90,7 @@ async fn is_contacted_by_peer(ports: &Ports<'_>, time: Duration) -> anyhow::Resu
         &limits::peer_connections(),
     )
     .context("cannot listen for peers")?;
-    let first_call = tokio::time::timeout(time, calls.recv()).await;
+    let first_call = tokio::time::timeout(duration, calls.recv()).await;
     peer_server.stop(Duration::ZERO).await;
     Ok(matches!(first_call, Ok(Some(()))))
 }
@@ -106,7 +106,7 @@ async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<
     response
 }
 
-/// Restores the data of the only member in `config.initial_cluster`.
+/// Restores the backup into the data directory of the only member in `config.initial_cluster`.
 ///
 /// Fails if the restore has failed.
 pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {

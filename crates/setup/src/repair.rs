@@ -1,4 +1,4 @@
-//! Starts the process again after it has found damage, and answers probes during the repair.
+//! Restarts the process when the store is damaged, and answers health probes during the repair.
 //!
 //! The process re-executes itself and keeps its PID, so it needs no supervisor. Reopening the member would
 //! not be enough, because a storage engine that has hit damage may never release its locks, threads and

@@ -50,7 +50,7 @@ impl<'a> Request<'a> {
         Request { json: Some(json), ..Request::get(url, path) }
     }
 
-    /// Adds a header to those that every request has.
+    /// Adds a header besides `Host`, `Accept` and `Content-Type`, which are always sent.
     pub fn header(mut self, name: HeaderName, value: String) -> Request<'a> {
         self.headers.push((name, value));
         self
@@ -66,7 +66,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Like [`Request::send`], for a caller that limits the time itself.
+    /// Like [`Request::send`], but without a timeout.
     pub(crate) async fn exchange(self, dialing: Dialing) -> io::Result<HttpResponse> {
         let request = self.build().map_err(io::Error::other)?;
         let (head, body) = http1::send(dialing.await?, request).await?.into_parts();

@@ -20,7 +20,7 @@ use crate::{auto, join, memory, misspelled, quota, recovery, repair};
 
 /// Makes the data directory and `config` ready for a start. Returns the settings of autopilot.
 ///
-/// Fails if the member does not fit its cluster, or cannot be restored or repaired.
+/// Fails if the settings or data do not match the cluster, or the data cannot be restored or repaired.
 pub fn prepare<'a>(
     settings: &'a Settings,
     config: &'a mut Config,
@@ -50,13 +50,13 @@ async fn complete_config(
     if let Some(auto) = &settings.autopilot {
         return auto::start::resolve_identity(settings, auto, ports, config).await;
     }
-    let is_new = !config.member_dir().join("identity").exists();
-    if is_new || was_first_start_interrupted(settings, config) {
+    let is_first_start = !config.member_dir().join("identity").exists();
+    if is_first_start || was_first_start_interrupted(settings, config) {
         let FirstStart { join, cluster } = first_start(settings, ports.security).await?;
         config.join = join;
-        config.initial_cluster = members(&cluster);
+        config.initial_cluster = peer_urls_by_name(&cluster);
     }
-    if is_new
+    if is_first_start
         && config.join.is_none()
         && let Some(recovery) = &settings.recovery
     {
@@ -153,10 +153,10 @@ fn was_first_start_interrupted(settings: &Settings, config: &Config) -> bool {
     settings.discovery != Discovery::Off
         && !has_joined
         && !log_location::has_begun(config)
-        && wal_entries.map_or(true, |files| !files.flatten().any(is_log))
+        && wal_entries.map_or(true, |files| !files.flatten().any(is_wal_file))
 }
 
-fn is_log(file: std::fs::DirEntry) -> bool {
+fn is_wal_file(file: std::fs::DirEntry) -> bool {
     file.path().extension() == Some("wal".as_ref())
 }
 
@@ -184,17 +184,29 @@ pub fn wait_for_early_exclusion<'a>(
         let cluster_id = server.member().cluster_id;
         let member_id = server.member().member_id;
         // Only a member that joined can lack the membership. A founding member has it in its own log.
-        let is_blank = || {
+        let lacks_membership = || {
             let status = server.member().status();
             status.voters.is_empty() && status.learners.is_empty()
         };
         let dialer = security.dialer();
-        let is_receiving = || server.node().received_percent().is_some();
+        let is_receiving_snapshot = || server.node().received_percent().is_some();
         let dialer = dialer.as_ref();
-        let removal =
-            join::removal::learned(dialer, &urls, cluster_id, member_id, is_blank, is_receiving);
-        let has_empty_log = || !is_blank() && server.node().has_empty_log();
-        let loss = join::emptied::learned(dialer, &urls, cluster_id, member_id, has_empty_log);
+        let removal = join::removal::wait_for_removal_report(
+            dialer,
+            &urls,
+            cluster_id,
+            member_id,
+            lacks_membership,
+            is_receiving_snapshot,
+        );
+        let has_empty_log = || !lacks_membership() && server.node().has_empty_log();
+        let loss = join::emptied::wait_for_data_loss_report(
+            dialer,
+            &urls,
+            cluster_id,
+            member_id,
+            has_empty_log,
+        );
         tokio::select! {
             () = removal => server.node().learn_removal(),
             loss = loss => server.node().learn_loss(loss),
@@ -203,7 +215,7 @@ pub fn wait_for_early_exclusion<'a>(
     })
 }
 
-/// Adds the values that are known only at the start to the member's configuration.
+/// Returns the member's configuration, completed with its URLs, dialer, memory limits and quota.
 pub fn config(settings: &Settings, security: &Security) -> Config {
     let memory_limit = match settings.member.memory_limit {
         0 => memory::default_limit(),
@@ -212,7 +224,7 @@ pub fn config(settings: &Settings, security: &Security) -> Config {
     let mut config = Config {
         peer_urls: texts(&settings.advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
-        initial_cluster: members(&settings.initial_cluster),
+        initial_cluster: peer_urls_by_name(&settings.initial_cluster),
         dialer: security.dialer(),
         memory_limit,
         memory_available: memory::available(),
@@ -229,6 +241,6 @@ pub fn config(settings: &Settings, security: &Security) -> Config {
     config
 }
 
-fn members(cluster: &Members) -> BTreeMap<String, Vec<String>> {
+fn peer_urls_by_name(cluster: &Members) -> BTreeMap<String, Vec<String>> {
     cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect()
 }

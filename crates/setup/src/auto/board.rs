@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::early::{BootstrapServer, Ports};
 
-/// The identity and status that the ports serve during the bootstrap, which keeps them up to date.
+/// The identity and status that the ports serve during the bootstrap. The bootstrapper updates them.
 #[derive(Debug, Default)]
 pub struct StatusBoard {
     published_state: Mutex<PublishedState>,
@@ -38,7 +38,7 @@ impl StatusBoard {
         BootstrapServer::start(peer_router, kvd_gateway::waiting_router(self.clone()), ports)
     }
 
-    /// Changes the identity.
+    /// Updates the identity that is reported to peers.
     pub fn update_identity(&self, change: impl FnOnce(&mut PeerIdentity)) {
         change(&mut self.published_state.lock().identity);
     }
@@ -59,7 +59,7 @@ impl StatusBoard {
         }
     }
 
-    /// Sets the addresses that were asked, and the desired member count.
+    /// Publishes the result of polling each address, and the desired member count.
     pub fn set_seen(&self, seen: Vec<Seen>, reading: &DesiredReading) {
         let status = &mut self.published_state.lock().status;
         status.seen = seen;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_autopilot::bootstrap::{
-    self, Desired as Wanted, Founder, JoinReply, JoinRequest, PeerIdentity, Promise, Round,
+    self, Desired as DesiredCount, Founder, JoinReply, JoinRequest, PeerIdentity, Promise, Round,
     Started, Step, ThisMember,
 };
 use kvd_autopilot::name;
@@ -40,7 +40,7 @@ const DESIRED_COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// How a member without data enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapOutcome {
-    /// The member founds a new cluster. The promise lists the founders that it has agreed on with the others.
+    /// The member founds a new cluster. The `Promise` is the agreed list of founding members.
     Founders(Promise),
     /// The member restores a backup as a single-member cluster, which the other founders then join.
     Restorer(Promise),
@@ -133,7 +133,7 @@ impl<'a> Bootstrapper<'a> {
     ///
     /// Fails if the agreed list of founders cannot be saved, or if a new cluster would start with a
     /// misspelled setting.
-    pub async fn begin(&self) -> anyhow::Result<BootstrapOutcome> {
+    pub async fn found_or_join(&self) -> anyhow::Result<BootstrapOutcome> {
         // Read the desired member count concurrently. Joining does not need it, so a slow source must not
         // delay the polling.
         let refresh_desired_count = async {
@@ -173,7 +173,7 @@ impl<'a> Bootstrapper<'a> {
                     }
                 }
                 Step::Join { cluster_id, leader } => {
-                    let peers = peers(&round, &cluster_id);
+                    let peers = member_peer_urls(&round, &cluster_id);
                     if let Some(outcome) = self.join(cluster_id, leader, peers).await? {
                         return Ok(outcome);
                     }
@@ -193,7 +193,7 @@ impl<'a> Bootstrapper<'a> {
         round: &Round,
     ) -> anyhow::Result<Option<BootstrapOutcome>> {
         if let Some(recovery) = &self.settings.recovery
-            && !self.has_any_started(round)
+            && !self.has_any_peer_started(round)
         {
             if let Some(first) = promise.founders.first()
                 && *first != self.this_member().founder
@@ -221,7 +221,7 @@ impl<'a> Bootstrapper<'a> {
                 }
             }
         }
-        if !self.has_any_started(round) {
+        if !self.has_any_peer_started(round) {
             crate::misspelled::check_bootstrap(&self.settings.misspelled)?;
         }
         if self.disk.promise().as_ref() != Some(&promise) {
@@ -235,7 +235,7 @@ impl<'a> Bootstrapper<'a> {
         Ok(Some(BootstrapOutcome::Founders(promise)))
     }
 
-    fn has_any_started(&self, round: &Round) -> bool {
+    fn has_any_peer_started(&self, round: &Round) -> bool {
         let token = &self.settings.member.initial_cluster_token;
         round
             .answers
@@ -245,7 +245,7 @@ impl<'a> Bootstrapper<'a> {
 
     /// Waits while this member's data appears to belong to the wrong cluster. That is the case if other
     /// members of the same set (`kvd-0`, `kvd-1`, …) answer, and all of them report a different cluster ID.
-    pub async fn check(&self, identity: &Identity) {
+    pub async fn wait_while_in_wrong_cluster(&self, identity: &Identity) {
         let own_cluster_id = format!("{:x}", identity.cluster_id);
         loop {
             let round = self.poll_peers().await;
@@ -334,9 +334,9 @@ impl<'a> Bootstrapper<'a> {
         let mut round = Round {
             silent: addresses.failures,
             desired: match (self.auto.desired.is_some(), self.desired.last().confirmed()) {
-                (false, _) => Wanted::Unasked,
-                (true, None) => Wanted::Unknown,
-                (true, Some(count)) => Wanted::Count(count),
+                (false, _) => DesiredCount::Unasked,
+                (true, None) => DesiredCount::Unknown,
+                (true, Some(count)) => DesiredCount::Count(count),
             },
             ..Round::default()
         };
@@ -433,11 +433,11 @@ pub fn founding_promise(disk: &Disk, identity: &Identity, token: &str) -> Option
 
 /// Returns the peer URLs of the members of `cluster`, without duplicates, as reported by the peers that
 /// answered in `round`.
-fn peers(round: &Round, cluster: &str) -> Vec<String> {
-    let member_state = round.answers.iter().filter_map(|(_, response)| response.started.as_ref());
-    let members = member_state
-        .filter(|member_state| member_state.cluster_id == cluster)
-        .flat_map(|member_state| &member_state.members);
+fn member_peer_urls(round: &Round, cluster: &str) -> Vec<String> {
+    let started_peers = round.answers.iter().filter_map(|(_, response)| response.started.as_ref());
+    let members = started_peers
+        .filter(|started_peer| started_peer.cluster_id == cluster)
+        .flat_map(|started_peer| &started_peer.members);
     let urls: BTreeSet<&String> = members.flat_map(|member| &member.peer_urls).collect();
     urls.into_iter().cloned().collect()
 }

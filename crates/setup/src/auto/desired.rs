@@ -18,8 +18,8 @@ use crate::request::Request;
 use crate::settings::DesiredFrom;
 
 /// Creates the configured source of the desired member count.
-pub fn source(from: &DesiredFrom) -> Arc<dyn DesiredSource> {
-    match from {
+pub fn source(configured_source: &DesiredFrom) -> Arc<dyn DesiredSource> {
+    match configured_source {
         DesiredFrom::File(path) => Arc::new(CountFile { path: path.clone() }),
         DesiredFrom::Url { authority, path } => {
             Arc::new(CountUrl { authority: authority.clone(), path: path.clone() })
@@ -30,7 +30,7 @@ pub fn source(from: &DesiredFrom) -> Arc<dyn DesiredSource> {
     }
 }
 
-/// A file that holds a number, such as a ConfigMap's. It is read again each time.
+/// A file that contains the desired member count, such as a mounted ConfigMap. It is reread on every poll.
 #[derive(Debug)]
 struct CountFile {
     path: PathBuf,

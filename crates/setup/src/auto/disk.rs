@@ -39,15 +39,17 @@ impl Disk {
     ///
     /// Fails if a directory or file cannot be created, read or decoded.
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<Disk> {
-        let folder = data_dir.join("autopilot");
-        if folder.exists() {
-            directories::create(&[data_dir, &folder])?;
+        let dir = data_dir.join("autopilot");
+        if dir.exists() {
+            directories::create(&[data_dir, &dir])?;
         } else {
-            directories::create_durably(&[data_dir, &folder])?;
+            directories::create_durably(&[data_dir, &dir])?;
         }
-        let path = folder.join("disk.json");
+        let path = dir.join("disk.json");
         let empty_record = DiskRecord { nonce: String::new(), promise: None };
-        let state = match fs::read(&path).map(|bytes| parse(&String::from_utf8_lossy(&bytes))) {
+        let state = match fs::read(&path)
+            .map(|bytes| parse_record(&String::from_utf8_lossy(&bytes)))
+        {
             Ok(Some(state)) => state,
             // A damaged file can be replaced once the disk holds a member, because the agreed list of
             // founders is needed only before the cluster starts.
@@ -73,7 +75,7 @@ impl Disk {
         } else {
             // Sync the directory, in case an earlier start crashed after creating the file but before syncing
             // its directory entry.
-            sync(&folder)?;
+            sync(&dir)?;
         }
         Ok(disk)
     }
@@ -104,7 +106,7 @@ impl Disk {
     /// Gives the disk a new random ID and forgets any agreement to found a cluster, so that peers treat it as
     /// a new disk.
     ///
-    /// Fails if it could not be made durable.
+    /// Fails if the state file cannot be written or synced.
     pub fn renew(&self) -> anyhow::Result<()> {
         let new_record = DiskRecord {
             nonce: format!("{:032x}", u128::from_be_bytes(kvd_state::datadir::identity::random()?)),
@@ -145,8 +147,8 @@ impl Disk {
     }
 
     fn write(&self, state: &DiskRecord) -> anyhow::Result<()> {
-        let folder = self.data_dir.join("autopilot");
-        let path = folder.join("disk.json");
+        let dir = self.data_dir.join("autopilot");
+        let path = dir.join("disk.json");
         let text = json!({ "nonce": state.nonce, "promise": state.promise }).to_string();
         kvd_base::directory::replace(&path, 0o666, text.as_bytes())
             .with_context(|| path.display().to_string())
@@ -207,11 +209,11 @@ fn remove_previous_copy(aside_path: &Path) -> io::Result<()> {
     }
 }
 
-fn sync(folder: &Path) -> anyhow::Result<()> {
-    kvd_base::directory::sync(folder).with_context(|| folder.display().to_string())
+fn sync(dir: &Path) -> anyhow::Result<()> {
+    kvd_base::directory::sync(dir).with_context(|| dir.display().to_string())
 }
 
-fn parse(text: &str) -> Option<DiskRecord> {
+fn parse_record(text: &str) -> Option<DiskRecord> {
     let value: Value = serde_json::from_str(text).ok()?;
     let promise = value.get("promise").cloned().unwrap_or(Value::Null);
     Some(DiskRecord {
@@ -228,8 +230,8 @@ mod tests {
 
     #[test]
     fn a_promise_outlives_the_process_and_a_removed_member_begins_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
         let disk = Disk::open(&data, None).unwrap();
         let promise = Promise {
             epoch: 3,
@@ -259,8 +261,8 @@ mod tests {
 
     #[test]
     fn the_content_of_a_mount_point_is_set_aside_within() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("log");
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
         let aside_path = log.join(SET_ASIDE_DIR);
         fs::create_dir_all(log.join("lost+found")).unwrap();
         assert_eq!(move_content_aside(&log).unwrap(), None);

@@ -24,7 +24,7 @@ pub struct Ports<'a> {
 
 /// A temporary server that answers on the member's ports until the member starts.
 pub struct BootstrapServer {
-    serving: Vec<Serving>,
+    servers: Vec<Serving>,
 }
 
 impl BootstrapServer {
@@ -51,7 +51,7 @@ impl BootstrapServer {
         let mut client_listeners = cloned_listeners.client;
         client_listeners.extend(cloned_listeners.client_http);
         Ok(BootstrapServer {
-            serving: vec![
+            servers: vec![
                 start(cloned_listeners.peer, peers, peer_options, &limits::peer_connections())?,
                 start(client_listeners, clients.clone(), client_options, connections)?,
                 start(cloned_listeners.metrics, clients, metrics_options, connections)?,
@@ -62,8 +62,8 @@ impl BootstrapServer {
     /// Stops the temporary server, giving open requests a moment to finish. New connections wait until the
     /// member accepts them.
     pub async fn stop(self) {
-        for serving in self.serving {
-            serving.stop(Duration::from_millis(500)).await;
+        for server in self.servers {
+            server.stop(Duration::from_millis(500)).await;
         }
     }
 }

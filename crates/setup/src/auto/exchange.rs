@@ -10,13 +10,13 @@ use crate::request::Request;
 
 /// Waits for `dialing` to connect, sends `request`, and parses the JSON response.
 ///
-/// Fails if there was no response within `limit`, or it cannot be used.
+/// Fails unless a 200 response with valid JSON arrives within `timeout`.
 pub async fn json<T: DeserializeOwned>(
     dialing: Dialing,
     request: Request<'_>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<T, String> {
-    let response = request.send(dialing, limit).await?;
+    let response = request.send(dialing, timeout).await?;
     match response.status {
         StatusCode::OK => {}
         StatusCode::NOT_FOUND => {

@@ -1,8 +1,7 @@
 //! Finds members by asking every address of `--discovery-dns` for its identity.
 //!
-//! With `--autopilot-find-peers` members reach each other this way, in networks where a member has
-//! no name of its own, such as a task of a swarm's service. The host of a peer URL is then only a
-//! label.
+//! With `--autopilot-find-peers` members reach each other this way, in networks where a member has no DNS
+//! name, such as a Docker Swarm task. The host of a peer URL is then only a label.
 //!
 //! A result is cached for [`FOUND_TTL`], so a member that moves is found at its new address. If another
 //! process took over the old address in the meantime, the transport notices the wrong member. The
@@ -46,7 +45,7 @@ pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
     (port.unwrap_or_default(), if is_tls { "https" } else { "http" })
 }
 
-/// Builds a peer address from a socket address and the name that led to it.
+/// Builds a peer address from a socket address and the host name that resolved to it.
 pub fn peer_address(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
     let port = address.port();
     // Strip the trailing dot of an absolute name, which only the resolver needs.
@@ -61,14 +60,14 @@ pub fn peer_address(address: SocketAddr, host: &str, scheme: &str) -> PeerAddres
 
 /// Asks the process at an address for its identity.
 ///
-/// Fails if there is no response that can be used.
+/// Fails if no valid response arrives within `timeout`.
 pub async fn fetch_identity(
     dialer: &PeerDialer,
     peer: &PeerAddress,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<PeerIdentity, String> {
     let request = Request::get(&peer.url, "/autopilot/identity");
-    exchange::json(dialer.dial_at(peer), request, limit).await
+    exchange::json(dialer.dial_at(peer), request, timeout).await
 }
 
 /// Maps peer URLs to addresses by asking every discovered address for its identity.
@@ -79,7 +78,7 @@ pub struct Finder {
     scheme: &'static str,
     token: String,
     response_timeout: Duration,
-    /// The results of searches by peer URL. `None` means that the member was missing.
+    /// The results of searches by peer URL. `None` means that the member was not found.
     recent_results: Mutex<HashMap<String, (Instant, Option<PeerAddress>)>>,
     /// The last known address for each peer URL. DNS drops a member as soon as it begins to shut down, but
     /// the member remains a voter, and must stay reachable, until it has left the cluster.
@@ -113,14 +112,15 @@ impl Finder {
     }
 
     /// Returns the cached result for `url`, or `None` if there is none or it has expired.
-    fn cached(&self, url: &str) -> Option<Option<PeerAddress>> {
+    fn cached_result(&self, url: &str) -> Option<Option<PeerAddress>> {
         let recent_results = self.recent_results.lock();
-        let (at, peer) = recent_results.get(url)?;
+        let (cached_at, peer) = recent_results.get(url)?;
         let ttl = if peer.is_some() { FOUND_TTL } else { NOT_FOUND_TTL };
-        (at.elapsed() < ttl).then(|| peer.clone())
+        (cached_at.elapsed() < ttl).then(|| peer.clone())
     }
 
-    /// Asks all addresses until one has the peer URL `url`. Stores all responses.
+    /// Asks all addresses until one has the peer URL `url`. Caches the address of every member that answers
+    /// meanwhile.
     async fn search(&self, url: &str) -> Option<PeerAddress> {
         let addresses = lookup::lookup(&self.sources, self.port).await;
         let mut peers: Vec<PeerAddress> = addresses
@@ -155,7 +155,7 @@ impl Finder {
             }
         }
         let mut recent_results = self.recent_results.lock();
-        recent_results.retain(|_, (at, _)| at.elapsed() < FOUND_TTL);
+        recent_results.retain(|_, (cached_at, _)| cached_at.elapsed() < FOUND_TTL);
         recent_results.insert(url.to_owned(), (Instant::now(), None));
         None
     }
@@ -164,11 +164,11 @@ impl Finder {
 impl Find for Finder {
     fn find(&self, url: String) -> BoxFuture<'_, io::Result<PeerAddress>> {
         Box::pin(async move {
-            let peer = match self.cached(&url) {
+            let peer = match self.cached_result(&url) {
                 Some(peer) => peer,
                 None => {
                     let _guard = self.search_lock.lock().await;
-                    match self.cached(&url) {
+                    match self.cached_result(&url) {
                         Some(peer) => peer,
                         None => self.search(&url).await,
                     }

@@ -57,7 +57,7 @@ impl StatefulSet {
             .await
             .map_err(|why| Unavailable(format!("the Kubernetes API is unreachable: {why}")))?;
         match response.status {
-            StatusCode::OK => replicas(&response.body).map_err(Refused),
+            StatusCode::OK => parse_replicas(&response.body).map_err(Refused),
             status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(Refused(format!(
                 "the Kubernetes API denies access to the StatefulSet ({status}): the service account \
                  needs a Role with get on statefulsets for {}",
@@ -139,7 +139,7 @@ fn dial((host, port): (String, u16), ca_pem: String) -> Dialing {
 }
 
 /// Reads `spec.replicas`, which defaults to 1.
-fn replicas(body: &[u8]) -> Result<u32, String> {
+fn parse_replicas(body: &[u8]) -> Result<u32, String> {
     let stateful_set: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     if stateful_set["metadata"]["deletionTimestamp"].is_string() {
         return Err("the StatefulSet is being deleted, so no member will be removed".to_owned());
@@ -159,8 +159,8 @@ mod tests {
 
     #[test]
     fn replicas_are_read_and_a_set_that_goes_is_no_reason_to_leave() {
-        assert_eq!(replicas(br#"{"spec":{"replicas":5}}"#), Ok(5));
-        assert_eq!(replicas(br#"{"spec":{}}"#), Ok(1));
+        assert_eq!(parse_replicas(br#"{"spec":{"replicas":5}}"#), Ok(5));
+        assert_eq!(parse_replicas(br#"{"spec":{}}"#), Ok(1));
         for body in [
             &br#"{"spec":{"replicas":5},"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#
                 [..],
@@ -168,7 +168,7 @@ mod tests {
             br#"{"spec":{"replicas":-1}}"#,
             b"<html>",
         ] {
-            assert!(replicas(body).is_err());
+            assert!(parse_replicas(body).is_err());
         }
     }
 }

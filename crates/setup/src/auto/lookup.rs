@@ -12,9 +12,9 @@ const ADDRESSES_PER_NAME_MAX: usize = 256;
 /// The result of a lookup.
 #[derive(Debug, Default)]
 pub struct Addresses {
-    /// The addresses, each with the name that led to it.
+    /// The addresses, each with the host name that resolved to it.
     pub hosts: BTreeMap<SocketAddr, String>,
-    /// The failures: name or file, and reason.
+    /// Each host name or file whose lookup failed, with the reason.
     pub failures: Vec<(String, String)>,
 }
 

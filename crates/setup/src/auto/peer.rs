@@ -20,7 +20,7 @@ impl MemberPeer {
     }
 }
 
-fn json(value: &impl serde::Serialize) -> String {
+fn to_json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).unwrap_or_else(|error| {
         tracing::error!(%error, "a response cannot be encoded");
         "{}".to_owned()
@@ -29,18 +29,18 @@ fn json(value: &impl serde::Serialize) -> String {
 
 impl AutopilotPeer for MemberPeer {
     fn identity(&self) -> String {
-        json(&autopilot::identity(&self.autopilot))
+        to_json(&autopilot::identity(&self.autopilot))
     }
 
     fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, MemberError>> {
         Box::pin(async move {
             let request: JoinRequest = serde_json::from_slice(&request)
                 .map_err(|error| MemberError::new(format!("cannot parse the request: {error}")))?;
-            Ok(json(&autopilot::join(&self.autopilot, &request).await))
+            Ok(to_json(&autopilot::join(&self.autopilot, &request).await))
         })
     }
 
     fn status(&self) -> String {
-        json(&autopilot::report(&self.autopilot))
+        to_json(&autopilot::report(&self.autopilot))
     }
 }

@@ -57,13 +57,13 @@ pub async fn resolve_identity(
             if config.token_is_explicit && !identity.has_token(token) {
                 bootstrapper.refuse_token(identity).await;
             }
-            bootstrapper.check(identity).await;
+            bootstrapper.wait_while_in_wrong_cluster(identity).await;
             promise = bootstrapper::founding_promise(&disk, identity, token);
         }
-        None => match bootstrapper.begin().await? {
+        None => match bootstrapper.found_or_join().await? {
             BootstrapOutcome::Founders(founders) => promise = Some(founders),
-            BootstrapOutcome::Restorer(all) => {
-                restore(settings, &bootstrapper, &all, config).await?
+            BootstrapOutcome::Restorer(founders) => {
+                restore(settings, &bootstrapper, &founders, config).await?
             }
             BootstrapOutcome::Joined { cluster_id, member_id, peers } => {
                 forced::waive(config)?;
@@ -106,12 +106,12 @@ async fn restore(
     }
     // Founders that lack the restore flag may have started a separate cluster meanwhile.
     if let Some(identity) = identity::load(&config.data_dir)? {
-        bootstrapper.check(&identity).await;
+        bootstrapper.wait_while_in_wrong_cluster(&identity).await;
     }
     Ok(())
 }
 
-/// Returns the settings of a member that reports the state of the cluster and changes nothing.
+/// Returns the settings for a disabled autopilot, which only reports the cluster's status.
 pub fn passive_settings(settings: &Settings) -> autopilot::Settings {
     autopilot::Settings {
         token: settings.member.initial_cluster_token.clone(),

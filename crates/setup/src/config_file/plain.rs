@@ -25,7 +25,7 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
 }
 
 /// Converts a string that is a YAML number or boolean to that type. Returns any other value unchanged.
-pub(super) fn typed(value: &Value) -> Value {
+pub(super) fn infer_type(value: &Value) -> Value {
     let typed_value = value.as_str().map(serde_yaml_ng::from_str);
     match typed_value {
         Some(Ok(typed_value @ (Value::Bool(_) | Value::Number(_)))) => typed_value,
@@ -33,7 +33,8 @@ pub(super) fn typed(value: &Value) -> Value {
     }
 }
 
-/// Deserializes a value with the same structure as this one, reading numbers and booleans as strings.
+/// Deserializes a value with the same structure as the wrapped `Value`, reading numbers and booleans as
+/// strings.
 struct VerbatimSeed<'a>(&'a Value);
 
 impl<'de> DeserializeSeed<'de> for VerbatimSeed<'_> {

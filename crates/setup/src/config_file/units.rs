@@ -1,7 +1,7 @@
 //! Durations whose unit was forgotten.
 //!
-//! As in etcd, a bare number in the file counts nanoseconds. Nobody who writes `backup-keep: 30` means that,
-//! so in kvd's own settings a very small number is a [mistake](crate::misspelled).
+//! As in etcd, a bare number in the file is a number of nanoseconds. Nobody who writes `backup-keep: 30`
+//! means 30 ns, so in kvd's own settings a very small number is a [mistake](crate::misspelled).
 
 use std::time::Duration;
 
@@ -27,7 +27,11 @@ pub(super) fn is_unit_forgotten(flag: &Flag, number: &str) -> bool {
 /// Records that the duration lacks a unit, and returns the value to use instead. That is normally the flag's
 /// default. For flags that delete backups or finalize an upgrade it is 0, which disables the irreversible
 /// action.
-pub(super) fn replace(assignments: &mut Assignments, flag: &Flag, number: &str) -> &'static str {
+pub(super) fn record_and_substitute(
+    assignments: &mut Assignments,
+    flag: &Flag,
+    number: &str,
+) -> &'static str {
     let Flag { name, default, .. } = *flag;
     assignments.record_mistake(Misspelled {
         name: format!("{name}: {number}"),

@@ -43,10 +43,10 @@ const EDITS_MAX: usize = 2;
 /// Fails if ignoring the key could leave the member less secure than intended, or move its data.
 pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result<()> {
     let key = entry.key.clone();
-    let is_setting_of_etcd = find(&entry.flag).is_some();
-    if !is_setting_of_etcd {
+    let is_known_flag = find(&entry.flag).is_some();
+    if !is_known_flag {
         if has_value(entry.value) {
-            check_harmless(assignments, entry)?;
+            check_safe_to_ignore(assignments, entry)?;
         }
         if let Some(intended_key) = correct_spelling(&key) {
             assignments.record_misspelled(&key, &intended_key);
@@ -56,7 +56,7 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
     }
     let intended_key = key
         .rsplit_once('.')
-        .filter(|(map, _)| TLS_SECTIONS.contains(map))
+        .filter(|(section, _)| TLS_SECTIONS.contains(section))
         .and_then(|(_, leaf_key)| tls_key_for(leaf_key));
     assignments.defer_log(move || {
         warn!(key, "use-instead" = intended_key, "ignoring an unknown key in the config file");
@@ -77,7 +77,7 @@ fn has_value(value: &Value) -> bool {
 /// If the unknown `key` looks like a misspelling of a valid key, returns the valid key.
 fn correct_spelling(key: &str) -> Option<String> {
     let (path, leaf_key) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
-    // A section's keys map to flags with a common prefix. `other_keys` lists the valid keys that do not.
+    // Most valid keys are a flag's name without `prefix`. `other_keys` lists the exceptions.
     let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
         // By convention, keys such as `.name` and `x-name` only define YAML anchors, so they are not typos.
         "" if !path.is_empty() || key.starts_with("x-") => return None,
@@ -94,14 +94,14 @@ fn correct_spelling(key: &str) -> Option<String> {
     (has_effect && key != "peer-ca-file").then(|| format!("{path}{name}"))
 }
 
-fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
-    let (map, leaf_key) = match entry.key.rsplit_once('.') {
+fn check_safe_to_ignore(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
+    let (section, leaf_key) = match entry.key.rsplit_once('.') {
         Some(parts) => parts,
         None if entry.key == "peer-ca-file" => return check_peer_ca_file(assignments, entry),
         None => ("", entry.key.as_str()),
     };
-    if TLS_SECTIONS.contains(&map) {
-        return check_tls_key(assignments, map.starts_with("peer"), leaf_key, entry);
+    if TLS_SECTIONS.contains(&section) {
+        return check_tls_key(assignments, section.starts_with("peer"), leaf_key, entry);
     }
     let mut sensitive_names = table::all()
         .filter(|flag| matches!(flag.group, Group::Security | Group::Auth))
@@ -110,10 +110,12 @@ fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
         .chain(TLS_SECTIONS);
     match sensitive_names.find(|name| resembles(leaf_key, name)) {
         None => Ok(()),
-        Some(name) if map.is_empty() => {
+        Some(name) if section.is_empty() => {
             Err(unknown_key_error(entry, &format!("did you mean {name}?")))
         }
-        Some(name) => Err(unknown_key_error(entry, &format!("{name} does not belong in {map}"))),
+        Some(name) => {
+            Err(unknown_key_error(entry, &format!("{name} does not belong in {section}")))
+        }
     }
 }
 
@@ -193,7 +195,7 @@ fn is_redundant(
 ) -> bool {
     let flag_for = |key| transport_flag(is_peer, key);
     let has_file = |key| !assignments.get(&flag_for(key)).is_empty();
-    let is_covered = match intended_key {
+    let is_covered_by_other_keys = match intended_key {
         "cert-file" | "key-file" | "trusted-ca-file" | "client-cert-file" | "client-key-file" => {
             has_file(intended_key)
         }
@@ -203,7 +205,7 @@ fn is_redundant(
         "skip-client-san-verification" => true,
         _ => false,
     };
-    is_covered
+    is_covered_by_other_keys
         || find(&flag_for(intended_key)).is_some_and(|flag| is_in_effect(assignments, flag, entry))
 }
 

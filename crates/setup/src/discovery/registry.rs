@@ -27,22 +27,22 @@ const RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duratio
 /// Registers this member and waits for the others, without a time limit, even if the registry
 /// cannot be reached.
 ///
-/// Fails if another attempt would not help. Error messages match etcd's where possible.
+/// Fails only on a permanent error, such as a full cluster. Error messages match etcd's where possible.
 pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
     let urls: Vec<String> = settings.advertise_peer_urls.iter().map(Url::to_string).collect();
     let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
     let key_prefix = format!("/_etcd/registry/{}", registry.token.expose());
     let registration = Registration {
-        client: client(registry).map_err(explain_failure)?,
+        client: build_client(registry).map_err(discovery_error)?,
         size_key: format!("{key_prefix}/_config/size"),
-        members_key: format!("{key_prefix}/members"),
+        members_prefix: format!("{key_prefix}/members"),
         own_key: format!("{key_prefix}/members/{id:x}"),
         own_urls: urls::join_members(&settings.initial_cluster),
     };
-    let cluster = registration.run().await.map_err(explain_failure)?;
+    let cluster = registration.run().await.map_err(discovery_error)?;
     info!(cluster, "discovery joined cluster successfully");
     let members = urls::parse_members(&cluster)
-        .map_err(|_| explain_failure("discovery: invalid peer URL".to_owned()))?;
+        .map_err(|_| discovery_error("discovery: invalid peer URL".to_owned()))?;
     let mut seen_urls = std::collections::BTreeSet::new();
     if !members.values().flatten().all(|url| seen_urls.insert(url)) {
         bail!("discovery cluster {cluster} has duplicate url");
@@ -50,11 +50,11 @@ pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Me
     Ok(members)
 }
 
-fn explain_failure(why: String) -> anyhow::Error {
+fn discovery_error(why: String) -> anyhow::Error {
     anyhow!("failed to join discovery cluster ({why})")
 }
 
-fn client(registry: &Registry) -> Result<Client, String> {
+fn build_client(registry: &Registry) -> Result<Client, String> {
     let mut builder = Client::builder(registry.endpoints.iter().cloned())
         .dial_timeout(registry.dial_timeout)
         .request_timeout(registry.request_timeout + registry.dial_timeout)
@@ -93,14 +93,14 @@ fn client(registry: &Registry) -> Result<Client, String> {
 struct Registration {
     client: Client,
     size_key: String,
-    members_key: String,
+    members_prefix: String,
     own_key: String,
-    /// `name=URL` pairs.
+    /// This member's peer URLs, as comma-separated `name=URL` pairs.
     own_urls: String,
 }
 
 /// The registered members at a revision, in the order of registration.
-struct Listing {
+struct MemberListing {
     size: usize,
     members: Vec<RegisteredMember>,
     revision: i64,
@@ -129,7 +129,7 @@ impl Registration {
     async fn run(&self) -> Result<String, String> {
         let mut pause = RETRY_PAUSE_RANGE.0;
         loop {
-            match self.attempt().await {
+            match self.register_and_wait().await {
                 Ok(cluster) => return Ok(cluster),
                 Err(AttemptError::Permanent(why)) => return Err(why.to_owned()),
                 Err(AttemptError::Transient(error)) => {
@@ -146,7 +146,7 @@ impl Registration {
         }
     }
 
-    async fn attempt(&self) -> Result<String, AttemptError> {
+    async fn register_and_wait(&self) -> Result<String, AttemptError> {
         self.list_members().await?;
         let key = self.own_key.clone();
         let value = self.own_urls.clone();
@@ -158,15 +158,15 @@ impl Registration {
         );
         let mut listing = self.list_members().await?;
         if listing.members.len() < listing.size {
-            self.wait(&mut listing).await?;
+            self.wait_for_members(&mut listing).await?;
         }
         listing.members.truncate(listing.size);
         let urls: Vec<&str> = listing.members.iter().map(|member| member.urls.as_str()).collect();
         Ok(urls.join(","))
     }
 
-    /// Reads the size and the registered members.
-    async fn list_members(&self) -> Result<Listing, AttemptError> {
+    /// Reads the planned cluster size and the registered members. Fails if there is no room for this member.
+    async fn list_members(&self) -> Result<MemberListing, AttemptError> {
         let response = self.client.get(self.size_key.clone(), GetOptions::new()).await?;
         let Some(size) = response.kvs.first() else {
             return Err(AttemptError::Permanent("discovery: size key not found"));
@@ -176,8 +176,8 @@ impl Registration {
             return Err(AttemptError::Permanent("discovery: size key is bad"));
         };
         let options = GetOptions::new().prefix();
-        let response = self.client.get(self.members_key.clone(), options).await?;
-        let mut listing = Listing {
+        let response = self.client.get(self.members_prefix.clone(), options).await?;
+        let mut listing = MemberListing {
             size,
             members: Vec::new(),
             revision: response.header.unwrap_or_default().revision,
@@ -196,14 +196,14 @@ impl Registration {
     }
 
     /// Waits until enough members have registered.
-    async fn wait(&self, listing: &mut Listing) -> Result<(), AttemptError> {
+    async fn wait_for_members(&self, listing: &mut MemberListing) -> Result<(), AttemptError> {
         info!(
             clusterSize = listing.size,
             found = listing.members.len(),
             "waiting for peers from discovery service"
         );
         let options = WatchOptions::new().prefix().revision(listing.revision + 1);
-        let mut watch = self.client.watch(self.members_key.clone(), options).await?;
+        let mut watch = self.client.watch(self.members_prefix.clone(), options).await?;
         while listing.members.len() < listing.size {
             for event in watch.next().await?.events {
                 if let Some(pair) = &event.kv {
@@ -216,8 +216,8 @@ impl Registration {
     }
 }
 
-impl Listing {
-    /// Adds a registration, unless it is known or invalid.
+impl MemberListing {
+    /// Adds a registration, unless it is a duplicate or malformed.
     fn add(&mut self, pair: &KeyValue) {
         let key = decode_trimmed(&pair.key);
         let urls = decode_trimmed(&pair.value);
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn the_first_to_register_are_in() {
-        let mut listing = Listing { size: 2, members: Vec::new(), revision: 9 };
+        let mut listing = MemberListing { size: 2, members: Vec::new(), revision: 9 };
         assert!(listing.has_room_for("c"));
         listing.add(&pair("a", "a=http://a:1", 7));
         listing.add(&pair("b", "b=http://b:1", 5));

@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use crate::settings::{Resolve, Settings, SrvDomain};
 
-/// The target of a record.
+/// The host and port that an SRV record points to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
     /// The host name, without the trailing dot.
@@ -34,7 +34,7 @@ pub trait Records: Sync {
     fn srv(&self, name: &str) -> impl Future<Output = Result<Vec<Target>, String>> + Send;
 }
 
-/// Asks the servers of `resolv.conf`.
+/// Queries the DNS servers listed in `resolv.conf`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemRecords;
 
@@ -59,8 +59,9 @@ pub async fn members(
     records: &impl Records,
     resolver: &impl Resolve,
 ) -> anyhow::Result<Members> {
-    let own_urls =
-        own_urls(&settings.advertise_peer_urls, resolver).await.map_err(explain_failure)?;
+    let own_urls = resolve_own_urls(&settings.advertise_peer_urls, resolver)
+        .await
+        .map_err(initial_cluster_error)?;
     let suffix = match domain.name.as_str() {
         "" => String::new(),
         name => format!("-{name}"),
@@ -70,19 +71,20 @@ pub async fn members(
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let name = format!("_{service}._tcp.{}", domain.domain);
-        let search = Search { scheme, own_name: &settings.member.name, own_urls: &own_urls };
-        match search.entries(&name, records, resolver).await {
+        let service_lookup =
+            ServiceLookup { scheme, own_name: &settings.member.name, own_urls: &own_urls };
+        match service_lookup.entries(&name, records, resolver).await {
             Ok(members) => {
                 info!(service, found = ?members, "got bootstrap from DNS for etcd-server");
                 entries.extend(members);
             }
-            Err(Failure::Unanswered(error)) => {
-                return Err(explain_failure(format!(
+            Err(LookupError::HostLookupTimedOut(error)) => {
+                return Err(initial_cluster_error(format!(
                     "{error}: bootstrapping without this member of {name} could create a second \
                      cluster; start again when DNS responds"
                 )));
             }
-            Err(Failure::NoEntries(error)) => {
+            Err(LookupError::NoEntries(error)) => {
                 let error = format!("error querying DNS SRV records for _{service} {error}");
                 warn!(service, error, "found no SRV records for the initial members");
                 failures.push(error);
@@ -90,11 +92,11 @@ pub async fn members(
         }
     }
     if entries.is_empty() {
-        return Err(explain_failure(failures.join("\n")));
+        return Err(initial_cluster_error(failures.join("\n")));
     }
     let cluster = entries.join(",");
     let members =
-        urls::parse_members(&cluster).map_err(|error| explain_failure(error.to_string()))?;
+        urls::parse_members(&cluster).map_err(|error| initial_cluster_error(error.to_string()))?;
     if !members.contains_key(&settings.member.name) {
         bail!(
             "error setting up initial cluster: cannot find local etcd member {:?} in SRV records: no \
@@ -107,27 +109,30 @@ pub async fn members(
     Ok(members)
 }
 
-fn explain_failure(why: String) -> anyhow::Error {
+fn initial_cluster_error(why: String) -> anyhow::Error {
     anyhow!("error setting up initial cluster: {why}")
 }
 
 /// Appends a dot to a host name, so that the resolver applies no search domains. Returns an IP address
 /// unchanged.
-fn absolute(host: &str) -> String {
+fn to_absolute_name(host: &str) -> String {
     match host.parse::<IpAddr>() {
         Ok(_) => host.to_owned(),
         Err(_) => format!("{host}."),
     }
 }
 
-/// A URL of this member, with its addresses.
+/// One of this member's peer URLs, with the IP addresses that it resolves to.
 struct OwnUrl<'a> {
     url: &'a Url,
     addresses: BTreeSet<IpAddr>,
     port: &'a str,
 }
 
-async fn own_urls<'a>(urls: &'a [Url], resolver: &impl Resolve) -> Result<Vec<OwnUrl<'a>>, String> {
+async fn resolve_own_urls<'a>(
+    urls: &'a [Url],
+    resolver: &impl Resolve,
+) -> Result<Vec<OwnUrl<'a>>, String> {
     let mut own_urls = Vec::new();
     for url in urls {
         let Some((host, port)) = url.host_and_port() else {
@@ -140,40 +145,40 @@ async fn own_urls<'a>(urls: &'a [Url], resolver: &impl Resolve) -> Result<Vec<Ow
     Ok(own_urls)
 }
 
-/// The reason why a search has failed.
-enum Failure {
+/// Why the SRV lookup for one service failed.
+enum LookupError {
     /// The service has no usable records. The other service may have some.
     NoEntries(String),
     /// The lookup of a record's host timed out, so it is unknown whether that member exists.
-    Unanswered(String),
+    HostLookupTimedOut(String),
 }
 
 /// An SRV lookup for one service, either `_etcd-server-ssl` or `_etcd-server`.
-struct Search<'a> {
+struct ServiceLookup<'a> {
     scheme: &'static str,
     own_name: &'a str,
     own_urls: &'a [OwnUrl<'a>],
 }
 
-impl Search<'_> {
+impl ServiceLookup<'_> {
     /// Returns `name=scheme://host:port` for each record, or the reason why there is none.
     async fn entries(
         &self,
         name: &str,
         records: &impl Records,
         resolver: &impl Resolve,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<String>, LookupError> {
         let mut entries = Vec::new();
-        let mut other_count = 0;
+        let mut other_member_count = 0;
         let mut last_error = format!("lookup {name}: no records");
-        for Target { host, port } in records.srv(name).await.map_err(Failure::NoEntries)? {
+        for Target { host, port } in records.srv(name).await.map_err(LookupError::NoEntries)? {
             // A record has the full name of its host, so search domains must not apply.
-            let addresses = match resolver.resolve(&absolute(&host)).await {
+            let addresses = match resolver.resolve(&to_absolute_name(&host)).await {
                 Ok(addresses) => addresses,
                 // Fail on a timeout, because omitting a member could create a second cluster. etcd skips the
                 // record instead.
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
-                    return Err(Failure::Unanswered(format!("lookup {host}: {error}")));
+                    return Err(LookupError::HostLookupTimedOut(format!("lookup {host}: {error}")));
                 }
                 Err(error) => {
                     last_error = format!("lookup {host}: {error}");
@@ -195,8 +200,8 @@ impl Search<'_> {
             let member_name = match matching_own_url {
                 Some(_) => self.own_name.to_owned(),
                 None => {
-                    other_count += 1;
-                    (other_count - 1).to_string()
+                    other_member_count += 1;
+                    (other_member_count - 1).to_string()
                 }
             };
             match matching_own_url {
@@ -211,7 +216,7 @@ impl Search<'_> {
                 _ => entries.push(format!("{member_name}={url}")),
             }
         }
-        if entries.is_empty() { Err(Failure::NoEntries(last_error)) } else { Ok(entries) }
+        if entries.is_empty() { Err(LookupError::NoEntries(last_error)) } else { Ok(entries) }
     }
 }
 

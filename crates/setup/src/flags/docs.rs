@@ -1,4 +1,4 @@
-//! Writes `docs/flags.md` from the table.
+//! Generates `docs/flags.md` from the flag table.
 
 use super::table::{Flag, Group, Kind, Status, all};
 
@@ -22,7 +22,9 @@ fn render_rows(flags: impl Iterator<Item = &'static Flag>) -> String {
         let name = format!("`{}`", flag.name);
         let columns = other_columns(flag);
         match rows.last_mut() {
-            Some((names, shared)) if *shared == columns => names.push_str(&format!(", {name}")),
+            Some((names, previous_columns)) if *previous_columns == columns => {
+                names.push_str(&format!(", {name}"))
+            }
             _ => rows.push((name, columns)),
         }
     }

@@ -1,4 +1,4 @@
-//! Environment variables: etcd's `ETCD_DATA_DIR`, and `KVD_DATA_DIR`, which wins.
+//! Reads flags from environment variables. `KVD_DATA_DIR`, for example, overrides `ETCD_DATA_DIR`.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use crate::settings::root_password;
 /// The variable prefixes, in increasing order of precedence.
 const PREFIXES: [&str; 2] = ["ETCD", "KVD"];
 
-/// Variables that builds and tools around etcd set and that have no effect here.
+/// Variables that are commonly set by builds and container images. They cause no warning.
 const SILENTLY_IGNORED: [&str; 2] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA"];
 
-/// The variables by name. A map, so that they are logged in order.
+/// The variables by name. The map is sorted, so that they are logged in a stable order.
 pub type Environment = BTreeMap<String, String>;
 
 /// Returns the config file path from the environment, if it is set there.
@@ -30,7 +30,7 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
     path.filter(|path| !path.is_empty())
 }
 
-/// Returns the variables that have a value for a flag, each with the flag's name.
+/// Returns `(variable name, flag name)` for each non-empty variable that corresponds to a flag.
 pub fn given(environment: &Environment) -> impl Iterator<Item = (String, &'static str)> {
     let flag_variables =
         table::all().flat_map(|flag| PREFIXES.map(|prefix| (flag.variable(prefix), flag.name)));
@@ -96,19 +96,20 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
 /// correctly.
 ///
 /// Scripts and images around etcd define their own `ETCD_` variables, such as `ETCD_CONF_FILE` and
-/// `ETCD_NAMES`. With that prefix, only a single typo in a name of several words counts.
+/// `ETCD_NAMES`. With that prefix, a variable is treated as misspelled only if it is within one typo of a
+/// multi-word flag name.
 fn correct_spelling(
     variable: &str,
     assignments: &Assignments,
     environment: &Environment,
 ) -> Option<String> {
-    let (prefix, typed) = variable.split_once('_')?;
+    let (prefix, unprefixed_name) = variable.split_once('_')?;
     let is_etcd_prefix = prefix == "ETCD";
     let names = table::all()
         .map(|flag| flag.name)
         .chain(["root-password", "root-password-file"])
         .filter(|name| !is_etcd_prefix || name.contains('-'));
-    let name = misspelled::nearest(typed, names, if is_etcd_prefix { 1 } else { 2 })?;
+    let name = misspelled::nearest(unprefixed_name, names, if is_etcd_prefix { 1 } else { 2 })?;
     let is_unset = match table::find(name) {
         Some(flag) => flag.has_effect() && !assignments.is_set(name),
         None => !root_password::VARIABLES.iter().any(|it| environment.contains_key(*it)),
@@ -138,7 +139,7 @@ fn set(
         _ => text,
     };
     let redacted_value = secrets::redact(flag.kind, text);
-    let Err(complaint) = assignments.set(flag, text, Source::Environment) else {
+    let Err(value_error) = assignments.set(flag, text, Source::Environment) else {
         assignments.defer_log(move || {
             info!(
                 "variable-name" = variable,
@@ -149,8 +150,8 @@ fn set(
         return Ok(());
     };
     let redacted_value = excerpt(&redacted_value);
-    let complaint = excerpt(&complaint);
-    let reason = format!("invalid value {redacted_value:?} for {variable}: {complaint}");
+    let value_error = excerpt(&value_error);
+    let reason = format!("invalid value {redacted_value:?} for {variable}: {value_error}");
     if !is_removed_from_etcd {
         return Err(invalid_settings(reason));
     }

@@ -51,7 +51,7 @@ impl Kind {
 pub enum Status {
     /// The flag changes the settings.
     Works,
-    /// kvd does not support the flag. Any value but the default is refused with this sentence.
+    /// kvd does not support the flag. Any value but the default is refused with this error message.
     Unsupported(&'static str),
     /// The flag has no effect. kvd accepts it and logs this reason.
     Ignored(&'static str),
@@ -68,7 +68,7 @@ pub enum Group {
     Member,
     /// Discovery of members, and changes of the cluster.
     Clustering,
-    /// TLS and origins.
+    /// TLS and allowed HTTP origins.
     Security,
     /// Users and tokens.
     Auth,
@@ -121,7 +121,7 @@ impl Group {
     }
 }
 
-/// A flag.
+/// The definition of a command-line flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
     /// The name, without leading dashes.

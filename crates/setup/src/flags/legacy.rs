@@ -7,9 +7,9 @@ use super::flag::Status::*;
 use super::flag::{Flag, Status, row};
 
 const IGNORED_BY_ETCD: Status = Ignored("etcd ignores it too");
-const PROXY: Status = Ignored("kvd has no v2 proxy");
-const V2: Status = Ignored("the v2 API always uses the v3 store");
-const DISCOVERY: Status = Unsupported(
+const NO_V2_PROXY: Status = Ignored("kvd has no v2 proxy");
+const V2_USES_V3_STORE: Status = Ignored("the v2 API always uses the v3 store");
+const NO_V2_DISCOVERY: Status = Unsupported(
     "v2 discovery is not supported; list the members in --initial-cluster, or use \
             --discovery-endpoints.",
 );
@@ -48,23 +48,23 @@ pub(super) const FLAGS: &[Flag] = &[
         "Removed from etcd."),
     row(Legacy, "test.outputdir", Bare, "", IGNORED_BY_ETCD,
         "Removed from etcd."),
-    row(Legacy, "proxy", Text, "off", PROXY,
+    row(Legacy, "proxy", Text, "off", NO_V2_PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
-    row(Legacy, "proxy-failure-wait", Uint, "5000", PROXY,
+    row(Legacy, "proxy-failure-wait", Uint, "5000", NO_V2_PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
-    row(Legacy, "proxy-refresh-interval", Uint, "30000", PROXY,
+    row(Legacy, "proxy-refresh-interval", Uint, "30000", NO_V2_PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
-    row(Legacy, "proxy-dial-timeout", Uint, "1000", PROXY,
+    row(Legacy, "proxy-dial-timeout", Uint, "1000", NO_V2_PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
-    row(Legacy, "proxy-write-timeout", Uint, "5000", PROXY,
+    row(Legacy, "proxy-write-timeout", Uint, "5000", NO_V2_PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
-    row(Legacy, "proxy-read-timeout", Uint, "0", PROXY,
+    row(Legacy, "proxy-read-timeout", Uint, "0", NO_V2_PROXY,
         "Configures the v2 proxy in etcd 3.5 and earlier."),
-    row(Legacy, "experimental-enable-v2v3", Text, "", V2,
+    row(Legacy, "experimental-enable-v2v3", Text, "", V2_USES_V3_STORE,
         "Serve the v2 API from the v3 store."),
-    row(Legacy, "discovery", Text, "", DISCOVERY,
+    row(Legacy, "discovery", Text, "", NO_V2_DISCOVERY,
         "V2 discovery URL."),
-    row(Legacy, "discovery-proxy", Text, "", DISCOVERY,
+    row(Legacy, "discovery-proxy", Text, "", NO_V2_DISCOVERY,
         "HTTP proxy for v2 discovery."),
     row(Legacy, "debug", Bool, "false",
         Ignored("use --log-level debug"),

@@ -68,10 +68,10 @@ impl Assignments {
                     warn!("flag-name" = flag.name, reason, "flag has no effect and is ignored");
                 });
             }
-            Status::Unsupported(sentence)
+            Status::Unsupported(message)
                 if !value::are_equivalent(flag.kind, text, flag.default) =>
             {
-                self.unsupported_flags.push((flag.name, sentence));
+                self.unsupported_flags.push((flag.name, message));
             }
             Status::Unsupported(_) | Status::Works => {}
         }
@@ -115,7 +115,7 @@ impl Assignments {
         self.values.get(name).map(|(text, _)| text.as_str())
     }
 
-    /// Returns the text of `name`, or else the flag's default.
+    /// Returns the value of the flag `name`, or its default if it is not set.
     pub fn get(&self, name: &str) -> &str {
         match self.values.get(name) {
             Some((text, _)) => text,
@@ -140,17 +140,17 @@ impl Assignments {
         if self.unsupported_flags.is_empty() {
             return Ok(());
         }
-        let sentences =
-            self.unsupported_flags.iter().map(|(name, sentence)| format!("--{name}: {sentence}"));
-        Err(invalid_settings(sentences.collect::<Vec<_>>().join(" ")))
+        let messages =
+            self.unsupported_flags.iter().map(|(name, message)| format!("--{name}: {message}"));
+        Err(invalid_settings(messages.collect::<Vec<_>>().join(" ")))
     }
 
-    /// Keeps a log line until logging works.
+    /// Queues a log line to be emitted once logging is set up.
     pub fn defer_log(&mut self, log: impl Fn() + Send + Sync + 'static) {
         self.deferred_logs.push(DeferredLog::new(log));
     }
 
-    /// Records that the setting `name` is ignored, and warns that it should be `correct`.
+    /// Records that the setting `name` is ignored, and queues a warning that suggests the spelling `correct`.
     pub(crate) fn record_misspelled(&mut self, name: &str, correct: &str) {
         self.record_mistake(Misspelled {
             name: name.to_owned(),
@@ -178,7 +178,7 @@ impl Assignments {
         });
     }
 
-    /// Queues more log lines until logging works.
+    /// Queues several log lines to be emitted once logging is set up.
     pub(crate) fn add_deferred_logs(&mut self, deferred_logs: Vec<DeferredLog>) {
         self.deferred_logs.extend(deferred_logs);
     }
@@ -216,12 +216,12 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
     let mut remaining_arguments = arguments.iter();
     // Remember the previous flag's type. A stray word may be the rest of that flag's value, such as a
     // password with a space, so error messages must redact it like that value.
-    let mut last_kind = Kind::Text;
+    let mut previous_flag_kind = Kind::Text;
     while let Some(argument) = remaining_arguments.next() {
         let Some(flag_text) = strip_dashes(argument)? else {
             let positional =
                 if argument == "--" { remaining_arguments.next() } else { Some(argument) };
-            return match positional.map(|word| secrets::redact(last_kind, word)) {
+            return match positional.map(|word| secrets::redact(previous_flag_kind, word)) {
                 Some(word) if assignments.is_set("config") => Err(invalid_settings(format!(
                     "{word:?} is not a valid flag: write --config-file instead of --config"
                 ))),
@@ -240,7 +240,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
                 _ => Err(unknown_flag(name)),
             };
         };
-        last_kind = flag.kind;
+        previous_flag_kind = flag.kind;
         read_flag_value(&mut assignments, flag, inline_value, || {
             remaining_arguments.next().map(String::as_str)
         })?;
@@ -255,7 +255,7 @@ fn unknown_flag(name: &str) -> Error {
     Error::Usage(format!("flag provided but not defined: -{name}{}", hint.unwrap_or_default()))
 }
 
-/// Returns the argument without its dashes, or `None` if the flags end there.
+/// Returns the argument without its dashes, or `None` if it is `--` or not a flag.
 fn strip_dashes(argument: &str) -> Result<Option<&str>> {
     let Some(after_dash) = argument.strip_prefix('-') else {
         return Ok(None);
@@ -289,14 +289,14 @@ fn read_flag_value<'a>(
         None if is_boolean => "true",
         None => next().ok_or_else(|| Error::Usage(format!("flag needs an argument: -{name}")))?,
     };
-    assignments.set(flag, value, Source::CommandLine).map_err(|complaint| {
+    assignments.set(flag, value, Source::CommandLine).map_err(|value_error| {
         let value = secrets::redact(flag.kind, value);
         let value = excerpt(&value);
-        let complaint = excerpt(&complaint);
+        let value_error = excerpt(&value_error);
         Error::Usage(if is_boolean {
-            format!("invalid boolean value {value:?} for -{name}: {complaint}")
+            format!("invalid boolean value {value:?} for -{name}: {value_error}")
         } else {
-            format!("invalid value {value:?} for flag -{name}: {complaint}")
+            format!("invalid value {value:?} for flag -{name}: {value_error}")
         })
     })
 }

@@ -18,7 +18,7 @@ const ADDRESS_FLAGS: [&str; 5] = [
     "initial-cluster",
 ];
 
-/// Returns a value of type `kind` without its secrets.
+/// Replaces any password or token in `text`, a flag value of type `kind`, with a placeholder.
 pub fn redact(kind: Kind, text: &str) -> String {
     match (kind, text.split_once(':')) {
         (Kind::Secret, _) if !text.is_empty() => HIDDEN.to_owned(),
@@ -60,23 +60,24 @@ fn has_credentials(entry: &str) -> bool {
 /// unknown flag counts as a secret, and so does a stray word after a secret.
 pub fn command_line(words: &[String]) -> Vec<String> {
     let mut kind = Kind::Text;
-    let mut is_value = false;
-    let mut shown_words = Vec::new();
+    let mut expects_value = false;
+    let mut redacted_words = Vec::new();
     for word in words {
-        if std::mem::take(&mut is_value) || !word.starts_with('-') {
-            shown_words.push(redact(kind, word));
+        if std::mem::take(&mut expects_value) || !word.starts_with('-') {
+            redacted_words.push(redact(kind, word));
             continue;
         }
         let (name, value) = word.split_once('=').unzip();
         let flag = find(name.unwrap_or(word).trim_start_matches('-'));
         kind = flag.map_or(Kind::Secret, |flag| flag.kind);
-        is_value = value.is_none() && flag.is_some() && !matches!(kind, Kind::Bool | Kind::Bare);
-        shown_words.push(match name.zip(value) {
+        expects_value =
+            value.is_none() && flag.is_some() && !matches!(kind, Kind::Bool | Kind::Bare);
+        redacted_words.push(match name.zip(value) {
             Some((name, value)) => format!("{name}={}", redact(kind, value)),
             None => word.clone(),
         });
     }
-    shown_words
+    redacted_words
 }
 
 /// Returns the command line of this process without secrets.

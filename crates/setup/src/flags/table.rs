@@ -18,7 +18,7 @@ pub fn default_of(name: &str) -> &'static str {
     find(name).map_or("", |flag| flag.default)
 }
 
-/// Fails the tests if the code asks for a misspelt flag, which would silently read as empty, 0 or false.
+/// Panics in debug builds if `name` is not a flag. A typo would otherwise silently read as empty, 0 or false.
 pub(super) fn debug_assert_is_flag(name: &str) {
     debug_assert!(find(name).is_some(), "there is no flag --{name}");
 }

@@ -17,7 +17,7 @@ pub type ValueError = String;
 
 /// Checks `text` as a value of `flag`. An error begins with etcd's text, and adds what is expected.
 pub fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
-    let with_expectation = |complaint| format!("{complaint}: expected {}", expected(flag));
+    let with_expectation = |value_error| format!("{value_error}: expected {}", expected(flag));
     match flag.kind {
         Kind::Bool => bool(text).map(drop).ok_or_else(|| with_expectation(parse_error())),
         Kind::Bare | Kind::Text | Kind::List => Ok(()),
@@ -38,7 +38,7 @@ pub fn check(flag: &Flag, text: &str) -> Result<(), ValueError> {
     }
 }
 
-/// Describes the values that `flag` accepts, with the unit of a plain number.
+/// Describes the values that `flag` accepts, including the unit if the value is a bare number.
 pub(crate) fn expected(flag: &Flag) -> &'static str {
     match (flag.kind, flag.name) {
         (_, "heartbeat-interval") => "milliseconds, such as 100",
@@ -99,8 +99,8 @@ pub fn without_unit(kind: Kind, text: &str) -> String {
     }
 }
 
-fn with_size_advice(complaint: ValueError) -> ValueError {
-    format!("{complaint}: {SIZE_ADVICE}")
+fn with_size_advice(value_error: ValueError) -> ValueError {
+    format!("{value_error}: {SIZE_ADVICE}")
 }
 
 fn parse_error() -> ValueError {
@@ -112,7 +112,7 @@ pub fn bool(text: &str) -> Option<bool> {
     go::parse_bool(text.as_bytes())
 }
 
-/// Reads the words that YAML 1.1 has for booleans besides `true` and `false`.
+/// Parses YAML 1.1's extra boolean spellings, such as `yes` and `off`.
 pub fn yes_or_no(word: &str) -> Option<bool> {
     match word {
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
@@ -142,7 +142,7 @@ pub fn uint(text: &str) -> Result<u64, ValueError> {
     })
 }
 
-/// Why a number is invalid. Go words these differently for 32-bit and 64-bit flags.
+/// Why a number is invalid. Go's error messages differ for 32-bit and 64-bit flags.
 enum NumberError {
     Syntax,
     Range,
@@ -186,7 +186,7 @@ pub fn duration(text: &str) -> Option<i64> {
     go::parse_duration(text).ok()
 }
 
-/// Converts nanoseconds. A negative number counts as 0.
+/// Converts nanoseconds to a `Duration`. A negative number becomes 0.
 pub fn to_duration(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }

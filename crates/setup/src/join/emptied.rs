@@ -19,23 +19,23 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until a peer at `urls` reports that this member has run before, although the local log is empty.
 /// Returns a description of the data loss. Never returns if no data was lost.
-pub async fn learned(
+pub async fn wait_for_data_loss_report(
     dialer: &dyn Dialer,
     urls: &BTreeSet<String>,
     cluster_id: u64,
     member_id: MemberId,
     has_empty_log: impl Fn() -> bool,
 ) -> String {
-    let knows_as_started = |cluster: remote::Cluster| {
+    let lists_member_as_started = |cluster: remote::Cluster| {
         cluster.id == cluster_id && cluster.started().contains(&member_id)
     };
-    let ask = async |url: &String| {
+    let poll_peer = async |url: &String| {
         while has_empty_log() {
             // A member that does not respond may not have started yet.
             let cluster = remote::cluster(dialer, url, RESPONSE_TIMEOUT).await;
             // Check the log again, because this member may have caught up and published its URLs while the
             // request was in flight.
-            if cluster.is_ok_and(knows_as_started) && has_empty_log() {
+            if cluster.is_ok_and(lists_member_as_started) && has_empty_log() {
                 return Some(format!(
                     "the member at {url} knows this member as started, but its data directory was empty"
                 ));
@@ -44,7 +44,7 @@ pub async fn learned(
         }
         None
     };
-    match urls.iter().map(ask).collect::<FuturesUnordered<_>>().next().await {
+    match urls.iter().map(poll_peer).collect::<FuturesUnordered<_>>().next().await {
         Some(Some(loss)) => loss,
         _ => std::future::pending().await,
     }

@@ -29,7 +29,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Finds this member in the running cluster that `--initial-cluster` names.
 ///
-/// The error lists each entry that differs. The flags must be corrected, or `member add` is missing.
+/// The error lists each entry that differs. A difference means that the flag is wrong or `member add` was not
+/// run.
 pub async fn verify(
     settings: &Settings,
     dialer: &dyn Dialer,
@@ -72,7 +73,7 @@ pub async fn verify(
 
 /// Refuses to join a cluster of an unsupported version.
 ///
-/// Also fails if no member knows the version in time.
+/// Also fails if no member reports the cluster version despite retries for `RETRY_TIMEOUT`.
 async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: MemberId) -> Result<()> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
@@ -173,7 +174,7 @@ fn other_peer_urls(settings: &Settings) -> Vec<String> {
     urls
 }
 
-/// Returns the first response of any member.
+/// Fetches the cluster's membership from the first peer that responds. Retries for `RETRY_TIMEOUT`.
 async fn fetch_cluster(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
@@ -211,7 +212,7 @@ async fn match_members<'a>(
     // First match the URLs as strings, which handles most entries without a DNS lookup.
     entries.retain(|(name, urls)| {
         let Some(position) =
-            members.iter().position(|member| is_same_text(urls, &member.peer_urls))
+            members.iter().position(|member| are_same_url_strings(urls, &member.peer_urls))
         else {
             return true;
         };
@@ -219,13 +220,13 @@ async fn match_members<'a>(
         false
     });
     let listed_count = settings.initial_cluster.len();
-    let running_count = cluster.members.len();
+    let actual_count = cluster.members.len();
     ensure!(
-        listed_count == running_count,
+        listed_count == actual_count,
         "error validating peerURLs: member count is unequal: --initial-cluster names {listed_count} members, \
-         the cluster at {} has {running_count}; {}",
+         the cluster at {} has {actual_count}; {}",
         cluster.url,
-        differences(&entries, &members)
+        describe_differences(&entries, &members)
     );
     let mut unmatched_entries = Vec::new();
     for (name, urls) in entries {
@@ -238,12 +239,12 @@ async fn match_members<'a>(
         unmatched_entries.is_empty(),
         "error validating peerURLs: the cluster at {} does not match; {}",
         cluster.url,
-        differences(&unmatched_entries, &members)
+        describe_differences(&unmatched_entries, &members)
     );
     Ok(matched_members)
 }
 
-fn is_same_text(urls: &[Url], texts: &[String]) -> bool {
+fn are_same_url_strings(urls: &[Url], texts: &[String]) -> bool {
     let mut configured_urls: Vec<&str> = urls.iter().map(Url::as_str).collect();
     let mut member_urls: Vec<&str> = texts.iter().map(String::as_str).collect();
     configured_urls.sort_unstable();
@@ -268,8 +269,8 @@ async fn position_by_address(
     None
 }
 
-/// Lists the entries that only one side has.
-fn differences(entries: &[(&str, &[Url])], members: &[&Member]) -> String {
+/// Describes the unmatched `--initial-cluster` entries and cluster members, for an error message.
+fn describe_differences(entries: &[(&str, &[Url])], members: &[&Member]) -> String {
     let mut text = String::new();
     for (name, urls) in entries {
         let pair = Members::from([((*name).to_owned(), urls.to_vec())]);

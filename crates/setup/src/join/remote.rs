@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::request::{HttpResponse, Request};
 
 /// The header with the cluster's ID.
-const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// If a member has not answered within this time, the next one is asked in parallel.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
@@ -45,7 +45,7 @@ pub struct Member {
     pub id: MemberId,
     /// Empty until the member has started.
     pub name: String,
-    /// URLs for other members.
+    /// The URLs at which peers reach this member.
     pub peer_urls: Vec<String>,
     /// URLs for clients. Empty until the member has started.
     pub client_urls: Vec<String>,
@@ -74,22 +74,26 @@ where
             Ok(Some(Ok(response))) => return Ok(response),
             Ok(Some(Err(failure))) => failures.push(failure),
             Ok(None) => return Err(failures.join("; ")),
-            Err(_silent) => {}
+            Err(_elapsed) => {}
         }
     }
 }
 
-/// Asks the member at `url` for its cluster, for at most `limit`.
+/// Asks the member at `url` for its cluster's ID and membership.
 ///
 /// Fails if there is no response, or it cannot be used.
-pub async fn cluster(dialer: &dyn Dialer, url: &str, limit: Duration) -> Result<Cluster, String> {
+pub async fn cluster(
+    dialer: &dyn Dialer,
+    url: &str,
+    response_timeout: Duration,
+) -> Result<Cluster, String> {
     let HttpResponse { status, headers, body } =
-        ask(dialer, url, Request::get(url, "/members"), limit).await?;
+        ask(dialer, url, Request::get(url, "/members"), response_timeout).await?;
     if status != StatusCode::OK {
         return Err(format!("the peer returned {status}"));
     }
     let id = cluster_id(&headers).ok_or("the peer's response has no cluster ID")?;
-    let members = parse(&body).ok_or("the peer's response is not a list of members")?;
+    let members = parse_members(&body).ok_or("the peer's response is not a list of members")?;
     if members.is_empty() {
         return Err("the peer's member list is still empty".to_owned());
     }
@@ -104,12 +108,12 @@ pub async fn has_removed(
     url: &str,
     cluster: u64,
     member: MemberId,
-    limit: Duration,
+    response_timeout: Duration,
 ) -> Result<bool, String> {
     let request = Request::get(url, "/members")
-        .header(CLUSTER_ID, format!("{cluster:x}"))
+        .header(CLUSTER_ID_HEADER, format!("{cluster:x}"))
         .header(FROM_MEMBER, format!("{member:x}"));
-    let response = ask(dialer, url, request, limit).await?;
+    let response = ask(dialer, url, request, response_timeout).await?;
     let is_same_cluster = cluster_id(&response.headers) == Some(cluster);
     match response.status {
         _ if !is_same_cluster => Err("the peer belongs to another cluster".to_owned()),
@@ -125,9 +129,9 @@ pub async fn has_removed(
 pub async fn cluster_version(
     dialer: &dyn Dialer,
     url: &str,
-    limit: Duration,
+    response_timeout: Duration,
 ) -> Result<String, String> {
-    let response = ask(dialer, url, Request::get(url, "/version"), limit).await?;
+    let response = ask(dialer, url, Request::get(url, "/version"), response_timeout).await?;
     let versions: Option<Value> = serde_json::from_slice(&response.body).ok();
     let version = versions.and_then(|versions| Some(versions["etcdcluster"].as_str()?.to_owned()));
     version.ok_or_else(|| format!("the peer returned {} without a version", response.status))
@@ -139,9 +143,10 @@ pub async fn cluster_version(
 pub async fn is_downgrading(
     dialer: &dyn Dialer,
     url: &str,
-    limit: Duration,
+    response_timeout: Duration,
 ) -> Result<bool, String> {
-    let response = ask(dialer, url, Request::get(url, "/downgrade/enabled"), limit).await?;
+    let response =
+        ask(dialer, url, Request::get(url, "/downgrade/enabled"), response_timeout).await?;
     match (response.status, &*response.body) {
         (StatusCode::OK, b"true") => Ok(true),
         (StatusCode::OK, b"false") => Ok(false),
@@ -150,7 +155,7 @@ pub async fn is_downgrading(
 }
 
 fn cluster_id(headers: &HeaderMap) -> Option<u64> {
-    u64::from_str_radix(headers.get(CLUSTER_ID)?.to_str().ok()?, 16).ok()
+    u64::from_str_radix(headers.get(CLUSTER_ID_HEADER)?.to_str().ok()?, 16).ok()
 }
 
 /// Sends `request` to the member at `url`. Strips the URL from a dialer's error, because callers add it.
@@ -158,16 +163,16 @@ async fn ask(
     dialer: &dyn Dialer,
     url: &str,
     request: Request<'_>,
-    limit: Duration,
+    response_timeout: Duration,
 ) -> Result<HttpResponse, String> {
     let connect = dialer.dial(MemberId::NONE, vec![url.to_owned()]);
     request
-        .send(connect, limit)
+        .send(connect, response_timeout)
         .await
         .map_err(|why| why.trim_start_matches(&format!("{url}: ")).to_owned())
 }
 
-fn parse(body: &[u8]) -> Option<Vec<Member>> {
+fn parse_members(body: &[u8]) -> Option<Vec<Member>> {
     let list: Value = serde_json::from_slice(body).ok()?;
     list.as_array()?.iter().map(parse_member).collect()
 }
@@ -176,12 +181,12 @@ fn parse_member(value: &Value) -> Option<Member> {
     Some(Member {
         id: MemberId(value["id"].as_u64()?),
         name: value["name"].as_str().unwrap_or_default().to_owned(),
-        peer_urls: parse_texts(&value["peerURLs"])?,
-        client_urls: parse_texts(&value["clientURLs"])?,
+        peer_urls: parse_string_array(&value["peerURLs"])?,
+        client_urls: parse_string_array(&value["clientURLs"])?,
     })
 }
 
-fn parse_texts(value: &Value) -> Option<Vec<String>> {
+fn parse_string_array(value: &Value) -> Option<Vec<String>> {
     if value.is_null() {
         return Some(Vec::new());
     }
@@ -196,13 +201,13 @@ mod tests {
     fn the_list_of_etcd_and_of_kvd_is_read() {
         let body = br#"[{"id":9532542574593476645,"peerURLs":["http://a:1"],"name":"a",
             "clientURLs":["http://a:2"]},{"id":7,"peerURLs":["http://b:1"],"isLearner":true}]"#;
-        let members = parse(body).expect("a list");
+        let members = parse_members(body).expect("a list");
         assert_eq!(members[0].id, MemberId(9_532_542_574_593_476_645));
         assert_eq!(members[0].client_urls, ["http://a:2"]);
         assert_eq!(members[1].name, "");
         assert!(members[1].client_urls.is_empty());
-        assert_eq!(parse(b"{}"), None);
-        assert_eq!(parse(b"[1]"), None);
-        assert_eq!(parse(b"<html>"), None);
+        assert_eq!(parse_members(b"{}"), None);
+        assert_eq!(parse_members(b"[1]"), None);
+        assert_eq!(parse_members(b"<html>"), None);
     }
 }

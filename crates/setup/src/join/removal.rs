@@ -19,18 +19,19 @@ use super::remote;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for one peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between log lines about the wait.
+/// The interval between warnings that no leader has contacted this member.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns once a member at `urls` reports that this member was removed. It polls only while
-/// `lacks_membership` returns true, and does not warn while `is_receiving` reports a snapshot transfer.
-pub async fn learned(
+/// `lacks_membership` returns true, and does not warn while `is_receiving_snapshot` reports a snapshot
+/// transfer.
+pub async fn wait_for_removal_report(
     dialer: &dyn Dialer,
     urls: &BTreeSet<String>,
     cluster_id: u64,
     member_id: MemberId,
     lacks_membership: impl Fn() -> bool,
-    is_receiving: impl Fn() -> bool,
+    is_receiving_snapshot: impl Fn() -> bool,
 ) {
     let mut warned_at = Instant::now();
     while lacks_membership() && !urls.is_empty() {
@@ -49,7 +50,7 @@ pub async fn learned(
                 Err(why) => failures.push(format!("{url}: {why}")),
             }
         }
-        if is_receiving() {
+        if is_receiving_snapshot() {
             warned_at = Instant::now();
         }
         if lacks_membership() && warned_at.elapsed() >= WARNING_INTERVAL {

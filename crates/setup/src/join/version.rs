@@ -13,12 +13,12 @@ use tracing::warn;
 use super::remote::{self, Cluster};
 
 /// The oldest version of a cluster that this member can join.
-const OLDEST_VERSION: Version = (3, 0);
+const OLDEST_JOINABLE_VERSION: Version = (3, 0);
 
 /// Major and minor version.
 type Version = (u64, u64);
 
-/// The result of the comparison.
+/// Whether this member supports the running cluster's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VersionMatch {
     /// This member supports the version.
@@ -34,16 +34,16 @@ pub(super) async fn compare(
     dialer: &dyn Dialer,
     cluster: &Cluster,
     own_id: MemberId,
-    limit: Duration,
+    timeout: Duration,
 ) -> VersionMatch {
     let other_members = cluster.members.iter().filter(|member| member.id != own_id);
     let mut urls: Vec<String> = other_members.flat_map(|other| other.peer_urls.clone()).collect();
     // Start with the member that has already answered.
     urls.sort_by_key(|url| *url != cluster.url);
     let (downgrading, version) = tokio::join!(
-        remote::first_answer(&urls, |url| remote::is_downgrading(dialer, url, limit)),
+        remote::first_answer(&urls, |url| remote::is_downgrading(dialer, url, timeout)),
         remote::first_answer(&urls, |url| async move {
-            let version = remote::cluster_version(dialer, url, limit).await?;
+            let version = remote::cluster_version(dialer, url, timeout).await?;
             parse(&version)
                 .ok_or_else(|| format!("the peer reports an invalid cluster version {version:?}"))
         })
@@ -70,11 +70,11 @@ pub(super) async fn compare(
 /// Returns the lowest and highest cluster version that a member of `version` may join. During a downgrade,
 /// the cluster must be exactly one minor version above the member.
 fn joinable_versions(version: &str, is_downgrading: bool) -> (Version, Version) {
-    let (major, minor) = parse(version).unwrap_or(OLDEST_VERSION);
+    let (major, minor) = parse(version).unwrap_or(OLDEST_JOINABLE_VERSION);
     if is_downgrading {
         ((major, minor + 1), (major, minor + 1))
     } else {
-        (OLDEST_VERSION, (major, minor))
+        (OLDEST_JOINABLE_VERSION, (major, minor))
     }
 }
 

@@ -34,14 +34,14 @@ impl Addresses {
     }
 
     fn check(&self, flags: &FlagReader<'_>, from_file: bool) -> Result<()> {
-        if let Some(url) = without_host(&self.advertise_peer) {
+        if let Some(url) = find_url_without_host(&self.advertise_peer) {
             let urls = urls::join(&self.advertise_peer);
             return Err(invalid_settings(format!(
                 "--initial-advertise-peer-urls {urls:?} must be \"host:port\" (unexpected empty host \
                  ({url}))"
             )));
         }
-        if let Some(url) = without_host(&self.advertise_client) {
+        if let Some(url) = find_url_without_host(&self.advertise_client) {
             let urls = urls::join(&self.advertise_client);
             return Err(invalid_settings(format!(
                 "--advertise-client-urls {urls:?} must be in the format \"host:port\", \
@@ -69,12 +69,12 @@ impl Addresses {
 
 fn read_listen_urls(flags: &FlagReader<'_>, flag: &str) -> Result<Vec<Url>> {
     let urls = flags.urls(flag)?;
-    check_bind(&urls)?;
+    check_bindable(&urls)?;
     Ok(urls)
 }
 
-/// Checks that each URL has an address of this host: an IP, `localhost` or a unix socket.
-fn check_bind(urls: &[Url]) -> Result<()> {
+/// Checks that each URL has a form that can be bound: an IP address, `localhost` or a unix socket.
+fn check_bindable(urls: &[Url]) -> Result<()> {
     for url in urls {
         let Some((host, _)) = url.host_and_port() else {
             continue;
@@ -86,7 +86,7 @@ fn check_bind(urls: &[Url]) -> Result<()> {
     Ok(())
 }
 
-fn without_host(urls: &[Url]) -> Option<String> {
+fn find_url_without_host(urls: &[Url]) -> Option<String> {
     urls.iter()
         .find(|url| url.host_and_port().is_some_and(|(host, _)| host.is_empty()))
         .map(Url::to_string)

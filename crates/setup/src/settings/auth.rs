@@ -11,13 +11,13 @@ use kvd_state::auth::{JwtSettings, TokenKind};
 use crate::error::{Error, Result, invalid_settings};
 use crate::flags::value;
 
-/// Lifetime of a JSON web token without `ttl`. etcd: 5 minutes.
-const JWT_LIFETIME: Duration = Duration::from_secs(300);
+/// Applies if `--auth-token` has no `ttl` option. The value is etcd's.
+const DEFAULT_JWT_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Parses the value of `--auth-token`: a token type, followed by comma-separated options.
 ///
 /// The error names the part that is wrong. The key files are read when the member starts.
-pub(super) fn tokens(text: &str) -> Result<TokenKind> {
+pub(super) fn parse_token_kind(text: &str) -> Result<TokenKind> {
     let invalid_option = |what: String| -> Error {
         invalid_settings(format!("auth: invalid auth options: {what} in --auth-token={text:?}"))
     };
@@ -40,7 +40,7 @@ pub(super) fn tokens(text: &str) -> Result<TokenKind> {
         "jwt" => {
             let file = |name| options.get(name).filter(|path| !path.is_empty());
             let lifetime = match options.get("ttl").filter(|ttl| !ttl.is_empty()) {
-                None => JWT_LIFETIME,
+                None => DEFAULT_JWT_LIFETIME,
                 Some(ttl) => value::duration(ttl).map(value::to_duration).ok_or_else(|| {
                     invalid_option(format!("invalid ttl {ttl:?} (use a duration such as 10m)"))
                 })?,
@@ -62,9 +62,9 @@ mod tests {
 
     #[test]
     fn reads_what_etcd_reads() {
-        assert!(matches!(tokens("simple"), Ok(TokenKind::Simple)));
-        assert!(matches!(tokens(""), Ok(TokenKind::None)));
-        let jwt = tokens("jwt,pub-key=a.pub,priv-key=a.key,sign-method=RS256,ttl=10m");
+        assert!(matches!(parse_token_kind("simple"), Ok(TokenKind::Simple)));
+        assert!(matches!(parse_token_kind(""), Ok(TokenKind::None)));
+        let jwt = parse_token_kind("jwt,pub-key=a.pub,priv-key=a.key,sign-method=RS256,ttl=10m");
         let Ok(TokenKind::Jwt(jwt)) = jwt else {
             panic!("{jwt:?}");
         };
@@ -72,7 +72,7 @@ mod tests {
         assert_eq!(jwt.public_key, Some("a.pub".into()));
         assert_eq!(jwt.lifetime, Duration::from_secs(600));
         for bad in ["jwt,a", "jwt,a=b=c", "jwt,a=1,a=2", "other", "jwt,ttl=x"] {
-            let error = tokens(bad).expect_err(bad);
+            let error = parse_token_kind(bad).expect_err(bad);
             assert!(error.to_string().contains("auth: invalid auth options"), "{error}");
         }
     }

@@ -29,7 +29,7 @@ pub struct Autopilot {
     pub first_ordinal: u32,
     /// `--autopilot-stabilization-time`.
     pub stabilization: Duration,
-    /// `--autopilot-cleanup-dead-members`, with its threshold and minimum.
+    /// `--autopilot-cleanup-dead-members`, with the dead member threshold and the minimum quorum.
     pub cleanup: Option<Cleanup>,
     /// The source of the desired member count.
     pub desired: Option<DesiredFrom>,
@@ -45,7 +45,7 @@ pub enum DesiredFrom {
         /// The StatefulSet's name.
         name: String,
     },
-    /// A file with the number.
+    /// A file that contains the count.
     File(PathBuf),
     /// An HTTP server that returns the number.
     Url {
@@ -56,7 +56,7 @@ pub enum DesiredFrom {
     },
 }
 
-/// Reads the flags if the mode is auto.
+/// Reads the autopilot flags. Returns `None` unless `--initial-cluster-state` is `auto`.
 ///
 /// Fails if the flags conflict.
 pub(super) fn read(flags: &FlagReader<'_>, advertise_peer: &[Url]) -> Result<Option<Autopilot>> {
@@ -121,7 +121,7 @@ fn read_u32(flags: &FlagReader<'_>, flag: &str) -> Result<u32> {
 /// Returns the lowest ordinal in `--discovery-dns`, such as 1 for `host-1,host-2`. Returns 0 if fewer than
 /// `founder_count` members are listed, because the others' ordinals are unknown.
 fn lowest_listed_ordinal(name: &str, discovery: &[Source], founder_count: u32) -> u32 {
-    let Some((set_name, own_number)) = ordinal(name) else {
+    let Some((set_name, own_ordinal)) = ordinal(name) else {
         return 0;
     };
     let listed_ordinals = discovery.iter().filter_map(|source| match source {
@@ -137,7 +137,7 @@ fn lowest_listed_ordinal(name: &str, discovery: &[Source], founder_count: u32) -
     if ordinals.is_empty() {
         return 0;
     }
-    ordinals.insert(own_number);
+    ordinals.insert(own_ordinal);
     match ordinals.first() {
         Some(first) if ordinals.len() >= founder_count as usize => *first,
         _ => 0,

@@ -12,7 +12,7 @@ use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--backup-to`.
 ///
-/// Fails if the URL, the key or a time cannot be used.
+/// Fails if the URL, the key file, the owner or a duration is invalid.
 pub(super) fn read(flags: &FlagReader<'_>) -> Result<Option<Settings>> {
     let Some(url) = flags.non_empty("backup-to") else {
         return Ok(None);
@@ -23,7 +23,7 @@ pub(super) fn read(flags: &FlagReader<'_>) -> Result<Option<Settings>> {
     Ok(Some(Settings {
         to: destination,
         repository,
-        owner: owner(flags)?,
+        owner: read_owner(flags)?,
         interval: flags.duration_above_zero("backup-interval")?,
         keep: flags.positive_duration("backup-keep")?,
         verify_interval: flags.positive_duration("backup-verify-interval")?,
@@ -36,7 +36,7 @@ fn destination_error(error: kvd_backup::Error) -> Error {
 }
 
 /// Reads `--backup-owner`, which becomes the name of a folder.
-fn owner(flags: &FlagReader<'_>) -> Result<Option<String>> {
+fn read_owner(flags: &FlagReader<'_>) -> Result<Option<String>> {
     match flags.non_empty("backup-owner") {
         Some(name)
             if name.len() > 200
@@ -61,32 +61,32 @@ fn own_backup(flags: &FlagReader<'_>) -> Result<Option<(String, String)>> {
     if !flags.bool("restore-own-backup") || flags.non_empty("restore-from").is_some() {
         return Ok(None);
     }
-    let url_and_owner = flags.non_empty("backup-to").zip(owner(flags)?);
+    let url_and_owner = flags.non_empty("backup-to").zip(read_owner(flags)?);
     if url_and_owner.is_none() || flags.text("initial-cluster-state") != "auto" {
         return Err(invalid_settings("--restore-own-backup needs --backup-to, --backup-owner and --initial-cluster-state=auto".to_owned()));
     }
     Ok(url_and_owner)
 }
 
-/// Reads the flags of a restore at the first start. Returns `None` if they ask for none.
+/// Reads the `--restore-*` flags. Returns `None` if no restore is requested.
 ///
 /// Fails if the URL or the restore point is invalid, or if a member without data has `--restore-*` options
 /// but no `--restore-from`.
 pub(super) fn recovery(flags: &FlagReader<'_>, member: &Config) -> Result<Option<Recovery>> {
     let revision = Some(flags.uint("restore-revision")).filter(|revision| *revision > 0);
-    let choices = [
+    let restore_point_flags = [
         ("history", flags.non_empty("restore-history")),
         ("branch", flags.non_empty("restore-branch")),
         ("at", flags.non_empty("restore-at")),
         ("revision", revision.map(|revision| revision.to_string())),
     ];
-    let has_choice = choices.iter().any(|(_, value)| value.is_some());
-    let (own_url, owner) = match own_backup(flags)? {
-        Some((url, owner)) if !has_choice => (Some(url), Some(owner)),
+    let has_restore_point = restore_point_flags.iter().any(|(_, value)| value.is_some());
+    let (own_backup_url, owner) = match own_backup(flags)? {
+        Some((url, owner)) if !has_restore_point => (Some(url), Some(owner)),
         _ => (None, None),
     };
-    let Some(url) = flags.non_empty("restore-from").or(own_url) else {
-        return match choices.iter().find(|(_, value)| value.is_some()) {
+    let Some(url) = flags.non_empty("restore-from").or(own_backup_url) else {
+        return match restore_point_flags.iter().find(|(_, value)| value.is_some()) {
             Some((name, _)) if !member.member_dir().join("identity").exists() => {
                 Err(invalid_settings(format!(
                     "--restore-{name} needs --restore-from: add it, or remove --restore-{name} to start empty"
@@ -107,8 +107,9 @@ pub(super) fn recovery(flags: &FlagReader<'_>, member: &Config) -> Result<Option
             ));
         }
     };
-    let chosen_options =
-        choices.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    let chosen_options = restore_point_flags
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     Ok(Some(Recovery {
         owner,
         choice: Vec::from_iter(chosen_options).join(" "),

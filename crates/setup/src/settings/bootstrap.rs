@@ -118,7 +118,7 @@ fn check_no_duplicates(members: &Members) -> Result<()> {
     Err(invalid_settings(format!("initial cluster {cluster} has duplicate url")))
 }
 
-/// Checks that both lists lead to the same addresses and ports. The error names the difference.
+/// Checks that both URL lists resolve to the same addresses and ports. The error names the difference.
 ///
 /// Differs from etcd: if a name has several addresses, one common address is enough. etcd compares
 /// the first of each.
@@ -136,14 +136,14 @@ pub(crate) async fn check_same_addresses(
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let mut unmatched_urls = Vec::new();
     for url in right {
-        unmatched_urls.push((url, addresses(url, deadline, resolver).await?));
+        unmatched_urls.push((url, resolve_with_retries(url, deadline, resolver).await?));
     }
     for url in left {
-        let own_addresses = addresses(url, deadline, resolver).await?;
+        let left_addresses = resolve_with_retries(url, deadline, resolver).await?;
         let port = url.host_and_port().map(|(_, port)| port);
         let match_position = unmatched_urls.iter().position(|(other, other_addresses)| {
             let same_port = other.host_and_port().map(|(_, port)| port) == port;
-            let share_address = !own_addresses.is_disjoint(other_addresses) || *other == url;
+            let share_address = !left_addresses.is_disjoint(other_addresses) || *other == url;
             other.scheme() == url.scheme() && same_port && share_address
         });
         match match_position {
@@ -158,7 +158,7 @@ pub(crate) async fn check_same_addresses(
     Ok(())
 }
 
-async fn addresses(
+async fn resolve_with_retries(
     url: &Url,
     deadline: Instant,
     resolver: &impl Resolve,

@@ -8,10 +8,10 @@ use std::net::{IpAddr, UdpSocket};
 /// range that is reserved for documentation. Source: etcd `pkg/netutil`, `GetDefaultHost`, which
 /// reads the routing table.
 pub(super) fn default_host() -> Option<IpAddr> {
-    source_of("0.0.0.0", "192.0.2.1").or_else(|| source_of("::", "2001:db8::1"))
+    source_address_for("0.0.0.0", "192.0.2.1").or_else(|| source_address_for("::", "2001:db8::1"))
 }
 
-fn source_of(wildcard: &str, target: &str) -> Option<IpAddr> {
+fn source_address_for(wildcard: &str, target: &str) -> Option<IpAddr> {
     let socket = UdpSocket::bind((wildcard, 0)).ok()?;
     socket.connect((target, 9)).ok()?;
     let address = socket.local_addr().ok()?.ip();

@@ -67,7 +67,7 @@ pub struct Registry {
 impl Discovery {
     /// Reads the flags.
     ///
-    /// Fails with etcd's errors if flags exclude or require each other.
+    /// Fails with etcd's errors if flags conflict or a required flag is missing.
     pub(super) fn read(flags: &FlagReader<'_>) -> Result<Discovery> {
         let assignments = flags.assignments;
         let domain = flags.text("discovery-srv");

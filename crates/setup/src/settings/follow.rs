@@ -1,4 +1,4 @@
-//! The flags for following another cluster.
+//! Reads the `--follow*` flags, which specify a source cluster to replicate.
 
 use kvd_client::{Builder, Client, TlsOptions};
 use kvd_migration::{Account, SourceCluster};
@@ -24,7 +24,7 @@ pub(super) fn source_cluster(flags: &FlagReader<'_>) -> Result<Option<SourceClus
         };
     }
     let builder = with_tls(flags, Client::builder(endpoints))?;
-    SourceCluster::new(builder, account(flags)?, is_read_only)
+    SourceCluster::new(builder, read_account(flags)?, is_read_only)
         .map(Some)
         .map_err(|error| invalid_settings(format!("--follow: {error}")))
 }
@@ -79,7 +79,7 @@ fn requires_client_certificates(flags: &FlagReader<'_>) -> bool {
         && !urls.any(|url| url.starts_with("http:") || url.starts_with("unix:"))
 }
 
-fn account(flags: &FlagReader<'_>) -> Result<Option<Account>> {
+fn read_account(flags: &FlagReader<'_>) -> Result<Option<Account>> {
     match (flags.assignments.secret("follow-user"), flags.path("follow-password-file")) {
         (Some(user), Some(file)) => {
             Account::read(user.clone(), file.clone()).map(Some).map_err(|error| {

@@ -69,13 +69,13 @@ pub(super) fn read(assignments: &mut Assignments) -> Result<LogSettings> {
         outputs.push(LogOutput::Stderr);
     }
     let rotation = match value::bool(assignments.get("enable-log-rotation")) {
-        Some(true) => Some(rotation(assignments.get("log-rotation-config-json"), &outputs)?),
+        Some(true) => Some(parse_rotation(assignments.get("log-rotation-config-json"), &outputs)?),
         _ => None,
     };
     Ok(LogSettings { level, format, outputs, rotation })
 }
 
-fn rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
+fn parse_rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
     let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_)));
     if files.count() != 1 {
         return Err(invalid_settings(
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn rotation_wants_one_file_and_lumberjacks_settings() {
         let file = LogOutput::File("kvd.log".into());
-        let read = |json| rotation(json, &[LogOutput::Stderr, file.clone()]);
+        let read = |json| parse_rotation(json, &[LogOutput::Stderr, file.clone()]);
         assert_eq!(read("{}").expect("defaults"), Rotation::default());
         let json = r#"{"maxsize": 5, "MaxAge": 7, "maxbackups": -1, "compress": true, "x": 1}"#;
         let want =
@@ -108,7 +108,7 @@ mod tests {
             ("{}", vec![LogOutput::Stderr]),
             ("{}", vec![file, LogOutput::File("other".into())]),
         ] {
-            rotation(json, &outputs).expect_err(json);
+            parse_rotation(json, &outputs).expect_err(json);
         }
     }
 }

@@ -23,16 +23,16 @@ use crate::error::{Result, invalid_settings};
 use crate::flags::value;
 use crate::gates::FeatureGates;
 
-const ELECTION_MS_MAX: u64 = 50_000;
+const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
 /// Largest `--max-request-bytes`. A larger value is cut to this.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Largest `--auth-token-ttl`: 100 years, so that the time of expiry stays within the clock's range.
-const TOKEN_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
+const TOKEN_TTL_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
 
 /// Reads the flags. URLs, the initial members, the dialer and `token_is_explicit` are filled in later.
 pub(super) fn config(flags: &FlagReader<'_>, gates: &FeatureGates) -> Result<Config> {
     let (heartbeat_interval, election_timeout) = read_raft_timing(flags)?;
-    let compact_hash_check = flags.duration_above_zero("compact-hash-check-time")?;
+    let hash_check_interval = flags.duration_above_zero("compact-hash-check-time")?;
     Ok(Config {
         name: flags.text("name"),
         data_dir: PathBuf::from(flags.text("data-dir")),
@@ -68,7 +68,7 @@ pub(super) fn config(flags: &FlagReader<'_>, gates: &FeatureGates) -> Result<Con
         corrupt_check_interval: flags.positive_duration("corrupt-check-time")?,
         compact_hash_check_interval: gates
             .is_enabled("CompactHashCheck")
-            .then_some(compact_hash_check),
+            .then_some(hash_check_interval),
         scrub_interval: flags.positive_duration("scrub-interval")?,
         bootstrap_defrag_bytes: flags
             .uint("bootstrap-defrag-threshold-megabytes")
@@ -115,7 +115,7 @@ fn read_raft_timing(flags: &FlagReader<'_>) -> Result<(Duration, Duration)> {
              --heartbeat-interval[{heartbeat_ms}ms]"
         )));
     }
-    if election_ms > ELECTION_MS_MAX {
+    if election_ms > ELECTION_TIMEOUT_MS_MAX {
         return Err(invalid_settings(format!(
             "--election-timeout[{election_ms}ms] is too long, and should be set less than 50000ms"
         )));
@@ -172,8 +172,8 @@ fn watch_progress_interval(flags: &FlagReader<'_>) -> Result<Duration> {
 fn auth_settings(flags: &FlagReader<'_>) -> Result<auth::Settings> {
     let token_seconds = flags.uint_or_default("auth-token-ttl");
     Ok(auth::Settings {
-        tokens: super::auth::tokens(flags.assignments.get("auth-token"))?,
-        token_lifetime: Duration::from_secs(token_seconds.min(TOKEN_SECONDS_MAX)),
+        tokens: super::auth::parse_token_kind(flags.assignments.get("auth-token"))?,
+        token_lifetime: Duration::from_secs(token_seconds.min(TOKEN_TTL_SECONDS_MAX)),
         bcrypt_cost: u32::try_from(flags.uint("bcrypt-cost")).unwrap_or(u32::MAX),
         by_certificate: flags.bool("client-cert-auth"),
     })

@@ -59,7 +59,7 @@ impl FlagReader<'_> {
         Some(self.size(name)).filter(|size| *size > 0)
     }
 
-    pub(super) fn set(&self, name: &str) -> BTreeSet<String> {
+    pub(super) fn string_set(&self, name: &str) -> BTreeSet<String> {
         value::list(self.assignments.get(name)).into_iter().collect()
     }
 
@@ -91,7 +91,7 @@ impl FlagReader<'_> {
             "" => table::default_of(name),
             text => text,
         };
-        urls::parse_list(text).map_err(|error| initial_cluster(&error))
+        urls::parse_list(text).map_err(|error| initial_cluster_error(&error))
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) fn not_positive(flag: &str, value: &str) -> Error {
 }
 
 /// Wraps a URL error in etcd's message, which mentions the initial cluster whichever flag is at fault.
-pub(super) fn initial_cluster(error: &urls::Error) -> Error {
+pub(super) fn initial_cluster_error(error: &urls::Error) -> Error {
     invalid_settings(format!("error setting up initial cluster: {error}"))
 }
 

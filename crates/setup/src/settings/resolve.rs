@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::addresses::Addresses;
 use super::default_host::default_host;
 use super::discovery::Discovery;
-use super::reader::{FlagReader, initial_cluster};
+use super::reader::{FlagReader, initial_cluster_error};
 use super::security::Security;
 use super::types::{ClusterState, Monitoring, Settings};
 use super::{autopilot, logs, member};
@@ -62,8 +62,8 @@ pub fn resolve(assignments: &mut Assignments, from_file: bool) -> Result<Setting
         grpc_gateway: flags.bool("enable-grpc-gateway"),
         monitoring: read_monitoring(&flags)?,
         v2: flags.bool("enable-v2"),
-        cors: flags.set("cors"),
-        host_whitelist: flags.set("host-whitelist"),
+        cors: flags.string_set("cors"),
+        host_whitelist: flags.string_set("host-whitelist"),
         client_tls: security.client,
         peer_tls: security.peer,
         self_signed_years: security.self_signed_years,
@@ -77,7 +77,7 @@ pub fn resolve(assignments: &mut Assignments, from_file: bool) -> Result<Setting
     apply_cross_flag_rules(&mut settings, assignments).map(|()| settings)
 }
 
-/// Reads the interval and the timeout of pings. If either is 0, no pings are sent.
+/// Reads the interval and the timeout of gRPC keepalive pings. If either is 0, no pings are sent.
 fn read_keepalive(flags: &FlagReader<'_>) -> Result<(Option<Duration>, Duration)> {
     let interval = flags.positive_duration("grpc-keepalive-interval")?;
     let timeout = flags.duration("grpc-keepalive-timeout")?;
@@ -199,18 +199,18 @@ fn apply_cross_flag_rules(settings: &mut Settings, assignments: &mut Assignments
     advertise_default_host(settings, assignments);
     settings.autopilot =
         autopilot::read(&FlagReader { assignments }, &settings.advertise_peer_urls)?;
-    find_members(settings, assignments)?;
+    set_initial_cluster(settings, assignments)?;
     let token = &settings.member.initial_cluster_token;
     settings.member.token_is_explicit = *token != table::default_of("initial-cluster-token");
     Ok(())
 }
 
-/// Sets `settings.initial_cluster`. With discovery, the value is a placeholder until the members have been
-/// discovered.
+/// Sets `settings.initial_cluster_error`. With discovery, the value is a placeholder until the members have
+/// been discovered.
 ///
 /// Fails if `--initial-cluster` is invalid, or `--discovery-endpoints` is combined with
 /// `--initial-cluster-state existing`.
-fn find_members(settings: &mut Settings, assignments: &Assignments) -> Result<()> {
+fn set_initial_cluster(settings: &mut Settings, assignments: &Assignments) -> Result<()> {
     let urls = settings.advertise_peer_urls.clone();
     let only_this_member = Members::from([(settings.member.name.clone(), urls)]);
     settings.initial_cluster = match (&settings.discovery, assignments.given("initial-cluster")) {
@@ -225,7 +225,7 @@ fn find_members(settings: &mut Settings, assignments: &Assignments) -> Result<()
             only_this_member
         }
         (Discovery::Off, Some(text)) => {
-            urls::parse_members(text).map_err(|error| initial_cluster(&error))?
+            urls::parse_members(text).map_err(|error| initial_cluster_error(&error))?
         }
         // As in etcd, `--discovery-srv-name` without `--discovery-srv` does not fall back to a single-member
         // cluster.

@@ -34,16 +34,16 @@ impl Security {
     ) -> Result<(Security, Vec<DeferredLog>)> {
         let mut deferred_logs = Vec::new();
         let names = value::list(flags.assignments.get("cipher-suites"));
-        let (protocol, left_out) = Protocol::parse(
+        let (protocol, unsupported_suites) = Protocol::parse(
             flags.assignments.get("tls-min-version"),
             flags.assignments.get("tls-max-version"),
             &names,
         )
         .map_err(invalid_settings)?;
-        if !left_out.is_empty() {
+        if !unsupported_suites.is_empty() {
             deferred_logs.push(DeferredLog::new(move || {
                 warn!(
-                    names = ?left_out,
+                    names = ?unsupported_suites,
                     "ignoring cipher suites that kvd does not support because they are weak or lack \
                      forward secrecy"
                 );

@@ -1,4 +1,4 @@
-//! Reads the variables of OpenTelemetry that concern traces. Flags win over them.
+//! Reads OpenTelemetry's environment variables for tracing. Flags take precedence.
 //!
 //! Lists such as `OTEL_RESOURCE_ATTRIBUTES` have the form `a=1,b=two%20words`. The headers often hold
 //! a token, so their values are never logged.
@@ -17,36 +17,42 @@ use tracing::warn;
 use crate::flags::env::Environment;
 use crate::flags::parse::Assignments;
 
-const ATTRIBUTES: &str = "OTEL_RESOURCE_ATTRIBUTES";
-const SERVICE_NAME: &str = "OTEL_SERVICE_NAME";
-const PROTOCOL: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
-const ENDPOINT: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
-const HEADERS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
+const ATTRIBUTES_VARIABLE: &str = "OTEL_RESOURCE_ATTRIBUTES";
+const SERVICE_NAME_VARIABLE: &str = "OTEL_SERVICE_NAME";
+const PROTOCOL_VARIABLES: [&str; 2] =
+    ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
+const ENDPOINT_VARIABLES: [&str; 2] =
+    ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const HEADERS_VARIABLES: [&str; 2] =
+    ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
 /// The port of OTLP over gRPC.
-const PORT: u16 = 4317;
+const DEFAULT_OTLP_PORT: u16 = 4317;
 
-/// Adds the variables to the settings from the flags. Warns about each variable that cannot be used.
+/// Applies the `OTEL_*` variables to `traces`. Warns about each variable that cannot be used.
 pub(crate) fn apply(
     traces: &mut traces::Settings,
     assignments: &mut Assignments,
     environment: &Environment,
 ) {
-    if let Some(list) = read_variable(environment, ATTRIBUTES) {
+    if let Some(list) = read_variable(environment, ATTRIBUTES_VARIABLE) {
         match parse_pairs(list) {
             Some(attributes) => traces.attributes = attributes,
-            None => warn_ignored(assignments, ATTRIBUTES, "expected a list such as a=1,b=2"),
+            None => {
+                warn_ignored(assignments, ATTRIBUTES_VARIABLE, "expected a list such as a=1,b=2")
+            }
         }
     }
-    if let Some((name, list)) = read_first(environment, HEADERS) {
+    if let Some((name, list)) = read_first(environment, HEADERS_VARIABLES) {
         match parse_pairs(list).and_then(headers) {
             Some(headers) => traces.headers = headers,
             None => warn_ignored(assignments, name, "expected a list of headers such as a=1,b=2"),
         }
     }
-    let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
-    let endpoint = read_first(environment, ENDPOINT)
+    let is_grpc =
+        read_first(environment, PROTOCOL_VARIABLES).is_none_or(|(_, protocol)| protocol == "grpc");
+    let endpoint = read_first(environment, ENDPOINT_VARIABLES)
         .map(|(name, url)| (name, if is_grpc { parse_address(url) } else { None }));
-    let service = read_variable(environment, SERVICE_NAME).cloned().or_else(|| {
+    let service = read_variable(environment, SERVICE_NAME_VARIABLE).cloned().or_else(|| {
         traces
             .attributes
             .iter()
@@ -116,7 +122,7 @@ fn parse_address(url: &str) -> Option<String> {
     if url.scheme_str() != Some("http") {
         return None;
     }
-    Some(format!("{}:{}", url.host()?, url.port_u16().unwrap_or(PORT)))
+    Some(format!("{}:{}", url.host()?, url.port_u16().unwrap_or(DEFAULT_OTLP_PORT)))
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ pub struct Settings {
     pub cors: BTreeSet<String>,
     /// `--host-whitelist`.
     pub host_whitelist: BTreeSet<String>,
-    /// TLS of the client port and the metrics.
+    /// The TLS options of the client and metrics ports.
     pub client_tls: tls::Options,
     /// TLS of the peer port.
     pub peer_tls: tls::Options,
@@ -122,7 +122,7 @@ pub struct LogSettings {
     pub format: Option<LogFormat>,
     /// `--log-outputs`; never empty.
     pub outputs: Vec<LogOutput>,
-    /// The rotation of the one file in `outputs`, with `--enable-log-rotation`.
+    /// How the log file is rotated. `None` without `--enable-log-rotation`.
     pub rotation: Option<Rotation>,
 }
 
