@@ -16,7 +16,7 @@ use kvd_state::auth::ROOT_ROLE;
 use kvd_state::error::Result;
 use parking_lot::Mutex;
 
-use crate::source::{SourceCluster, header_of};
+use crate::source::{SourceCluster, fetch_header};
 use crate::steps::failed;
 
 /// How long to wait before logging in again with a password that the source has rejected. Each attempt makes
@@ -33,7 +33,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Reads the password.
+    /// Creates the account, reading its password from `password_file`.
     ///
     /// Fails if the file cannot be read.
     pub fn read(user: Secret, password_file: PathBuf) -> io::Result<Account> {
@@ -42,14 +42,14 @@ impl Account {
     }
 
     /// Configures `builder` to log in with this account.
-    pub(crate) fn log_in(&self, builder: Builder) -> Builder {
+    pub(crate) fn add_credentials(&self, builder: Builder) -> Builder {
         builder
             .user(self.user.expose(), self.password.lock().expose())
             .refused_login_pause(LOGIN_RETRY_PAUSE)
     }
 
     /// Returns the password from the password file, or `None` if the file cannot be read.
-    fn stored_password(&self) -> Option<Secret> {
+    fn read_password_file(&self) -> Option<Secret> {
         kvd_raft::let_others_run(|| text_file::read(&self.password_file))
             .map(|text| parse_password(&text))
             .inspect_err(|error| tracing::debug!(%error, "cannot read --follow-password-file"))
@@ -67,11 +67,11 @@ pub(crate) async fn reload_password(source: &SourceCluster, client: &Client) {
         return;
     };
     let Some(new_password) =
-        account.stored_password().filter(|it| it.expose() != account.password.lock().expose())
+        account.read_password_file().filter(|it| it.expose() != account.password.lock().expose())
     else {
         return;
     };
-    if is_refused(client).await {
+    if is_account_refused(client).await {
         tracing::info!("--follow-password-file has changed: using the new password");
         for client in source.clients() {
             client.set_user(account.user.expose(), new_password.expose());
@@ -84,17 +84,17 @@ pub(crate) async fn reload_password(source: &SourceCluster, client: &Client) {
 /// Returns true if the source cluster denies this cluster root access, even after reloading the password
 /// file.
 pub(crate) async fn is_locked_out(source: &SourceCluster) -> bool {
-    is_refused(&source.client).await && {
+    is_account_refused(&source.client).await && {
         reload_password(source, &source.client).await;
-        is_refused(&source.client).await
+        is_account_refused(&source.client).await
     }
 }
 
-async fn is_refused(client: &Client) -> bool {
+async fn is_account_refused(client: &Client) -> bool {
     let refusal = match client.user_list().await {
         // Try a read too: with a JWT that predates a password change, etcd still lists users but refuses to
         // read keys.
-        Ok(_) => header_of(client).await.err(),
+        Ok(_) => fetch_header(client).await.err(),
         Err(error) => Some(error),
     };
     matches!(
@@ -106,7 +106,7 @@ async fn is_refused(client: &Client) -> bool {
 /// Rejects a user change that would lock this cluster out of the source cluster.
 ///
 /// Fails with [`kvd_state::error::Error::Refused`], which contains the remedy.
-pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<()> {
+pub(crate) fn check_no_lockout(source: &SourceCluster, request: &Request) -> Result<()> {
     let Some(account) = &source.account else {
         return Ok(());
     };
@@ -115,7 +115,7 @@ pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<
         Request::AuthUserChangePassword(change)
             if change.name == user
                 && account
-                    .stored_password()
+                    .read_password_file()
                     .is_none_or(|it| it.expose() != change.password.as_str()) =>
         {
             "write the new password into --follow-password-file on all members first"

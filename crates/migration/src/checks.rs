@@ -31,7 +31,7 @@ use tokio::time::sleep;
 
 use crate::compare::compare;
 use crate::source::{RESPONSE_TIMEOUT, SourceCluster, refuses_account, revision_of};
-use crate::status::reaches_soon;
+use crate::status::reaches_revision_soon;
 use crate::steps::{failed, last_copied_revision, source_error};
 use crate::{Migration, direct_leases, direct_writes, divergence, fence};
 
@@ -44,7 +44,7 @@ pub(crate) const CORRECT_FOLLOW_REMEDY: &str =
     "list only members of the source cluster in --follow";
 
 /// Receives the result of each check. Returning an error skips the remaining checks.
-type ResultHandler<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
+type CheckResultHandler<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
 
 /// Returns the result of every check.
 ///
@@ -63,10 +63,16 @@ pub fn check(
             };
             let source = migration.source()?;
             if let Some(start_revision) =
-                run_essential(migration, source, &mut collect_result).await?
+                run_mandatory_checks(migration, source, &mut collect_result).await?
             {
-                run_skippable(migration, source, start_revision, quiet_for_ms, &mut collect_result)
-                    .await?;
+                run_skippable_checks(
+                    migration,
+                    source,
+                    start_revision,
+                    quiet_for_ms,
+                    &mut collect_result,
+                )
+                .await?;
             }
         }
         Ok(conditions)
@@ -83,11 +89,12 @@ pub(crate) async fn require(
     force: bool,
     quiet_for_ms: Option<u64>,
 ) -> Result<i64> {
-    let start_revision = run_essential(migration, source, &mut require_good)
+    let start_revision = run_mandatory_checks(migration, source, &mut require_good)
         .await?
         .ok_or_else(|| failed("the source cluster does not answer"))?;
     if !force {
-        run_skippable(migration, source, start_revision, quiet_for_ms, &mut require_good).await?;
+        run_skippable_checks(migration, source, start_revision, quiet_for_ms, &mut require_good)
+            .await?;
     }
     Ok(start_revision)
 }
@@ -95,7 +102,7 @@ pub(crate) async fn require(
 /// Repeats the checks whose result may have changed since `start_revision`.
 ///
 /// Fails like [`require`].
-pub(crate) async fn require_again(
+pub(crate) async fn recheck_lag_and_direct_writes(
     migration: &Migration,
     source: &SourceCluster,
     start_revision: i64,
@@ -104,7 +111,7 @@ pub(crate) async fn require_again(
     require_good(check_direct_writes(migration, source, start_revision, Duration::ZERO).await)
 }
 
-/// Returns an error unless a check has passed.
+/// Converts a failed or inconclusive check into an error.
 fn require_good(condition: Condition) -> Result<()> {
     match condition.state() {
         State::Good => Ok(()),
@@ -115,18 +122,18 @@ fn require_good(condition: Condition) -> Result<()> {
 
 /// Runs the checks that `--force` cannot skip. Returns the source cluster's revision, or `None` if the source
 /// is unusable.
-async fn run_essential(
+async fn run_mandatory_checks(
     migration: &Migration,
     source: &SourceCluster,
-    on_result: ResultHandler<'_>,
+    on_result: CheckResultHandler<'_>,
 ) -> Result<Option<i64>> {
     on_result(check_capacity(migration))?;
-    let mut is_refused = false;
+    let mut is_account_refused = false;
     let probe = async {
         divergence::check(migration)?;
         let revision_floor = divergence::revision_floor(migration);
         let answer = source.first_responding_member().await;
-        is_refused = answer.as_ref().is_err_and(refuses_account);
+        is_account_refused = answer.as_ref().is_err_and(refuses_account);
         let (client, header) = answer.map_err(source_error)?;
         divergence::check_response_header(migration, &header, revision_floor).await?;
         Ok::<_, Error>((client, header.revision))
@@ -141,7 +148,7 @@ async fn run_essential(
         Err(error) => {
             let remedy = if source.check_endpoints().is_err() {
                 CORRECT_FOLLOW_REMEDY
-            } else if is_refused {
+            } else if is_account_refused {
                 "correct the credentials that this cluster uses for the source cluster"
             } else {
                 "make it reachable from this cluster, or use --old-cluster-lost if it is gone for good"
@@ -154,12 +161,12 @@ async fn run_essential(
     }
 }
 
-async fn run_skippable(
+async fn run_skippable_checks(
     migration: &Migration,
     source: &SourceCluster,
     start_revision: i64,
     quiet_for_ms: Option<u64>,
-    on_result: ResultHandler<'_>,
+    on_result: CheckResultHandler<'_>,
 ) -> Result<()> {
     let quiet_for = quiet_for_ms.map_or(QUIET_FOR, Duration::from_millis);
     on_result(check_lag(migration, &source.client).await)?;
@@ -181,7 +188,7 @@ async fn run_skippable(
     let skipped_endpoints = source.identity.skipped_endpoints();
     let cause = (!skipped_endpoints.is_empty()).then(|| skipped_endpoints.join("; "));
     on_result(Condition::checked("endpoints", cause, CORRECT_FOLLOW_REMEDY))?;
-    // This must follow the history check, which finds the largest write while it reads all records.
+    // This check must run after the history check, which finds the largest write while it reads all records.
     on_result(check_request_size(migration).await)
 }
 
@@ -247,7 +254,8 @@ fn check_capacity(migration: &Migration) -> Condition {
     Condition::checked("room", cause, "raise --quota-backend-bytes")
 }
 
-/// Checks that the source cluster has no alarm and is not about to raise one, which could lift its fence.
+/// Checks that the source cluster has no alarm and is not close to its quota, because a NOSPACE alarm could
+/// override the fence.
 async fn check_source_alarms(
     migration: &Migration,
     source: &SourceCluster,
@@ -276,11 +284,11 @@ async fn check_source_alarms(
     Condition::checked(NAME, cause, "compact and defragment the source cluster first")
 }
 
-/// Checks that the copy can catch up quickly, because writes pause until it has.
+/// Checks that the copy can catch up quickly, because a cutover pauses writes until the copy has caught up.
 async fn check_lag(migration: &Migration, client: &Client) -> Condition {
     let measurement = async {
         let revision = revision_of(client).await.map_err(source_error)?;
-        let catches_up_soon = reaches_soon(migration, revision).await;
+        let catches_up_soon = reaches_revision_soon(migration, revision).await;
         let revisions_behind = revision - migration.member.store.current_revision();
         Ok((!catches_up_soon)
             .then(|| format!("the copy is {revisions_behind} revisions behind the source cluster")))

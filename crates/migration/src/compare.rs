@@ -23,18 +23,18 @@ use crate::copy::{download, snapshot};
 use crate::divergence;
 use crate::forwarding::local_state::LocalState;
 use crate::histories::{self, History, HistoryMatch};
-use crate::source::{SourceCluster, header_of, revision_of};
+use crate::source::{SourceCluster, fetch_header, revision_of};
 use crate::steps::{failed, source_error};
 
 /// A comparison is attempted this many times if compactions interfere with it.
 const ATTEMPTS_MAX: usize = 3;
 /// The delay before the first comparison.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
-const INTERVAL_MIN: Duration = Duration::from_secs(600);
+const COMPARISON_INTERVAL_MIN: Duration = Duration::from_secs(600);
 /// Comparisons are spaced to average this download rate, because the source cluster may be in another region.
 const DOWNLOAD_BYTES_PER_SECOND: u64 = 100_000;
 
-/// Compares periodically while this cluster follows the source. Never returns.
+/// Periodically verifies the copy while this cluster follows the source. Never returns.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     let mut pause = INITIAL_DELAY;
     loop {
@@ -49,7 +49,7 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
             }
             Ok(()) => tracing::info!("the copy matches the source cluster"),
         }
-        pause = INTERVAL_MIN
+        pause = COMPARISON_INTERVAL_MIN
             .max(Duration::from_secs(migration.member.store.size() / DOWNLOAD_BYTES_PER_SECOND));
     }
 }
@@ -63,17 +63,18 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     // Check the cluster ID first, so that another cluster's snapshot is not recorded as a divergence.
     divergence::check_response_header(
         migration,
-        &header_of(client).await.map_err(source_error)?,
+        &fetch_header(client).await.map_err(source_error)?,
         0,
     )
     .await?;
     for _ in 0..ATTEMPTS_MAX {
         let store = migration.member.store.clone();
         let local_state = Arc::clone(&migration.local_state);
-        let verdict =
-            download::read(migration, client, move |file| compare_with(file, &store, &local_state))
-                .await?;
-        forget_nested_txn(migration, client).await;
+        let verdict = download::read(migration, client, move |file| {
+            compare_snapshot_with_store(file, &store, &local_state)
+        })
+        .await?;
+        forget_largest_txn_if_nested(migration, client).await;
         match verdict {
             HistoryMatch::Incomparable => {}
             HistoryMatch::Equal => return Ok(()),
@@ -94,7 +95,7 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
 /// Forgets the largest transaction seen in the source's history if it only appears to exceed this member's
 /// `--max-txn-ops`. To find out, this sends the source a read-only transaction just above the limit. If the
 /// source rejects that, the large transaction must have been nested, so this member would accept it too.
-async fn forget_nested_txn(migration: &Migration, client: &Client) {
+async fn forget_largest_txn_if_nested(migration: &Migration, client: &Client) {
     let largest_txn = &migration.local_state.largest_txn;
     let txn_ops_max = migration.member.config.txn_ops_max;
     if largest_txn.lock().0 <= txn_ops_max {
@@ -111,7 +112,11 @@ async fn forget_nested_txn(migration: &Migration, client: &Client) {
 }
 
 /// Compares the snapshot with the store, and records the largest write and transaction that it sees.
-fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Result<HistoryMatch> {
+fn compare_snapshot_with_store(
+    file: &Reader,
+    store: &Store,
+    local_state: &LocalState,
+) -> Result<HistoryMatch> {
     let mut pairs = snapshot::records(file)?;
     let mut revision = 0;
     let mut put_count = 0;
@@ -123,12 +128,12 @@ fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Resul
                 // difference.
                 let put = KeyValue::decode(pair.clone()).unwrap_or_default();
                 local_state
-                    .add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
+                    .record_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
                 // Count only puts. Tombstones, which have version 0, can all come from a single range delete.
                 if put.version > 0 {
                     put_count = if put.mod_revision == revision { put_count + 1 } else { 1 };
                     revision = put.mod_revision;
-                    local_state.add_txn_size(put_count, || key_prefix(&put.key));
+                    local_state.record_txn_size(put_count, || key_prefix(&put.key));
                 }
                 Ok(Some((RevKey::decode(&key)?, pair)))
             }
@@ -138,8 +143,8 @@ fn compare_with(file: &Reader, store: &Store, local_state: &LocalState) -> Resul
     let mut content = store.content()?;
     let mut page = Vec::new().into_iter();
     let copied_history = History {
-        // The store may have been compacted beyond `content`'s revision since that view was opened. The view
-        // is unaffected, so cap the value.
+        // `content` is a fixed view of the store. A later compaction does not affect the view, so limit the
+        // compacted revision to the view's revision.
         compacted: store.compacted_revision().min(content.revision()),
         next_record: &mut || {
             if page.len() == 0 {

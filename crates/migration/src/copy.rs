@@ -35,23 +35,24 @@ use self::batches::Batches;
 use self::compaction::{follow_compaction, is_compacted};
 use crate::Migration;
 use crate::divergence::RevisionEffects;
-use crate::source::{SourceCluster, header_of};
+use crate::source::{SourceCluster, fetch_header};
 use crate::steps::{abort_cutover, advance_phase, failed, propose_copy, source_error};
 use crate::{account, compare, direct_writes, divergence, fence, guard, held_leases, identity};
 
-/// Pause after a failure.
+/// The pause before a failed step is retried, and between checks for a divergence.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Reading from the watch pauses while this many full batches are waiting to be proposed.
-const BATCHES_MAX: usize = 4;
+const QUEUED_BATCHES_MAX: usize = 4;
 /// The interval between checks for a compaction of the source cluster.
-const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between checks for changed users.
-const USERS_INTERVAL: Duration = Duration::from_secs(1);
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between checks for changed users. The password file and the source's alarms are checked
+/// equally often.
+const USER_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the watched source member is polled to check that it is healthy.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
 /// The value of `FollowState::number` when a new cluster first enters the following phase. A cutover, and
 /// thus a fence, is only possible at a higher number.
-const FIRST_FOLLOWING_STATE: u64 = 2;
+const FIRST_FOLLOWING_STATE_NUMBER: u64 = 2;
 
 type PendingProposal<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
 
@@ -62,13 +63,13 @@ pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
         let Some(source) = &migration.source else {
             return std::future::pending().await;
         };
-        if let Err(error) = download::clean(&migration) {
+        if let Err(error) = download::remove_leftovers(&migration) {
             tracing::warn!(%error, "cannot delete a leftover snapshot of the source cluster; it still \
                 uses disk space");
         }
         tokio::select! {
-            () = lead_in_each_term(&migration, source) => {}
-            () = check_source(&migration, source) => {}
+            () = run_whenever_leader(&migration, source) => {}
+            () = poll_password_and_alarms(&migration, source) => {}
             () = direct_writes::run(&migration) => {}
             () = held_leases::run(&migration, source) => {}
         }
@@ -77,9 +78,9 @@ pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
 
 /// Periodically reloads the password file and checks the source's alarms. Every member runs this, because
 /// every member forwards requests to the source. Never returns.
-async fn check_source(migration: &Migration, source: &SourceCluster) {
+async fn poll_password_and_alarms(migration: &Migration, source: &SourceCluster) {
     loop {
-        sleep(USERS_INTERVAL).await;
+        sleep(USER_SYNC_INTERVAL).await;
         let state = migration.following.state();
         if state.phase() == Phase::None {
             for client in &source.unverified_clients {
@@ -101,7 +102,7 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
+async fn run_whenever_leader(migration: &Migration, source: &SourceCluster) {
     let mut status = migration.member.raft.subscribe();
     loop {
         let leadership = status.wait_for(|status| status.role == Role::Leader).await;
@@ -139,7 +140,7 @@ async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
         tokio::select! {
             biased;
             () = wait_for_divergence => {}
-            () = run_tasks(migration, source) => {}
+            () = run_copy_tasks(migration, source) => {}
         }
         migration.local_state.blocker.lock().clear();
         // Stay suspended until a forced cutover clears the divergence. Meanwhile, make sure that the
@@ -154,8 +155,8 @@ async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-/// Copies keys, users and leases, and compares the result. Never returns.
-async fn run_tasks(migration: &Migration, source: &SourceCluster) {
+/// Copies keys, users and leases, and periodically verifies the copy against the source. Never returns.
+async fn run_copy_tasks(migration: &Migration, source: &SourceCluster) {
     let copy_loop = async {
         loop {
             let Err(error) = run_phase(migration, source).await else {
@@ -253,7 +254,7 @@ async fn begin_migration(
     mut state: FollowState,
 ) -> Result<()> {
     state.cluster_id = identity::choose_cluster(&source.unverified_clients).await?;
-    let mut common_level = lease_copy::PROTOCOL_LEVEL;
+    let mut common_level = lease_copy::LEASE_COPY_PROTOCOL_LEVEL;
     for peer in members::statuses(&migration.member).await?.iter() {
         let name = &peer.member.name;
         match &peer.answer {
@@ -269,7 +270,7 @@ async fn begin_migration(
     }
     // Assign a migration ID only if all members support it. An older member would raise a fence without the
     // ID, which the others would never lift.
-    if common_level == lease_copy::PROTOCOL_LEVEL {
+    if common_level == lease_copy::LEASE_COPY_PROTOCOL_LEVEL {
         migration.member.require_level("a migration", common_level).await?;
         let random_bytes =
             datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
@@ -287,43 +288,43 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
     let copied_revision = migration.member.store.current_revision();
     // Do not watch from exactly the compacted revision, because old etcd releases omit its deletions.
     if is_compacted(client, copied_revision).await? {
-        return copy_snapshot(migration, client).await;
+        return resync_from_snapshot(migration, client).await;
     }
     // Start at the last copied revision, so that its events show whether the source has the same history.
     let options = WatchOptions::new().from_key().revision(copied_revision);
     let mut monitor = pin!(monitor_source_member(migration, client));
     let mut watch = tokio::select! {
         watch = client.watch_fragments("", options) => match watch {
-            Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
+            Err(error) if error.is_compacted() => return resync_from_snapshot(migration, client).await,
             watch => watch.map_err(source_error)?,
         },
         failure = &mut monitor => return failure,
     };
     let store = &migration.member.store;
     let mut batches = Batches::after(copied_revision);
-    let mut repeated_events = RevisionEffects::default();
+    let mut already_copied = RevisionEffects::default();
     // False while more events of the last received revision may arrive in the next watch fragment.
     let mut is_revision_complete = true;
     let mut proposal: Option<PendingProposal<'_>> = None;
     loop {
         // Only one proposal is in flight. Events that arrive meanwhile accumulate into the next batch.
         if proposal.is_none() {
-            if batches.full_count() == 0 && batches.needs_folding(store) {
-                kvd_raft::let_others_run(|| batches.fold(store))?;
+            if batches.full_batch_count() == 0 && batches.needs_encoding(store) {
+                kvd_raft::let_others_run(|| batches.encode_deletions(store))?;
             }
             if let Some(copy) =
                 if is_revision_complete { batches.take() } else { batches.take_full() }
             {
                 proposal = Some(Box::pin(async move {
-                    lease_copy::copy_attached(migration, client, &copy).await?;
+                    lease_copy::copy_referenced_leases(migration, client, &copy).await?;
                     propose_copy(migration, &copy).await
                 }));
             }
         }
-        // Pause the watch while too many batches wait, or while deletions must be run-length encoded
-        // (folded). Folding reads the store, so the earlier batches must be applied first.
+        // Pause the watch while too many batches wait, or while deletions must be run-length encoded.
+        // Encoding reads the store, so the earlier batches must be applied first.
         let should_read = proposal.is_none()
-            || batches.full_count() < BATCHES_MAX && !batches.needs_folding(store);
+            || batches.full_batch_count() < QUEUED_BATCHES_MAX && !batches.needs_encoding(store);
         tokio::select! {
             failure = &mut monitor => return failure,
             fragment = watch.next(), if should_read => match fragment {
@@ -331,15 +332,15 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
                     let is_copied =
                         |it: &Event| it.kv.as_ref().is_some_and(|it| it.mod_revision <= copied_revision);
                     let copied_count = fragment.events.partition_point(is_copied);
-                    fragment.events.drain(..copied_count).for_each(|event| repeated_events.add(event));
+                    fragment.events.drain(..copied_count).for_each(|event| already_copied.add(event));
                     is_revision_complete = fragment.is_last;
                     if is_revision_complete || !fragment.events.is_empty() {
-                        let effects = std::mem::take(&mut repeated_events);
+                        let effects = std::mem::take(&mut already_copied);
                         divergence::check_events(migration, copied_revision, effects).await?;
                     }
                     add_events(&mut batches, fragment.events)?;
                 }
-                Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
+                Err(error) if error.is_compacted() => return resync_from_snapshot(migration, client).await,
                 // Do not reconnect here. A new connection could lead to another cluster, so the caller must
                 // repeat its checks.
                 Err(error) => return Err(source_error(error)),
@@ -360,7 +361,7 @@ async fn monitor_source_member(migration: &Migration, client: &Client) -> Result
     loop {
         sleep(MONITOR_INTERVAL).await;
         let revision_floor = divergence::revision_floor(migration);
-        let header = header_of(client).await.map_err(source_error)?;
+        let header = fetch_header(client).await.map_err(source_error)?;
         divergence::check_response_header(migration, &header, revision_floor).await?;
         let revisions_behind = header.revision - migration.member.store.current_revision();
         migration.member.metrics.follow_behind.set(revisions_behind.max(0));
@@ -370,7 +371,7 @@ async fn monitor_source_member(migration: &Migration, client: &Client) -> Result
 
 /// Catches up from a snapshot, because the source has compacted revisions that were not copied. If too much
 /// has changed, the cluster returns to the copying phase, and clients must wait.
-async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
+async fn resync_from_snapshot(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     let revision = migration.member.store.current_revision();
     tracing::warn!(
@@ -414,13 +415,13 @@ fn add_events(batches: &mut Batches, events: Vec<Event>) -> Result<()> {
     Ok(())
 }
 
-/// Keeps users and roles up to date. It runs separately from the key copy, so that it can lock this cluster
-/// when the source rejects the account.
+/// Keeps users and roles up to date. It runs separately from the key copy, so that it can make this cluster
+/// refuse clients when the source rejects the account.
 async fn sync_users(migration: &Migration, source: &SourceCluster) {
     loop {
-        sleep(USERS_INTERVAL).await;
+        sleep(USER_SYNC_INTERVAL).await;
         let state = migration.following.state();
-        let has_users = state.number >= FIRST_FOLLOWING_STATE;
+        let has_users = state.number >= FIRST_FOLLOWING_STATE_NUMBER;
         if has_users
             && matches!(state.phase(), Phase::Copying | Phase::Following)
             && let Err(error) = users::sync(migration, source).await
@@ -437,7 +438,7 @@ async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()
     loop {
         let following_ends =
             state_updates.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
-        if timeout(COMPACTION_INTERVAL, following_ends).await.is_ok() {
+        if timeout(COMPACTION_CHECK_INTERVAL, following_ends).await.is_ok() {
             return Ok(());
         }
         let state = migration.following.state();
@@ -445,7 +446,7 @@ async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()
             continue;
         }
         follow_compaction(migration, client).await?;
-        if state.number > FIRST_FOLLOWING_STATE {
+        if state.number > FIRST_FOLLOWING_STATE_NUMBER {
             // Lift old fences again: the alarm request of an aborted cutover may have reached the source only
             // after the abort tried to lift it.
             fence::lift(migration, client, state.number).await?;

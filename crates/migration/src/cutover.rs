@@ -1,4 +1,4 @@
-//! Takes over from the source cluster, and gives it back.
+//! Performs the cutover from the source cluster (`take-over`), and undoes it (`give-back`).
 //!
 //! ```text
 //! checks ─► FENCING in this log ─► fence ─► last revision copied ─► leases ─► OPEN in this log
@@ -40,8 +40,8 @@ use crate::{checks, direct_leases, divergence, fence};
 
 /// How long a cutover, with writes paused, waits for a recent user or role change to be copied.
 const USER_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
-/// The TTL in seconds for leases that keys refer to but that were never copied. They occur only below
-/// protocol level 2.
+/// The TTL in seconds for leases that keys refer to but that were never copied. Such leases exist only below
+/// protocol level 2, where leases are not copied along with the keys.
 const UNKNOWN_LEASE_TTL: i64 = 60;
 /// How many revisions a cutover skips when the source cluster is lost, so that this cluster is certainly
 /// ahead of any revision that clients saw at the source. A restore of the source typically adds a billion
@@ -76,8 +76,8 @@ pub fn take_over(
         if !cause.is_empty() {
             return Err(failed(cause));
         }
-        // Disconnecting during the checks cancels the cutover. Once fencing starts, it must run to
-        // completion.
+        // If the caller disconnects during the checks, the cutover is cancelled. Once fencing starts, the
+        // cutover must run to completion.
         let lease_ttls = prepare(&migration, request).await?;
         run_to_completion(async move {
             let revision = fence_and_open(&migration, state, &lease_ttls).await?;
@@ -128,7 +128,7 @@ async fn prepare(migration: &Migration, request: TakeOverRequest) -> Result<Hash
     }
     let leases = fetch_leases(client, &HashMap::new()).await?;
     if !request.force {
-        checks::require_again(migration, source, start_revision).await?;
+        checks::recheck_lag_and_direct_writes(migration, source, start_revision).await?;
     }
     Ok(leases.iter().map(|lease| (lease.id, lease.ttl)).collect())
 }
@@ -156,7 +156,8 @@ async fn fence_and_open(
     }
     migration.member.read_barrier().await?;
     match migration.following.state() {
-        // The proposal to open was committed before the abort, although its response was lost.
+        // The cutover succeeded after all: the `Open` state was committed before the abort, and only the
+        // response was lost.
         state if state.phase() == Phase::Open => Ok(state.revision),
         state if state.phase() == Phase::Fencing => Err(failed(format!(
             "{failure}. The outcome of the cutover is not known yet: see kvctl follow status"
@@ -179,7 +180,7 @@ async fn open(
         wait_for_revision(migration, revision).await.map(|()| revision)
     };
     // If two clusters fence the same source at once, at least one of them sees the other's fence here.
-    let check_sole_fence = async {
+    let check_no_other_fence = async {
         if fence::has_foreign(migration, client).await.map_err(source_error)? {
             Err(failed(
                 "the source cluster has a second alarm CORRUPT, which is not this cluster's fence: \
@@ -190,7 +191,7 @@ async fn open(
         }
     };
     let ((), revision, leases, users_are_current) = tokio::try_join!(
-        check_sole_fence,
+        check_no_other_fence,
         copy_last_revisions,
         fetch_leases(client, lease_ttls),
         users::wait_until_current(migration, client, USER_SYNC_TIMEOUT)
@@ -291,14 +292,14 @@ async fn open_without_source(migration: &Migration, state: FollowState) -> Resul
 /// missing ones are fetched.
 async fn fetch_leases(client: &Client, lease_ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
     let mut records = Vec::new();
-    let mut unknown_ids = Vec::new();
+    let mut uncached_ids = Vec::new();
     for id in lease_copy::list_ids(client).await? {
         match lease_ttls.get(&id) {
             Some(ttl) => records.push(lease_copy::record(id, *ttl)),
-            None => unknown_ids.push(id),
+            None => uncached_ids.push(id),
         }
     }
-    records.extend(lease_copy::records(client, unknown_ids).await?);
+    records.extend(lease_copy::records(client, uncached_ids).await?);
     Ok(records)
 }
 
@@ -321,7 +322,7 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         if state.changed {
             return Err(changed_since_cutover_error());
         }
-        check_can_continue(migration, source, &state).await?;
+        check_source_can_resume(migration, source, &state).await?;
         let state = FollowState { keeps_fence: false, ..state };
         if !advance_phase(migration, state, Phase::Lifting).await? {
             return Err(changed_since_cutover_error());
@@ -341,9 +342,9 @@ fn changed_since_cutover_error() -> Error {
     failed("this cluster has accepted changes since it took over, which the source cluster lacks")
 }
 
-/// Checks that the source cluster can resume from this cluster's state. Also renews every lease there,
-/// because the cutover gave each lease its full TTL.
-async fn check_can_continue(
+/// Checks that the source cluster can resume from this cluster's state. Also renews every lease at the
+/// source, because the cutover reset each lease to its full TTL in this cluster.
+async fn check_source_can_resume(
     migration: &Migration,
     source: &SourceCluster,
     state: &FollowState,

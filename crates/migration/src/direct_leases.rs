@@ -20,23 +20,23 @@ use kvd_state::error::Result;
 use tokio::time::{Instant, sleep};
 
 use crate::Migration;
-use crate::copy::lease_copy::{LeaseSample, PROTOCOL_LEVEL, list_ids, sample_leases};
+use crate::copy::lease_copy::{LEASE_COPY_PROTOCOL_LEVEL, LeaseSample, list_ids, sample_leases};
 use crate::steps::{failed, source_error};
 
-/// Time between checks of the suspect leases.
+/// The interval between checks of the leases that clients may be renewing directly at the source.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Shortest time for which a lease must not have been renewed directly.
-const QUIET_MIN: Duration = Duration::from_secs(5);
+const QUIET_PERIOD_MIN: Duration = Duration::from_secs(5);
 /// The uncertainty of a remaining TTL in seconds, due to rounding and clock differences.
-const TTL_TOLERANCE: f64 = 1.5;
+const TTL_TOLERANCE_SECONDS: f64 = 1.5;
 /// Typical clients renew a lease this many times per TTL.
 const RENEWALS_PER_TTL: f64 = 3.0;
 /// To see a lease's next expected renewal, the observation may last up to this many times the requested quiet
 /// period.
-const QUIET_EXTENSION_MAX: f64 = 2.0;
+const QUIET_PERIOD_FACTOR_MAX: f64 = 2.0;
 
-/// Waits until no lease has been renewed directly for `quiet_for`. If it sees a direct renewal, it returns a
-/// description immediately.
+/// Waits until no lease has been renewed directly for `quiet_for`. Returns early with a description of the
+/// lease if a direct renewal occurs.
 ///
 /// Fails if the source cluster does not answer, or elects a leader.
 pub(crate) async fn wait_until_quiet(
@@ -58,10 +58,11 @@ pub(crate) async fn wait_until_quiet(
             let ttl = answer.ttl as f64;
             let granted_ttl = answer.granted_ttl as f64;
             let renewed_at = seconds_since_start(asked_at) - (granted_ttl - ttl);
-            let forwarded_at = forwarded_age(&statuses, answer.id).map(|age| now - age);
+            let forwarded_at =
+                seconds_since_forwarded_renewal(&statuses, answer.id).map(|age| now - age);
             // The lease has expired, or a forwarded renewal explains its remaining TTL.
             if answer.ttl < 0
-                || forwarded_at.is_some_and(|at| at >= renewed_at.min(0.0) - TTL_TOLERANCE)
+                || forwarded_at.is_some_and(|at| at >= renewed_at.min(0.0) - TTL_TOLERANCE_SECONDS)
             {
                 continue;
             }
@@ -71,12 +72,12 @@ pub(crate) async fn wait_until_quiet(
                 return Err(failed("the source cluster has elected a new leader: try again"));
             }
             // The deadline has moved although no member forwarded a renewal.
-            if seconds_since_start(asked_at) + ttl > *deadline + TTL_TOLERANCE {
+            if seconds_since_start(asked_at) + ttl > *deadline + TTL_TOLERANCE_SECONDS {
                 return describe_direct_renewal(client, &statuses, answer.id).await.map(Some);
             }
             *deadline = deadline.min(seconds_since_start(answered_at) + ttl);
             if seconds_since_start(asked_at) - renewed_at.min(0.0)
-                < quiet_time(quiet_for, granted_ttl) + TTL_TOLERANCE
+                < observation_seconds(quiet_for, granted_ttl) + TTL_TOLERANCE_SECONDS
             {
                 suspect_ids.push(answer.id);
             }
@@ -90,12 +91,12 @@ pub(crate) async fn wait_until_quiet(
 
 /// Returns how many seconds to observe a lease with the TTL `granted_ttl` before concluding that no client
 /// renews it directly at the source.
-fn quiet_time(quiet_for: Duration, granted_ttl: f64) -> f64 {
-    let base_seconds = quiet_for.max(QUIET_MIN).as_secs_f64();
+fn observation_seconds(quiet_for: Duration, granted_ttl: f64) -> f64 {
+    let base_seconds = quiet_for.max(QUIET_PERIOD_MIN).as_secs_f64();
     let renewal_period = granted_ttl / RENEWALS_PER_TTL;
-    if renewal_period <= QUIET_EXTENSION_MAX * quiet_for.as_secs_f64() {
+    if renewal_period <= QUIET_PERIOD_FACTOR_MAX * quiet_for.as_secs_f64() {
         // Add a margin, because clients renew slightly later than scheduled.
-        base_seconds.max(renewal_period + TTL_TOLERANCE)
+        base_seconds.max(renewal_period + TTL_TOLERANCE_SECONDS)
     } else {
         base_seconds
     }
@@ -113,24 +114,27 @@ pub(crate) async fn renewed_since(
     let mut ids = list_ids(client).await?;
     ids.retain(|id| migration.member.leases.contains(*id));
     let mut samples = sample_leases(client, ids).await?;
-    samples.retain(|it| it.answer.ttl > 0 && estimate_age(it) < since.elapsed().as_secs_f64());
+    samples.retain(|it| {
+        it.answer.ttl > 0 && seconds_since_renewal(it) < since.elapsed().as_secs_f64()
+    });
     if !samples.is_empty() {
         let statuses = poll_forwarded_renewals(migration).await?;
         let held_leases = migration.local_state.held_leases.lock();
         samples.retain(|it| {
-            let forwarded_seconds_ago = forwarded_age(&statuses, it.answer.id);
+            let forwarded_seconds_ago = seconds_since_forwarded_renewal(&statuses, it.answer.id);
             // A lease that is known to be renewed directly stays listed, even if a member also forwards
             // renewals.
             held_leases.contains_key(&it.answer.id)
-                || forwarded_seconds_ago
-                    .is_none_or(|other| other > estimate_age(it) + TTL_TOLERANCE)
+                || forwarded_seconds_ago.is_none_or(|seconds| {
+                    seconds > seconds_since_renewal(it) + TTL_TOLERANCE_SECONDS
+                })
         });
     }
     Ok(samples)
 }
 
 /// Returns the seconds since the lease was last renewed at the source cluster.
-fn estimate_age(sample: &LeaseSample) -> f64 {
+fn seconds_since_renewal(sample: &LeaseSample) -> f64 {
     (sample.answer.granted_ttl - sample.answer.ttl) as f64 + sample.asked_at.elapsed().as_secs_f64()
 }
 
@@ -147,7 +151,8 @@ pub(crate) async fn find_recently_renewed(
     let statuses = poll_forwarded_renewals(migration).await?;
     let renewed_lease = stored_leases(&migration.member.store).into_iter().find(|it| {
         ids.contains(&it.id)
-            && forwarded_age(&statuses, it.id).is_some_and(|age| age < it.ttl as f64)
+            && seconds_since_forwarded_renewal(&statuses, it.id)
+                .is_some_and(|age| age < it.ttl as f64)
     });
     Ok(renewed_lease.map(|it| it.id))
 }
@@ -159,7 +164,7 @@ async fn poll_forwarded_renewals(migration: &Migration) -> Result<Arc<[PolledMem
 
 /// Returns how many seconds ago any member last forwarded a renewal of the lease `id`, or `None` if no member
 /// reports one.
-fn forwarded_age(statuses: &[PolledMember], id: i64) -> Option<f64> {
+fn seconds_since_forwarded_renewal(statuses: &[PolledMember], id: i64) -> Option<f64> {
     statuses
         .iter()
         .filter_map(|it| it.answer.as_ref().ok()?.forwarded_renewals.get(&id))
@@ -167,7 +172,7 @@ fn forwarded_age(statuses: &[PolledMember], id: i64) -> Option<f64> {
         .map(|age| Duration::from_millis(*age).as_secs_f64())
 }
 
-/// Names a lease by its ID and the prefix of its first key.
+/// Describes a lease for the operator, by its ID and the prefix of its first key.
 pub(crate) async fn describe_lease(client: &Client, id: i64) -> Result<String> {
     let keys = client.lease_time_to_live(id, true).await.map_err(source_error)?.keys;
     let key_hint = keys
@@ -183,10 +188,10 @@ async fn describe_direct_renewal(
 ) -> Result<String> {
     let description =
         format!("{} is renewed at the source cluster", describe_lease(client, id).await?);
-    let unreporting_member = statuses
-        .iter()
-        .find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= PROTOCOL_LEVEL));
-    Ok(match unreporting_member {
+    let member_without_report = statuses.iter().find(|it| {
+        !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEASE_COPY_PROTOCOL_LEVEL)
+    });
+    Ok(match member_without_report {
         None => format!("{description}, and not through this cluster"),
         Some(it) => format!(
             "{description}, either directly or through member {}, which does not answer or needs an update",

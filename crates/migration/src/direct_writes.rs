@@ -25,23 +25,23 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::Migration;
 use crate::copy::lease_copy::sample_leases;
-use crate::forwarding::local_state::FORWARDED_AGE_MAX;
+use crate::forwarding::local_state::FORWARDED_WRITE_AGE_MAX;
 use crate::source::{RESPONSE_TIMEOUT, SourceCluster, revision_of};
 use crate::steps::{failed, source_error};
 
-/// How often new revisions are classified.
-const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// How often newly copied revisions are checked for writes that bypassed this cluster.
+const CLASSIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time allowed for the response to a forwarded write, because older members do not report writes in
 /// flight.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// How long a caller waits for this member to determine whether a revision was a forwarded or a direct write.
 const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(6);
-/// Number of direct revisions, and of expiries, that are remembered.
-const REMEMBERED_MAX: usize = 1 << 16;
+/// The limit applies separately to the revisions of direct writes and to those of lease expiries.
+const REMEMBERED_REVISIONS_MAX: usize = 1 << 16;
 /// Shortest time for which a cutover looks for direct writes.
 pub(crate) const OBSERVATION_TIME_MIN: Duration = Duration::from_secs(2);
 /// The state in which direct writes are tracked: the source owns the data, and the initial copy is complete.
-const FOLLOWING_OWNER: Owner = Owner::Source { has_copy: true };
+const OWNER_WHILE_FOLLOWING: Owner = Owner::Source { has_copy: true };
 
 /// What this member knows about writes that bypassed this cluster.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl DirectWriteLog {
         })
     }
 
-    /// Returns the time for which there was no direct write, or `None` if there never was one.
+    /// Returns the time since the last known or possible direct write, or `None` if there has been none.
     pub(crate) fn quiet_time(&self) -> Option<Duration> {
         self.quiet_since.map(|since| since.elapsed())
     }
@@ -88,7 +88,7 @@ fn count_between(revisions: &VecDeque<i64>, first: i64, last: i64) -> i64 {
 }
 
 fn push_bounded(revisions: &mut VecDeque<i64>, revision: i64) {
-    if revisions.len() == REMEMBERED_MAX {
+    if revisions.len() == REMEMBERED_REVISIONS_MAX {
         revisions.pop_front();
     }
     revisions.push_back(revision);
@@ -98,7 +98,7 @@ fn push_bounded(revisions: &mut VecDeque<i64>, revision: i64) {
 /// returns.
 pub(crate) async fn run(migration: &Migration) {
     loop {
-        migration.following.wait_for_owner(|owner| owner == FOLLOWING_OWNER).await;
+        migration.following.wait_for_owner(|owner| owner == OWNER_WHILE_FOLLOWING).await;
         if let Err(error) = classify(migration).await {
             tracing::debug!(%error, "lost track of which writes went directly to the source cluster; \
                 starting over");
@@ -119,18 +119,18 @@ async fn classify(migration: &Migration) -> Result<()> {
         // Assume that the revisions so far include a direct write, unless the store is empty (revision 1).
         direct_write_log.quiet_since = (unclassified.newest_revision > 1).then(Instant::now);
     });
-    let mut last_round = Instant::now();
-    while migration.following.owner() == FOLLOWING_OWNER {
+    let mut last_round_at = Instant::now();
+    while migration.following.owner() == OWNER_WHILE_FOLLOWING {
         if !unclassified.collect(migration) {
             return Ok(());
         }
         unclassified.classify_deletions(migration).await;
-        let asked_at = Instant::now();
+        let polled_at = Instant::now();
         // Always poll the members in the first round. Older releases report only a running count of forwarded
         // writes, so its initial value is needed.
         if !unclassified.revisions.is_empty() || unclassified.legacy_forwarded_count.is_none() {
             let statuses = members::ask_all(member, StandingRequest::default()).await?;
-            if last_round.elapsed() > FORWARDED_AGE_MAX / 2 {
+            if last_round_at.elapsed() > FORWARDED_WRITE_AGE_MAX / 2 {
                 return Err(failed(
                     "polling the members took too long: they may no longer remember which writes they \
                      forwarded to the source cluster",
@@ -139,7 +139,11 @@ async fn classify(migration: &Migration) -> Result<()> {
             unclassified.remove_forwarded(&statuses);
             let longest_response_wait = longest_wait(&statuses);
             direct_write_log.send_modify(|direct_write_log| {
-                unclassified.record_direct_writes(direct_write_log, asked_at, longest_response_wait)
+                unclassified.record_direct_writes(
+                    direct_write_log,
+                    polled_at,
+                    longest_response_wait,
+                )
             });
         }
         let oldest_pending = unclassified.revisions.keys().next();
@@ -149,8 +153,8 @@ async fn classify(migration: &Migration) -> Result<()> {
             direct_write_log.classified_revision = classified_revision
         });
         migration.local_state.sweep_renewals();
-        last_round = asked_at;
-        sleep(ROUND_INTERVAL).await;
+        last_round_at = polled_at;
+        sleep(CLASSIFY_INTERVAL).await;
         // Fail if this member is partitioned, because it would then see revisions too late to classify them.
         member.read_barrier().await?;
     }
@@ -166,7 +170,8 @@ fn longest_wait(statuses: &[PolledMember]) -> Duration {
     waits.max().unwrap_or_default().saturating_add(RESPONSE_GRACE)
 }
 
-/// Returns the lease of a key at `revision`, or `None` if that is compacted.
+/// Returns the lease of a key at `revision`, or `None` if the key did not exist or the revision cannot be
+/// read.
 fn lease_at(store: &Store, key: &[u8], revision: i64) -> Option<i64> {
     let options = RangeOptions { revision, ..RangeOptions::default() };
     let pair = store.range(key, b"", &options).ok()?.kvs.pop()?;
@@ -279,11 +284,11 @@ impl UnclassifiedRevisions {
     fn record_direct_writes(
         &mut self,
         direct_write_log: &mut DirectWriteLog,
-        asked_at: Instant,
+        polled_at: Instant,
         longest_response_wait: Duration,
     ) {
         while let Some(oldest_pending) = self.revisions.first_entry()
-            && asked_at - oldest_pending.get().0 >= longest_response_wait
+            && polled_at - oldest_pending.get().0 >= longest_response_wait
         {
             let (revision, (time, prefix)) = oldest_pending.remove_entry();
             push_bounded(&mut direct_write_log.direct_revisions, revision);
@@ -293,9 +298,9 @@ impl UnclassifiedRevisions {
     }
 }
 
-/// Waits until all revisions up to `revision` are classified.
+/// Waits until all revisions up to `revision` have been checked for direct writes.
 ///
-/// Fails if that takes too long.
+/// Fails after [`CLASSIFY_TIMEOUT`].
 pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
     let mut direct_write_log = migration.local_state.direct_write_log.subscribe();
     let wait_for_progress = direct_write_log.wait_for(|log| log.classified_revision >= revision);
@@ -309,8 +314,8 @@ pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Res
     }
 }
 
-/// Waits until there has been no direct write for `quiet_for`. If it sees one after `start_revision`, it
-/// returns a description immediately.
+/// Waits until there has been no direct write for `quiet_for`. Returns early with a description of the write
+/// if a direct write occurs after `start_revision`.
 ///
 /// Fails if the source cluster does not answer, or the copy is behind.
 pub(crate) async fn wait_until_quiet(
@@ -327,7 +332,7 @@ pub(crate) async fn wait_until_quiet(
             wait_classified(migration, revision_of(&source.client).await.map_err(source_error)?)
                 .await?
         } else {
-            sleep(ROUND_INTERVAL / 4).await
+            sleep(CLASSIFY_INTERVAL / 4).await
         }
         let last_direct_write = direct_write_log.borrow().last();
         if let Some(DirectWrite { revision, prefix, .. }) =

@@ -25,7 +25,7 @@ use prost::Message;
 
 use crate::Migration;
 use crate::copy::compaction::is_compacted;
-use crate::source::header_of;
+use crate::source::fetch_header;
 use crate::steps::{failed, source_error};
 
 /// The advice that is appended to every divergence message.
@@ -34,10 +34,10 @@ pub(crate) const REMEDY: &str = "this copy may have writes that the source clust
     --old-cluster-lost --force`. To continue with the source cluster, keep those writes by running `kvctl \
     snapshot save FILE` on this cluster, and then restart its members with new data directories";
 /// The advice that older releases stored in the Raft log. It is replaced when the message is shown.
-const OLDER_REMEDY: &str = "begin again with empty data directories";
+const LEGACY_REMEDY: &str = "begin again with empty data directories";
 /// The likely causes, for divergence messages.
 pub(crate) const CAUSES: &str = "it was restored or emptied, or an endpoint of --follow belongs to another cluster with the same ID";
-/// The maximum number of keys of a revision that are compared.
+/// When a revision's watch events are checked against the copy, at most this many keys are compared.
 const COMPARED_KEYS_MAX: usize = 1000;
 
 /// Returns the message of a divergence that any member has detected. Returns `None` if there is none, or
@@ -50,10 +50,10 @@ pub(crate) fn detected(migration: &Migration) -> Option<String> {
     [replicated_message, migration.local_state.divergence.lock().clone()]
         .into_iter()
         .find(|text| !text.is_empty())
-        .map(|text| text.replace(OLDER_REMEDY, REMEDY))
+        .map(|text| text.replace(LEGACY_REMEDY, REMEDY))
 }
 
-/// Refuses a request after a divergence.
+/// Refuses a request if the source's history is known to differ from the copy.
 ///
 /// Fails with [`Error::Refused`], which describes the divergence.
 pub(crate) fn check(migration: &Migration) -> Result<()> {
@@ -68,7 +68,7 @@ pub(crate) fn revision_floor(migration: &Migration) -> i64 {
 
 /// Checks a linearizable response's header against the [`revision_floor`] from before the request was sent.
 ///
-/// Fails with [`Error::Refused`] if it is from another cluster, or proves a divergence.
+/// Fails with [`Error::Refused`] if the response is from another cluster, or proves a divergence.
 pub(crate) async fn check_response_header(
     migration: &Migration,
     header: &ResponseHeader,
@@ -91,9 +91,9 @@ pub(crate) async fn check_response_header(
 /// are safe to copy. Returns the member's revision.
 ///
 /// Fails with the errors of [`check_response_header`], or if the copy is behind the source's last compaction.
-pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
+pub(crate) async fn check_source_member(migration: &Migration, client: &Client) -> Result<i64> {
     let revision_floor = revision_floor(migration);
-    let header = header_of(client).await.map_err(source_error)?;
+    let header = fetch_header(client).await.map_err(source_error)?;
     check_response_header(migration, &header, revision_floor).await?;
     let copied_revision = migration.member.store.current_revision();
     if migration.check_has_copy().is_ok()
@@ -113,7 +113,7 @@ pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
 pub(crate) struct RevisionEffects {
     /// Each key's final key-value pair in this revision, or `None` if the key was deleted.
     pairs: BTreeMap<Bytes, Option<KeyValue>>,
-    /// True if one of these keys has several events.
+    /// True if the revision changed a key in `pairs` more than once.
     has_repeated_key: bool,
 }
 
@@ -131,7 +131,7 @@ impl RevisionEffects {
 
 /// Checks that the source's events for an already copied `revision` match the copy.
 ///
-/// Fails with [`Error::Refused`] if they prove a divergence, or if the store cannot be read.
+/// Fails with [`Error::Refused`] if the events prove a divergence, or if the store cannot be read.
 pub(crate) async fn check_events(
     migration: &Migration,
     revision: i64,
@@ -149,11 +149,13 @@ pub(crate) async fn check_events(
 
 /// Returns true if `store` at `revision` reflects every put and deletion in `effects`.
 fn matches_store(store: &Store, revision: i64, effects: &RevisionEffects) -> Result<bool> {
-    let can_check_previous = !effects.has_repeated_key && store.compacted_revision() < revision;
+    let can_check_previous_revision =
+        !effects.has_repeated_key && store.compacted_revision() < revision;
     for (key, pair) in &effects.pairs {
-        let deletes_nothing =
-            pair.is_none() && can_check_previous && read_pair(store, key, revision - 1)?.is_none();
-        if deletes_nothing || read_pair(store, key, revision)? != *pair {
+        let deletes_missing_key = pair.is_none()
+            && can_check_previous_revision
+            && read_pair(store, key, revision - 1)?.is_none();
+        if deletes_missing_key || read_pair(store, key, revision)? != *pair {
             return Ok(false);
         }
     }

@@ -9,7 +9,7 @@
 //!   the others            18     950           one of the same cluster, and one of another cluster
 //! ```
 //! The cluster with the most endpoints is the source. In a tie, the first endpoint's cluster wins, but only
-//! if all have answered.
+//! if all endpoints have answered.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -38,17 +38,17 @@ pub(crate) enum EndpointCluster {
 
 /// Determines which cluster `endpoint` belongs to. `clients` contains one client per endpoint.
 pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> EndpointCluster {
-    let own_position =
+    let endpoint_index =
         clients.iter().position(|client| client.endpoints().any(|it| it == endpoint));
-    let Some(own_position) = own_position else {
+    let Some(endpoint_index) = endpoint_index else {
         return EndpointCluster::Source;
     };
     let mut votes = vec![None; clients.len()];
-    votes[own_position] = Some(true);
+    votes[endpoint_index] = Some(true);
     let mut answers: FuturesUnordered<_> = (0..clients.len())
-        .filter(|position| *position != own_position)
+        .filter(|position| *position != endpoint_index)
         .map(|position| async move {
-            (position, share_revisions(&clients[own_position], &clients[position]).await)
+            (position, is_same_cluster(&clients[endpoint_index], &clients[position]).await)
         })
         .collect();
     // Stop once a majority agrees, so that an unreachable member does not delay the connection.
@@ -62,7 +62,7 @@ pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> EndpointClus
 
 /// Returns true if `other` reports a revision between two consecutive readings from `own`, as a member of the
 /// same cluster must. Returns `None` if an endpoint does not answer.
-async fn share_revisions(own: &Client, other: &Client) -> Option<bool> {
+async fn is_same_cluster(own: &Client, other: &Client) -> Option<bool> {
     let revision_before = fetch_revision(own).await?;
     let other_revision = fetch_revision(other).await?;
     let revision_after = fetch_revision(own).await?;
@@ -84,8 +84,8 @@ fn count_votes(votes: &[Option<bool>], agrees: bool) -> usize {
     votes.iter().filter(|vote| **vote == Some(agrees)).count()
 }
 
-/// Tallies the votes. Each says whether an endpoint is in the same cluster, and is `None` if it did not
-/// answer.
+/// Decides which cluster the tested endpoint belongs to. `votes[i]` is true if endpoint `i` is in the same
+/// cluster as the tested endpoint, and `None` if endpoint `i` did not answer.
 fn decide(votes: &[Option<bool>]) -> EndpointCluster {
     match count_votes(votes, true).cmp(&count_votes(votes, false)) {
         Ordering::Equal if votes.contains(&None) => EndpointCluster::Undecided,

@@ -34,20 +34,20 @@ use crate::{checks, divergence, fence, guard, held_leases};
 
 /// Name of the health condition.
 const CONDITION_NAME: &str = "migration";
-/// Remedy of the health condition.
+/// The advice that is shown when the migration's health condition fails.
 const REMEDY: &str = "`kvctl follow status` shows the reason.";
 /// Reported if `--follow` was removed from a member before the migration was finished.
-const GUARD_MISSING_MESSAGE: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
+const UNGUARDED_FENCE_MESSAGE: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
                              stop the old members, and run kvctl follow finish";
 /// Reported if the copy is complete, but every endpoint of `--follow` leads to a different cluster.
 const SOURCE_REPLACED_ADVICE: &str =
     "If the source cluster still exists, correct --follow. If a new cluster has replaced it";
 
-/// A member's part in following a source cluster.
+/// One member's view of a live migration: its connections to the source cluster, and the migration's state.
 pub struct Migration {
     /// The member that holds the copy.
     pub member: Arc<MemberContext>,
-    /// The replicated state.
+    /// The migration state that all members share through the Raft log.
     pub following: Arc<Following>,
     /// `None` without `--follow`.
     pub(crate) source: Option<SourceCluster>,
@@ -69,7 +69,7 @@ impl Migration {
 
     /// Returns the source cluster.
     ///
-    /// Fails with [`WireError::FollowIsMissing`].
+    /// Fails with [`WireError::FollowIsMissing`] if this member runs without `--follow`.
     pub(crate) fn source(&self) -> Result<&SourceCluster> {
         self.source.as_ref().ok_or_else(|| WireError::FollowIsMissing.into())
     }
@@ -82,7 +82,7 @@ impl Migration {
         if self.following.state().is_finished {
             return String::new();
         }
-        let lost_writes = guard::lost_writes(self).unwrap_or_default();
+        let lost_writes_warning = guard::lost_writes_warning(self).unwrap_or_default();
         let blocker = self.local_state.blocker.lock().clone();
         let lockout_message = (self.source_owns_data() && users::is_locked(self)).then(|| {
             format!(
@@ -102,8 +102,8 @@ impl Migration {
                     format!("{blocker}. {SOURCE_REPLACED_ADVICE}, {}", divergence::REMEDY)
                 }))
                 .chain(fence::check_no_foreign(self).err().map(|error| error.to_string()))
-                .chain([lost_writes, blocker])
-                .chain(self.is_guard_missing().then(|| GUARD_MISSING_MESSAGE.to_owned()));
+                .chain([lost_writes_warning, blocker])
+                .chain(self.cannot_guard_fence().then(|| UNGUARDED_FENCE_MESSAGE.to_owned()));
         reasons.find(|reason| !reason.is_empty()).unwrap_or_default()
     }
 
@@ -143,7 +143,7 @@ impl Migration {
 
     /// Returns true if the source cluster must still be kept fenced, but this member cannot contact it
     /// because it runs without `--follow`.
-    fn is_guard_missing(&self) -> bool {
+    fn cannot_guard_fence(&self) -> bool {
         self.source.is_none() && held_leases::guarded_since(self).is_some()
     }
 
@@ -295,7 +295,7 @@ impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
         let condition = if !self.describe_problem().is_empty() {
-            let cause = if self.source_owns_data() || guard::lost_writes(self).is_some() {
+            let cause = if self.source_owns_data() || guard::lost_writes_warning(self).is_some() {
                 format!(
                     "{name} cannot copy the source cluster (--follow) to this one, or the two differ"
                 )
@@ -346,7 +346,7 @@ impl Reporter for Migration {
         reply.can_follow = true;
         // Read the in-flight writes before the forwarded revisions. In the opposite order, a write that
         // completes between the two reads would be missing from both.
-        let oldest_write_age = self.local_state.oldest_in_flight();
+        let oldest_write_age = self.local_state.oldest_in_flight_age();
         reply.unanswered_ms = oldest_write_age.map_or(0, millis);
         reply.oversized_write = self.oversized_write();
         reply.passed_on = self.local_state.forwarded_write_count.load(Ordering::Relaxed);
@@ -359,7 +359,8 @@ impl Reporter for Migration {
 /// Loads the replicated migration state, and checks that it is consistent with `--follow`. Logs if the flag
 /// has no effect.
 ///
-/// Fails with [`StartError::Config`] if this member has data of its own.
+/// Fails with [`StartError::Config`] if `--follow` is set, but the store already contains data that no
+/// migration copied.
 pub fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> {
     let following = Following::restore(store, has_source)?;
     let state = following.state();

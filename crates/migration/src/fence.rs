@@ -81,7 +81,7 @@ pub(crate) async fn check_source_alarms(
 /// Rejects a request while another migration has fenced the source cluster, because the source's data may be
 /// stale.
 ///
-/// Fails with [`kvd_state::error::Error::Refused`], which clients show instead of trying again.
+/// Fails with [`kvd_state::error::Error::Refused`], which clients report instead of retrying.
 pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
     let is_fenced = migration.local_state.has_foreign_fence.load(Ordering::Relaxed);
     if is_fenced && migration.following.owner().is_source() {

@@ -62,11 +62,11 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 /// Fails if the source, or a third cluster that took over from it, may be accepting writes.
 async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
     let answer = source.first_responding_member().await;
-    let is_refused = answer.as_ref().is_err_and(refuses_account);
+    let is_account_refused = answer.as_ref().is_err_and(refuses_account);
     let answer = answer.ok().filter(|(_, header)| header.cluster_id == state.cluster_id);
     let is_unreachable = &migration.local_state.is_source_unreachable;
     is_unreachable.store(answer.is_none(), Ordering::Relaxed);
-    if is_refused {
+    if is_account_refused {
         return Err(failed(
             "the source cluster refuses the account of this cluster, so its fence is not checked and it \
              may accept writes again: stop its members, or put the source cluster's password into \
@@ -78,7 +78,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
         return Ok(());
     };
     let fence_result =
-        if state.keeps_fence { keep_fence(migration, client, state).await } else { Ok(()) };
+        if state.keeps_fence { maintain_fence(migration, client, state).await } else { Ok(()) };
     record_lost_writes(migration, state, header.revision).await;
     fence_result
 }
@@ -86,12 +86,12 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
 /// Raises the fence on the source cluster again if someone has disarmed it.
 ///
 /// Fails like [`check`].
-async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
+async fn maintain_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     let alarms = client.alarm_list().await.map_err(|error| {
         failed(format!("the fence of the source cluster cannot be checked: {error}"))
     })?;
     if !alarms.alarms.iter().any(|it| fence::is_own(migration, it)) {
-        raise_again(migration, client, state).await?;
+        raise_fence_again(migration, client, state).await?;
     }
     if alarms.alarms.iter().any(|it| fence::is_foreign(migration, it)) {
         Err(failed(
@@ -105,11 +105,11 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
 
 /// Returns a warning if the source cluster accepted writes after the cutover, which this cluster therefore
 /// lacks. Returns `None` once the migration is finished.
-pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
+pub(crate) fn lost_writes_warning(migration: &Migration) -> Option<String> {
     let state = migration.following.state();
-    let local_revision = migration.local_state.lost_write_revision.load(Ordering::Relaxed);
+    let lost_write_revision = migration.local_state.lost_write_revision.load(Ordering::Relaxed);
     let first_lost = last_copied_revision(&state) + 1;
-    let last_lost = state.slipped_revision.max(local_revision);
+    let last_lost = state.slipped_revision.max(lost_write_revision);
     (state.phase() == Phase::Open && !state.is_finished && last_lost >= first_lost).then(|| {
         format!(
             "the source cluster took writes after the cutover, which this cluster lacks (its revisions \
@@ -125,9 +125,9 @@ async fn record_lost_writes(migration: &Migration, state: &FollowState, revision
     if revision <= cutover_revision.max(state.slipped_revision) {
         return;
     }
-    let local_revision = &migration.local_state.lost_write_revision;
-    if local_revision.fetch_max(revision, Ordering::Relaxed) < revision
-        && let Some(loss) = lost_writes(migration)
+    let lost_write_revision = &migration.local_state.lost_write_revision;
+    if lost_write_revision.fetch_max(revision, Ordering::Relaxed) < revision
+        && let Some(loss) = lost_writes_warning(migration)
     {
         tracing::error!(revision, taken_over = cutover_revision, "{loss}");
     }
@@ -141,7 +141,11 @@ async fn record_lost_writes(migration: &Migration, state: &FollowState, revision
     }
 }
 
-async fn raise_again(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
+async fn raise_fence_again(
+    migration: &Migration,
+    client: &Client,
+    state: &FollowState,
+) -> Result<()> {
     // Re-read the state first: the alarm may have been disarmed on purpose, because the cutover was just
     // undone or the migration finished.
     migration.member.read_barrier().await?;
@@ -160,7 +164,7 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
 /// as stopped.
 async fn check_no_lease_holder(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let blocker = match source.first_responding_member().await {
-        Ok((client, _)) => held_leases::describe(migration, client).await?,
+        Ok((client, _)) => held_leases::renewal_warning(migration, client).await?,
         Err(kvd_client::Error::DeadlineExceeded) => Some(
             "the source cluster is connected but does not answer, so clients may still be renewing leases \
              on it: stop its members, and try again"
@@ -174,7 +178,8 @@ async fn check_no_lease_holder(migration: &Migration, source: &SourceCluster) ->
 /// Ends the migration. Afterwards this cluster no longer maintains the source's fence, and the cutover cannot
 /// be undone.
 ///
-/// Fails if the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
+/// Fails if the cluster has not taken over, a lease is renewed at the source cluster, or a member runs a
+/// release that is too old.
 pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         if let Some(source) = &migration.source {

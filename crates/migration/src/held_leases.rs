@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 use crate::source::{RESPONSE_TIMEOUT, SourceCluster};
 use crate::{Migration, direct_leases};
 
-/// The base interval between scans for held leases. It grows by `INTERVAL_PER_LEASE` for each lease.
+/// The base interval between scans for leases that clients renew at the fenced source. It grows by
+/// `INTERVAL_PER_LEASE` for each lease.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
 /// Added to a held lease's remaining TTL, because the source cluster rounds it down.
@@ -35,8 +36,8 @@ pub(crate) fn guarded_since(migration: &Migration) -> Option<Instant> {
     Some(cutover.get_or_insert((state.number, Instant::now())).1)
 }
 
-/// Tracks the held leases. It runs on every member, because any of them may become the leader or be asked to
-/// finish the migration. Never returns.
+/// Tracks the leases that clients renew at the fenced source cluster. This runs on every member, because any
+/// of them may become the leader or be asked to finish the migration. Never returns.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let lease_count = u32::try_from(migration.member.leases.len()).unwrap_or(u32::MAX);
@@ -47,7 +48,8 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
         {
             match direct_leases::renewed_since(migration, client, cutover_time).await {
                 Ok(samples) => {
-                    // Add the pause, because the holder may renew again before the next scan.
+                    // Extend each deadline by the time between scans, because the holder may renew again
+                    // before the next scan.
                     let deadlines = samples.iter().map(|it| {
                         let ttl = Duration::from_secs(it.answer.granted_ttl.unsigned_abs());
                         (it.answer.id, it.answered_at + pause + ttl)
@@ -86,7 +88,10 @@ pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration
 /// Returns a message with advice if a client is renewing a lease at the fenced source cluster.
 ///
 /// Fails if the source cluster does not answer.
-pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<Option<String>> {
+pub(crate) async fn renewal_warning(
+    migration: &Migration,
+    client: &Client,
+) -> Result<Option<String>> {
     let Some(cutover_time) = guarded_since(migration) else {
         return Ok(None);
     };

@@ -19,7 +19,7 @@ use crate::steps::failed;
 
 type Record = (RevKey, Bytes);
 
-/// The records of a store. Its last compaction need not be finished.
+/// The records of a store. They may include obsolete records that an unfinished compaction has not removed.
 pub(crate) struct History<'a> {
     pub(crate) compacted: i64,
     /// Returns the records in order, and then `None`.
@@ -38,7 +38,7 @@ pub(crate) enum HistoryMatch {
     Incomparable,
 }
 
-/// Returns the key of the pair in a record.
+/// Decodes a record's key-value pair, and returns the user's key.
 pub(crate) fn key_of((position, pair): &Record) -> Result<Bytes> {
     Ok(KeyValue::decode(pair.clone())
         .map_err(|error| failed(format!("cannot decode the record of {position:?}: {error}")))?
@@ -55,7 +55,7 @@ impl History<'_> {
     ) -> Result<Option<(u64, Option<Record>)>> {
         let mut live_pairs = HashMap::new();
         let mut last_revision = self.compacted;
-        let following_record = loop {
+        let first_later_record = loop {
             let Some(record) = (self.next_record)()? else {
                 break None;
             };
@@ -73,7 +73,7 @@ impl History<'_> {
         };
         let hash = live_pairs.into_values().fold(0, u64::wrapping_add);
         // An empty store is at revision 1 although it contains no records.
-        Ok((last_revision.max(1) >= revision).then_some((hash, following_record)))
+        Ok((last_revision.max(1) >= revision).then_some((hash, first_later_record)))
     }
 }
 

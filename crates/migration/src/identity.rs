@@ -3,8 +3,8 @@
 //! An endpoint of `--follow` may belong to another cluster, or be a load balancer that leads back to this
 //! cluster. So the cluster ID behind each connection is checked before the connection is used. That is not
 //! enough, because clusters with default flags share an ID. Each request therefore carries the migration's
-//! random ID, and this cluster rejects requests with its own. [`duplicate_ids`] detects third clusters that
-//! share the source's ID.
+//! random ID, and this cluster rejects any request that carries its own migration ID. [`duplicate_ids`]
+//! detects third clusters that share the source's ID.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use tonic::{Code, Request, Status};
 
 use crate::Migration;
 use crate::duplicate_ids::{self, EndpointCluster};
-use crate::source::{RESPONSE_TIMEOUT, header_of};
+use crate::source::{RESPONSE_TIMEOUT, fetch_header};
 use crate::steps::{failed, source_error};
 
 /// The gRPC metadata key that carries the migration's ID.
@@ -58,7 +58,7 @@ impl Identity {
     /// Configures `builder` to check the cluster ID of each connection, and to tag requests with the
     /// migration's ID. If `revision_probes` (one client per endpoint) is given, the check also compares the
     /// endpoints' revisions.
-    pub(crate) fn guard(
+    pub(crate) fn install_checks(
         self: &Arc<Self>,
         builder: Builder,
         revision_probes: Option<Arc<[Client]>>,
@@ -104,7 +104,7 @@ impl Identity {
         let Some((expected_id, _)) = self.ids() else {
             return Err(io::Error::other("the initial copy from the source has not started"));
         };
-        let reason = match self.ask_cluster_id(channel).await {
+        let reason = match self.fetch_cluster_id(channel).await {
             // A proxy may not reveal the ID. In that case, each response's header is checked later.
             Ok(id) if id == expected_id || id == 0 => {
                 let Some(revision_probes) = revision_probes else {
@@ -139,7 +139,7 @@ impl Identity {
 
     /// Fetches the cluster ID anonymously, so that the password is never sent to the wrong cluster. Returns 0
     /// if the server does not reveal it.
-    async fn ask_cluster_id(&self, channel: Channel) -> Result<u64, Status> {
+    async fn fetch_cluster_id(&self, channel: Channel) -> Result<u64, Status> {
         let mut cluster = ClusterClient::new(channel.clone());
         match cluster.member_list(self.request(MemberListRequest::default())).await {
             Ok(members) => return Ok(members.into_inner().header.unwrap_or_default().cluster_id),
@@ -174,7 +174,8 @@ pub(crate) fn needs_login(code: Code) -> bool {
     matches!(code, InvalidArgument | PermissionDenied | Unauthenticated)
 }
 
-/// Returns the ID of the migration whose cluster has sent a request.
+/// Returns the migration ID in a request's headers, or `None` if there is no valid ID. Only a cluster that
+/// runs with `--follow` sends this header.
 pub fn migration_id_from(headers: &HeaderMap) -> Option<u64> {
     headers.get(MIGRATION_ID_HEADER)?.to_str().ok()?.parse().ok()
 }
@@ -192,15 +193,15 @@ impl Migration {
 /// Returns the ID of the cluster that most endpoints belong to. In a tie, the earliest endpoint wins.
 ///
 /// Fails if no endpoint answers.
-pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
-    let answers = tasks::join_all(unverified.iter().map(header_of)).await;
+pub(crate) async fn choose_cluster(unverified_clients: &[Client]) -> Result<u64> {
+    let answers = tasks::join_all(unverified_clients.iter().map(fetch_header)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
     let most_common_id =
         ids.iter().min_by_key(|id| Reverse(ids.iter().filter(|other| other == id).count()));
     if let Some(id) = most_common_id {
         return Ok(*id);
     }
-    if tasks::join_all(unverified.iter().map(has_no_copy)).await.contains(&true) {
+    if tasks::join_all(unverified_clients.iter().map(is_still_copying)).await.contains(&true) {
         return Err(failed(
             "an endpoint of --follow is a kvd member that also uses --follow and has not copied \
              anything yet: if it leads back to this cluster, in a loop, give --follow the addresses of \
@@ -215,9 +216,9 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
 
 /// Returns true if `client` is connected to a kvd that is itself following a cluster, and has not finished
 /// its initial copy.
-async fn has_no_copy(client: &Client) -> bool {
-    // Probe with a write, because the client would keep retrying a read. It is harmless, because no lease has
-    // the ID 0.
+async fn is_still_copying(client: &Client) -> bool {
+    // Probe with a write, because the client would keep retrying a read. The write is harmless, because no
+    // lease has the ID 0.
     let answer = client.with_timeout(RESPONSE_TIMEOUT).with_token(None).lease_revoke(0).await;
     answer.is_err_and(|error| error.wire() == Some(WireError::StillCopying))
 }

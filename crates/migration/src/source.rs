@@ -51,18 +51,19 @@ impl SourceCluster {
         is_read_only: bool,
     ) -> kvd_client::Result<SourceCluster> {
         if let Some(account) = &account {
-            builder = account.log_in(builder);
+            builder = account.add_credentials(builder);
         }
-        // With `require_leader`, a leaderless member rejects a request immediately and without effect, so it
-        // is safe to try another.
+        // With `require_leader`, a leaderless member rejects a request immediately and without effect, so the
+        // request can safely be retried on another member.
         let builder = builder
             .require_leader(true)
             .request_timeout(limits::REQUEST_TIMEOUT_BASE)
             .send_bytes_max(usize::MAX);
         let identity = Arc::<Identity>::default();
         let revision_probes: Arc<[Client]> =
-            client_per_endpoint(&identity.guard(builder.clone(), None).build()?)?.into();
-        let verifying_builder = identity.guard(builder.clone(), Some(Arc::clone(&revision_probes)));
+            client_per_endpoint(&identity.install_checks(builder.clone(), None).build()?)?.into();
+        let verifying_builder =
+            identity.install_checks(builder.clone(), Some(Arc::clone(&revision_probes)));
         let client = verifying_builder.build()?;
         Ok(SourceCluster {
             members: client_per_endpoint(&client)?,
@@ -75,7 +76,7 @@ impl SourceCluster {
         })
     }
 
-    /// Returns all clients.
+    /// Returns every client that connects to the source, so that all can be given a new password.
     pub(crate) fn clients(&self) -> impl Iterator<Item = &Client> {
         self.members
             .iter()
@@ -108,7 +109,7 @@ impl SourceCluster {
     ) -> kvd_client::Result<(&Client, ResponseHeader)> {
         let mut requests = FuturesUnordered::new();
         for client in &self.members {
-            requests.push(async move { header_of(client).await.map(|header| (client, header)) });
+            requests.push(async move { fetch_header(client).await.map(|header| (client, header)) });
         }
         let mut failure = kvd_client::Error::NoEndpoints;
         while let Some(answer) = requests.next().await {
@@ -135,7 +136,7 @@ fn client_per_endpoint(client: &Client) -> kvd_client::Result<Vec<Client>> {
 }
 
 /// Returns the ID and the current revision of the cluster behind `client`, confirmed by its majority.
-pub(crate) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHeader> {
+pub(crate) async fn fetch_header(client: &Client) -> kvd_client::Result<ResponseHeader> {
     let answer =
         client.with_timeout(RESPONSE_TIMEOUT).get(b"\0", GetOptions::new().keys_only()).await?;
     Ok(answer.header.unwrap_or_default())
@@ -143,7 +144,7 @@ pub(crate) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHea
 
 /// Returns the current revision of the cluster behind `client`, confirmed by its majority.
 pub(crate) async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
-    Ok(header_of(client).await?.revision)
+    Ok(fetch_header(client).await?.revision)
 }
 
 /// Returns the source's response, or `Routed::Here` if this cluster has taken over meanwhile.

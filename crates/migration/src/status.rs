@@ -55,11 +55,11 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 {
                     tracing::debug!(%error, "the source cluster's history does not match the copy");
                 }
-                let held_lease_warning = held_leases::describe(migration, client).await;
+                let held_lease_warning = held_leases::renewal_warning(migration, client).await;
                 problems.extend(held_lease_warning.unwrap_or_else(|error| Some(error.to_string())));
                 if migration.following.owner().is_source()
                     && divergence::detected(migration).is_none()
-                    && reaches_soon(migration, header.revision).await
+                    && reaches_revision_soon(migration, header.revision).await
                 {
                     status.behind_ms = Some(millis(started.elapsed()));
                     (status.writes, status.direct_writes) = count_writes(migration, client).await?;
@@ -72,7 +72,8 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 }
                 let direct_write_log = migration.local_state.direct_write_log.borrow();
                 status.quiet_ms = direct_write_log.quiet_time().map(millis);
-                // While the users are unknown, callers are not authenticated and must not see key prefixes.
+                // Until the source's users have been copied, callers are not authenticated and must not see
+                // key prefixes.
                 if users::check_known(migration).is_ok() {
                     status.last_direct_write = direct_write_log.last();
                 }
@@ -95,7 +96,7 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
 }
 
 /// Returns true if the copy reaches `revision` soon enough for a cutover.
-pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
+pub(crate) async fn reaches_revision_soon(migration: &Migration, revision: i64) -> bool {
     matches!(timeout(CATCH_UP_TIMEOUT, wait_for_revision(migration, revision)).await, Ok(Ok(())))
 }
 
@@ -105,8 +106,8 @@ async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i6
     let start_revision = revision_of(client).await.map_err(source_error)?;
     sleep(WRITE_SAMPLING_TIME).await;
     let end_revision = revision_of(client).await.map_err(source_error)?;
-    // Only log this error. It means that the copy has stalled, and the status reports the cause of that
-    // separately.
+    // An error here means that the copy has stalled. Logging is enough, because the status reports the cause
+    // of the stall separately.
     if let Err(error) = direct_writes::wait_classified(migration, end_revision).await {
         tracing::debug!(%error, "the count of writes that bypassed this cluster and went to the source \
             cluster is incomplete");

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::Migration;
 
 /// The maximum number of retries when proposing a copied batch fails.
-const ATTEMPTS_MAX: usize = 10;
+const RETRIES_MAX: usize = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Builds an error whose `reason` is shown to the client or operator.
@@ -38,7 +38,8 @@ pub(crate) fn last_copied_revision(state: &FollowState) -> i64 {
     state.revision - state.skipped_revisions
 }
 
-/// Proposes a step. Returns false if it was rejected because the migration's state had moved on.
+/// Proposes a migration step to the Raft log. Returns false if the step was rejected because the migration's
+/// state had changed in the meantime.
 pub(crate) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
     let step = Some(step);
     propose_follow(migration, Follow { step, ..Follow::default() }).await
@@ -58,7 +59,7 @@ pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Re
             Ok(accepted) => {
                 return Ok(accepted || migration.member.store.current_revision() == last_revision);
             }
-            Err(error) if retry_count >= ATTEMPTS_MAX => return Err(error),
+            Err(error) if retry_count >= RETRIES_MAX => return Err(error),
             Err(_) => retry_count += 1,
         }
         sleep(RETRY_PAUSE).await;

@@ -9,20 +9,20 @@ use kvd_state::apply;
 use kvd_state::error::Result;
 use prost::Message;
 
-use super::runs::{self, DeletionFolder};
+use super::runs::{self, DeletionEncoder};
 
 /// Once a batch reaches this size, it is closed at the end of the current revision.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// The deletions in the open batch are [run-length encoded](runs), or *folded*, each time the batch has grown
-/// by this many bytes. Ordinary batches are closed before they get this large.
-pub(super) const FOLD_BYTES: usize = 2 * BATCH_BYTES;
+/// The deletions in the open batch are [run-length encoded](runs) each time the batch has grown by this many
+/// bytes. Ordinary batches are closed before they get this large.
+pub(super) const ENCODING_THRESHOLD_BYTES: usize = 2 * BATCH_BYTES;
 /// The size limit, before run-length encoding, of the single batch that catches up on revisions which the
 /// source has compacted. Reads and writes wait while that batch is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
 /// How many copies of a log entry the leader of a three-member cluster holds in memory at once.
-const ENTRY_COPIES: usize = 6;
+const ENTRY_COPIES_IN_MEMORY: usize = 6;
 /// Approximate memory that a decoded record takes besides its bytes.
-const RECORD_MEMORY: usize = 200;
+const RECORD_OVERHEAD_BYTES: usize = 200;
 
 /// The records that are waiting to be proposed.
 pub(crate) struct Batches {
@@ -30,12 +30,12 @@ pub(crate) struct Batches {
     /// The batch to which new records are being added.
     open_batch: FollowCopy,
     /// The size of the records in `open_batch`, before their tombstones are run-length encoded.
-    open_bytes: usize,
-    /// The value of `open_bytes` when the batch's tombstones were last run-length encoded.
-    folded_bytes: usize,
+    open_batch_bytes: usize,
+    /// The value of `open_batch_bytes` when the batch's tombstones were last run-length encoded.
+    bytes_at_last_encoding: usize,
     /// The number of bytes that run-length encoding has saved in `open_batch`.
     saved_bytes: usize,
-    deletion_folder: DeletionFolder,
+    deletion_encoder: DeletionEncoder,
     last: Revision,
 }
 
@@ -45,10 +45,10 @@ impl Batches {
         Batches {
             full_batches: VecDeque::new(),
             open_batch: FollowCopy { after: revision, ..FollowCopy::default() },
-            open_bytes: 0,
-            folded_bytes: 0,
+            open_batch_bytes: 0,
+            bytes_at_last_encoding: 0,
             saved_bytes: 0,
-            deletion_folder: DeletionFolder::default(),
+            deletion_encoder: DeletionEncoder::default(),
             last: Revision::new(revision, 0),
         }
     }
@@ -61,12 +61,12 @@ impl Batches {
     }
 
     /// Returns true if the open batch spans revisions that the source has compacted (a *gap*), and would take
-    /// too long to apply or need more than `memory_max` bytes of memory.
-    pub(crate) fn is_gap_too_large(&self, memory_max: usize) -> bool {
-        let memory_bytes = ENTRY_COPIES * (self.open_bytes - self.saved_bytes)
-            + RECORD_MEMORY * self.open_batch.records.len();
+    /// too long to apply or need more than `memory_bytes_max` bytes of memory.
+    pub(crate) fn is_gap_too_large(&self, memory_bytes_max: usize) -> bool {
+        let memory_bytes = ENTRY_COPIES_IN_MEMORY * (self.open_batch_bytes - self.saved_bytes)
+            + RECORD_OVERHEAD_BYTES * self.open_batch.records.len();
         self.open_batch.compacted > 0
-            && (self.open_bytes > GAP_BYTES_MAX || memory_bytes > memory_max)
+            && (self.open_batch_bytes > GAP_BYTES_MAX || memory_bytes > memory_bytes_max)
     }
 
     /// Returns the revision of the last record.
@@ -74,15 +74,14 @@ impl Batches {
         self.last
     }
 
-    /// Returns the number of full batches.
-    pub(crate) fn full_count(&self) -> usize {
+    pub(crate) fn full_batch_count(&self) -> usize {
         self.full_batches.len()
     }
 
     /// Adds a record, which must come after the last one.
     pub(crate) fn add(&mut self, key: RevKey, pair: Bytes) {
         let starts_new_batch = match self.open_batch.compacted {
-            0 => self.open_bytes >= BATCH_BYTES && key.revision().main != self.last.main,
+            0 => self.open_batch_bytes >= BATCH_BYTES && key.revision().main != self.last.main,
             compacted => key.revision().main > compacted,
         };
         if starts_new_batch {
@@ -90,22 +89,22 @@ impl Batches {
         }
         let record = copied_record(key, pair);
         self.last = key.revision();
-        self.open_bytes += record.encoded_len();
+        self.open_batch_bytes += record.encoded_len();
         self.open_batch.records.push(record);
     }
 
     /// Returns true if the open batch has grown so much that its tombstones should be run-length encoded
-    /// (folded) before more records are added.
-    pub(crate) fn needs_folding(&self, store: &Store) -> bool {
-        self.open_bytes - self.folded_bytes >= FOLD_BYTES
-            && apply::protocol_level(store) >= runs::PROTOCOL_LEVEL
+    /// before more records are added.
+    pub(crate) fn needs_encoding(&self, store: &Store) -> bool {
+        self.open_batch_bytes - self.bytes_at_last_encoding >= ENCODING_THRESHOLD_BYTES
+            && apply::protocol_level(store) >= runs::RUN_LENGTH_PROTOCOL_LEVEL
     }
 
     /// Run-length encodes the tombstones in the open batch. Fails unless `store` has applied all earlier
     /// batches.
-    pub(crate) fn fold(&mut self, store: &Store) -> Result<()> {
-        self.folded_bytes = self.open_bytes;
-        self.saved_bytes += self.deletion_folder.fold(&mut self.open_batch, store)?;
+    pub(crate) fn encode_deletions(&mut self, store: &Store) -> Result<()> {
+        self.bytes_at_last_encoding = self.open_batch_bytes;
+        self.saved_bytes += self.deletion_encoder.encode(&mut self.open_batch, store)?;
         Ok(())
     }
 
@@ -115,10 +114,10 @@ impl Batches {
             ..FollowCopy::default()
         };
         self.full_batches.push_back(std::mem::replace(&mut self.open_batch, next_batch));
-        self.open_bytes = 0;
-        self.folded_bytes = 0;
+        self.open_batch_bytes = 0;
+        self.bytes_at_last_encoding = 0;
         self.saved_bytes = 0;
-        self.deletion_folder = DeletionFolder::default();
+        self.deletion_encoder = DeletionEncoder::default();
     }
 
     /// Takes the first full batch, if there is one.
@@ -126,8 +125,8 @@ impl Batches {
         self.full_batches.pop_front()
     }
 
-    /// Takes the next batch, full or not, or returns `None` if there are no records. The last revision must
-    /// be complete.
+    /// Takes the next batch, full or not, or returns `None` if there are no records. The caller must have
+    /// added all records of the last revision.
     pub(crate) fn take(&mut self) -> Option<FollowCopy> {
         let has_content = !self.open_batch.records.is_empty() || self.open_batch.compacted > 0;
         if self.full_batches.is_empty() && has_content {

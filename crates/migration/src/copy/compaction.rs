@@ -12,8 +12,9 @@ use crate::steps::{compact, source_error};
 pub(crate) async fn follow_compaction(migration: &Migration, client: &Client) -> Result<()> {
     let mut unreadable_revision = migration.member.store.compacted_revision().max(1);
     let mut readable_revision = migration.member.store.current_revision();
-    // There is nothing to do unless the source's compacted revision lies between these two. If the source has
-    // compacted past the copy's current revision, the copy task catches up from a snapshot instead.
+    // There is nothing to do unless the source's compacted revision lies between `unreadable_revision` and
+    // `readable_revision`. If the source has compacted past the copy's current revision, the copy task
+    // catches up from a snapshot instead.
     if unreadable_revision >= readable_revision
         || !is_compacted(client, unreadable_revision).await?
         || is_compacted(client, readable_revision).await?
@@ -21,17 +22,17 @@ pub(crate) async fn follow_compaction(migration: &Migration, client: &Client) ->
         return Ok(());
     }
     while unreadable_revision + 1 < readable_revision {
-        let middle = unreadable_revision + (readable_revision - unreadable_revision) / 2;
-        if is_compacted(client, middle).await? {
-            unreadable_revision = middle;
+        let middle_revision = unreadable_revision + (readable_revision - unreadable_revision) / 2;
+        if is_compacted(client, middle_revision).await? {
+            unreadable_revision = middle_revision;
         } else {
-            readable_revision = middle;
+            readable_revision = middle_revision;
         }
     }
     compact(migration, readable_revision).await
 }
 
-/// Returns true if the source cluster was compacted after `revision`.
+/// Returns true if the source cluster has compacted `revision`, so that it can no longer be read.
 pub(crate) async fn is_compacted(client: &Client, revision: i64) -> Result<bool> {
     let options = GetOptions::new().keys_only().revision(revision);
     match client.get(b"\0", options).await {

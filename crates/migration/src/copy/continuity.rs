@@ -62,7 +62,7 @@ pub(crate) fn find_contradiction(
     Ok(contradictions.into_values().min())
 }
 
-/// Returns true if `pair` is the one in the copy, or a later version of it.
+/// Returns true if `pair` equals the copy's pair for the same key, or is a later version of that pair.
 fn descends_from_copy(pair: &KeyValue, store: &Store, options: &RangeOptions) -> Result<bool> {
     let Some(copied_pair) = store.range(&pair.key, b"", options)?.kvs.pop() else {
         return Ok(false);

@@ -17,11 +17,12 @@ use crate::steps::{failed, source_error};
 /// Each file gets a random suffix, because a cutover and the leader may download at the same time.
 const FILE_PREFIX: &str = "followed.";
 /// If a snapshot did not fit on the disk, no new one is requested for this long, unless enough space is
-/// freed. Snapshots are expensive for the source cluster, but the source may have shrunk meanwhile.
-const OVERSIZED_PAUSE: Duration = Duration::from_secs(60);
+/// freed. The pause spares the source expensive snapshots. The retry is worthwhile because the source's
+/// database may have shrunk.
+const OVERSIZED_SNAPSHOT_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// Removes the snapshots that a killed process left behind.
-pub(crate) fn clean(migration: &Migration) -> io::Result<()> {
+pub(crate) fn remove_leftovers(migration: &Migration) -> io::Result<()> {
     for entry in fs::read_dir(migration.member.config.member_dir())? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(FILE_PREFIX) {
@@ -47,7 +48,8 @@ fn check_disk_space(migration: &Migration, bytes: u64) -> Result<()> {
     )))
 }
 
-/// Downloads the snapshot of a member, checks it, and passes it to `reader` on a thread that may block.
+/// Downloads the snapshot of a source member, verifies its hash, and passes the snapshot to `reader` on a
+/// thread that may block.
 pub(crate) async fn read<T: Send + 'static>(
     migration: &Migration,
     client: &Client,
@@ -55,7 +57,7 @@ pub(crate) async fn read<T: Send + 'static>(
 ) -> Result<T> {
     let oversized_snapshot = &migration.local_state.oversized_snapshot;
     let recent_oversized =
-        oversized_snapshot.lock().filter(|(_, at)| at.elapsed() < OVERSIZED_PAUSE);
+        oversized_snapshot.lock().filter(|(_, at)| at.elapsed() < OVERSIZED_SNAPSHOT_RETRY_PAUSE);
     if let Some((bytes, _)) = recent_oversized {
         check_disk_space(migration, bytes)?;
     }
@@ -65,9 +67,9 @@ pub(crate) async fn read<T: Send + 'static>(
         .inspect_err(|_| *oversized_snapshot.lock() = Some((bytes, Instant::now())))?;
     let _space_reservation = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the source cluster");
-    let folder = migration.member.config.member_dir();
-    let io_error = |source| Error::Io { path: folder.clone(), source };
-    let (file, path) = tempfile::NamedTempFile::with_prefix_in(FILE_PREFIX, &folder)
+    let member_dir = migration.member.config.member_dir();
+    let io_error = |source| Error::Io { path: member_dir.clone(), source };
+    let (file, path) = tempfile::NamedTempFile::with_prefix_in(FILE_PREFIX, &member_dir)
         .map_err(io_error)?
         .into_parts();
     let mut file = tokio::fs::File::from_std(file);

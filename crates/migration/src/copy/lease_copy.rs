@@ -27,9 +27,10 @@ use crate::steps::source_error;
 use crate::{Migration, divergence};
 
 /// The protocol level that introduced copied leases, renewal reports and migration IDs.
-pub(crate) const PROTOCOL_LEVEL: u32 = 2;
+pub(crate) const LEASE_COPY_PROTOCOL_LEVEL: u32 = 2;
 pub(crate) const CONCURRENT_LEASE_REQUESTS: usize = 64;
-/// The base interval between listings. It grows by `INTERVAL_PER_LEASE` for each lease.
+/// The base interval between requests for the source's lease list. It grows by `INTERVAL_PER_LEASE` for each
+/// lease.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_micros(200);
 const LEASES_PER_COMMAND: usize = 10_000;
@@ -44,13 +45,13 @@ pub(crate) struct LeaseSample {
     pub(crate) answered_at: Instant,
 }
 
-/// Asks for the IDs of all leases.
+/// Fetches the IDs of all leases in the source cluster.
 pub(crate) async fn list_ids(client: &Client) -> Result<Vec<i64>> {
     let response = client.leases().await.map_err(source_error)?;
     Ok(response.leases.iter().map(|lease| lease.id).collect())
 }
 
-/// Asks for the remaining times of leases.
+/// Fetches each lease's remaining TTL from the source cluster. The results are in no particular order.
 pub(crate) async fn sample_leases(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseSample>> {
     let samples = stream::iter(ids).map(|id| async move {
         let asked_at = Instant::now();
@@ -88,7 +89,9 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
         let mut lease_count = 0;
         if is_following {
             match sync_attempt.await {
-                Ok(listed) => lease_count = u32::try_from(listed).unwrap_or(u32::MAX),
+                Ok(source_lease_count) => {
+                    lease_count = u32::try_from(source_lease_count).unwrap_or(u32::MAX)
+                }
                 Err(error) => tracing::debug!(%error, "leases could not be copied; trying again"),
             }
         }
@@ -96,15 +99,16 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-/// Makes the copied leases equal to those of a member of the source cluster. Returns their number.
+/// Updates the copied leases to match the source cluster. Returns the number of leases at the source, or 0 if
+/// this cluster's protocol level is too low to copy leases.
 pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize> {
-    if !migration.member.request_level(PROTOCOL_LEVEL) {
+    if !migration.member.request_level(LEASE_COPY_PROTOCOL_LEVEL) {
         return Ok(0);
     }
     let local_leases = stored_leases(&migration.member.store);
     // A source member lists leases from its local state, which may lag. This linearizable read makes it catch
     // up, so that a lease missing from the list has really ended.
-    divergence::confirm(migration, client).await?;
+    divergence::check_source_member(migration, client).await?;
     let source_ids: HashSet<i64> = list_ids(client).await?.into_iter().collect();
     let copied_ids: HashSet<i64> =
         local_leases.iter().filter(|it| it.ttl > EXPIRED_LEASE_TTL).map(|it| it.id).collect();
@@ -119,7 +123,8 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     if !ended_ids.is_empty() {
         // Before removing the ended leases, wait until the deletions of their keys are copied, so that no key
         // outlives its lease.
-        wait_for_revision(migration, divergence::confirm(migration, client).await?).await?;
+        wait_for_revision(migration, divergence::check_source_member(migration, client).await?)
+            .await?;
     }
     for ids in ended_ids.chunks(LEASES_PER_COMMAND) {
         let ended_ids = ids.to_vec();
@@ -132,13 +137,13 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
 }
 
 /// Copies the leases that the records in `copy` refer to and that the store lacks.
-pub(crate) async fn copy_attached(
+pub(crate) async fn copy_referenced_leases(
     migration: &Migration,
     client: &Client,
     copy: &FollowCopy,
 ) -> Result<()> {
     let store = &migration.member.store;
-    if apply::protocol_level(store) < PROTOCOL_LEVEL {
+    if apply::protocol_level(store) < LEASE_COPY_PROTOCOL_LEVEL {
         return Ok(());
     }
     // Decoding cannot fail, because this member encoded the pairs itself.

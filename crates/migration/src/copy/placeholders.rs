@@ -13,11 +13,11 @@ use kvd_mvcc::{RangeOptions, RevKey, Store};
 use kvd_state::error::Result;
 use prost::Message;
 
-use super::batches::{BATCH_BYTES, FOLD_BYTES};
+use super::batches::{BATCH_BYTES, ENCODING_THRESHOLD_BYTES};
 use crate::histories::key_of;
 
 /// Approximate number of bytes that a record takes in a batch, besides its key.
-const RECORD_OVERHEAD: usize = 24;
+const RECORD_OVERHEAD_BYTES: usize = 24;
 
 pub(super) struct Placeholders<'a> {
     records: Cursor<'a>,
@@ -31,12 +31,12 @@ pub(super) struct Placeholders<'a> {
 
 impl<'a> Placeholders<'a> {
     /// Prepares to insert placeholders for the keys that the snapshot deletes in revision `compacted`. They
-    /// are spread over the unused revisions between the store's current revision and `compacted`. `open`
-    /// opens a cursor over the snapshot's records.
+    /// are spread over the unused revisions between the store's current revision and `compacted`.
+    /// `open_records` opens a cursor over the snapshot's records.
     ///
     /// Returns `None` if the deletion is too small to need placeholders, or there is no unused revision.
     pub(super) fn plan(
-        open: impl Fn() -> Result<Cursor<'a>>,
+        open_records: impl Fn() -> Result<Cursor<'a>>,
         store: &'a Store,
         compacted: i64,
     ) -> Result<Option<Placeholders<'a>>> {
@@ -44,23 +44,29 @@ impl<'a> Placeholders<'a> {
         let Ok(revision_count @ 1..) = usize::try_from(compacted - revision) else {
             return Ok(None);
         };
-        let mut records = open()?;
+        let mut records = open_records()?;
         let mut total_bytes = 0;
         while let Some(key) = next_deleted_key(&mut records, compacted)? {
-            total_bytes += RECORD_OVERHEAD + key.len();
+            total_bytes += RECORD_OVERHEAD_BYTES + key.len();
         }
-        if total_bytes < FOLD_BYTES {
+        if total_bytes < ENCODING_THRESHOLD_BYTES {
             return Ok(None);
         }
         let bytes_per_revision = total_bytes.div_ceil(revision_count).max(BATCH_BYTES);
-        Ok(Some(Placeholders { records: open()?, store, compacted, revision, bytes_per_revision }))
+        Ok(Some(Placeholders {
+            records: open_records()?,
+            store,
+            compacted,
+            revision,
+            bytes_per_revision,
+        }))
     }
 
     /// Returns the next revision and the encoded placeholders to insert at it. Returns `None` if no
-    /// placeholders are left, or that revision is not below `end`.
-    pub(super) fn next_before(&mut self, end: i64) -> Result<Option<(i64, Vec<Bytes>)>> {
+    /// placeholders are left, or that revision is not below `end_revision`.
+    pub(super) fn next_before(&mut self, end_revision: i64) -> Result<Option<(i64, Vec<Bytes>)>> {
         let revision = self.revision;
-        if revision >= end.min(self.compacted) {
+        if revision >= end_revision.min(self.compacted) {
             return Ok(None);
         }
         self.revision += 1;
@@ -74,7 +80,7 @@ impl<'a> Placeholders<'a> {
             };
             // The key may exist already, in an older copy or as a placeholder from an interrupted attempt.
             if self.store.range(&key, b"", &count_options)?.count == 0 {
-                total_bytes += RECORD_OVERHEAD + key.len();
+                total_bytes += RECORD_OVERHEAD_BYTES + key.len();
                 let pair = KeyValue {
                     key,
                     create_revision: revision,

@@ -1,4 +1,4 @@
-//! Folds the tombstones of a large deletion into runs, so that its log entry stays small.
+//! Run-length encodes the tombstones of a large deletion, so that its log entry stays small.
 //!
 //! A revision must fit in one log entry, and members hold several copies of an entry while they write and
 //! send it. However, members already store the keys that the revision deletes, and a range delete or lease
@@ -10,7 +10,7 @@
 //!  deleted   ●   ●   ●       ●          the tombstone of a, then: keep 0, delete 2, keep 1, delete 1
 //! ```
 //!
-//! Any other record stays as it is, so folding never changes what a batch means.
+//! Any other record stays as it is, so the encoding never changes what a batch means.
 
 use std::collections::HashSet;
 
@@ -24,9 +24,9 @@ use prost::Message;
 use crate::histories::key_of;
 
 /// The protocol level that introduced run-length encoded deletions.
-pub(super) const PROTOCOL_LEVEL: u32 = 5;
+pub(super) const RUN_LENGTH_PROTOCOL_LEVEL: u32 = 5;
 /// The most surviving keys that a run may skip. It bounds the search for the next deleted key.
-const KEPT_KEYS_MAX: u32 = 1024;
+const SKIPPED_KEYS_MAX: u32 = 1024;
 
 /// Returns the encoded `KeyValue` of a tombstone, which contains only the key.
 pub(super) fn tombstone(key: Bytes) -> Bytes {
@@ -35,9 +35,9 @@ pub(super) fn tombstone(key: Bytes) -> Bytes {
 
 /// Run-length encodes the deletions in one batch, incrementally as the batch grows.
 #[derive(Default)]
-pub(super) struct DeletionFolder {
+pub(super) struct DeletionEncoder {
     /// The number of records at the start of the batch that have already been processed.
-    folded_records: usize,
+    processed_record_count: usize,
     /// The revision and key of the last record, if that record was a tombstone.
     last_deleted: Option<(Revision, Bytes)>,
     /// The keys that this batch puts. A run of encoded deletions must not include or skip over them, because
@@ -45,14 +45,14 @@ pub(super) struct DeletionFolder {
     put_keys: HashSet<Bytes>,
 }
 
-impl DeletionFolder {
+impl DeletionEncoder {
     /// Run-length encodes the tombstones that were added to `batch` since the last call. Returns the
     /// approximate number of bytes saved.
     ///
     /// Fails if `store` cannot be read at the revision before the batch.
-    pub(super) fn fold(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<usize> {
+    pub(super) fn encode(&mut self, batch: &mut FollowCopy, store: &Store) -> Result<usize> {
         let mut saved_bytes = 0;
-        for record in batch.records.split_off(self.folded_records) {
+        for record in batch.records.split_off(self.processed_record_count) {
             let position = RevKey::decode(&record.key)?;
             let key = key_of(&(position, record.pair.clone()))?;
             let previous_deletion = self.last_deleted.take();
@@ -68,7 +68,7 @@ impl DeletionFolder {
                     if last == Revision::new(revision.main, revision.sub - 1)
                         && record.pair == tombstone(key.clone()) =>
                 {
-                    self.count_between(store, batch.after, &last_key, &key)?
+                    self.count_keys_between(store, batch.after, &last_key, &key)?
                 }
                 _ => None,
             };
@@ -89,13 +89,13 @@ impl DeletionFolder {
             }
             self.last_deleted = Some((revision, key));
         }
-        self.folded_records = batch.records.len();
+        self.processed_record_count = batch.records.len();
         Ok(saved_bytes)
     }
 
     /// Counts the keys strictly between `from` and `to` at `revision`. Returns `None` if `to` does not exist
     /// or is too far away, or if this batch puts a key in that range.
-    fn count_between(
+    fn count_keys_between(
         &self,
         store: &Store,
         revision: i64,
@@ -110,7 +110,7 @@ impl DeletionFolder {
             }
             distance = (key == to).then_some(count);
             count += 1;
-            key < to && count <= KEPT_KEYS_MAX
+            key < to && count <= SKIPPED_KEYS_MAX
         })?;
         Ok(distance)
     }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folded_batch_is_small_and_writes_the_same_records() {
+    fn an_encoded_batch_is_small_and_writes_the_same_records() {
         let dir = tempfile::tempdir().expect("a directory");
         let (store, mut writer) = kvd_mvcc::open(dir.path(), Options::default()).expect("opens");
         let keys: Vec<_> = (0..4000).map(|number| put(2, number.into(), number)).collect();
@@ -162,10 +162,10 @@ mod tests {
             .collect();
 
         let mut batch = FollowCopy { after: 2, ..FollowCopy::default() };
-        let mut folding = DeletionFolder::default();
+        let mut encoder = DeletionEncoder::default();
         for chunk in records.chunks(25) {
             batch.records.extend_from_slice(chunk);
-            folding.fold(&mut batch, &store).expect("folds");
+            encoder.encode(&mut batch, &store).expect("folds");
         }
         assert_eq!(batch.records.len(), 10, "{batch:?}");
         writer.copy(&batch.records, true).expect("copies");

@@ -33,8 +33,8 @@ use crate::divergence;
 use crate::histories::key_of;
 use crate::steps::{compact, failed, propose_copy, propose_step};
 
-/// Number of batches that are read ahead.
-const BATCHES_AHEAD: usize = 2;
+/// How many batches from the snapshot may wait to be proposed.
+const READ_AHEAD_BATCHES: usize = 2;
 
 /// Revisions that the source has compacted are copied in a single batch, called the gap. That batch may use
 /// this percentage of `--memory-limit`.
@@ -60,16 +60,16 @@ enum ReadOutcome {
 }
 
 /// Downloads a snapshot and copies the records that the store lacks. Returns false if a complete copy cannot
-/// be updated atomically, because the gap is too large.
+/// be updated atomically, because too much changed in the revisions that the source has compacted.
 pub(crate) async fn copy(
     migration: &Migration,
     client: &Client,
     has_complete_copy: bool,
 ) -> Result<bool> {
-    let (sender, mut batches) = mpsc::channel::<Proposal>(BATCHES_AHEAD);
+    let (sender, mut batches) = mpsc::channel::<Proposal>(READ_AHEAD_BATCHES);
     let store = migration.member.store.clone();
-    let gap_memory = migration.member.config.memory_limit / 100 * GAP_MEMORY_PERCENT;
-    let gap_memory_max = usize::try_from(gap_memory).unwrap_or(usize::MAX);
+    let gap_memory_bytes = migration.member.config.memory_limit / 100 * GAP_MEMORY_PERCENT;
+    let gap_memory_max = usize::try_from(gap_memory_bytes).unwrap_or(usize::MAX);
     let read_snapshot = download::read(migration, client, move |file| {
         read(file, &store, has_complete_copy, gap_memory_max, &sender)
     });
@@ -107,7 +107,7 @@ pub(crate) async fn copy(
     }
 }
 
-/// Sends the records that `store` lacks.
+/// Reads the snapshot `file`, and sends the records that `store` lacks to `channel` in batches.
 fn read(
     file: &Reader,
     store: &Store,
@@ -131,8 +131,9 @@ fn read(
     };
     let mut placeholders =
         if has_gap { None } else { Placeholders::plan(|| records(file), store, compacted)? };
-    // Insert tombstones even if the copy is only one revision behind, because old etcd releases omit them.
-    let deleted_at = (compacted - 1).max(copied_revision + 1);
+    // Copied keys that the snapshot lacks are deleted at `compacted - 1`, or at `compacted` if the copy is
+    // only one revision behind, because old etcd releases drop the tombstones of the compacted revision.
+    let tombstone_revision = (compacted - 1).max(copied_revision + 1);
     let batches = if has_gap {
         Batches::with_gap(copied_revision, compacted)
     } else {
@@ -157,8 +158,8 @@ fn read(
                 batch_sender.add(batch_sender.next_position_in(revision).key(), pair)?;
             }
         }
-        if let Some(survivors) = survivors.take_if(|_| record_revision > deleted_at) {
-            batch_sender.delete_missing_keys(&survivors, copied_revision, deleted_at)?;
+        if let Some(survivors) = survivors.take_if(|_| record_revision > tombstone_revision) {
+            batch_sender.delete_missing_keys(&survivors, copied_revision, tombstone_revision)?;
         }
         // Check the size first, because adding the record may close the oversized batch and send it.
         if batch_sender.is_gap_too_large() {
@@ -169,14 +170,13 @@ fn read(
         }
     }
     if let Some(survivors) = survivors {
-        batch_sender.delete_missing_keys(&survivors, copied_revision, deleted_at)?;
+        batch_sender.delete_missing_keys(&survivors, copied_revision, tombstone_revision)?;
     }
     if batch_sender.is_gap_too_large() {
         return Ok(ReadOutcome::GapTooLarge);
     }
     batch_sender.finish()?;
-    let users = users::read(file)?;
-    Ok(ReadOutcome::Sent { compacted, users })
+    Ok(ReadOutcome::Sent { compacted, users: users::read(file)? })
 }
 
 /// Returns the records of a snapshot, in order.
@@ -184,7 +184,7 @@ pub(crate) fn records(file: &Reader) -> Result<Cursor<'_>> {
     file.bucket(b"key")?.ok_or_else(|| failed("the snapshot of the source cluster has no keys"))
 }
 
-/// Returns the revision of the last compaction, finished or not, or 0.
+/// Returns the revision of the snapshot's last compaction, even if unfinished. Returns 0 if there was none.
 pub(crate) fn compacted_revision(file: &Reader) -> Result<i64> {
     let mut compacted = 0;
     for name in ["scheduledCompactRev", "finishedCompactRev"] {
@@ -226,7 +226,7 @@ impl SurvivingKeys {
     }
 }
 
-/// Sends batches to the log.
+/// Groups records into batches, and sends them to the task that proposes them to the Raft log.
 struct BatchSender<'a> {
     channel: &'a mpsc::Sender<Proposal>,
     store: &'a Store,
@@ -242,11 +242,11 @@ impl BatchSender<'_> {
         while let Some(batch) = self.batches.take_full() {
             self.send(batch)?;
         }
-        if self.batches.needs_folding(self.store) {
+        if self.batches.needs_encoding(self.store) {
             if let Some(apply_ack) = self.apply_ack.take() {
                 apply_ack.blocking_recv().map_err(|_| interrupted_error())?;
             }
-            self.batches.fold(self.store)?;
+            self.batches.encode_deletions(self.store)?;
         }
         Ok(())
     }

@@ -32,12 +32,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::download;
 use crate::Migration;
-use crate::source::{RESPONSE_TIMEOUT, SourceCluster, header_of, to_client_error};
+use crate::source::{RESPONSE_TIMEOUT, SourceCluster, fetch_header, to_client_error};
 use crate::steps::{failed, propose_step, source_error};
 use crate::{account, divergence};
 
 /// The `FollowState::number` during a new cluster's initial copy.
-const FIRST_COPY_STATE: u64 = 1;
+const INITIAL_COPY_STATE_NUMBER: u64 = 1;
 /// The pause between requests for users and roles, because each request adds an entry to etcd's log.
 const LISTING_PAUSE: Duration = Duration::from_millis(100);
 
@@ -50,7 +50,7 @@ pub(crate) fn check_known(migration: &Migration) -> Result<()> {
         return Ok(());
     }
     let state = migration.following.state();
-    if state.phase() == Phase::None || state.number == FIRST_COPY_STATE {
+    if state.phase() == Phase::None || state.number == INITIAL_COPY_STATE_NUMBER {
         return Err(WireError::StillCopying.into());
     }
     if is_locked(migration) {
@@ -68,7 +68,8 @@ pub(crate) fn is_locked(migration: &Migration) -> bool {
     migration.member.auth.view().is_locked()
 }
 
-/// Explains to the operator how to regain access to a locked copy whose source cluster is lost.
+/// Explains to the operator how to regain access if the source cluster is lost while this cluster is refusing
+/// clients.
 pub(crate) fn recovery_advice(migration: &Migration) -> &'static str {
     if migration.member.auth.view().unlocked().is_some() {
         "stop its members, and run `kvctl follow take-over --old-cluster-lost --force` as root, with the \
@@ -93,7 +94,7 @@ impl Migration {
                 .source()?
                 .unverified_clients
                 .iter()
-                .map(|client| async move { header_of(&client.with_token(None)).await });
+                .map(|client| async move { fetch_header(&client.with_token(None)).await });
             let is_source_lost = self.member.auth.view().unlocked().is_some()
                 && tasks::join_all(requests).await.iter().all(|answer| {
                     answer.as_ref().is_err_and(|error| {
@@ -170,7 +171,7 @@ async fn have_same_permissions(migration: &Migration, client: &Client) -> Result
     Ok(true)
 }
 
-/// Returns true if the source cluster has authentication on. Needs no account there.
+/// Returns true if the source cluster has authentication on. Works without an account on the source.
 async fn has_authentication(source: &SourceCluster) -> Result<bool> {
     let anonymous_client = source.client.with_timeout(RESPONSE_TIMEOUT).with_token(None);
     let refusal = match anonymous_client.auth_status().await {
@@ -220,7 +221,7 @@ fn read_bucket<T: Message + Default>(file: &Reader, bucket: &str) -> Result<Vec<
 }
 
 /// Returns true if users and roles have not changed since they were copied. Returns `None` for etcd 3.4,
-/// which cannot tell.
+/// which does not report an auth revision.
 pub(crate) async fn are_current(migration: &Migration, client: &Client) -> Result<Option<bool>> {
     match client.auth_status().await {
         Ok(status) => {
@@ -254,7 +255,7 @@ pub(crate) async fn wait_until_current(
 /// Copies users and roles from a new snapshot of the source. Returns false if the cutover has already
 /// happened.
 pub(crate) async fn copy(migration: &Migration, client: &Client) -> Result<bool> {
-    let source_check = divergence::confirm(migration, client).await;
+    let source_check = divergence::check_source_member(migration, client).await;
     if !migration.following.owner().is_source() {
         return Ok(false);
     }

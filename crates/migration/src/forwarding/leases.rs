@@ -27,10 +27,10 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
             // because the source may be stopped.
             let client = source.client.clone();
             let local_state = Arc::clone(&migration.local_state);
-            local_state.add_renewal(id);
+            local_state.record_renewal(id);
             tasks::spawn(async move {
                 if client.lease_renew(id).await.is_ok() {
-                    local_state.add_renewal(id);
+                    local_state.record_renewal(id);
                 }
             });
         }
@@ -38,10 +38,11 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
     }
     divergence::check(migration)?;
     let client = &migration.source()?.client;
-    // Record the time before and after, because the renewal takes effect somewhere in between.
-    migration.local_state.add_renewal(id);
+    // Record the time both before and after the request, because the renewal takes effect somewhere in
+    // between.
+    migration.local_state.record_renewal(id);
     let answer = client.lease_renew(id).await;
-    migration.local_state.add_renewal(id);
+    migration.local_state.record_renewal(id);
     unless_cut_over(migration, answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0))).await
 }
 

@@ -14,26 +14,27 @@ use tokio::time::Instant;
 use crate::direct_writes::DirectWriteLog;
 
 /// How long the revision of a forwarded write is remembered.
-pub(crate) const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
+pub(crate) const FORWARDED_WRITE_AGE_MAX: Duration = Duration::from_secs(15);
 const FORWARDED_WRITES_MAX: usize = 1 << 18;
-/// How long a forwarded renewal is remembered, unless the table is filling up.
+/// How long a forwarded renewal is remembered, unless more than half of [`RENEWALS_MAX`] are stored.
 const RENEWAL_AGE_MAX: Duration = Duration::from_secs(600);
 const RENEWALS_MAX: usize = 1 << 17;
 
 /// The part of a migration's state that is not replicated.
 #[derive(Debug, Default)]
 pub(crate) struct LocalState {
-    /// The highest revision in a response to a write. Later reads and watches must not miss it.
+    /// The highest revision that the source has returned for a write forwarded by this member. Later reads
+    /// and watches wait until the copy has reached this revision.
     pub(crate) acknowledged_revision: AtomicI64,
     /// Number of forwarded writes that changed something.
     pub(crate) forwarded_write_count: AtomicU64,
-    /// The response time and revision of each recently forwarded write.
+    /// For each recently forwarded write: when its response arrived, and its revision.
     forwarded_writes: Mutex<VecDeque<(Instant, i64)>>,
     /// The start time of each forwarded write that awaits its response, keyed by sequence number.
     in_flight_writes: Mutex<BTreeMap<u64, Instant>>,
     /// The time of the last forwarded renewal of each lease.
     renewal_times: Mutex<HashMap<i64, Instant>>,
-    /// The revisions that did not come through this cluster.
+    /// The writes that clients sent directly to the source cluster.
     pub(crate) direct_write_log: watch::Sender<DirectWriteLog>,
     /// The largest write that the source cluster is known to have accepted, as its size in bytes and its key
     /// prefix.
@@ -49,7 +50,8 @@ pub(crate) struct LocalState {
     /// Why this member, as the leader, cannot copy the source or maintain its fence. Empty if nothing is
     /// wrong.
     pub(crate) blocker: Mutex<String>,
-    /// The size of the last snapshot of the source cluster that did not fit on the disk, and when that was.
+    /// The size in bytes of the last source snapshot that did not fit on the disk, and the time of that
+    /// attempt.
     pub(crate) oversized_snapshot: Mutex<Option<(u64, Instant)>>,
     /// The divergence that this member has detected, or empty. It takes effect here even before it is
     /// replicated.
@@ -57,7 +59,8 @@ pub(crate) struct LocalState {
     /// The source's revision if the source has accepted writes after the cutover, or 0. This local copy lets
     /// the member report the lost writes before the Raft log records them.
     pub(crate) lost_write_revision: AtomicI64,
-    /// The `FollowState::number` after the cutover, and when this member first saw it.
+    /// The sequence number (`FollowState::number`) of the state that completed the cutover, and when this
+    /// member first saw that state.
     pub(crate) cutover_seen_at: Mutex<Option<(u64, Instant)>>,
     /// The leases that are renewed at the fenced source cluster, with the latest deadline of each.
     pub(crate) held_leases: Mutex<HashMap<i64, Instant>>,
@@ -70,12 +73,12 @@ pub(crate) struct LocalState {
 }
 
 /// Marks a forwarded write as in flight until this guard is dropped.
-pub(crate) struct InFlight {
+pub(crate) struct InFlightWrite {
     local_state: Arc<LocalState>,
     sequence: u64,
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightWrite {
     fn drop(&mut self) {
         self.local_state.in_flight_writes.lock().remove(&self.sequence);
     }
@@ -83,44 +86,46 @@ impl Drop for InFlight {
 
 impl LocalState {
     /// Records that a forwarded write is in flight, until the returned guard is dropped.
-    pub(crate) fn begin_write(self: &Arc<Self>) -> InFlight {
+    pub(crate) fn begin_write(self: &Arc<Self>) -> InFlightWrite {
         let mut in_flight_writes = self.in_flight_writes.lock();
         let sequence = in_flight_writes.last_key_value().map_or(0, |(last, _)| last + 1);
         in_flight_writes.insert(sequence, Instant::now());
-        InFlight { local_state: Arc::clone(self), sequence }
+        InFlightWrite { local_state: Arc::clone(self), sequence }
     }
 
     /// Returns how long the oldest forwarded write has been waiting for its response, or `None` if there is
     /// none.
-    pub(crate) fn oldest_in_flight(&self) -> Option<Duration> {
+    pub(crate) fn oldest_in_flight_age(&self) -> Option<Duration> {
         self.in_flight_writes.lock().values().next().map(Instant::elapsed)
     }
 
     /// Records a forwarded write that has made `revision`.
-    pub(crate) fn add_forwarded(&self, revision: i64) {
+    pub(crate) fn record_forwarded_write(&self, revision: i64) {
         self.forwarded_write_count.fetch_add(1, Ordering::Relaxed);
-        self.recent_forwarded().push_back((Instant::now(), revision));
+        self.lock_recent_writes().push_back((Instant::now(), revision));
     }
 
     /// Returns the revisions of the last forwarded writes.
     pub(crate) fn forwarded_revisions(&self) -> Vec<i64> {
-        self.recent_forwarded().iter().map(|(_, revision)| *revision).collect()
+        self.lock_recent_writes().iter().map(|(_, revision)| *revision).collect()
     }
 
-    /// Forgets the old forwarded writes, and returns the others.
-    fn recent_forwarded(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
+    /// Locks the list of forwarded writes, and removes the entries that exceed its age or size limit.
+    fn lock_recent_writes(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
         let mut forwarded_writes = self.forwarded_writes.lock();
         while forwarded_writes.len() >= FORWARDED_WRITES_MAX
-            || forwarded_writes.front().is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
+            || forwarded_writes
+                .front()
+                .is_some_and(|(time, _)| time.elapsed() > FORWARDED_WRITE_AGE_MAX)
         {
             forwarded_writes.pop_front();
         }
         forwarded_writes
     }
 
-    /// Records a forwarded renewal. If the table is full, the renewal is dropped and will look like a direct
-    /// one.
-    pub(crate) fn add_renewal(&self, id: i64) {
+    /// Records a forwarded renewal. If the table is full, the renewal is not recorded, and will appear to
+    /// have bypassed this cluster.
+    pub(crate) fn record_renewal(&self, id: i64) {
         let mut renewal_times = self.renewal_times.lock();
         if renewal_times.len() < RENEWALS_MAX || renewal_times.contains_key(&id) {
             renewal_times.insert(id, Instant::now());
@@ -137,7 +142,7 @@ impl LocalState {
         let mut renewal_times = self.renewal_times.lock();
         let now = Instant::now();
         let age_max = if renewal_times.len() > RENEWALS_MAX / 2 {
-            FORWARDED_AGE_MAX
+            FORWARDED_WRITE_AGE_MAX
         } else {
             RENEWAL_AGE_MAX
         };
@@ -145,12 +150,12 @@ impl LocalState {
     }
 
     /// Records the size of a write that the source cluster has accepted.
-    pub(crate) fn add_write_size(&self, bytes: usize, prefix: impl FnOnce() -> String) {
+    pub(crate) fn record_write_size(&self, bytes: usize, prefix: impl FnOnce() -> String) {
         keep_largest(&mut self.largest_write.lock(), bytes, prefix);
     }
 
     /// Records the number of puts in a transaction that the source cluster has accepted.
-    pub(crate) fn add_txn_size(&self, puts: usize, prefix: impl FnOnce() -> String) {
+    pub(crate) fn record_txn_size(&self, puts: usize, prefix: impl FnOnce() -> String) {
         keep_largest(&mut self.largest_txn.lock(), puts, prefix);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and watches while this cluster follows another one. They wait until the copy is new enough.
+//! Delays reads and watches during a migration until the local copy is recent enough to serve them.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,7 @@ use kvd_state::apply::Owner;
 use kvd_state::error::Result;
 use tokio::time::timeout;
 
-use crate::source::{SourceCluster, header_of, to_client_error};
+use crate::source::{SourceCluster, fetch_header, to_client_error};
 use crate::{Migration, divergence, fence};
 
 /// Waits until the local store is up to date with whichever cluster owns the data, so that a read from it is
@@ -90,14 +90,14 @@ async fn current_header(
         return Ok(header);
     }
     let last_covered_read = local_state.read_sequence.load(Ordering::Acquire);
-    // A read-only standby forwards no writes, so it never sees one rejected by a fence. It must check the
-    // source's alarms to learn that another cluster has taken over.
+    // A read-only standby forwards no writes, so no rejected write tells it that the source is fenced. It
+    // must check the source's alarms to learn that another cluster has taken over.
     let header = if source.is_read_only || fence::check_no_foreign(migration).is_err() {
         let (client, header) = source.first_responding_member().await?;
         fence::check_source_alarms(migration, client).await?;
         header
     } else {
-        header_of(&source.client).await?
+        fetch_header(&source.client).await?
     };
     *last_header = (last_covered_read, header);
     Ok(header)

@@ -1,4 +1,4 @@
-//! Tokens while this cluster follows another one.
+//! Handles logins and authentication tokens during a migration.
 //!
 //! A user who logs in here gets a token from the source cluster, which is valid in both clusters. The members
 //! *adopt* it: they record its user, and keep accepting it after the cutover. Writes and linearizable reads
@@ -19,7 +19,7 @@ use crate::divergence;
 use crate::source::{RESPONSE_TIMEOUT, unless_cut_over};
 
 /// Logs in at the source cluster, or returns `Routed::Here` if this cluster must issue the token. A standby
-/// always issues its own, so that users can log in when the source is lost.
+/// always issues tokens itself, so that users can log in when the source is lost.
 ///
 /// Fails with the errors of the source cluster.
 pub(crate) async fn log_in(
@@ -57,8 +57,8 @@ where
     F: Future<Output = kvd_client::Result<T>>,
 {
     let token = caller.and_then(|caller| caller.adopted_token.as_deref());
-    // Send an anonymous request without a token. It was admitted while authentication was off, and must not
-    // run with the root role of this cluster's account.
+    // Send an anonymous request without a token. The request was admitted while authentication was off, and
+    // must not run with the root role of this cluster's account.
     if token.is_some() || caller.is_none() {
         let answer = send(account_client.with_token(token)).await;
         let refusal = answer.as_ref().err().and_then(kvd_client::Error::wire);

@@ -1,4 +1,4 @@
-//! Changes of users and roles while this cluster follows another one.
+//! Forwards user and role changes to the source cluster during a migration.
 //!
 //! The source cluster applies the change, and this cluster copies the result. The fence does not block user
 //! changes, so a cutover can happen before the result is copied. In that case, this cluster applies the
@@ -44,7 +44,7 @@ pub(crate) fn change_users<'a>(
         divergence::check(migration)?;
         let _in_flight = migration.local_state.begin_write();
         users::check(migration, &source.client, caller, request).await?;
-        account::check_change(source, request)?;
+        account::check_no_lockout(source, request)?;
         let Some(header) =
             tokens::as_caller(migration, &source.client, caller, |client| send(client, request))
                 .await
@@ -89,8 +89,8 @@ async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bo
     }
     match timeout(RESPONSE_TIMEOUT, user_copy).await {
         Ok(Ok(true)) => Ok(true),
-        // Do not wait for a large snapshot. The leader will copy the change, and no cutover starts until it
-        // has.
+        // Do not wait for a large snapshot. The leader will copy the change, and no cutover starts before the
+        // change is copied.
         _ => is_following(migration).await,
     }
 }

@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Executes a write on whichever cluster currently owns the data.
 ///
-/// Fails with the errors of proposing and of the source cluster.
+/// Fails if the local proposal or the forwarded request fails or times out.
 pub(crate) async fn write(
     migration: &Migration,
     caller: Option<Caller>,
@@ -159,10 +159,10 @@ async fn send_and_record(
         let request_bytes = request.encoded_len();
         let key = first_put_key(&request);
         let (header, applied) = send(client, request).await?;
-        if has_changed(&applied) {
-            local_state.add_forwarded(header.revision);
+        if created_revision(&applied) {
+            local_state.record_forwarded_write(header.revision);
         }
-        local_state.add_write_size(request_bytes, || key_prefix(&key));
+        local_state.record_write_size(request_bytes, || key_prefix(&key));
         drop(in_flight);
         Ok((header, applied))
     });
@@ -170,7 +170,8 @@ async fn send_and_record(
     send_task.await.unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
 }
 
-/// Returns the first key that a request puts. It is empty if there is none at the top level.
+/// Returns the first key that a request puts. Returns an empty key if there is no put outside nested
+/// transactions.
 fn first_put_key(request: &Request) -> Bytes {
     match request {
         Request::Put(put) => put.key.clone(),
@@ -223,20 +224,20 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseH
     Ok((header.unwrap_or_default(), applied))
 }
 
-/// Returns true if a write has made a new revision.
-fn has_changed(applied: &Applied) -> bool {
-    fn txn_has_changed(txn: &TxnResponse) -> bool {
+/// Returns true if the write put or deleted at least one key. Lease revocations do not count.
+fn created_revision(applied: &Applied) -> bool {
+    fn txn_created_revision(txn: &TxnResponse) -> bool {
         txn.responses.iter().any(|op| match &op.response {
             Some(Response::ResponsePut(_)) => true,
             Some(Response::ResponseDeleteRange(delete)) => delete.deleted > 0,
-            Some(Response::ResponseTxn(txn)) => txn_has_changed(txn),
+            Some(Response::ResponseTxn(txn)) => txn_created_revision(txn),
             Some(Response::ResponseRange(_)) | None => false,
         })
     }
     match applied {
         Applied::Put(_) => true,
         Applied::DeleteRange(delete) => delete.deleted > 0,
-        Applied::Txn(txn) => txn_has_changed(txn),
+        Applied::Txn(txn) => txn_created_revision(txn),
         _ => false,
     }
 }

@@ -60,13 +60,13 @@ impl From<StepError> for Failure {
     }
 }
 
-/// Attributes the error of a request to the cluster that was asked.
-pub(super) trait ClusterContext<T> {
-    fn on_cluster(self, cluster: &Cluster) -> StepResult<T>;
+/// Converts a client error into a [`StepError`] whose message says which cluster failed, kvd or etcd.
+pub(super) trait ClusterResultExt<T> {
+    fn error_from(self, cluster: &Cluster) -> StepResult<T>;
 }
 
-impl<T> ClusterContext<T> for kvd_client::Result<T> {
-    fn on_cluster(self, cluster: &Cluster) -> StepResult<T> {
+impl<T> ClusterResultExt<T> for kvd_client::Result<T> {
+    fn error_from(self, cluster: &Cluster) -> StepResult<T> {
         self.map_err(|error| {
             // Log in again after a timeout. An etcd token contains a log index, and a restored etcd waits to
             // reach that index instead of rejecting the old token.
@@ -90,12 +90,12 @@ pub(super) struct Cluster {
     pub(super) client: Client,
     /// One client per endpoint.
     members: Vec<Client>,
-    /// The cluster ID of each endpoint that has identified itself.
+    /// The cluster ID of each endpoint that has responded.
     cluster_ids: RefCell<BTreeMap<String, u64>>,
     requires_tls: bool,
     /// True once the cluster has accepted the credentials. Before that, an authentication error is fatal.
     /// Afterwards, the mirror keeps retrying.
-    pub(super) has_accepted_user: Rc<Cell<bool>>,
+    pub(super) has_accepted_login: Rc<Cell<bool>>,
     /// The leases granted since the last round of renewals. Their cached TTLs are invalid, because an ID may
     /// have been reused.
     pub(super) new_leases: RefCell<BTreeSet<i64>>,
@@ -126,7 +126,7 @@ impl Cluster {
             members: members.collect::<Result<_, _>>()?,
             cluster_ids: RefCell::default(),
             requires_tls: has_tls_files || has_https,
-            has_accepted_user: Rc::default(),
+            has_accepted_login: Rc::default(),
             client: client.clone(),
             new_leases: RefCell::default(),
         })
@@ -155,7 +155,7 @@ impl Cluster {
                               and --dest-user. If its password has changed in kvd, etcd still has the old \
                               one: restart the mirror with the new password, and with etcd's in \
                               KVCTL_DEST_PASSWORD.";
-                if self.has_accepted_user.get() {
+                if self.has_accepted_login.get() {
                     blocked(cause, remedy)
                 } else {
                     fatal(cause, remedy)
@@ -167,7 +167,7 @@ impl Cluster {
 
     /// Returns the current revision, by a linearizable read.
     pub(super) async fn revision(&self) -> StepResult<i64> {
-        revision_of(&self.client).await.on_cluster(self)
+        revision_of(&self.client).await.error_from(self)
     }
 
     /// Returns a member that has applied every earlier write, for requests that members answer locally.
@@ -176,7 +176,7 @@ impl Cluster {
             .members
             .iter()
             .map(|member| async move { revision_of(member).await.map(|_| member) }.boxed());
-        Ok(select_ok(reads).await.on_cluster(self)?.0)
+        Ok(select_ok(reads).await.error_from(self)?.0)
     }
 
     /// Returns the client for the leader, or `None` if no endpoint reports within the timeout that it is the
@@ -195,15 +195,16 @@ impl Cluster {
     }
 
     pub(super) async fn identity(&self) -> StepResult<ClusterIdentity> {
-        let member_list = self.client.member_list(false).await.on_cluster(self)?;
+        let member_list = self.client.member_list(false).await.error_from(self)?;
         Ok(ClusterIdentity {
             cluster_id: member_list.header.unwrap_or_default().cluster_id,
             urls: member_list.members.into_iter().map(|it| it.client_ur_ls).collect(),
         })
     }
 
-    /// Limits `client` to the endpoints that have identified themselves. Fails if they belong to different
-    /// clusters. Checking the response to a write would be too late, because the write has been applied.
+    /// Limits `client` to the endpoints that have reported their cluster ID. Fails if they belong to
+    /// different clusters. Checking the response to a write would be too late, because the write has been
+    /// applied.
     pub(super) async fn verify_endpoints(&self) -> Result<(), Failure> {
         let probes = self.members.iter().map(|member| async move {
             let endpoint: String = member.endpoints().collect();
@@ -230,8 +231,9 @@ impl Cluster {
     /// Returns `None` unless a majority of the members answer there.
     pub(super) async fn bypass_load_balancer(&self, identity: &ClusterIdentity) -> Option<Cluster> {
         let probes = identity.urls.iter().map(|urls| async move {
-            let is_safe = |url: &&String| !self.requires_tls || url.starts_with("https://");
-            let url = urls.iter().find(is_safe)?;
+            let meets_tls_requirement =
+                |url: &&String| !self.requires_tls || url.starts_with("https://");
+            let url = urls.iter().find(meets_tls_requirement)?;
             let cluster_id = cluster_id_of(&self.client.only(url).ok()?).await?;
             (cluster_id == identity.cluster_id).then_some(url)
         });
@@ -242,7 +244,7 @@ impl Cluster {
         let client = self.client.only(urls[0]).ok()?;
         client.set_endpoints(urls).ok()?;
         let direct_cluster = Cluster::new(self.role, client, self.requires_tls).ok()?;
-        Some(Cluster { has_accepted_user: Rc::clone(&self.has_accepted_user), ..direct_cluster })
+        Some(Cluster { has_accepted_login: Rc::clone(&self.has_accepted_login), ..direct_cluster })
     }
 }
 
@@ -251,7 +253,7 @@ async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
     Ok(answer.header.unwrap_or_default().revision)
 }
 
-/// Returns `None` if the member does not answer in time.
+/// Returns the member's cluster ID, or `None` if the request fails or times out.
 async fn cluster_id_of(member: &Client) -> Option<u64> {
     let status = member.with_timeout(IDENTIFY_TIMEOUT).any_status().await.ok()?;
     Some(status.header?.cluster_id)
@@ -267,7 +269,7 @@ pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepRes
                 "Pass kvd's members in --endpoints, and etcd's members as the argument.",
             ));
         }
-        report => report.on_cluster(kvd)?,
+        report => report.error_from(kvd)?,
     };
     let migration_status: Status = read_report(&report).map_err(StepError::Fatal)?;
     if migration_status.phase != "none" && migration_status.taken_over_at.is_none() {

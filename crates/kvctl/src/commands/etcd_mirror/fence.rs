@@ -11,7 +11,7 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_health::PAUSING_FENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, warning};
+use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, warning};
 use super::leases;
 use crate::commands::silence::notify;
 use crate::failure::Failure;
@@ -27,8 +27,8 @@ const LEASE_MARGIN: Duration = Duration::from_secs(2);
 pub(super) enum Stage {
     /// etcd is catching up. No client has been told to move, so this alarm may be disarmed.
     Pausing = PAUSING_FENCE,
-    /// Clients may have moved to etcd, so the mirror commands never disarm this alarm. An operator can, with
-    /// `kvctl alarm disarm`, but a running mirror raises it again.
+    /// Clients may have moved to etcd, so the mirror commands never disarm this alarm. An operator can disarm
+    /// it with `kvctl alarm disarm`, but a running mirror raises it again.
     HandedOver,
 }
 
@@ -42,7 +42,7 @@ pub(super) fn alarm(cluster_id: u64, stage: Stage) -> AlarmMember {
 
 /// Returns true if kvd has `alarm`.
 pub(super) async fn is_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepResult<bool> {
-    let answer = kvd.client.alarm_list().await.on_cluster(kvd)?;
+    let answer = kvd.client.alarm_list().await.error_from(kvd)?;
     Ok(answer.alarms.contains(alarm))
 }
 
@@ -70,12 +70,12 @@ pub(super) async fn guard(
         lease_deadlines,
         lease_report: RefCell::default(),
     };
-    let is_held = |id| match &*guard.lease_deadlines.borrow() {
+    let should_renew = |id| match &*guard.lease_deadlines.borrow() {
         Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
         None => true,
     };
     tokio::select! {
-        failure = leases::keep_alive(etcd, is_held) => failure,
+        failure = leases::keep_alive(etcd, should_renew) => failure,
         failure = guard.watch_fence() => failure,
         failure = guard.watch_leases() => failure,
     }
@@ -136,7 +136,7 @@ impl FenceGuard<'_> {
         }
     }
 
-    fn check_cluster(&self, cluster_id: u64) -> StepResult {
+    fn check_cluster_id(&self, cluster_id: u64) -> StepResult {
         if cluster_id != self.cluster_id {
             let reason =
                 "kvd: its endpoints lead to a different cluster from the one that was mirrored";
@@ -148,11 +148,11 @@ impl FenceGuard<'_> {
     /// Raises the fence if it is gone. Returns a description of kvd's state.
     async fn check_fence(&self, final_revision: &mut Option<i64>) -> StepResult<String> {
         let kvd = self.kvd;
-        let answer = kvd.client.alarm_list().await.on_cluster(kvd)?;
+        let answer = kvd.client.alarm_list().await.error_from(kvd)?;
         let header = answer.header.unwrap_or_default();
-        self.check_cluster(header.cluster_id)?;
+        self.check_cluster_id(header.cluster_id)?;
         if !answer.alarms.contains(&self.alarm) {
-            kvd.client.alarm_raise(&self.alarm).await.on_cluster(kvd)?;
+            kvd.client.alarm_raise(&self.alarm).await.error_from(kvd)?;
             notify(
                 "Somebody lifted kvd's fence, the alarm that blocks writes to kvd. The mirror has \
                 raised it again.",
@@ -171,23 +171,24 @@ impl FenceGuard<'_> {
         Ok(report)
     }
 
-    /// Records which leases are alive at kvd. Returns a description of those that clients renew there.
+    /// Records which leases are alive at kvd. Returns a description of the leases that clients have renewed
+    /// at kvd since the handover.
     async fn check_leases(&self) -> StepResult<String> {
         let kvd = self.kvd;
-        self.check_cluster(kvd.identity().await?.cluster_id)?;
+        self.check_cluster_id(kvd.identity().await?.cluster_id)?;
         let ids = leases::list(kvd, &kvd.client).await?;
-        let grace = lease_check_interval(ids.len()) + LEASE_MARGIN;
+        let grace_period = lease_check_interval(ids.len()) + LEASE_MARGIN;
         let answers = leases::for_each(ids, |id| async move {
-            kvd.client.lease_time_to_live(id, false).await.on_cluster(kvd)
+            kvd.client.lease_time_to_live(id, false).await.error_from(kvd)
         });
         let mut deadlines = HashMap::new();
         let mut renewed_ids = Vec::new();
         for lease in answers.await?.iter().filter(|lease| lease.ttl >= 0) {
             let ttl = Duration::from_secs(lease.granted_ttl.unsigned_abs());
             // Assume the full TTL, because the holder may renew just before kvd is stopped.
-            deadlines.insert(lease.id, Instant::now() + ttl + grace);
+            deadlines.insert(lease.id, Instant::now() + ttl + grace_period);
             let since_renewal = ttl.saturating_sub(Duration::from_secs(lease.ttl.unsigned_abs()));
-            if self.started_at.elapsed() > since_renewal + grace {
+            if self.started_at.elapsed() > since_renewal + grace_period {
                 renewed_ids.push(lease.id);
             }
         }

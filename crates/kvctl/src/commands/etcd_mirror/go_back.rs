@@ -10,7 +10,7 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{
-    Cluster, ClusterContext as _, ETCD_FENCED_REMEDY, StepError, StepResult, check_cluster_pair,
+    Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, StepError, StepResult, check_cluster_pair,
     fatal,
 };
 use super::fence::{self, Stage};
@@ -27,7 +27,7 @@ use crate::print::Streams;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// kvd is fenced only once etcd lags by no more than this.
 const LAG_MAX: Duration = Duration::from_millis(500);
-/// How long to wait for a sign that `mirror run` is running, and how long to wait for it to catch up.
+/// The total time allowed for `mirror run` to show that it is running and to bring etcd up to date.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a step is repeated while a cluster is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -143,7 +143,7 @@ impl Handover<'_> {
             }
         };
         match timeout(MIRROR_TIMEOUT, catch_up).await {
-            Ok(caught_up) => caught_up.map(|()| comparison),
+            Ok(catch_up_result) => catch_up_result.map(|()| comparison),
             Err(_) => Err(fatal(
                 format!(
                     "the mirror is not running, or does not keep up: etcd is at revision {} of {}",
@@ -155,9 +155,9 @@ impl Handover<'_> {
         }
     }
 
-    /// Refuses an etcd with an alarm, and a kvd that was fenced for another cluster.
+    /// Fails if etcd has an alarm, or if kvd has been fenced by a cutover to a cluster other than this etcd.
     async fn check_alarms(&self) -> StepResult {
-        let answer = self.etcd.client.alarm_list().await.on_cluster(self.etcd)?;
+        let answer = self.etcd.client.alarm_list().await.error_from(self.etcd)?;
         if let Some(alarm) = answer.alarms.first() {
             return Err(fatal(
                 format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
@@ -168,9 +168,9 @@ impl Handover<'_> {
             ));
         }
         let client = &self.kvd.client;
-        let mut alarms = client.alarm_list().await.on_cluster(self.kvd)?.alarms;
+        let mut alarms = client.alarm_list().await.error_from(self.kvd)?.alarms;
         alarms.retain(|alarm| ![self.pausing_alarm, self.handed_over_alarm].contains(alarm));
-        let members = client.member_list(false).await.on_cluster(self.kvd)?.members;
+        let members = client.member_list(false).await.error_from(self.kvd)?.members;
         if kvd_health::fence(&alarms, &members).is_some() {
             return Err(fatal(
                 "kvd is fenced for another cluster: a cutover made kvd read-only, and that cluster may be \
@@ -182,7 +182,7 @@ impl Handover<'_> {
     }
 
     async fn auth_revision(&self) -> StepResult<u64> {
-        let status = self.kvd.client.auth_status().await.on_cluster(self.kvd)?;
+        let status = self.kvd.client.auth_status().await.error_from(self.kvd)?;
         Ok(status.auth_revision)
     }
 
@@ -224,7 +224,7 @@ impl Handover<'_> {
     async fn wait_for_mirror(&self) -> StepResult {
         let etcd = self.etcd;
         let ttl = 2 * MIRROR_TIMEOUT.as_secs().cast_signed();
-        let probe_lease = etcd.client.lease_grant(ttl, 0).await.on_cluster(etcd)?;
+        let probe_lease = etcd.client.lease_grant(ttl, 0).await.error_from(etcd)?;
         while leases::granted_ttl(etcd, probe_lease.id).await?.is_some() {
             sleep(POLL_PAUSE).await;
         }
@@ -237,7 +237,7 @@ impl Handover<'_> {
         let started = Instant::now();
         // Do not let a signal cancel this request: an alarm in flight could take effect after it was
         // disarmed.
-        let fence_result = self.raise(&self.pausing_alarm).await;
+        let fence_result = self.raise_alarm(&self.pausing_alarm).await;
         let final_copy = async {
             fence_result?;
             timeout(HANDOVER_TIMEOUT, self.finish_copy(&mut comparison)).await.unwrap_or_else(
@@ -253,7 +253,9 @@ impl Handover<'_> {
             _ = signals.next() => Err(StepError::Retry("interrupted".to_owned())),
         };
         if let Err(error) = copy_result {
-            let fence_advice = match with_retries(async || self.lift(&mut comparison).await).await {
+            let fence_advice = match with_retries(async || self.lift_fence(&mut comparison).await)
+                .await
+            {
                 Ok(()) => {
                     "The fence is lifted, and kvd accepts writes again. Leave the clients on kvd.\n"
                         .to_owned()
@@ -267,9 +269,9 @@ impl Handover<'_> {
         }
         // This alarm commits the handover. The mirror commands never lift the fence after it; only an
         // operator's `kvctl alarm disarm` does.
-        let commit_result = self.raise(&self.handed_over_alarm).await;
+        let commit_result = self.raise_alarm(&self.handed_over_alarm).await;
         commit_result.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))?;
-        // Check that kvd has accepted no further writes, in case somebody disarmed the first alarm meanwhile.
+        // Check that kvd has accepted no further writes, in case somebody disarmed `pausing_alarm` meanwhile.
         let revision = with_retries(async || self.kvd.revision().await).await;
         match revision.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))? {
             revision if revision == comparison.equal_through => {
@@ -278,14 +280,14 @@ impl Handover<'_> {
             }
             revision => {
                 let evidence = format!("etcd is only at revision {}", comparison.equal_through);
-                Err(history::lost_writes(revision, &evidence).into())
+                Err(history::lost_writes_error(revision, &evidence).into())
             }
         }
     }
 
-    async fn raise(&self, alarm: &AlarmMember) -> StepResult {
+    async fn raise_alarm(&self, alarm: &AlarmMember) -> StepResult {
         let kvd = self.kvd;
-        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).on_cluster(kvd)).await
+        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).error_from(kvd)).await
     }
 
     /// Waits until etcd has all revisions and leases of the fenced kvd, and nothing else.
@@ -297,8 +299,8 @@ impl Handover<'_> {
         let etcd_leases = leases::list(etcd, etcd.up_to_date_member().await?).await?;
         let missing_leases = kvd_leases.difference(&etcd_leases).copied();
         leases::for_each(missing_leases, |id| leases::copy(kvd, etcd, id)).await?;
-        // Revoke the leases that have ended in kvd. `mirror run` does that only after a delay, and stops
-        // doing it at the handover.
+        // Revoke the leases that have ended in kvd. `mirror run` revokes them only after a delay, and not at
+        // all after the handover.
         let ended_leases = etcd_leases.difference(&kvd_leases).copied();
         leases::for_each(ended_leases, |id| leases::revoke_if_empty(etcd, id)).await?;
         self.check_alarms().await?;
@@ -329,7 +331,7 @@ impl Handover<'_> {
 
     /// Lets kvd accept writes again. Fails if a client has written directly to etcd, or another run has
     /// completed the handover.
-    async fn lift(&self, comparison: &mut LiveComparison) -> StepResult {
+    async fn lift_fence(&self, comparison: &mut LiveComparison) -> StepResult {
         let kvd = self.kvd;
         self.check_no_direct_etcd_write(comparison).await?;
         if fence::is_raised(kvd, &self.handed_over_alarm).await? {
@@ -339,7 +341,7 @@ impl Handover<'_> {
                 "",
             ));
         }
-        kvd.client.alarm_disarm(&self.pausing_alarm).await.on_cluster(kvd)?;
+        kvd.client.alarm_disarm(&self.pausing_alarm).await.error_from(kvd)?;
         Ok(())
     }
 }

@@ -14,19 +14,20 @@ use kvd_client::{
 };
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, blocked, fatal};
+use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, blocked, fatal};
 
 const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
     clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \
     snapshot of etcd first, because it may hold the only copy of some writes.";
 /// Time limit of a request that reads the whole store.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
-/// kvd stores its v2 keys after this key. It hides them from v3 clients, but etcd does not.
+/// kvd stores its v2 keys after this key. kvd hides the v2 keys from v3 clients, but an etcd restored from
+/// kvd's snapshot returns them.
 const V3_KEYSPACE_END: [u8; 16] = [0xff; 16];
 /// How many keys are compared before the mirror compacts etcd, as a check that etcd really is a copy of kvd.
-const SAMPLE_KEYS: i64 = 8;
+const SAMPLE_KEY_COUNT: i64 = 8;
 /// Number of keys per request when all keys are compared.
-const PAGE_KEYS: i64 = 500;
+const KEYS_PER_PAGE: i64 = 500;
 
 /// Returns the error for an etcd that can no longer catch up, and must be restored again.
 pub(super) fn needs_restore(cause: String) -> StepError {
@@ -41,7 +42,7 @@ pub(super) fn diverged(evidence: String) -> StepError {
     ))
 }
 
-/// The changes of one revision, in order. There is at least one.
+/// The changes of one revision, in order. `changes` is never empty.
 #[derive(PartialEq)]
 pub(super) struct Revision {
     pub(super) number: i64,
@@ -80,7 +81,7 @@ impl RevisionFeed {
         let watch = timeout(cluster.client.request_timeout(), stream.watch(b"\0", options)).await;
         Ok(RevisionFeed {
             cluster: cluster.clone(),
-            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).on_cluster(cluster)?,
+            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).error_from(cluster)?,
             stream,
             on_disconnect,
             queue: VecDeque::new(),
@@ -91,7 +92,7 @@ impl RevisionFeed {
     /// Waits until [`RevisionFeed::pop`] has a revision. Safe to cancel.
     pub(super) async fn fill(&mut self) -> StepResult {
         while self.queue.is_empty() {
-            let update = self.watch.next_update().await.on_cluster(&self.cluster)?;
+            let update = self.watch.next_update().await.error_from(&self.cluster)?;
             let response = match (update, self.on_disconnect) {
                 (WatchUpdate::Response(response), _) => response,
                 (_, OnDisconnect::Reconnect) => continue,
@@ -129,7 +130,7 @@ impl RevisionFeed {
 
     /// Makes [`RevisionFeed::fill`] notice a skipped revision even if no event follows it.
     pub(super) async fn request_progress(&self) -> StepResult {
-        self.stream.request_progress().await.on_cluster(&self.cluster)
+        self.stream.request_progress().await.error_from(&self.cluster)
     }
 
     fn skipped_revision_error(&self) -> StepError {
@@ -147,7 +148,7 @@ pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> Step
     let options = GetOptions::new().count_only().revision(lower_bound);
     match cluster.client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => {}
-        answer => return answer.map(|_| lower_bound).on_cluster(cluster),
+        answer => return answer.map(|_| lower_bound).error_from(cluster),
     }
     // A failed read does not report the compacted revision, but the cancellation of a watch does.
     let options = WatchOptions::new().revision(lower_bound);
@@ -156,7 +157,7 @@ pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> Step
         Ok(Err(Error::WatchCanceled { compact_revision, .. })) if compact_revision > 0 => {
             Ok(compact_revision)
         }
-        Ok(Err(error)) => Err(error).on_cluster(cluster),
+        Ok(Err(error)) => Err(error).error_from(cluster),
         _ => Err(StepError::Retry(format!(
             "{cluster}: no answer when asked for its compacted revision"
         ))),
@@ -167,7 +168,7 @@ pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> Step
 pub(super) async fn compact(etcd: &Cluster, revision: i64, physical: bool) -> StepResult {
     match etcd.client.compact(revision, physical).await {
         Err(error) if error.is_compacted() => Ok(()),
-        answer => answer.map(drop).on_cluster(etcd),
+        answer => answer.map(drop).error_from(etcd),
     }
 }
 
@@ -225,9 +226,9 @@ pub(super) async fn compare(
         tokio::try_join!(hash(kvd, hash_revision), hash(etcd, hash_revision))?;
     // A compaction or a write during the hashing would make equal histories look different.
     let is_comparable = [&kvd_hash, &etcd_hash].iter().all(|answer| {
-        let has_moved =
+        let has_new_writes =
             hash_revision == 0 && answer.header.unwrap_or_default().revision != revision;
-        answer.compact_revision.max(1) == oldest_readable && !has_moved
+        answer.compact_revision.max(1) == oldest_readable && !has_new_writes
     });
     if !is_comparable {
         Ok(Comparison::Postponed)
@@ -238,11 +239,11 @@ pub(super) async fn compare(
     }
 }
 
-/// Compares the number of keys at `revision`, and the first few keys. Returns the number.
+/// Compares the number of keys at `revision`, and the first few keys. Returns the key count.
 async fn compare_samples(kvd: &Cluster, etcd: &Cluster, revision: i64) -> StepResult<i64> {
     let (kvd_keys, etcd_keys) = tokio::try_join!(
-        read_page(kvd, revision, b"\0", SAMPLE_KEYS),
-        read_page(etcd, revision, b"\0", SAMPLE_KEYS)
+        read_page(kvd, revision, b"\0", SAMPLE_KEY_COUNT),
+        read_page(etcd, revision, b"\0", SAMPLE_KEY_COUNT)
     )?;
     if kvd_keys != etcd_keys {
         return Err(diverged(format!("the keys differ at revision {revision}")));
@@ -256,7 +257,7 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
     let kvd_revision = kvd.revision().await?;
     let etcd_revision = etcd.revision().await?;
     if etcd_revision < kvd_revision {
-        return Err(lost_writes(
+        return Err(lost_writes_error(
             kvd_revision,
             &format!("etcd is only at revision {etcd_revision}"),
         ));
@@ -272,26 +273,27 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
              left to do. Otherwise keep kvd's data.",
         ));
     }
-    let mut do_hashes_differ = false;
+    let mut hashes_differ = false;
     if oldest_readable < kvd_revision && oldest_readable == oldest_revision(kvd, 1).await? {
         let (kvd_hash, etcd_hash) =
             tokio::try_join!(hash(kvd, kvd_revision), hash(etcd, kvd_revision))?;
         if kvd_hash.hash == etcd_hash.hash {
             return Ok(kvd_revision);
         }
-        do_hashes_differ = etcd_hash.compact_revision.max(1) == oldest_readable;
+        hashes_differ = etcd_hash.compact_revision.max(1) == oldest_readable;
     }
     match first_different_key(kvd, etcd, kvd_revision).await? {
-        Some(key) => {
-            Err(lost_writes(kvd_revision, &format!("the keys differ, first at {}", quote(&key))))
-        }
-        None if do_hashes_differ => Err(lost_writes(kvd_revision, "the hashes differ")),
+        Some(key) => Err(lost_writes_error(
+            kvd_revision,
+            &format!("the keys differ, first at {}", quote(&key)),
+        )),
+        None if hashes_differ => Err(lost_writes_error(kvd_revision, "the hashes differ")),
         None => Ok(kvd_revision),
     }
 }
 
 /// Builds the error which reports that kvd, fenced at revision `last`, contains writes that etcd lacks.
-pub(super) fn lost_writes(last: i64, evidence: &str) -> StepError {
+pub(super) fn lost_writes_error(last: i64, evidence: &str) -> StepError {
     fatal(
         format!(
             "kvd is fenced at revision {last} with writes that etcd does not have ({evidence}): the fence \
@@ -304,7 +306,7 @@ pub(super) fn lost_writes(last: i64, evidence: &str) -> StepError {
     )
 }
 
-/// Compares all keys and values at `revision`.
+/// Returns the first key that differs between the clusters at `revision`, or `None` if all pairs are equal.
 async fn first_different_key(
     kvd: &Cluster,
     etcd: &Cluster,
@@ -312,14 +314,15 @@ async fn first_different_key(
 ) -> StepResult<Option<Bytes>> {
     let mut start_key = vec![0];
     loop {
-        let ((_, originals), (_, copies)) = tokio::try_join!(
-            read_page(kvd, revision, &start_key, PAGE_KEYS),
-            read_page(etcd, revision, &start_key, PAGE_KEYS)
+        let ((_, kvd_pairs), (_, etcd_pairs)) = tokio::try_join!(
+            read_page(kvd, revision, &start_key, KEYS_PER_PAGE),
+            read_page(etcd, revision, &start_key, KEYS_PER_PAGE)
         )?;
         let equal_count =
-            originals.iter().zip(&copies).take_while(|(one, other)| one == other).count();
-        let differing_pairs = originals.get(equal_count).into_iter().chain(copies.get(equal_count));
-        match (differing_pairs.map(|pair| &pair.key).min(), originals.last()) {
+            kvd_pairs.iter().zip(&etcd_pairs).take_while(|(one, other)| one == other).count();
+        let differing_pairs =
+            kvd_pairs.get(equal_count).into_iter().chain(etcd_pairs.get(equal_count));
+        match (differing_pairs.map(|pair| &pair.key).min(), kvd_pairs.last()) {
             (None, Some(last)) => start_key = [&last.key[..], b"\0"].concat(),
             (key, _) => return Ok(key.cloned()),
         }
@@ -335,12 +338,12 @@ async fn read_page(
 ) -> StepResult<(i64, Vec<KeyValue>)> {
     let options = GetOptions::new().range(V3_KEYSPACE_END).revision(revision);
     let client = cluster.client.with_timeout(SCAN_TIMEOUT);
-    let page = client.get(start_key, options.limit(limit)).await.on_cluster(cluster)?;
+    let page = client.get(start_key, options.limit(limit)).await.error_from(cluster)?;
     Ok((page.count, page.kvs))
 }
 
 async fn hash(cluster: &Cluster, revision: i64) -> StepResult<HashKvResponse> {
     let member = cluster.up_to_date_member().await?.with_timeout(SCAN_TIMEOUT);
     let endpoint: String = member.endpoints().collect();
-    member.hash_kv(&endpoint, revision).await.on_cluster(cluster)
+    member.hash_kv(&endpoint, revision).await.error_from(cluster)
 }

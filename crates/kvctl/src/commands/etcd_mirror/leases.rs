@@ -10,20 +10,21 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvd_client::{Client, WireError};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult};
+use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult};
 use crate::failure::Failure;
 
-/// Number of concurrent requests about leases.
+/// The maximum number of lease requests in flight.
 const CONCURRENT_REQUESTS: usize = 64;
 /// The TTL in seconds for a lease that is granted in etcd but does not exist in kvd. That applies to
 /// [`MARKER_LEASE`], and to a lease that expired or was revoked before its keys were replayed.
-const FALLBACK_TTL: i64 = 60;
+const FALLBACK_TTL_SECONDS: i64 = 60;
 /// The ID of a lease without keys that marks etcd as a mirror until the handover. Unlike a marker key, it
 /// creates no revision.
 pub(super) const MARKER_LEASE: i64 = i64::from_be_bytes(*b"kvmirror");
 /// The interval between rounds of renewals. The shortest TTL is normally 2 s.
-const ROUND_PAUSE: Duration = Duration::from_millis(250);
-/// The maximum number of renewals in a round, so that many long leases do not delay a short one.
+const RENEWAL_ROUND_PAUSE: Duration = Duration::from_millis(250);
+/// The maximum number of renewals in a round, so that many leases with long TTLs do not delay a lease with a
+/// short TTL.
 const RENEWALS_PER_ROUND: usize = 1000;
 /// The timeout of a renewal request. It is short, so that one stuck member cannot make a lease expire.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,13 +43,13 @@ pub(super) async fn for_each<T, F: Future<Output = StepResult<T>>>(
 
 /// Lists the leases that `member` of `cluster` knows.
 pub(super) async fn list(cluster: &Cluster, member: &Client) -> StepResult<HashSet<i64>> {
-    let answer = member.leases().await.on_cluster(cluster)?;
+    let answer = member.leases().await.error_from(cluster)?;
     Ok(answer.leases.iter().map(|lease| lease.id).collect())
 }
 
 /// Returns the TTL in seconds with which a lease was granted, or `None` if the lease does not exist.
 pub(super) async fn granted_ttl(cluster: &Cluster, id: i64) -> StepResult<Option<i64>> {
-    let answer = cluster.client.lease_time_to_live(id, false).await.on_cluster(cluster)?;
+    let answer = cluster.client.lease_time_to_live(id, false).await.error_from(cluster)?;
     Ok(Some(answer.granted_ttl).filter(|ttl| *ttl > 0))
 }
 
@@ -62,25 +63,25 @@ pub(super) async fn copy(kvd: &Cluster, etcd: &Cluster, id: i64) -> StepResult {
             return Ok(());
         }
     }
-    let ttl = kvd_ttl.unwrap_or(FALLBACK_TTL);
+    let ttl = kvd_ttl.unwrap_or(FALLBACK_TTL_SECONDS);
     let answer = etcd.client.lease_grant(ttl, id).await;
     etcd.new_leases.borrow_mut().insert(id);
     match answer {
         Err(error) if error.wire() == Some(WireError::LeaseAlreadyExists) => Ok(()),
-        answer => answer.map(drop).on_cluster(etcd),
+        answer => answer.map(drop).error_from(etcd),
     }
 }
 
 /// Revokes a lease in etcd unless keys are attached to it, because deleting them would create a revision.
 /// Returns true if the lease no longer exists.
 pub(super) async fn revoke_if_empty(etcd: &Cluster, id: i64) -> StepResult<bool> {
-    let lease = etcd.client.lease_time_to_live(id, true).await.on_cluster(etcd)?;
+    let lease = etcd.client.lease_time_to_live(id, true).await.error_from(etcd)?;
     if !lease.keys.is_empty() {
         return Ok(false);
     }
     match etcd.client.lease_revoke(id).await {
         Err(error) if error.is_lease_not_found() => Ok(true),
-        answer => answer.map(|_| true).on_cluster(etcd),
+        answer => answer.map(|_| true).error_from(etcd),
     }
 }
 
@@ -88,7 +89,7 @@ pub(super) async fn revoke_if_empty(etcd: &Cluster, id: i64) -> StepResult<bool>
 /// them.
 pub(super) async fn wait_for_marker(etcd: &Cluster) {
     while !matches!(granted_ttl(etcd, MARKER_LEASE).await, Ok(Some(_))) {
-        sleep(ROUND_PAUSE).await;
+        sleep(RENEWAL_ROUND_PAUSE).await;
     }
 }
 
@@ -106,21 +107,22 @@ pub(super) async fn keep_alive(etcd: &Cluster, should_renew: impl Fn(i64) -> boo
             Ok(count) if count == RENEWALS_PER_ROUND => {}
             // Retry silently. The caller sends its own requests to etcd, and reports an outage when they
             // fail.
-            Ok(_) | Err(StepError::Retry(_)) => sleep(ROUND_PAUSE).await,
+            Ok(_) | Err(StepError::Retry(_)) => sleep(RENEWAL_ROUND_PAUSE).await,
             Err(StepError::Blocked(_)) => sleep(RENEW_TIMEOUT).await,
             Err(StepError::Fatal(failure)) => return failure,
         }
     }
 }
 
-/// Renews the most urgent leases that have used a third of their TTL. Returns their number.
+/// Renews the leases that have used a third of their TTL or that the mirror has never renewed, earliest
+/// expiry first. Returns the number of renewals attempted, at most [`RENEWALS_PER_ROUND`].
 async fn renew_due(
     etcd: &Cluster,
     should_renew: impl Fn(i64) -> bool,
     renewals: &mut HashMap<i64, Renewal>,
 ) -> StepResult<usize> {
     let client = &etcd.client.with_timeout(RENEW_TIMEOUT);
-    let mut etcd_leases = client.leases().await.on_cluster(etcd)?.leases;
+    let mut etcd_leases = client.leases().await.error_from(etcd)?.leases;
     // If one round cannot renew all the leases that have never been renewed, start with the most urgent. Only
     // the leader lists leases in order of expiry, so use its list.
     let never_renewed =
@@ -149,7 +151,7 @@ async fn renew_due(
     due_leases.sort_by_key(|(expiry, _)| *expiry);
     due_leases.truncate(RENEWALS_PER_ROUND);
     let answers = for_each(due_leases.iter().map(|(_, id)| *id), |id| async move {
-        match client.lease_renew(id).await.on_cluster(etcd) {
+        match client.lease_renew(id).await.error_from(etcd) {
             // The next round retries this lease.
             Err(StepError::Retry(_)) => Ok(None),
             answer => Ok(Some((id, answer?.ttl))),

@@ -13,18 +13,18 @@ use kvd_client::{
     Txn, WireError,
 };
 
-use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, blocked};
+use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, blocked};
 use super::history::{Revision, diverged, needs_restore};
 use super::leases;
 
 /// etcd's default for `--max-txn-ops`.
-const OPERATIONS_MAX: usize = 128;
+const TXN_OPS_MAX: usize = 128;
 
 /// Whether etcd accepted a revision.
 pub(super) enum ReplayOutcome {
     Applied,
     /// etcd was not at the preceding revision, and nothing was written.
-    Overtaken,
+    UnexpectedRevision,
 }
 
 pub(super) async fn replay(
@@ -35,8 +35,10 @@ pub(super) async fn replay(
     let number = revision.number;
     let header = if let Some(lease) = ended_lease(kvd, etcd, revision).await? {
         match etcd.client.lease_revoke(lease).await {
-            Err(error) if error.is_lease_not_found() => return Ok(ReplayOutcome::Overtaken),
-            answer => answer.on_cluster(etcd)?.header,
+            Err(error) if error.is_lease_not_found() => {
+                return Ok(ReplayOutcome::UnexpectedRevision);
+            }
+            answer => answer.error_from(etcd)?.header,
         }
     } else {
         let lease_ids = revision.changes.iter().map(|(_, pair)| pair.lease);
@@ -47,13 +49,15 @@ pub(super) async fn replay(
         let txn = Txn::new().when(duplicate_guard(revision)).and_then(operations);
         match etcd.client.txn(txn).await {
             Ok(answer) if answer.succeeded => answer.header,
-            Ok(_) => return Ok(ReplayOutcome::Overtaken),
+            Ok(_) => return Ok(ReplayOutcome::UnexpectedRevision),
             Err(error) => return explain_rejection(etcd, revision, operation_count, error),
         }
     };
     match header.unwrap_or_default().revision {
-        stored if stored == number => Ok(ReplayOutcome::Applied),
-        stored => Err(diverged(format!("etcd stored revision {number} as revision {stored}"))),
+        stored_revision if stored_revision == number => Ok(ReplayOutcome::Applied),
+        stored_revision => {
+            Err(diverged(format!("etcd stored revision {number} as revision {stored_revision}")))
+        }
     }
 }
 
@@ -68,9 +72,9 @@ fn duplicate_guard(revision: &Revision) -> Vec<Compare> {
     let pairs = revision.changes.iter().map(|(_, pair)| pair);
     let mut first_changes = pairs.filter(|pair| seen_keys.insert(&pair.key));
     match first_changes.find(|pair| pair.version != 1) {
-        Some(existing) => vec![
-            Compare::version(&existing.key).greater(0),
-            Compare::mod_revision(&existing.key).less(revision.number),
+        Some(existing_pair) => vec![
+            Compare::version(&existing_pair.key).greater(0),
+            Compare::mod_revision(&existing_pair.key).less(revision.number),
         ],
         None => vec![Compare::version(&revision.changes[0].1.key).equal(0)],
     }
@@ -96,7 +100,7 @@ fn explain_rejection(
             let request_bytes: usize = pairs.map(|it| 3 * it.key.len() + it.value.len() + 32).sum();
             format!("--max-request-bytes={}", request_bytes + 1024)
         }
-        _ => return Err(error).on_cluster(etcd),
+        _ => return Err(error).error_from(etcd),
     };
     Err(blocked(cause, &format!("Restart etcd's members with {required_flag} or more.")))
 }
@@ -109,15 +113,15 @@ async fn ended_lease(
     revision: &Revision,
 ) -> StepResult<Option<i64>> {
     let changes = &revision.changes;
-    if changes.len() <= OPERATIONS_MAX || changes.iter().any(|(kind, _)| *kind == EventType::Put) {
+    if changes.len() <= TXN_OPS_MAX || changes.iter().any(|(kind, _)| *kind == EventType::Put) {
         return Ok(None);
     }
     let first_key_response = etcd.client.get(&changes[0].1.key, GetOptions::new()).await;
-    let lease = first_key_response.on_cluster(etcd)?.kvs.first().map_or(0, |pair| pair.lease);
+    let lease = first_key_response.error_from(etcd)?.kvs.first().map_or(0, |pair| pair.lease);
     if lease == 0 || leases::granted_ttl(kvd, lease).await?.is_some() {
         return Ok(None);
     }
-    let mut lease_info = etcd.client.lease_time_to_live(lease, true).await.on_cluster(etcd)?;
+    let mut lease_info = etcd.client.lease_time_to_live(lease, true).await.error_from(etcd)?;
     lease_info.keys.sort();
     let deleted_keys = changes.iter().map(|(_, pair)| &pair.key);
     Ok(lease_info.keys.iter().eq(deleted_keys).then_some(lease))
@@ -144,7 +148,7 @@ async fn build_operations(etcd: &Cluster, revision: &Revision) -> StepResult<Vec
         while let Some(first) = keys.first() {
             // Merge deletions into ranges only while that can keep the transaction within etcd's limit,
             // because the search is slow.
-            let should_merge = changes.len() > OPERATIONS_MAX && operations.len() < OPERATIONS_MAX;
+            let should_merge = changes.len() > TXN_OPS_MAX && operations.len() < TXN_OPS_MAX;
             let (length, span) = next_deletion(etcd, keys, &put_keys, should_merge).await?;
             operations.push(Op::delete(&first.key, DeleteOptions::new().span(span)));
             keys = &keys[length..];
@@ -168,26 +172,27 @@ async fn next_deletion(
     if is_put_again && count_keys(etcd, first, Span::FromKey).await? == keys.len() {
         return Ok((keys.len(), Span::FromKey));
     }
-    let span_of_first =
+    let span_of_first_keys =
         |length: usize| Span::Range([&keys[length - 1].key[..], b"\0"].concat().into());
-    // A binary search for the longest range that contains no other key. It tries all keys first.
+    // A binary search for the longest range that contains no other key. The first attempt covers all of
+    // `keys`.
     let mut valid_length = 1;
     let mut invalid_length = if should_merge { keys.len() + 1 } else { 2 };
     let mut length = keys.len();
     while invalid_length - valid_length > 1 {
         let has_put = put_keys.range::<&Bytes, _>(first..=&keys[length - 1].key).next().is_some();
-        if !has_put && count_keys(etcd, first, span_of_first(length)).await? == length {
+        if !has_put && count_keys(etcd, first, span_of_first_keys(length)).await? == length {
             valid_length = length;
         } else {
             invalid_length = length;
         }
         length = valid_length.midpoint(invalid_length);
     }
-    Ok((valid_length, if valid_length == 1 { Span::Key } else { span_of_first(valid_length) }))
+    Ok((valid_length, if valid_length == 1 { Span::Key } else { span_of_first_keys(valid_length) }))
 }
 
 async fn count_keys(etcd: &Cluster, key: &[u8], span: Span) -> StepResult<usize> {
     let options = GetOptions::new().span(span).count_only();
-    let answer = etcd.client.get(key, options).await.on_cluster(etcd)?;
+    let answer = etcd.client.get(key, options).await.error_from(etcd)?;
     Ok(usize::try_from(answer.count).unwrap_or_default())
 }

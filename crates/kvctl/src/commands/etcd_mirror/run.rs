@@ -10,7 +10,7 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::{
-    Cluster, ClusterContext as _, ClusterIdentity, StepError, StepResult, check_cluster_pair,
+    Cluster, ClusterIdentity, ClusterResultExt as _, StepError, StepResult, check_cluster_pair,
     fatal, warning,
 };
 use super::fence::{self, Stage};
@@ -25,21 +25,21 @@ const LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and compacti
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The shortest and longest retry pause while the mirror waits for the operator. Each attempt hashes both
 /// stores, so the pause is [`BLOCKED_PAUSE_FACTOR`] times the duration of the last comparison.
-const BLOCKED_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BLOCKED_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 const BLOCKED_PAUSE_FACTOR: u32 = 10;
-/// For this long after etcd becomes unreachable, the mirror allows for etcd having applied one more revision
-/// than it confirmed.
-const IN_FLIGHT_WAIT: Duration = Duration::from_secs(30);
+/// For this long after etcd becomes unreachable, the mirror assumes that etcd may be one revision ahead of
+/// its last confirmed revision, because a transaction may have been in flight.
+const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The interval between checks of leases, compactions and alarms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two comparisons. etcd may apply no writes while it hashes, so the time is also at
 /// least [`VERIFY_INTERVAL_FACTOR`] times the duration of the last comparison.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(30);
+const VERIFY_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const VERIFY_INTERVAL_FACTOR: u32 = 100;
 /// If etcd's revision advances unexpectedly this many times, a second mirror must be running. A delayed
 /// transaction can explain only one occurrence.
-const OVERTAKEN_MAX: u32 = 3;
+const UNEXPECTED_REVISIONS_MAX: u32 = 3;
 
 /// Mirrors kvd to etcd until the handover, and then keeps kvd fenced. Returns only on a fatal error.
 pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure> {
@@ -58,10 +58,10 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
         printer,
         revision: 0,
         verified_revision: None,
-        verify_at: Instant::now(),
+        next_verify_at: Instant::now(),
         compacted_revision: 1,
-        overtaken_count: 0,
-        is_pausing: false,
+        unexpected_revision_count: 0,
+        is_handing_over: false,
         is_blocked: false,
         verify_duration: None,
         outage: None,
@@ -96,7 +96,9 @@ async fn wait_for_identity(
         match kvd.identity().await {
             Err(StepError::Retry(reason)) => {
                 printer
-                    .wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
+                    .report_and_pause(&format!(
+                        "{reason}. Until kvd responds, leases in etcd can expire."
+                    ))
                     .await;
             }
             identity => return identity,
@@ -113,7 +115,7 @@ async fn keep_verifying_endpoints(etcd: &Cluster) -> Failure {
     }
 }
 
-/// Prints the state of the mirror, without repeating itself.
+/// Prints the state of the mirror, skipping a line that equals the previous one.
 #[derive(Default)]
 struct StatusPrinter {
     last_line: String,
@@ -127,7 +129,7 @@ impl StatusPrinter {
         }
     }
 
-    async fn wait(&mut self, reason: &str) {
+    async fn report_and_pause(&mut self, reason: &str) {
         self.print(format!("Waiting for {reason}"));
         sleep(RETRY_PAUSE).await;
     }
@@ -143,13 +145,13 @@ struct Mirror<'s> {
     revision: i64,
     /// The last revision at which the hashes were equal.
     verified_revision: Option<i64>,
-    verify_at: Instant,
-    /// The last compaction that was copied.
+    next_verify_at: Instant,
+    /// The revision of kvd's last compaction that was repeated in etcd.
     compacted_revision: i64,
     /// The number of times that etcd's revision has changed unexpectedly since the last outage.
-    overtaken_count: u32,
+    unexpected_revision_count: u32,
     /// True if a go-back has fenced kvd, but has not completed the handover.
-    is_pausing: bool,
+    is_handing_over: bool,
     /// Set by an error that the operator must fix, and cleared when the mirror makes progress again.
     is_blocked: bool,
     /// The duration of the last comparison.
@@ -182,13 +184,13 @@ impl Mirror<'_> {
                     }
                     return Ok(alarm);
                 }
-                Ok(None) => self.overtaken_count += 1,
+                Ok(None) => self.unexpected_revision_count += 1,
                 Err(StepError::Retry(reason)) => {
-                    self.overtaken_count = 0;
-                    self.printer.wait(&reason).await;
+                    self.unexpected_revision_count = 0;
+                    self.printer.report_and_pause(&reason).await;
                 }
                 Err(StepError::Blocked(failure)) => {
-                    self.overtaken_count = 0;
+                    self.unexpected_revision_count = 0;
                     self.is_blocked = true;
                     self.printer.print(format!(
                         "{} Until then the mirror copies nothing, but keeps retrying, and renews the \
@@ -196,7 +198,7 @@ impl Mirror<'_> {
                         warning(&failure)
                     ));
                     let pause = self.verify_duration.unwrap_or_default() * BLOCKED_PAUSE_FACTOR;
-                    sleep(pause.clamp(BLOCKED_PAUSE.0, BLOCKED_PAUSE.1)).await;
+                    sleep(pause.clamp(BLOCKED_PAUSE_RANGE.0, BLOCKED_PAUSE_RANGE.1)).await;
                 }
                 Err(StepError::Fatal(failure)) => return Err(failure),
             }
@@ -244,8 +246,8 @@ impl Mirror<'_> {
         Ok(None)
     }
 
-    /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None` if it
-    /// has not, or cannot be asked.
+    /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None`
+    /// otherwise, or if kvd does not respond.
     async fn detect_compacted_gap(&mut self) -> Option<StepError> {
         // If etcd has never answered, use kvd's revision as an upper bound on etcd's.
         let etcd_revision_max =
@@ -259,10 +261,10 @@ impl Mirror<'_> {
                 ));
             }
         }
-        let (since, etcd_revision_max) =
+        let (outage_start, etcd_revision_max) =
             *self.outage.get_or_insert((Instant::now(), etcd_revision_max));
         let oldest_readable = history::oldest_revision(&self.kvd, etcd_revision_max).await.ok()?;
-        let in_flight_count = i64::from(since.elapsed() < IN_FLIGHT_WAIT);
+        let in_flight_count = i64::from(outage_start.elapsed() < IN_FLIGHT_GRACE_PERIOD);
         (oldest_readable > etcd_revision_max + in_flight_count).then(|| {
             history::needs_restore(format!(
                 "etcd is unavailable and has confirmed no revision after {etcd_revision_max}, but kvd has \
@@ -274,7 +276,7 @@ impl Mirror<'_> {
     /// Replays revisions. Returns when the state of the clusters must be read again.
     async fn replay_revisions(&mut self) -> StepResult {
         self.verified_revision = None;
-        self.verify_at = Instant::now();
+        self.next_verify_at = Instant::now();
         self.compacted_revision = 1;
         self.ended_leases = (0, Vec::new());
         if let Comparison::Compacted(oldest_readable) = self.verify().await? {
@@ -283,17 +285,17 @@ impl Mirror<'_> {
                 self.revision
             )));
         }
-        if self.overtaken_count >= OVERTAKEN_MAX {
+        if self.unexpected_revision_count >= UNEXPECTED_REVISIONS_MAX {
             return Err(fatal(
                 "another mirror is writing to this etcd",
                 "Run only one mirror per etcd cluster.",
             ));
         }
         let mut feed = RevisionFeed::after(&self.kvd, self.revision, OnDisconnect::Abort).await?;
-        let mut upkeep_at = Instant::now();
-        let mut report_at = Instant::now();
+        let mut next_upkeep_at = Instant::now();
+        let mut next_report_at = Instant::now();
         loop {
-            if Instant::now() >= upkeep_at {
+            if Instant::now() >= next_upkeep_at {
                 let Some(kvd_revision) = self.sync_leases_and_compactions().await? else {
                     return Ok(());
                 };
@@ -302,24 +304,24 @@ impl Mirror<'_> {
                 } else {
                     self.is_blocked = false;
                 }
-                if Instant::now() >= report_at && !self.is_blocked {
-                    self.report(kvd_revision);
-                    report_at = Instant::now() + REPORT_INTERVAL;
+                if Instant::now() >= next_report_at && !self.is_blocked {
+                    self.print_progress(kvd_revision);
+                    next_report_at = Instant::now() + REPORT_INTERVAL;
                 }
-                upkeep_at = Instant::now() + UPKEEP_INTERVAL;
+                next_upkeep_at = Instant::now() + UPKEEP_INTERVAL;
             }
             tokio::select! {
-                filled = feed.fill() => filled?,
-                () = sleep_until(upkeep_at) => {}
+                fill_result = feed.fill() => fill_result?,
+                () = sleep_until(next_upkeep_at) => {}
             }
             if let Some(revision) = feed.pop() {
                 match replay(&self.kvd, self.etcd, &revision).await? {
                     ReplayOutcome::Applied => self.revision = revision.number,
-                    ReplayOutcome::Overtaken => return Ok(()),
+                    ReplayOutcome::UnexpectedRevision => return Ok(()),
                 }
                 self.is_blocked = false;
             }
-            if Instant::now() >= self.verify_at {
+            if Instant::now() >= self.next_verify_at {
                 self.verify().await?;
             }
         }
@@ -329,17 +331,17 @@ impl Mirror<'_> {
         let started = Instant::now();
         let comparison = history::compare(&self.kvd, self.etcd, self.revision).await?;
         self.verify_duration = Some(started.elapsed());
-        self.kvd.has_accepted_user.set(true);
-        self.etcd.has_accepted_user.set(true);
+        self.kvd.has_accepted_login.set(true);
+        self.etcd.has_accepted_login.set(true);
         if comparison == Comparison::Equal {
             self.verified_revision = Some(self.revision);
-            self.verify_at =
-                Instant::now() + VERIFY_INTERVAL.max(started.elapsed() * VERIFY_INTERVAL_FACTOR);
+            self.next_verify_at = Instant::now()
+                + VERIFY_INTERVAL_MIN.max(started.elapsed() * VERIFY_INTERVAL_FACTOR);
         }
         Ok(comparison)
     }
 
-    fn report(&mut self, kvd_revision: i64) {
+    fn print_progress(&mut self, kvd_revision: i64) {
         let revision = self.revision;
         let hash_status = match self.verified_revision {
             Some(verified_revision) => format!("hashes equal at revision {verified_revision}"),
@@ -349,7 +351,7 @@ impl Mirror<'_> {
         let mut status_line = format!(
             "mirroring: revision {revision} of {kvd_revision}, {lag} behind, {hash_status}"
         );
-        if self.is_pausing {
+        if self.is_handing_over {
             status_line += ". kvd rejects writes until `kvctl mirror go-back` has finished: if that command was \
                      interrupted, run it again";
         }
@@ -369,29 +371,29 @@ impl Mirror<'_> {
         }
         // Look for alarms in the member's status first, because listing the alarms adds an entry to kvd's
         // Raft log.
-        let errors = kvd.client.any_status().await.on_cluster(kvd)?.errors;
+        let errors = kvd.client.any_status().await.error_from(kvd)?.errors;
         let corrupt_alarm_name = AlarmType::Corrupt.as_str_name();
-        self.is_pausing = false;
+        self.is_handing_over = false;
         if errors.iter().any(|error| error.contains(corrupt_alarm_name)) {
             let cluster_id = etcd.identity().await?.cluster_id;
-            let alarms = kvd.client.alarm_list().await.on_cluster(kvd)?.alarms;
+            let alarms = kvd.client.alarm_list().await.error_from(kvd)?.alarms;
             if alarms.contains(&fence::alarm(cluster_id, Stage::HandedOver)) {
                 return Ok(None);
             }
-            self.is_pausing = alarms.contains(&fence::alarm(cluster_id, Stage::Pausing));
+            self.is_handing_over = alarms.contains(&fence::alarm(cluster_id, Stage::Pausing));
         }
         // Keep the marker lease in etcd, except during a handover. `mirror go-back` revokes it then, and it
         // must not be granted again.
-        if !self.is_pausing {
+        if !self.is_handing_over {
             kvd_leases.insert(leases::MARKER_LEASE);
         }
         let missing_leases = kvd_leases.difference(&etcd_leases).copied();
         leases::for_each(missing_leases, |id| leases::copy(kvd, etcd, id)).await?;
         // Revoke only leases found in an earlier round. A newer lease could belong to a client that has just
         // moved to etcd.
-        let (deleted_by, ended) = &self.ended_leases;
-        if self.revision >= *deleted_by {
-            leases::for_each(ended.iter().copied(), |id| async move {
+        let (ended_by_revision, ended_ids) = &self.ended_leases;
+        if self.revision >= *ended_by_revision {
+            leases::for_each(ended_ids.iter().copied(), |id| async move {
                 // Confirm that the lease has ended, because the member that listed kvd's leases may have
                 // lagged.
                 if leases::granted_ttl(kvd, id).await?.is_none() {

@@ -9,7 +9,7 @@ use kvd_base::go::quote::quote;
 use kvd_bbolt::Reader;
 use prost::Message;
 
-use super::cluster::{Cluster, ClusterContext as _, StepError, StepResult, fatal};
+use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, fatal};
 use crate::commands::silence::notify;
 
 /// Whether users with different password hashes count as different.
@@ -24,12 +24,12 @@ type AuthSettings = BTreeMap<String, Vec<Vec<u8>>>;
 
 /// Compares the users and roles of kvd and etcd. If they differ, fails with a list of the differences.
 pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords) -> StepResult {
-    if is_empty(kvd).await? && is_empty(etcd).await? {
+    if has_no_users_or_roles(kvd).await? && has_no_users_or_roles(etcd).await? {
         return Ok(());
     }
     notify("Comparing users and roles, from a snapshot of each cluster.");
-    let kvd_settings = read(&download(kvd).await?, passwords)?;
-    let etcd_settings = read(&download(etcd).await?, passwords)?;
+    let kvd_settings = read_auth_settings(&download_snapshot(kvd).await?, passwords)?;
+    let etcd_settings = read_auth_settings(&download_snapshot(etcd).await?, passwords)?;
     let names: BTreeSet<&String> = kvd_settings.keys().chain(etcd_settings.keys()).collect();
     let mut differences = String::new();
     for name in names {
@@ -57,24 +57,24 @@ pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords)
 
 const PASSWORD_LABEL: &str = "the password of user";
 
-async fn is_empty(cluster: &Cluster) -> StepResult<bool> {
-    let users = cluster.client.user_list().await.on_cluster(cluster)?.users;
-    let roles = cluster.client.role_list().await.on_cluster(cluster)?.roles;
+async fn has_no_users_or_roles(cluster: &Cluster) -> StepResult<bool> {
+    let users = cluster.client.user_list().await.error_from(cluster)?.users;
+    let roles = cluster.client.role_list().await.error_from(cluster)?.roles;
     Ok(users.is_empty() && roles.is_empty())
 }
 
-/// Saves a snapshot to a file without a name, which disappears with the reader.
-async fn download(cluster: &Cluster) -> StepResult<Reader> {
+/// Saves a snapshot to an anonymous temporary file, which is deleted when the returned reader is dropped.
+async fn download_snapshot(cluster: &Cluster) -> StepResult<Reader> {
     let mut file = tempfile::tempfile().map_err(snapshot_error)?;
     let member = cluster.up_to_date_member().await?;
-    let mut snapshot = member.snapshot().await.on_cluster(cluster)?;
-    while let Some(piece) = snapshot.next().await.on_cluster(cluster)? {
-        file.write_all(&piece).map_err(snapshot_error)?;
+    let mut snapshot = member.snapshot().await.error_from(cluster)?;
+    while let Some(chunk) = snapshot.next().await.error_from(cluster)? {
+        file.write_all(&chunk).map_err(snapshot_error)?;
     }
     Reader::open(file).map_err(snapshot_error)
 }
 
-fn read(file: &Reader, passwords: Passwords) -> StepResult<AuthSettings> {
+fn read_auth_settings(file: &Reader, passwords: Passwords) -> StepResult<AuthSettings> {
     let mut settings = AuthSettings::new();
     let enabled_value = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
     let is_enabled = enabled_value.is_some_and(|value| value[..] == [1]);
