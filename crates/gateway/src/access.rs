@@ -28,9 +28,9 @@ const TOKEN_HEADERS: [&str; 4] = [
 /// The settings against which each HTTP request is checked.
 pub(crate) struct Access {
     pub(crate) member: Arc<dyn Member>,
-    /// Origins that web pages may call from. Empty, or with `*`, it allows all.
+    /// Origins that web pages may call from. An empty set or `*` allows all.
     pub(crate) cors: BTreeSet<String>,
-    /// Host names that clients may use over plain HTTP. Empty, or with `*`, it allows all.
+    /// Host names that clients may use over plain HTTP. An empty set or `*` allows all.
     pub(crate) hosts: BTreeSet<String>,
     /// True if the common name in a client certificate is used as the user name.
     pub(crate) client_cert_auth: bool,
@@ -65,7 +65,7 @@ impl Access {
     /// The JSON gateway does not support that, so the request must be rejected.
     ///
     /// Differs from etcd, which rejects such a certificate even for a login or a request with a token.
-    fn ignores_cert_name(&self, request: &Request) -> bool {
+    fn is_certificate_only_v3_login(&self, request: &Request) -> bool {
         let path = request.uri().path();
         let rpc = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
         self.client_cert_auth
@@ -96,9 +96,9 @@ pub(crate) async fn middleware(
     let host = host_name(&request);
     if !access.allows_host(&request, &host) {
         tracing::warn!(host, "refused an HTTP request because its Host is not in --host-whitelist");
-        return error::misdirected(&explain_host(&host));
+        return error::misdirected(&host_rejection_message(&host));
     }
-    if access.ignores_cert_name(&request) {
+    if access.is_certificate_only_v3_login(&request) {
         return error::bad_request(
             "CommonName of client sending a request against gateway will be ignored and not used \
              as expected: send a token from /v3/auth/authenticate, or use /v1/kv",
@@ -152,7 +152,7 @@ fn host_name(request: &Request) -> String {
 }
 
 /// Returns the text that explains to a user how to allow a host.
-fn explain_host(host: &str) -> String {
+fn host_rejection_message(host: &str) -> String {
     format!(
         "
 kvd received your request, but the Host header was unrecognized.

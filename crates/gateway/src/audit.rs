@@ -45,8 +45,9 @@ struct PendingAuditEntry {
     route: String,
     began: Instant,
     metadata: Cell<HeaderMap>,
+    /// The operation and key of a `/v2/keys` request.
     op: Option<(&'static str, Bytes)>,
-    is_gateway: bool,
+    is_audited_by_rpc: bool,
     outcome: Cell<Option<(StatusCode, Code)>>,
     peer: PeerInfo,
     is_root: Cell<bool>,
@@ -59,7 +60,7 @@ impl Drop for PendingAuditEntry {
         // Report a timeout here too: the gateway drops the RPC at the deadline, so the RPC's own entry has no
         // status code.
         let has_timed_out = matches!(outcome, Some((_, Code::DeadlineExceeded)));
-        if self.is_gateway && self.has_called_rpc.get() && !has_timed_out {
+        if self.is_audited_by_rpc && self.has_called_rpc.get() && !has_timed_out {
             return;
         }
         self.member.audit(HttpCall {
@@ -82,14 +83,14 @@ pub(crate) async fn record(
 ) -> Response {
     let method = request.method();
     let path = request.uri().path();
-    let is_gateway = path.starts_with("/v3") || path.starts_with(KV_PATH);
+    let is_audited_by_rpc = path.starts_with("/v3") || path.starts_with(KV_PATH);
     let audit_entry = PendingAuditEntry {
         member,
         route: format!("{method} {path}"),
         began: Instant::now(),
         metadata: Cell::new(metadata::from_headers(request.headers())),
-        op: v2_op(method, path),
-        is_gateway,
+        op: v2_operation_and_key(method, path),
+        is_audited_by_rpc,
         outcome: Cell::new(None),
         peer: request.extensions().get().cloned().unwrap_or_default(),
         is_root: Cell::new(false),
@@ -106,7 +107,7 @@ pub(crate) async fn record(
         .await
 }
 
-fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
+fn v2_operation_and_key(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
     let escaped_key = path.strip_prefix("/v2/keys")?.as_bytes();
     let op = match *method {
         Method::GET | Method::HEAD => "range",

@@ -44,7 +44,7 @@ pub trait Waiting: Send + Sync + 'static {
     /// Returns a one-line explanation of why the process is not a member yet.
     fn reason(&self) -> String;
 
-    /// The text of `/metrics`, if it has any.
+    /// The text of `/metrics`, or `None` if the process has no metrics.
     fn metrics(&self) -> Option<String> {
         None
     }
@@ -83,7 +83,7 @@ pub fn waiting_peer_router(peer: Arc<dyn AutopilotPeer>) -> Router {
     with_not_found(autopilot_peer_router(peer))
 }
 
-fn json(body: String) -> Response {
+fn json_response(body: String) -> Response {
     let mut response = ok(JSON, body);
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, error::NOSNIFF);
@@ -101,23 +101,23 @@ pub(crate) async fn status(State(login_checker): State<LoginChecker>, head: Part
     // Also consult `summary`, which normally comes from the leader, because this member may not have learned
     // yet that authentication is on.
     let is_private = login_checker.member.requires_login() || summary.auth_enabled;
-    if is_private && !login_checker.is_user(&head).await {
-        json(summary.public())
+    if is_private && !login_checker.is_authenticated(&head).await {
+        json_response(summary.to_public_json())
     } else {
-        json(status)
+        json_response(status)
     }
 }
 
 async fn identity(State(peer): State<Arc<dyn AutopilotPeer>>, method: Method) -> Response {
     match method {
-        Method::GET => json(peer.identity()),
+        Method::GET => json_response(peer.identity()),
         _ => error::method_not_get(),
     }
 }
 
 async fn local_status(State(peer): State<Arc<dyn AutopilotPeer>>, method: Method) -> Response {
     match method {
-        Method::GET => json(peer.status()),
+        Method::GET => json_response(peer.status()),
         _ => error::method_not_get(),
     }
 }
@@ -134,7 +134,7 @@ async fn join(
         return error::text_response(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large");
     }
     match peer.join(request).await {
-        Ok(reply) => json(reply),
+        Ok(reply) => json_response(reply),
         Err(why) => error::text_response(StatusCode::BAD_REQUEST, &why.to_string()),
     }
 }
@@ -143,8 +143,8 @@ async fn waiting_status(State(process): State<Arc<dyn Waiting>>, method: Method)
     let status = process.status();
     let summary = AutopilotSummary::of(&status);
     match method {
-        Method::GET if summary.auth_enabled => json(summary.public()),
-        Method::GET => json(status),
+        Method::GET if summary.auth_enabled => json_response(summary.to_public_json()),
+        Method::GET => json_response(status),
         _ => error::method_not_get(),
     }
 }
@@ -173,7 +173,7 @@ async fn waiting_metrics(process: State<Arc<dyn Waiting>>, head: Parts) -> Respo
     }
 }
 
-/// Answers all other requests.
+/// Reports that the process is unavailable, in the format that the client expects.
 async fn not_ready(State(process): State<Arc<dyn Waiting>>, head: Parts) -> Response {
     let content_type = head.headers.get(header::CONTENT_TYPE);
     if content_type

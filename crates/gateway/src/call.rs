@@ -17,7 +17,7 @@ use tonic::Status;
 use crate::error::Result;
 use crate::{audit, metadata};
 
-/// Encoded messages. An error is the last item.
+/// A stream of encoded messages, which ends after the first error.
 pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The member's RPCs.
@@ -146,7 +146,7 @@ pub(crate) async fn call_unary<M: Message + Default>(
     M::decode(reply).map_err(|error| internal(error.to_string()))
 }
 
-/// The messages of a reply.
+/// The stream of encoded replies from one RPC.
 pub(crate) struct Replies {
     messages: Messages,
     deadline: Option<Instant>,

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 /// An error response waits for the request body only if the body is at most this large.
 const BODY_BYTES_MAX: u64 = 64 << 10;
 /// How long to wait for the body.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
     let length = request
@@ -31,15 +31,15 @@ pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let (sender, mut unread_body) = oneshot::channel();
-    let return_to = Some(sender);
+    let unread_body_sender = Some(sender);
     let response =
-        next.run(request.map(|body| Body::new(RecoverableBody { body, return_to }))).await;
+        next.run(request.map(|body| Body::new(RecoverableBody { body, unread_body_sender }))).await;
     if !response.status().is_success()
         && let Ok(mut body) = unread_body.try_recv()
     {
         let drain_body = async { while let Some(Ok(_)) = body.frame().await {} };
         // Send the error response even if the body never arrives.
-        let _ = tokio::time::timeout(WAIT_MAX, drain_body).await;
+        let _ = tokio::time::timeout(BODY_TIMEOUT, drain_body).await;
     }
     response
 }
@@ -47,7 +47,7 @@ pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
 /// A request body that is handed back to the middleware if the handler drops it unread.
 struct RecoverableBody {
     body: Body,
-    return_to: Option<oneshot::Sender<Body>>,
+    unread_body_sender: Option<oneshot::Sender<Body>>,
 }
 
 impl HttpBody for RecoverableBody {
@@ -58,7 +58,7 @@ impl HttpBody for RecoverableBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.return_to = None;
+        self.unread_body_sender = None;
         Pin::new(&mut self.body).poll_frame(context)
     }
 
@@ -73,7 +73,7 @@ impl HttpBody for RecoverableBody {
 
 impl Drop for RecoverableBody {
     fn drop(&mut self) {
-        if let Some(sender) = self.return_to.take() {
+        if let Some(sender) = self.unread_body_sender.take() {
             // The receiver is gone if the handler has already responded.
             let _ = sender.send(std::mem::take(&mut self.body));
         }

@@ -18,9 +18,9 @@ pub(crate) enum Error {
     /// The RPC returned an error.
     #[error("{message}")]
     Rpc {
-        /// Its gRPC code.
+        /// The gRPC status code.
         code: Code,
-        /// Its text.
+        /// The gRPC status message.
         message: String,
     },
     /// The body is not valid JSON for the RPC's request. The text has the position and the reason.
@@ -87,7 +87,7 @@ impl Error {
         format!("{{\"code\":{},\"message\":{message}}}", self.code() as i32)
     }
 
-    /// The same error as a line of a stream: `{"error":{...}}`.
+    /// Formats the error as a line of a streaming response: `{"error":{...}}`.
     pub(crate) fn to_stream_line(&self) -> String {
         format!("{{\"error\":{}}}\n", self.to_json())
     }

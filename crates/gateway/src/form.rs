@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-/// Names and values in order. If a name has several values, the first counts.
+/// The parameters of a query or form, in order. If a name is repeated, its first value is used.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Form(Vec<(Vec<u8>, Bytes)>);
 
@@ -39,10 +39,10 @@ impl Form {
     }
 }
 
-/// Decodes percent-encoding. In a form a plus sign is a space.
+/// Decodes percent-encoding. With `plus_is_space`, also decodes `+` as a space, as forms require.
 ///
 /// Fails with Go's error text if an escape is invalid.
-pub(crate) fn unescape(text: &[u8], is_form: bool) -> Result<Vec<u8>, String> {
+pub(crate) fn unescape(text: &[u8], plus_is_space: bool) -> Result<Vec<u8>, String> {
     let mut decoded_bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {
@@ -59,7 +59,7 @@ pub(crate) fn unescape(text: &[u8], is_form: bool) -> Result<Vec<u8>, String> {
                 decoded_bytes.push(value);
                 rest = &after[2..];
             }
-            b'+' if is_form => {
+            b'+' if plus_is_space => {
                 decoded_bytes.push(b' ');
                 rest = after;
             }

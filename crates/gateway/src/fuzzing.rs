@@ -1,5 +1,5 @@
 //! Decoders of requests to the JSON gateway and the v2 API, for `fuzz/` and this module's tests.
-//! They take any bytes, and encode again what they could decode. They must never panic.
+//! They accept arbitrary bytes, and re-encode whatever they decode. They must never panic.
 
 use std::sync::LazyLock;
 
@@ -8,7 +8,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 use crate::json::{self, ObjectScanner};
 
-static MESSAGES: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
+static MESSAGE_TYPES: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(kvd_api::DESCRIPTORS)
         .expect("the descriptors come from the build of kvd-api");
     pool.all_messages().collect()
@@ -19,7 +19,7 @@ pub fn json_body(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else {
         return;
     };
-    let descriptor = &MESSAGES[usize::from(*kind) % MESSAGES.len()];
+    let descriptor = &MESSAGE_TYPES[usize::from(*kind) % MESSAGE_TYPES.len()];
     if let Ok(message) = json::decode(descriptor, data) {
         let mut json_bytes = Vec::new();
         json::encode(descriptor, message.into(), &mut json_bytes)
@@ -37,10 +37,10 @@ pub fn protobuf_body(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else {
         return;
     };
-    let descriptor = &MESSAGES[usize::from(*kind) % MESSAGES.len()];
+    let descriptor = &MESSAGE_TYPES[usize::from(*kind) % MESSAGE_TYPES.len()];
     let mut json_bytes = Vec::new();
     // Invalid input may return an error. Only a panic is a failure.
-    let _refused = json::encode(descriptor, Bytes::copy_from_slice(data), &mut json_bytes);
+    let _result = json::encode(descriptor, Bytes::copy_from_slice(data), &mut json_bytes);
 }
 
 /// Fuzzes the v2 API. The first byte selects what the remaining bytes are: a request with one of the HTTP
@@ -129,7 +129,8 @@ mod tests {
     }
 
     fn decode_txn(body: &str) -> crate::error::Result<Vec<u8>> {
-        let txn = MESSAGES.iter().find(|message| message.full_name() == "etcdserverpb.TxnRequest");
+        let txn =
+            MESSAGE_TYPES.iter().find(|message| message.full_name() == "etcdserverpb.TxnRequest");
         json::decode(txn.expect("the message exists"), body.as_bytes())
     }
 

@@ -149,7 +149,7 @@ impl<'de> Visitor<'de> for MessageSeed {
     }
 }
 
-/// Reads a field's value. Returns `None` for null and for an unknown name of an enum.
+/// Reads a field's value. Returns `None` for null and for an unknown enum value name.
 struct FieldSeed<'a>(&'a FieldDescriptor);
 
 impl<'de> DeserializeSeed<'de> for FieldSeed<'_> {
@@ -232,8 +232,7 @@ impl SingularSeed<'_> {
         }
     }
 
-    /// Converts an integer, no matter how it was written. Returns `None` if this type cannot hold
-    /// it.
+    /// Converts an integer to the field's type. Returns `None` if that type cannot hold it.
     fn convert_integer(&self, value: i128) -> Option<Value> {
         match self.0.kind() {
             Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => value.try_into().ok().map(Value::I32),

@@ -18,8 +18,8 @@
 //! [`client_router`] serves the client port, [`metrics_router`] a port for monitoring only, and
 //! [`peer_router`] HTTP requests between members.
 //!
-//! The v2 API also needs a [`V2`]. The paths under `/v1` are kvd's own. They answer what etcd's API
-//! cannot, and `/v1/kv` has the keys without base64. `/openapi.json` describes `/v3` and `/v1`.
+//! The v2 API also needs a [`V2`]. The paths under `/v1` are kvd's own. They provide features that etcd's API
+//! lacks, and `/v1/kv` serves the keys without base64. `/openapi.json` describes `/v3` and `/v1`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -25,7 +25,7 @@ use crate::member::Member;
 /// The RPC that exchanges a password for a token.
 pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// An RPC that any user may call, and that needs no leader.
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const STATUS_RPC: &str = "/etcdserverpb.Maintenance/Status";
 
 /// Checks whether an HTTP request comes from an authenticated user.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl LoginChecker {
     /// A client certificate identifies a user only over HTTP/2, which kvctl uses, and where gRPC accepts the
     /// certificate anyway. An HTTP/1 request may come from a proxy that uses one certificate for all its
     /// clients.
-    pub(crate) async fn is_user(&self, head: &Parts) -> bool {
+    pub(crate) async fn is_authenticated(&self, head: &Parts) -> bool {
         if !head.headers.contains_key(header::AUTHORIZATION) {
             let peer = head.extensions.get::<PeerInfo>();
             return head.version == Version::HTTP_2
@@ -48,7 +48,7 @@ impl LoginChecker {
         }
         let deadline = Instant::now() + self.member.request_timeout();
         let message = call::single_message(StatusRequest {}.encode_to_vec().into());
-        match call::call(&self.rpcs, STATUS, head, message, Some(deadline)).await {
+        match call::call(&self.rpcs, STATUS_RPC, head, message, Some(deadline)).await {
             Ok(mut replies) => replies.next().await.is_ok(),
             Err(_) => false,
         }
@@ -58,7 +58,7 @@ impl LoginChecker {
     /// until the member serves clients, because only then does the member know whether authentication is on.
     pub(crate) async fn may_see_command_line(&self, head: &Parts) -> bool {
         self.member.opened().now_or_never().is_some()
-            && (!self.member.requires_login() || self.is_user(head).await)
+            && (!self.member.requires_login() || self.is_authenticated(head).await)
     }
 }
 
@@ -90,7 +90,7 @@ impl AutopilotSummary {
     }
 
     /// Returns the JSON for a caller without a login.
-    pub(crate) fn public(&self) -> String {
+    pub(crate) fn to_public_json(&self) -> String {
         format!("{{\"healthy\":{}}}", self.healthy)
     }
 }

@@ -35,7 +35,7 @@ pub struct Versions {
     pub storage: Option<String>,
 }
 
-/// The operating system's figures for this process, for `/debug/vars`.
+/// This process's memory usage and file descriptor limit, for `/debug/vars`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProcessStats {
     /// Maximum number of file descriptors.
@@ -74,7 +74,7 @@ pub enum Check {
     SerializableRead,
     /// The member can serve a read that is confirmed by a quorum.
     LinearizableRead,
-    /// The member has a vote.
+    /// The member is a voter, not a learner.
     NonLearner,
 }
 
@@ -90,7 +90,7 @@ impl Check {
     }
 }
 
-/// An HTTP request that has ended.
+/// A finished HTTP request, as reported to the audit log.
 pub struct HttpCall {
     /// Method and path. The query is left out, because it may hold a value.
     pub route: String,
@@ -176,7 +176,7 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if a downgrade is in progress, confirmed by a quorum.
     fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, MemberError>>;
 
-    /// The operating system's figures for this process.
+    /// This process's memory usage and file descriptor limit.
     fn process_stats(&self) -> ProcessStats;
 
     /// The command line of this process, without secrets.
@@ -212,7 +212,7 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if the member has an audit log.
     fn is_audited(&self) -> bool;
 
-    /// Writes the line of a request to the audit log.
+    /// Records a request in the audit log.
     fn audit(&self, call: HttpCall);
 
     /// Time limit of a probe. It is etcd's request timeout.

@@ -20,13 +20,13 @@ use crate::member::Member;
 
 /// The header with the cluster's ID, from which a joining member can tell that it has reached the wrong
 /// cluster.
-const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 
 /// Header with kvd's version. It tells a joining member that it talks to kvd and not to etcd, with
 /// which it cannot form a cluster.
 pub const KVD_VERSION: HeaderName = HeaderName::from_static("x-kvd-version");
 
-/// Header with the ID of the asking member, in hexadecimal. A removed member gets status 410, as
+/// Header with the ID of the requesting member, in hexadecimal. A removed member gets status 410, as
 /// from etcd's `/raft`.
 pub const FROM_MEMBER: HeaderName = HeaderName::from_static("x-server-from");
 
@@ -67,7 +67,7 @@ pub(crate) async fn members(
         return error::method_not_get();
     }
     let is_same_cluster =
-        parse_id_header(&headers, &CLUSTER_ID).is_none_or(|id| id == member.cluster_id());
+        parse_id_header(&headers, &CLUSTER_ID_HEADER).is_none_or(|id| id == member.cluster_id());
     let mut response = match parse_id_header(&headers, &FROM_MEMBER) {
         Some(id) if is_same_cluster && member.is_removed(MemberId(id)) => error::removed(),
         _ => match serde_json::to_string(&to_member_infos(member.members())) {
@@ -92,8 +92,10 @@ pub(crate) async fn hash_kv(
     if method != Method::GET {
         return error::method_not_get();
     }
-    let cluster_id = headers.get(&CLUSTER_ID).filter(|id| !id.is_empty());
-    if cluster_id.is_some() && parse_id_header(&headers, &CLUSTER_ID) != Some(member.cluster_id()) {
+    let cluster_id = headers.get(&CLUSTER_ID_HEADER).filter(|id| !id.is_empty());
+    if cluster_id.is_some()
+        && parse_id_header(&headers, &CLUSTER_ID_HEADER) != Some(member.cluster_id())
+    {
         return error::cluster_id_mismatch();
     }
     let Some(revision) = parse_revision(&body) else {
@@ -155,5 +157,5 @@ fn parse_id_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
 fn add_cluster_id_header(response: &mut Response, member: &dyn Member) {
     let id = HeaderValue::from_str(&format!("{:x}", member.cluster_id()))
         .expect("hexadecimal digits are a header value");
-    response.headers_mut().insert(CLUSTER_ID, id);
+    response.headers_mut().insert(CLUSTER_ID_HEADER, id);
 }

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! PUT /v1/kv/app/color   If-Match: "2"   red
-//!   browser   refuses the pages of other sites
+//!   browser   rejects cross-origin requests
 //!   query     reads the key, the parameters and the conditions
-//!   read, write, watch, wait   make etcd's messages, and the response
+//!   read, write, watch, wait   build the gRPC requests and the HTTP response
 //!   session   calls the RPCs as the client's user
 //! ```
 //!
@@ -79,7 +79,7 @@ pub(crate) fn add_to(
 ) -> Router {
     let rest_api = Arc::new(RestApi { gateway, member, origins, tokens: Arc::default() });
     let other_routes =
-        other_routes.layer(from_fn_with_state(Arc::clone(&rest_api), accept_password));
+        other_routes.layer(from_fn_with_state(Arc::clone(&rest_api), exchange_password_for_token));
     Router::new()
         .route("/v1/kv", any(serve))
         .route(&format!("{KV_PATH}/"), any(serve))
@@ -89,7 +89,7 @@ pub(crate) fn add_to(
 }
 
 /// Replaces the password of a request under `/v1` with a token.
-async fn accept_password(
+async fn exchange_password_for_token(
     State(rest): State<Arc<RestApi>>,
     mut request: Request,
     next: Next,
@@ -98,7 +98,7 @@ async fn accept_password(
         && basic_credentials(request.headers()).is_some()
         && rest.member.auth_enabled()
     {
-        if let Err(problem) = browser::admit(&request, &rest.origins) {
+        if let Err(problem) = browser::check_origin(&request, &rest.origins) {
             return problem.into_response();
         }
         let (mut head, body) = request.into_parts();
@@ -115,7 +115,7 @@ async fn accept_password(
     next.run(request).await
 }
 
-/// Returns the headers of a request with a token that the member has just accepted.
+/// Returns the request's headers, with the password replaced by a valid token.
 async fn log_in(rest: &RestApi, head: Parts) -> Result<HeaderMap> {
     let (head, transcoder, _) = rest.gateway.open(Request::from_parts(head, Body::empty()));
     let mut session = rest.open_session(head, transcoder).await?;
@@ -124,7 +124,7 @@ async fn log_in(rest: &RestApi, head: Parts) -> Result<HeaderMap> {
 }
 
 async fn serve(State(rest): State<Arc<RestApi>>, request: Request) -> Response {
-    match browser::admit(&request, &rest.origins) {
+    match browser::check_origin(&request, &rest.origins) {
         Ok(origin) => browser::add_security_headers(respond(&rest, request).await, origin),
         Err(problem) => browser::add_security_headers(problem.into_response(), None),
     }
@@ -169,7 +169,7 @@ async fn execute(
             wait::wait(&mut session, &query, wait).await?
     {
         let etag = mod_revision.map(|it| [(header::ETAG, condition::etag(it))]);
-        let revision = [(read::REVISION, revision)];
+        let revision = [(read::REVISION_HEADER, revision)];
         return Ok((StatusCode::NOT_MODIFIED, etag, revision, ()).into_response());
     }
     match query.operation {

@@ -23,10 +23,9 @@ use crate::{audit, autopilot, early_refusal, error, openapi, peer, rest, v1};
 /// Settings of the client port.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Origins that web pages may call from (`--cors`). Empty, or with `*`, it allows all.
+    /// Origins that web pages may call from (`--cors`). An empty set or `*` allows all.
     pub cors: BTreeSet<String>,
-    /// Host names that clients may use without TLS (`--host-whitelist`). Empty, or with `*`, it
-    /// allows all.
+    /// Host names that clients may use without TLS (`--host-whitelist`). An empty set or `*` allows all.
     pub host_whitelist: BTreeSet<String>,
     /// Enables `/v3/*` and `/v1/kv` (`--enable-grpc-gateway`).
     pub gateway_enabled: bool,
@@ -58,7 +57,7 @@ impl Default for Options {
 
 /// Creates the router for plain HTTP on the client port.
 ///
-/// `v2` serves the paths under `/v2`. Without it, they do not exist.
+/// `v2` serves the paths under `/v2`. If it is `None`, those paths return 404.
 pub fn client_router(
     rpcs: Arc<dyn Rpcs>,
     member: Arc<dyn Member>,
@@ -134,10 +133,10 @@ async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Resp
 }
 
 /// Creates the router for a port for monitoring only: `/metrics`, `/health`, `/livez`, `/readyz`
-/// and `/v1/autopilot`. With `ui_enabled` it also serves the page at `/ui`, without keys, and
-/// `/v1/members`, which the page needs.
+/// and `/v1/autopilot`. With `ui_enabled` it also serves the web UI, and the `/v1` routes that reveal no
+/// keys.
 ///
-/// `rpcs` decide if a caller may see the state of the members.
+/// `rpcs` is used to check whether a caller may see the state of the members.
 pub fn metrics_router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, ui_enabled: bool) -> Router {
     let mut router =
         monitoring_routes(&LoginChecker { rpcs: rpcs.clone(), member: member.clone() });
@@ -163,7 +162,7 @@ pub fn peer_router(member: Arc<dyn Member>) -> Router {
     with_not_found(router)
 }
 
-/// Metrics, the state of autopilot, and probes.
+/// Creates the routes for metrics, the autopilot status and health probes.
 fn monitoring_routes(login_checker: &LoginChecker) -> Router {
     let member = &login_checker.member;
     Router::new()

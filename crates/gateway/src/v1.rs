@@ -12,7 +12,7 @@
 //! | `/v1/folders` | the number and size of keys by folder | `Operations.CountFolders` |
 //! | `/v1/quotas` | the quotas that the caller may see, with their usage | `Operations.ListQuotas` |
 //! | `/v1/busiest` | the busiest prefixes, users and addresses | `Operations.Busiest` |
-//! | `/v1/follow` | the cluster that this one follows; below it, the cutover | `Operations.Follow` |
+//! | `/v1/follow` | the migration status; subpaths control the cutover | `Operations.Follow` |
 //! | `/v1/snapshot` | the file that `etcdctl snapshot save` writes | `Maintenance.Snapshot` |
 //! | `/v1/view` | a Kubernetes object as YAML | `Operations.View` |
 //!
@@ -37,16 +37,20 @@ use self::context::V1;
 use crate::call::Rpcs;
 use crate::member::Member;
 
-/// Creates the routes under `/v1`. Unless `with_keys` is set, routes that reveal keys or change the cluster
-/// are left out.
-pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bool) -> Router {
+/// Creates the routes under `/v1`. Unless `may_reveal_keys` is set, routes that reveal keys or change the
+/// cluster are left out.
+pub(crate) fn router(
+    rpcs: Arc<dyn Rpcs>,
+    member: Arc<dyn Member>,
+    may_reveal_keys: bool,
+) -> Router {
     let mut router = Router::new()
         .route("/v1/members", any(members::members))
         .route("/v1/history", any(members::history))
         .route("/v1/conditions", any(operations::conditions))
         .route("/v1/times", any(operations::times))
         .route("/v1/backup", any(operations::backup));
-    if with_keys {
+    if may_reveal_keys {
         router = router
             .route("/v1/folders", any(keys::folders))
             .route("/v1/quotas", any(operations::quotas))
@@ -59,5 +63,5 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/follow/finish", any(operations::finish))
             .route("/v1/snapshot", any(snapshot::snapshot));
     }
-    router.with_state(Arc::new(V1 { rpcs, member, with_keys }))
+    router.with_state(Arc::new(V1 { rpcs, member, may_reveal_keys }))
 }

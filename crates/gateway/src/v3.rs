@@ -29,9 +29,9 @@ use crate::routes;
 
 /// How far an encoded message may exceed `--max-request-bytes`, to allow for gRPC overhead. Source: etcd
 /// `embed.grpcOverheadBytes`.
-const OVERHEAD_BYTES: usize = 512 * 1024;
+const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 /// A request's JSON may be this many times as large as the protobuf size limit. Base64 alone adds a third.
-const JSON_FACTOR: usize = 2;
+const JSON_SIZE_FACTOR: usize = 2;
 
 /// The JSON gateway: the routes, and the RPCs that they lead to.
 pub(crate) struct Gateway {
@@ -59,7 +59,7 @@ impl Gateway {
         Gateway {
             rpcs,
             routes: routes.collect(),
-            max_message_bytes: max_request_bytes.saturating_add(OVERHEAD_BYTES),
+            max_message_bytes: max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES),
         }
     }
 
@@ -70,7 +70,7 @@ impl Gateway {
 
     /// Maximum size of one JSON request.
     pub(crate) fn max_body_bytes(&self) -> usize {
-        self.max_message_bytes.saturating_mul(JSON_FACTOR)
+        self.max_message_bytes.saturating_mul(JSON_SIZE_FACTOR)
     }
 
     /// Splits a request into its head and a reader for its JSON body, and creates a transcoder for its
@@ -96,7 +96,7 @@ impl Gateway {
         let deadline = deadline(&head.headers)?;
         call::call(&self.rpcs, &rpc.path, head, messages, deadline)
             .await
-            .map_err(|error| explain_password(error, &head.headers))
+            .map_err(|error| add_login_hint(error, &head.headers))
     }
 
     /// Returns the RPC for `path`.
@@ -185,7 +185,7 @@ pub(crate) async fn respond(gateway: Arc<Gateway>, request: Request) -> Response
 
 /// Appends login instructions if the client sent a password where `/v3` expects a token. Other errors keep
 /// etcd's text.
-fn explain_password(mut error: Error, headers: &HeaderMap) -> Error {
+fn add_login_hint(mut error: Error, headers: &HeaderMap) -> Error {
     if let Error::Rpc { message, .. } = &mut error
         && message == WireError::InvalidAuthToken.message()
         && basic_credentials(headers).is_some()

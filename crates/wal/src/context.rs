@@ -67,8 +67,8 @@ impl BatchTimer {
     }
 
     pub(crate) fn begin(&self) {
-        let now = self.start.elapsed().as_millis() as u64;
-        self.batch_start_ms.store(now + 1, Ordering::Relaxed);
+        let elapsed_ms = self.start.elapsed().as_millis() as u64;
+        self.batch_start_ms.store(elapsed_ms + 1, Ordering::Relaxed);
     }
 
     pub(crate) fn end(&self) {

@@ -1,8 +1,8 @@
 //! The interface between the write-ahead log and the disk.
 //!
-//! [`RealDisk`] is the operating system's. `SimDisk`, of the feature `sim`, is in memory. It records every
-//! write, resize, rename and sync, and can rebuild a state that a power cut at any of these events might
-//! have left: un-synced 4 KiB blocks and un-synced directory changes are kept or lost at random.
+//! [`RealDisk`] uses the real file system. `SimDisk`, which requires the `sim` feature, is in memory. It
+//! records every write, resize, rename and sync, and can rebuild a state that a power cut at any of these
+//! events might have left: un-synced 4 KiB blocks and un-synced directory changes are kept or lost at random.
 //! After a failed sync, some blocks are only in its page cache.
 //!
 //! Durability follows POSIX and nothing more. [`DiskFile::sync_data`] makes a file's bytes and
@@ -42,10 +42,10 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Moves a file to another name in the same directory, replacing any file there.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a name. An open file stays readable.
+    /// Unlinks a file. Open handles can still read it.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in `dir` durable.
+    /// Makes the creation, renaming and removal of files in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Lists the file names in `dir`, in byte order.
@@ -56,7 +56,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
 }
 
-/// An open file. All methods take positions, so many threads can share one handle.
+/// An open file. All methods take explicit offsets, so many threads can share one handle.
 pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Writes all of `bytes` at `offset`. Extends the file if necessary.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;

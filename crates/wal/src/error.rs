@@ -15,7 +15,7 @@ pub enum Error {
     Corrupt {
         /// The damaged file.
         file: PathBuf,
-        /// The position in the file.
+        /// The byte offset of the damage in the file.
         offset: u64,
         /// The kind of damage.
         what: String,
@@ -68,7 +68,7 @@ pub enum Error {
     NewerFormat {
         /// The segment in the newer format.
         file: PathBuf,
-        /// Its format.
+        /// The segment's format version.
         found: u32,
         /// The newest format that this version reads.
         supported: u32,
@@ -137,11 +137,11 @@ pub(crate) const ADVICE_LOST: &str = "acknowledged writes are lost, and no other
 pub struct Finding {
     /// The damaged file.
     pub file: PathBuf,
-    /// The position in the file.
+    /// The byte offset of the damage in the file.
     pub offset: u64,
     /// The kind of damage.
     pub what: String,
-    /// True if recovery found it, and it cannot be explained by a torn write.
+    /// True if recovery classified the finding as corruption rather than a torn write.
     pub is_damage: bool,
 }
 

@@ -10,10 +10,10 @@ use bytes::Buf;
 
 use crate::record::{LogId, TRUNCATE};
 
-/// Length of an extent.
+/// The size of an encoded extent.
 pub(crate) const EXTENT_BYTES: usize = 36;
 
-/// The frame that an extent belongs to. The extent's checksum covers it.
+/// Identifies the frame that an extent belongs to. The extent's checksum covers these fields.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FrameIdentity {
     pub(crate) seed: u32,
@@ -22,10 +22,10 @@ pub(crate) struct FrameIdentity {
     pub(crate) length: usize,
 }
 
-/// Encodes an extent, which records that `last` is the log's last entry after the frame `owner`.
-pub(crate) fn encode(last: LogId, owner: FrameIdentity) -> [u8; EXTENT_BYTES] {
-    let fields = [owner.sequence, owner.length as u64, last.term, last.index];
-    let crc = crc32c::crc32c_append(owner.seed, fields.map(u64::to_le_bytes).as_flattened());
+/// Encodes an extent, which records that `last` is the log's last entry after the frame `frame`.
+pub(crate) fn encode(last: LogId, frame: FrameIdentity) -> [u8; EXTENT_BYTES] {
+    let fields = [frame.sequence, frame.length as u64, last.term, last.index];
+    let crc = crc32c::crc32c_append(frame.seed, fields.map(u64::to_le_bytes).as_flattened());
     let mut bytes = [0; EXTENT_BYTES];
     let pairs = [(last.term, last.index), (crc.into(), 0)];
     for (record, (first, second)) in bytes.chunks_mut(EXTENT_BYTES / 2).zip(pairs) {
@@ -37,14 +37,14 @@ pub(crate) fn encode(last: LogId, owner: FrameIdentity) -> [u8; EXTENT_BYTES] {
 }
 
 /// Reads the extent at the front of `bytes`. Returns `None` if there is no intact one.
-pub(crate) fn decode(bytes: &[u8], owner: FrameIdentity) -> Option<LogId> {
+pub(crate) fn decode(bytes: &[u8], frame: FrameIdentity) -> Option<LogId> {
     let mut fields = bytes.get(2..EXTENT_BYTES)?;
     let last = LogId { term: !fields.get_u64_le(), index: !fields.get_u64_le() };
-    bytes.starts_with(&encode(last, owner)).then_some(last)
+    bytes.starts_with(&encode(last, frame)).then_some(last)
 }
 
 /// Returns the length of the extent at the front of a frame's `payload`, or 0 if it has none.
 pub(crate) fn length(payload: &[u8], seed: u32, sequence: u64) -> usize {
-    let owner = FrameIdentity { seed, sequence, length: payload.len() };
-    decode(payload, owner).map_or(0, |_| EXTENT_BYTES)
+    let frame = FrameIdentity { seed, sequence, length: payload.len() };
+    decode(payload, frame).map_or(0, |_| EXTENT_BYTES)
 }

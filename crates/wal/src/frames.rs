@@ -14,7 +14,7 @@ use crate::record::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, LogId, Record}
 /// Number of bytes read from a file at once.
 const WINDOW_BYTES: u64 = 1 << 20;
 
-/// A frame that was read.
+/// An intact frame read from a segment: one batch of records.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) offset: u64,
@@ -22,11 +22,11 @@ pub(crate) struct Frame {
     pub(crate) header: Bytes,
     pub(crate) payload: Bytes,
     /// The last entry before the frame.
-    pub(crate) before: Option<LogId>,
+    pub(crate) preceding_entry: Option<LogId>,
 }
 
 impl Frame {
-    pub(crate) fn repeats(&self, sequence: u64) -> bool {
+    pub(crate) fn is_copy_of(&self, sequence: u64) -> bool {
         Record::decode(&mut self.payload.clone()) == Some(Record::Repeat(sequence))
     }
 
@@ -41,7 +41,7 @@ impl Frame {
         // The copy first truncates the log to where this frame's entries begin, and then appends them again.
         // The truncation removes the original frame's entries if they are present, so they are never appended
         // twice.
-        let mut last_kept = self.before;
+        let mut last_kept = self.preceding_entry;
         let mut entries = Vec::new();
         let mut vote = None;
         let mut rest = self.payload.clone();
@@ -90,6 +90,7 @@ pub(crate) struct FrameReader<'a> {
     path: PathBuf,
     file: &'a dyn DiskFile,
     size: u64,
+    /// The file offset of the buffered `bytes`.
     start: u64,
     bytes: Bytes,
 }
@@ -122,7 +123,7 @@ impl<'a> FrameReader<'a> {
         Ok(Some(self.bytes.slice(buffer_offset..buffer_offset + length as usize)))
     }
 
-    /// Returns the frame at `offset` if it is whole and has this sequence.
+    /// Returns the frame at `offset` if it is intact and its sequence number is `sequence`.
     pub(crate) fn frame(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<Option<Frame>> {
         let Some(header_bytes) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
             return Ok(None);
@@ -140,7 +141,7 @@ impl<'a> FrameReader<'a> {
             sequence,
             header: header_bytes,
             payload,
-            before: None,
+            preceding_entry: None,
         }))
     }
 
@@ -153,10 +154,10 @@ impl<'a> FrameReader<'a> {
         let next = self.search(offset, sequence, seed)?;
         // An invalid frame leaves no gap if the next frame is the copy of it that recovery wrote. See
         // `recovery`.
-        if let NextFrame::Gap { offset, sequence: later } = next
-            && later == sequence + 1
-            && let Some(frame) = self.frame(offset, later, seed)?
-            && frame.repeats(sequence)
+        if let NextFrame::Gap { offset, sequence: later_sequence } = next
+            && later_sequence == sequence + 1
+            && let Some(frame) = self.frame(offset, later_sequence, seed)?
+            && frame.is_copy_of(sequence)
         {
             return Ok(NextFrame::Frame(frame));
         }
@@ -181,13 +182,13 @@ impl<'a> FrameReader<'a> {
 
     /// Returns the ID of the last entry in the possibly torn frame `sequence` at `offset`, without reading
     /// its records. Returns `None` if the frame's header or extent is damaged, or if the file was cut short:
-    /// it ends within the frame, or is smaller than `size_min`.
+    /// it ends within the frame, or is smaller than `file_bytes_min`.
     pub(crate) fn extent(
         &mut self,
         offset: u64,
         sequence: u64,
         seed: u32,
-        size_min: u64,
+        file_bytes_min: u64,
     ) -> Result<Option<LogId>> {
         let header_bytes =
             self.get(offset, (FRAME_HEADER_BYTES + EXTENT_BYTES) as u64)?.unwrap_or_default();
@@ -200,10 +201,11 @@ impl<'a> FrameReader<'a> {
             &header_bytes[FRAME_HEADER_BYTES..],
             FrameIdentity { seed, sequence, length },
         );
-        Ok(if self.size >= end.max(size_min) { last_entry } else { None })
+        Ok(if self.size >= end.max(file_bytes_min) { last_entry } else { None })
     }
 
-    /// Searches the file from `from` on for a frame header whose sequence is above `invalid_sequence`.
+    /// Searches the file from the offset `from` onwards for a frame header whose sequence is above
+    /// `invalid_sequence`.
     fn search(&mut self, from: u64, invalid_sequence: u64, seed: u32) -> Result<NextFrame> {
         let mut window_start = from;
         let mut marks = Vec::new();
@@ -239,10 +241,10 @@ fn find_magic_offsets(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
     const BLOCK_BYTES: usize = 4096;
     static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let nonzero_blocks =
-        bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
-    nonzero_blocks.flat_map(move |(number, piece)| {
+        bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| **block != ZEROS[..block.len()]);
+    nonzero_blocks.flat_map(move |(number, block)| {
         let start = number * BLOCK_BYTES;
-        (start..start + piece.len())
+        (start..start + block.len())
             .filter(|position| bytes[*position..].starts_with(&FRAME_MAGIC[..3]))
     })
 }

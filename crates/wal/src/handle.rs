@@ -24,8 +24,8 @@ use crate::votes::Doubt;
 use crate::watchdog;
 use crate::writer::{self, Done, LogState, Op, Writer};
 
-/// Maximum number of bytes read from a segment at once.
-const READ_BYTES: u64 = 1 << 20;
+/// The number of bytes read from a segment at once, unless a single entry is larger.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum number of bytes in one append. A frame's length must fit into 32 bits with room to
 /// spare.
@@ -50,7 +50,7 @@ pub struct Wal {
 
 struct WriterHandle {
     context: Arc<LogContext>,
-    /// Locked by the thread that writes.
+    /// Locked by whichever thread is writing a batch. `None` once the log is closed.
     writer: Arc<Mutex<Option<Writer>>>,
     op_sender: Mutex<Option<mpsc::Sender<Op>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -80,8 +80,8 @@ impl Wal {
     /// Opens the log in `options.dir`, reads and repairs it, and starts its writer. Everything that can be
     /// read is durable on return.
     ///
-    /// Fails with [`Error::Corrupt`] if it is the only copy and has lost entries. Also fails if the log is in
-    /// use or belongs to another member or cluster, and on an I/O error.
+    /// Fails with [`Error::Corrupt`] if the log has lost entries that no other member can supply. Also fails
+    /// if the log is in use or belongs to another member or cluster, and on an I/O error.
     pub fn open(mut options: Options) -> Result<Wal> {
         options.disk = Arc::new(TimedDisk(options.disk));
         let disk = options.disk.clone();
@@ -207,14 +207,14 @@ impl Wal {
 
     /// Applies a change in memory and queues it for writing, in one atomic step, so that changes reach the
     /// file in the same order.
-    fn apply_change(&self, make: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
-        self.apply_change_on_thread(WritingThread::Writer, make)
+    fn apply_change(&self, update_log: impl FnOnce(&mut Log) -> Result<Op>) -> Result<()> {
+        self.apply_change_on_thread(WritingThread::Writer, update_log)
     }
 
     fn apply_change_on_thread(
         &self,
         thread: WritingThread,
-        make: impl FnOnce(&mut Log) -> Result<Op>,
+        update_log: impl FnOnce(&mut Log) -> Result<Op>,
     ) -> Result<()> {
         let context = &self.writer.context;
         if let Some(why) = context.failure.get() {
@@ -223,8 +223,8 @@ impl Wal {
         let mut log = context.log.lock();
         let op_sender = self.writer.op_sender.lock();
         let queue = op_sender.as_ref().ok_or(Error::Closed)?;
-        let op = make(&mut log)?;
-        drop(log); // the writer needs it as soon as it wakes up
+        let op = update_log(&mut log)?;
+        drop(log); // the writer needs this lock as soon as it wakes up
         let bytes = op.bytes();
         let already_queued_bytes = context.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         // Writing on this thread preserves the order only if nothing is queued and the writer is idle.
@@ -233,7 +233,7 @@ impl Wal {
             && let Some(mut writer) = self.writer.writer.try_lock()
             && let Some(writer) = writer.as_mut().filter(|writer| writer.is_disk_fast())
         {
-            drop(op_sender); // later changes wait for the writer, not for the queue
+            drop(op_sender); // let other threads queue changes during this write
             writer.write_and_report(&mut vec![op], bytes, LogState::Open);
             return Ok(());
         }
@@ -242,12 +242,12 @@ impl Wal {
         queue.send(op).map_err(|_| Error::Closed)
     }
 
-    /// Waits while more than [`Options::queue_bytes_max`] bytes are queued for the file.
+    /// Waits while more than [`Options::queue_bytes_max`] bytes are waiting to be written.
     pub async fn room(&self) {
         self.wait_for_queue_below(self.writer.context.options.queue_bytes_max).await;
     }
 
-    /// Returns true if at most half of [`Options::queue_bytes_max`] is queued for the file. A
+    /// Returns true if at most half of [`Options::queue_bytes_max`] is waiting to be written. A
     /// caller that checks this before an append does not have to wait.
     pub fn has_room(&self) -> bool {
         let context = &self.writer.context;
@@ -357,8 +357,7 @@ impl Wal {
         self.writer.context.log.lock().committed
     }
 
-    /// Returns the purged position and the last entry. Without entries, both are the purged
-    /// position.
+    /// Returns the last purged entry and the last entry. They are equal if the log is empty.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let log = self.writer.context.log.lock();
         (log.purged, log.last())
@@ -400,10 +399,10 @@ impl Wal {
 
 /// Reads the entries that are not cached from disk, and verifies their checksums. Adjacent entries share one
 /// read.
-pub fn load(locations: Vec<EntrySource>) -> Result<Vec<Entry>> {
-    let mut entries = Vec::with_capacity(locations.len());
+pub fn load(entry_sources: Vec<EntrySource>) -> Result<Vec<Entry>> {
+    let mut entries = Vec::with_capacity(entry_sources.len());
     let mut read_buffer: Option<ReadBuffer> = None;
-    let mut sources = locations.into_iter().peekable();
+    let mut sources = entry_sources.into_iter().peekable();
     while let Some(next) = sources.next() {
         let (id, location, segment) = match next {
             EntrySource::Cached(entry) => {
@@ -413,11 +412,11 @@ pub fn load(locations: Vec<EntrySource>) -> Result<Vec<Entry>> {
             EntrySource::OnDisk(id, location, segment) => (id, location, segment),
         };
         let entry = match read_buffer.as_ref().and_then(|read_buffer| read_buffer.get(location)) {
-            Some(record) => decode(record, id, location, &segment),
+            Some(record) => decode_and_verify_entry(record, id, location, &segment),
             None => {
                 let new_buffer = ReadBuffer::read(location, &segment)?;
                 let record = new_buffer.get(location).unwrap_or_default();
-                let entry = decode(record, id, location, &segment);
+                let entry = decode_and_verify_entry(record, id, location, &segment);
                 read_buffer =
                     matches!(sources.peek(), Some(EntrySource::OnDisk(..))).then_some(new_buffer);
                 entry
@@ -427,7 +426,7 @@ pub fn load(locations: Vec<EntrySource>) -> Result<Vec<Entry>> {
         entries.push(entry.or_else(|_| {
             segment.file.drop_cache();
             let record = read_buffer.insert(ReadBuffer::read(location, &segment)?).get(location);
-            decode(record.unwrap_or_default(), id, location, &segment)
+            decode_and_verify_entry(record.unwrap_or_default(), id, location, &segment)
         })?);
     }
     Ok(entries)
@@ -445,8 +444,9 @@ impl ReadBuffer {
     fn read(location: Location, segment: &Segment) -> Result<ReadBuffer> {
         let read_error = |error| Error::io("read", &segment.path, error);
         let size = segment.file.size().map_err(read_error)?;
-        let length =
-            READ_BYTES.max(u64::from(location.length)).min(size.saturating_sub(location.offset));
+        let length = READ_AHEAD_BYTES
+            .max(u64::from(location.length))
+            .min(size.saturating_sub(location.offset));
         let mut buffer = vec![0; length as usize];
         let read_bytes = segment.file.read_at(&mut buffer, location.offset).map_err(read_error)?;
         buffer.truncate(read_bytes);
@@ -463,7 +463,12 @@ impl ReadBuffer {
     }
 }
 
-fn decode(record: Bytes, id: LogId, location: Location, segment: &Segment) -> Result<Entry> {
+fn decode_and_verify_entry(
+    record: Bytes,
+    id: LogId,
+    location: Location,
+    segment: &Segment,
+) -> Result<Entry> {
     let mut rest = record.clone();
     match Record::decode(&mut rest) {
         Some(Record::Entry(entry))

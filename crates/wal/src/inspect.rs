@@ -22,7 +22,7 @@ pub struct Inspection {
     pub committed: Option<LogId>,
     /// The last purged entry.
     pub purged: Option<LogId>,
-    /// The last entry, or the purged one if none follows it.
+    /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
     /// The segment files, in order.
     pub segments: Vec<PathBuf>,
@@ -64,8 +64,8 @@ pub fn inspect(
     }
 }
 
-/// Reads a log on the real disk like [`inspect`], and lists all that [`Wal::open`](super::Wal::open) would
-/// find with these `options`. Nothing is changed.
+/// Reads a log on the real disk like [`inspect`], but does not stop at damage. Lists every problem that
+/// [`Wal::open`](super::Wal::open) would find with these `options`. Nothing is changed.
 ///
 /// Fails if the log is in use, belongs to another member or cluster or has a newer format, and on I/O errors.
 pub fn examine(

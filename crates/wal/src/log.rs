@@ -51,13 +51,13 @@ pub(crate) struct Log {
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     slots: VecDeque<Slot>,
     first_index: u64,
-    /// Number of slots at the front without an entry in memory.
+    /// The number of leading slots whose entries are only on disk.
     evicted_count: usize,
     cached_bytes: usize,
 }
 
 impl Log {
-    /// Returns the last entry, or the last purged one if none follows it.
+    /// Returns the last entry, or the last purged entry if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         match self.slots.back() {
             Some(slot) => Some(LogId {
@@ -109,10 +109,10 @@ impl Log {
         }
     }
 
-    /// Appends an entry that is in memory and not written.
+    /// Appends an entry that has not been written to disk yet.
     pub(crate) fn push(&mut self, entry: Entry) -> Result<()> {
         self.check_is_next(entry.id.index)?;
-        self.start_at(entry.id.index);
+        self.set_first_index_if_empty(entry.id.index);
         self.cached_bytes += entry.data.len();
         self.slots.push_back(Slot { term: entry.id.term, entry: Some(entry), location: None });
         self.assert_invariants();
@@ -126,7 +126,7 @@ impl Log {
         if !self.slots.is_empty() || self.purged.is_some_and(|purged| purged.index >= id.index) {
             self.check_is_next(id.index)?;
         }
-        self.start_at(id.index);
+        self.set_first_index_if_empty(id.index);
         debug_assert_eq!(self.evicted_count, self.slots.len(), "a start caches no entry");
         self.evicted_count += 1;
         self.slots.push_back(Slot { term: id.term, entry: None, location: Some(location) });
@@ -151,7 +151,7 @@ impl Log {
         );
     }
 
-    fn start_at(&mut self, index: u64) {
+    fn set_first_index_if_empty(&mut self, index: u64) {
         if self.slots.is_empty() {
             self.first_index = index;
         }
@@ -182,7 +182,7 @@ impl Log {
         self.assert_invariants();
     }
 
-    /// Removes every entry up to `upto`. A position below the purged one changes nothing.
+    /// Removes every entry up to `upto`. Does nothing if `upto` is already purged.
     pub(crate) fn purge(&mut self, upto: LogId) {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
@@ -200,7 +200,7 @@ impl Log {
     }
 
     /// Drops the oldest entries from memory while there are more than `entries` or `bytes` of them.
-    /// Entries that are not in a file stay.
+    /// Entries that have not been written to disk are never dropped.
     pub(crate) fn evict(&mut self, entries: usize, bytes: usize) {
         while self.slots.len() - self.evicted_count > entries || self.cached_bytes > bytes {
             let Some(slot) = self.slots.get_mut(self.evicted_count) else {
@@ -231,7 +231,7 @@ impl Log {
         let stored_range = self.range();
         let start = range.start.max(stored_range.start);
         let end = range.end.min(stored_range.end);
-        let mut locations = Vec::new();
+        let mut sources = Vec::new();
         let mut bytes = 0;
         for index in start..end {
             let slot = &self.slots[(index - self.first_index) as usize];
@@ -246,13 +246,13 @@ impl Log {
                 }
                 (None, None) => break,
             };
-            if bytes + length > bytes_max && !locations.is_empty() {
+            if bytes + length > bytes_max && !sources.is_empty() {
                 break;
             }
             bytes += length;
-            locations.push(next);
+            sources.push(next);
         }
-        locations
+        sources
     }
 
     /// Returns the last entry of each term between two indexes, both included.
@@ -288,12 +288,12 @@ mod tests {
         Location { segment, offset: 0, length: 10, crc: 0 }
     }
 
-    fn indexes(locations: &[EntrySource]) -> Vec<u64> {
+    fn indexes(sources: &[EntrySource]) -> Vec<u64> {
         let index = |location: &EntrySource| match location {
             EntrySource::Cached(entry) => entry.id.index,
             EntrySource::OnDisk(id, ..) => id.index,
         };
-        locations.iter().map(index).collect()
+        sources.iter().map(index).collect()
     }
 
     #[test]

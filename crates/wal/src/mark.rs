@@ -27,9 +27,9 @@ pub(crate) const MARK_BYTES: usize = 33;
 /// The end of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
-    /// The sequence of the next frame.
+    /// The sequence number of the next frame.
     pub(crate) sequence: u64,
-    /// The last entry, or the purged one if none follows it.
+    /// The last entry, or the last purged entry if the log is empty.
     pub(crate) last: Option<LogId>,
 }
 

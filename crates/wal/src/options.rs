@@ -30,7 +30,7 @@ pub struct Options {
     /// True if no other member could supply lost entries. Opening the log then fails if synced entries are
     /// missing.
     pub is_only_copy: bool,
-    /// Length of a segment file.
+    /// The size of a segment file.
     pub segment_bytes: u64,
     /// A batch is closed once it reaches this size.
     pub batch_bytes_max: usize,
@@ -41,11 +41,11 @@ pub struct Options {
     /// Maximum number of bytes returned by one bounded read for replication. At least one entry is
     /// returned.
     pub read_bytes_max: usize,
-    /// Appending waits while more bytes than this are queued for the file.
+    /// Appending waits while more bytes than this are waiting to be written.
     pub queue_bytes_max: usize,
     /// The disk that holds the files.
     pub disk: Arc<dyn Disk>,
-    /// Receives writes and syncs, for metrics.
+    /// Is notified of each write and sync, for metrics.
     pub events: Arc<dyn Events>,
     /// Limits after which the disk counts as stalled.
     pub stall: StallLimits,

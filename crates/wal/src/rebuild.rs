@@ -15,8 +15,10 @@ use crate::mark::Mark;
 use crate::options::Options;
 use crate::record::{FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
 use crate::scan::Scan;
-use crate::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, activate, segment_name, spare_name};
-use crate::writer::reserve;
+use crate::segment::{
+    SEGMENT_HEADER_BYTES, SegmentHeader, activate_spare, segment_name, spare_name,
+};
+use crate::writer::reserve_segment_file;
 
 /// The new log's frame numbers start this far above the old log's. If the old log was only unmounted and
 /// later reappears, its frame numbers are below the one in the second vote file, so it is recognised as
@@ -25,6 +27,7 @@ const SEQUENCE_GAP: u64 = 1 << 40;
 
 /// The intact entries of a damaged log that follow the state machine's last durable entry.
 pub(crate) struct SalvagedEntries<'a> {
+    /// The stretch of intact frames that contains the entries.
     run: &'a Log,
     indexes: Range<u64>,
     /// The last salvaged entry, or the state machine's last entry if none was salvaged.
@@ -32,40 +35,44 @@ pub(crate) struct SalvagedEntries<'a> {
 }
 
 impl<'a> SalvagedEntries<'a> {
-    pub(crate) fn of(scan: &'a Scan, stored: Option<LogId>) -> SalvagedEntries<'a> {
-        let next_index = stored.map_or(0, |id| id.index + 1);
+    pub(crate) fn of(scan: &'a Scan, last_stored: Option<LogId>) -> SalvagedEntries<'a> {
+        let next_index = last_stored.map_or(0, |id| id.index + 1);
         let mut runs = scan.earlier_runs.iter().chain([&scan.log]);
-        match runs.rfind(|run| run.range().contains(&next_index) && continues_from(run, stored)) {
+        match runs
+            .rfind(|run| run.range().contains(&next_index) && continues_from(run, last_stored))
+        {
             Some(run) => {
                 SalvagedEntries { run, indexes: next_index..run.range().end, last: run.last() }
             }
-            None => {
-                SalvagedEntries { run: &scan.log, indexes: next_index..next_index, last: stored }
-            }
+            None => SalvagedEntries {
+                run: &scan.log,
+                indexes: next_index..next_index,
+                last: last_stored,
+            },
         }
     }
 }
 
-/// Returns true if `run` provably continues from the entry `stored`, rather than from a conflicting entry at
-/// the same index.
-fn continues_from(run: &Log, stored: Option<LogId>) -> bool {
-    let Some(stored) = stored else { return true };
-    if let Some(id_in_run) = run.id_at(stored.index) {
-        return id_in_run == stored;
+/// Returns true if `run` provably continues from the entry `last_stored`, rather than from a conflicting
+/// entry at the same index.
+fn continues_from(run: &Log, last_stored: Option<LogId>) -> bool {
+    let Some(last_stored) = last_stored else { return true };
+    if let Some(id_in_run) = run.id_at(last_stored.index) {
+        return id_in_run == last_stored;
     }
-    // The run starts right after `stored`. It is trusted if the same leader wrote its first entry, or if it
-    // contains a committed entry.
-    run.id_at(stored.index + 1).is_some_and(|next| next.term == stored.term)
+    // The run starts right after `last_stored`. It is trusted if the same leader wrote its first entry, or if
+    // it contains a committed entry.
+    run.id_at(last_stored.index + 1).is_some_and(|next| next.term == last_stored.term)
         || run
             .committed
-            .is_some_and(|id| id.index > stored.index && run.id_at(id.index) == Some(id))
+            .is_some_and(|id| id.index > last_stored.index && run.id_at(id.index) == Some(id))
 }
 
 /// Writes the new log and removes the old one. `sequence` must exceed every known frame number.
 pub(crate) fn rebuild(
     options: &Options,
     scan: &Scan,
-    salvage: &SalvagedEntries<'_>,
+    salvaged_entries: &SalvagedEntries<'_>,
     vote: Option<Vote>,
     sequence: u64,
 ) -> Result<()> {
@@ -79,9 +86,9 @@ pub(crate) fn rebuild(
         segment_id: rand::random(),
         sequence: sequence + SEQUENCE_GAP,
     };
-    let spare = reserve(options, &dir.join(spare_name(0)), 0)?;
-    let run = salvage.run;
-    let mut indexes = salvage.indexes.clone();
+    let spare = reserve_segment_file(options, &dir.join(spare_name(0)), 0)?;
+    let run = salvaged_entries.run;
+    let mut indexes = salvaged_entries.indexes.clone();
     let committed =
         run.committed.filter(|id| indexes.contains(&id.index) && run.id_at(id.index) == Some(*id));
     let mut frame = vec![0; FRAME_HEADER_BYTES];
@@ -102,7 +109,7 @@ pub(crate) fn rebuild(
         seal_frame(&mut frame, sequence, header.seed());
         sequence += 1;
         if indexes.is_empty() {
-            let last = salvage.last;
+            let last = salvaged_entries.last;
             frame.extend_from_slice(&Mark { sequence, last }.encode(header.seed()));
         }
         spare
@@ -115,7 +122,7 @@ pub(crate) fn rebuild(
         offset += frame.len() as u64;
         frame.truncate(FRAME_HEADER_BYTES);
     }
-    activate(disk, dir, spare, header, &[])?;
+    activate_spare(disk, dir, spare, header, &[])?;
     for number in &scan.segment_numbers {
         let path = dir.join(segment_name(*number));
         let remove_result = disk.remove(&path);

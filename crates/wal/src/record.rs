@@ -178,7 +178,7 @@ fn encode_id(id: LogId, out: &mut Vec<u8>) {
     out.extend_from_slice(&id.index.to_le_bytes());
 }
 
-/// Appends a flag that tells if there is an ID, and the ID or zeros.
+/// Appends a presence flag, followed by the ID, or by zeros if `id` is `None`.
 pub(crate) fn encode_optional_id(id: Option<LogId>, out: &mut Vec<u8>) {
     out.push(u8::from(id.is_some()));
     encode_id(id.unwrap_or(LogId { term: 0, index: 0 }), out);
@@ -238,7 +238,7 @@ impl FrameHeader {
         (crc == header_crc).then_some(FrameHeader { sequence, length, payload_crc })
     }
 
-    /// Returns true if the header belongs to these records.
+    /// Returns true if `payload` has the length and checksum that the header records.
     pub fn matches(&self, payload: &[u8], seed: u32) -> bool {
         payload.len() == self.length as usize
             && crc32c::crc32c_append(seed, payload) == self.payload_crc

@@ -44,11 +44,11 @@ pub(crate) struct Recovered {
     pub(crate) segments: Vec<(Arc<Segment>, Option<u64>)>,
     /// Offset of the next frame in the last segment.
     pub(crate) offset: u64,
-    /// The sequence of the next frame.
+    /// The sequence number of the next frame.
     pub(crate) sequence: u64,
     pub(crate) votes: VoteFiles,
     /// True if the vote in `log` is newer than any in the segments, so the writer must append it.
-    pub(crate) lacks_vote: bool,
+    pub(crate) must_append_vote: bool,
 }
 
 /// Reads the vote files and the segments. A repair discards entries, so any damage is confirmed by a second
@@ -79,7 +79,7 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     }
     check_vote(options, &saved_votes, &mut scan);
     if options.is_only_copy {
-        treat_as_torn(&saved_votes, &mut scan);
+        reclassify_last_frame_as_torn(&saved_votes, &mut scan);
     }
     let salvaged_entries =
         (!scan.damage.is_empty()).then(|| SalvagedEntries::of(&scan, options.stored));
@@ -97,25 +97,25 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     }
     let saved_doubt = saved_votes.record.and_then(|record| record.doubt);
     let doubts = loss.into_iter().chain(saved_doubt);
-    let doubt = doubts.reduce(merge_doubts).and_then(|doubt| doubt.after(last_entry));
+    let doubt = doubts.reduce(merge_doubts).and_then(|doubt| doubt.unless_cleared_by(last_entry));
     let findings = list_findings(&scan, &saved_votes);
 
     // This is the first change on disk, so a log that was rejected above stays untouched.
     remove_spares(options)?;
     let mut vote_files = VoteFiles::new(options, &saved_votes);
-    let known_sequence = saved_votes.record.map_or(0, |record| record.mark.sequence);
-    let sequence = scan.sequence.max(known_sequence);
-    // Save the doubt before the repair, which erases the evidence of the loss.
+    let vote_file_sequence = saved_votes.record.map_or(0, |record| record.mark.sequence);
+    let sequence = scan.sequence.max(vote_file_sequence);
+    // Record which entries may be lost before the repair, which erases the evidence of the loss.
     if doubt.is_some() && doubt != saved_doubt {
         let mark = Mark { sequence: scan.sequence, last: last_entry };
-        vote_files.save(VoteRecord { vote, doubt, mark, is_closed: false })?;
+        vote_files.save(VoteRecord { vote, doubt, mark, is_clean_shutdown: false })?;
     }
     if let Some(salvaged_entries) = salvaged_entries {
         rebuild(options, &scan, &salvaged_entries, vote, sequence)?;
         scan = Scan::read(options, None, &mut |_, _, _| {})?;
     }
     make_durable(options, &mut scan)?;
-    let lacks_vote = scan.log.vote != vote;
+    let must_append_vote = scan.log.vote != vote;
     (scan.log.vote, scan.log.doubt) = (vote, doubt);
     let recovered = Recovered {
         log: scan.log,
@@ -123,7 +123,7 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
         offset: scan.offset,
         sequence: scan.sequence,
         votes: vote_files,
-        lacks_vote,
+        must_append_vote,
     };
     Ok((recovered, findings))
 }
@@ -136,8 +136,8 @@ fn lost_entries_error(
     finding: Finding,
     last: Option<LogId>,
 ) -> Error {
-    let was_running = saved_votes.record.is_some_and(|record| !record.is_closed);
-    let ends_cleanly = scan.has_lost_end && scan.adjacent_end_mark().is_some();
+    let was_running = saved_votes.record.is_some_and(|record| !record.is_clean_shutdown);
+    let ends_cleanly = scan.may_have_lost_tail && scan.adjacent_end_mark().is_some();
     if was_running && ends_cleanly && scan.damage.len() == 1 {
         let last_index = last.map_or(0, |id| id.index);
         return Error::EndsEarly { finding, last_index };
@@ -168,13 +168,13 @@ fn check_vote(options: &Options, saved_votes: &SavedVotes, scan: &mut Scan) {
             stored.term, vote.term
         );
         scan.damage.push(Finding::new(&options.dir, 0, what));
-        scan.has_lost_end = true;
+        scan.may_have_lost_tail = true;
     }
 }
 
 /// Reclassifies a damaged last frame as torn, even though it was reported as synced. Disks that acknowledge
 /// syncs too early leave such frames, and a single member has no peer to repair it from.
-fn treat_as_torn(saved_votes: &SavedVotes, scan: &mut Scan) {
+fn reclassify_last_frame_as_torn(saved_votes: &SavedVotes, scan: &mut Scan) {
     let lacks_one_frame =
         saved_votes.record.is_some_and(|it| it.mark.sequence == scan.sequence + 1);
     let is_in_last_segment = scan.segments.last().is_some_and(|(segment, _)| {
@@ -205,13 +205,13 @@ fn newest_vote(saved_votes: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Op
 /// missing.
 fn assess_loss(saved_votes: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Doubt> {
     let is_damaged = !scan.damage.is_empty();
-    if !is_damaged && !scan.has_lost_end {
+    if !is_damaged && !scan.may_have_lost_tail {
         return None;
     }
     let vote_record = if scan.are_vote_files_stale { None } else { saved_votes.record };
     let synced_sequence = vote_record.map_or(0, |vote_record| vote_record.mark.sequence);
     // Determine the last entry that the log ever had. The outer `None` means that it is unknown.
-    let exact_last_entry = if !scan.has_lost_end {
+    let exact_last_entry = if !scan.may_have_lost_tail {
         scan.adjacent_end_mark()
             .map(|mark| mark.last)
             .or_else(|| (!scan.log.range().is_empty()).then(|| scan.log.last()))
@@ -219,19 +219,19 @@ fn assess_loss(saved_votes: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Opt
         let marks = scan.end_marks.iter().map(|(_, mark)| *mark);
         let later_marks = marks.filter(|mark| mark.sequence > scan.sequence);
         let shutdown_mark = vote_record
-            .filter(|vote_record| vote_record.is_closed)
+            .filter(|vote_record| vote_record.is_clean_shutdown)
             .map(|vote_record| vote_record.mark);
         let newest_mark = later_marks.chain(shutdown_mark).max_by_key(|mark| mark.sequence);
         // With intact vote files and no damage, the incomplete frame was the last one written. The extent
         // after its header records the frame's last entry.
         let is_torn = !is_damaged && vote_record.is_some() && saved_votes.findings.is_empty();
-        let extent = if is_torn { scan.next_extent } else { None };
+        let extent = if is_torn { scan.torn_frame_last_entry } else { None };
         newest_mark
             .filter(|mark| mark.sequence >= synced_sequence)
             .map(|mark| mark.last)
             .or(extent.map(Some))
     };
-    let has_vote = vote_record.is_some() || (!scan.has_lost_end && scan.log.vote.is_some());
+    let has_vote = vote_record.is_some() || (!scan.may_have_lost_tail && scan.log.vote.is_some());
     // If the last entry is unknown, any entry up to the vote's term may be lost. If the vote is lost too, the
     // entries may be of any term.
     let bound = match exact_last_entry {
@@ -242,8 +242,8 @@ fn assess_loss(saved_votes: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Opt
     // Determine how far the log had been synced. A torn write may never have been acknowledged.
     let last_synced = match (vote_record, exact_last_entry) {
         _ if !is_damaged => None,
-        (_, Some(last)) if !scan.has_lost_end => last,
-        (Some(vote_record), _) if saved_votes.has_sync_mark || vote_record.is_closed => {
+        (_, Some(last)) if !scan.may_have_lost_tail => last,
+        (Some(vote_record), _) if saved_votes.has_sync_mark || vote_record.is_clean_shutdown => {
             vote_record.mark.last.max(scan.log.last())
         }
         _ => Some(bound),
@@ -275,7 +275,7 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
     // Erase the end marks that torn frames left further on in the file. A later recovery could mistake one
     // for the end of the log.
     for (offset, _) in scan.end_marks.iter().filter(|(at, _)| *at != scan.offset) {
-        write(&segment, &[0; MARK_BYTES], *offset)?;
+        write_to_segment(&segment, &[0; MARK_BYTES], *offset)?;
     }
     let (mut bytes, offset) = match scan.newest_frame.take() {
         Some(newest) => build_repeat_frame(scan, &segment, &newest)?,
@@ -283,7 +283,7 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
     };
     let end_mark = Mark { sequence: scan.sequence, last: scan.log.last() };
     bytes.extend_from_slice(&end_mark.encode(segment.seed));
-    write(&segment, &bytes, offset)?;
+    write_to_segment(&segment, &bytes, offset)?;
     // Older segments have unsynced data only if the member ran with `--unsafe-no-fsync`.
     for (segment, _) in &scan.segments {
         segment.file.sync_data().map_err(|error| Error::io("sync", &segment.path, error))?;
@@ -307,18 +307,18 @@ fn build_repeat_frame(
     let mut bytes = vec![0; FRAME_HEADER_BYTES];
     newest.encode_repeat(&scan.log, &mut bytes);
     let size = segment.file.size().map_err(|error| Error::io("measure", &segment.path, error))?;
-    if newest.repeats(newest.sequence - 1) || offset + (bytes.len() + MARK_BYTES) as u64 > size {
+    if newest.is_copy_of(newest.sequence - 1) || offset + (bytes.len() + MARK_BYTES) as u64 > size {
         return Ok(([&newest.header[..], &newest.payload].concat(), newest.offset));
     }
     seal_frame(&mut bytes, sequence, segment.seed);
     let mut header = Bytes::copy_from_slice(&bytes);
     let payload = header.split_off(FRAME_HEADER_BYTES);
-    let frame = Frame { offset, sequence, header, payload, before: None };
+    let frame = Frame { offset, sequence, header, payload, preceding_entry: None };
     scan.apply_frame(frame, segment, &mut |_, _, _| {})?;
     Ok((bytes, offset))
 }
 
-fn write(segment: &Segment, bytes: &[u8], offset: u64) -> Result<()> {
+fn write_to_segment(segment: &Segment, bytes: &[u8], offset: u64) -> Result<()> {
     segment
         .file
         .write_at(bytes, offset)

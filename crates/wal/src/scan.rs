@@ -45,18 +45,19 @@ pub(crate) struct Scan {
     pub(crate) segments: Vec<(Arc<Segment>, Option<u64>)>,
     /// Offset of the next frame in the last segment.
     pub(crate) offset: u64,
-    /// The sequence of the next frame.
+    /// The sequence number of the next frame.
     pub(crate) sequence: u64,
     /// The newest frame of the last segment.
     pub(crate) newest_frame: Option<Frame>,
     /// The end marks found after the newest frame, with their offsets.
     pub(crate) end_marks: Vec<(u64, Mark)>,
     pub(crate) damage: Vec<Finding>,
+    /// Set if the log ends with an incomplete frame that is not known to have been synced.
     pub(crate) torn: Option<Finding>,
     /// The last entry of the incomplete frame at the end of the log, if its [`extent`] is intact.
-    pub(crate) next_extent: Option<LogId>,
+    pub(crate) torn_frame_last_entry: Option<LogId>,
     /// True if frames may be missing after the last valid one.
-    pub(crate) has_lost_end: bool,
+    pub(crate) may_have_lost_tail: bool,
     /// True if the vote files are missing, or an older release, which ignores them, has written to the log
     /// since.
     pub(crate) are_vote_files_stale: bool,
@@ -129,7 +130,7 @@ impl Scan {
         visit: RecordVisitor<'_>,
     ) -> Result<()> {
         // Assume that the end is lost until this segment has been read to its last frame.
-        (self.newest_frame, self.has_lost_end) = (None, true);
+        (self.newest_frame, self.may_have_lost_tail) = (None, true);
         self.end_marks.clear();
         let segment = match open_segment(options, number) {
             Ok(segment) => Arc::new(segment),
@@ -161,13 +162,13 @@ impl Scan {
                 NextFrame::End(end_marks) => {
                     self.has_partial_frame =
                         reader.has_frame_header(self.offset, self.sequence, segment.seed)?;
-                    self.next_extent = reader.extent(
+                    self.torn_frame_last_entry = reader.extent(
                         self.offset,
                         self.sequence,
                         segment.seed,
                         options.segment_bytes,
                     )?;
-                    (self.end_marks, self.has_lost_end) = (end_marks, false);
+                    (self.end_marks, self.may_have_lost_tail) = (end_marks, false);
                     return Ok(());
                 }
             }
@@ -202,7 +203,7 @@ impl Scan {
         segment: &Segment,
         visit: RecordVisitor<'_>,
     ) -> Result<()> {
-        frame.before = self.log.last();
+        frame.preceding_entry = self.log.last();
         let path = &segment.path;
         let start = extent::length(&frame.payload, segment.seed, frame.sequence);
         let mut rest = frame.payload.slice(start..);
@@ -241,8 +242,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Checks that the entries follow the purged ones without a hole. Otherwise the oldest segment
-    /// is missing.
+    /// Checks that the entries begin directly after the last purged entry. A gap means that the oldest
+    /// segment is missing.
     fn check_beginning(&mut self, dir: &Path) {
         let range = self.log.range();
         let after_purged = self.log.purged.map(|purged| purged.index + 1);
@@ -274,11 +275,11 @@ impl Scan {
             let has_begun = options.has_begun || mark.is_some() || options.stored.is_some();
             if self.segment_numbers.is_empty() && has_begun {
                 self.damage.push(Finding::new(&options.dir, 0, "the write-ahead log is missing"));
-                self.has_lost_end = true;
+                self.may_have_lost_tail = true;
             }
             return;
         };
-        if self.has_lost_end {
+        if self.may_have_lost_tail {
             return;
         }
         let path = &last.path;
@@ -289,13 +290,13 @@ impl Scan {
                 mark.sequence - 1
             );
             self.damage.push(Finding::new(path, self.offset, problem));
-            self.has_lost_end = true;
+            self.may_have_lost_tail = true;
         } else if self.adjacent_end_mark().is_none()
             && (self.has_partial_frame || !self.are_vote_files_stale)
         {
             let problem = format!("frame {sequence} is incomplete");
             self.torn = Some(Finding::new(path, self.offset, problem));
-            self.has_lost_end = true;
+            self.may_have_lost_tail = true;
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::segment::{SEGMENT_HEADER_BYTES, Segment};
 use crate::votes::SavedVotes;
 
 /// The number of bytes between two calls of the progress callback.
-const PROGRESS_BYTES: u64 = 1 << 20;
+const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// Reads the vote files and all segments back from disk, and verifies their checksums. Returns false if
 /// `on_progress` stops it early. See [`Wal::scrub`](super::Wal::scrub).
@@ -25,13 +25,13 @@ pub(crate) fn scrub(
     for number in segment_numbers {
         // Holding the `Arc` keeps the segment from being recycled. A segment that is no longer listed was
         // purged.
-        let (segment, next) = {
+        let (segment, next_segment_sequence) = {
             let log = context.log.lock();
-            let next = log.segments.get(&(number + 1)).map(|next| next.sequence);
-            (log.segments.get(&number).cloned(), next)
+            let next_segment_sequence = log.segments.get(&(number + 1)).map(|next| next.sequence);
+            (log.segments.get(&number).cloned(), next_segment_sequence)
         };
         let Some(segment) = segment else { continue };
-        let end_sequence = next.unwrap_or(durable_sequence);
+        let end_sequence = next_segment_sequence.unwrap_or(durable_sequence);
         let first_attempt = check_segment(context, &segment, end_sequence, on_progress);
         match first_attempt.or_else(|_| check_segment(context, &segment, end_sequence, on_progress))
         {
@@ -77,7 +77,7 @@ fn check_segment(
             return Err(Error::corrupt(path, offset, format!("frame {sequence} is damaged")));
         };
         (offset, sequence) = (frame.end(), frame.sequence + 1);
-        if offset - reported_offset >= PROGRESS_BYTES || sequence >= end_sequence {
+        if offset - reported_offset >= PROGRESS_INTERVAL_BYTES || sequence >= end_sequence {
             if !on_progress(offset - reported_offset) {
                 return Ok(false);
             }

@@ -9,7 +9,7 @@
 //! ```
 //! Four zero bytes, the frames and an [end mark](super::mark) follow.
 //! `number` is also the file's name (`0000000000000003.wal`)
-//! and grows by one. `sequence` is that of the first frame. The segment ID is random. Together with
+//! and grows by one. `sequence` is the first frame's sequence number. The segment ID is random. Together with
 //! the number it gives the seed of the frames' checksums.
 //!
 //! A later format must keep the checksum at this offset, or this release would report its headers as damaged.
@@ -49,7 +49,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) number: u64,
     /// Random, so that it differs for each use of a recycled file.
     pub(crate) segment_id: u64,
-    /// Sequence of the first frame.
+    /// The sequence number of the segment's first frame.
     pub(crate) sequence: u64,
 }
 
@@ -68,8 +68,8 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Reads the header of `file`. Refuses a damaged or newer header, and one of another cluster or
-    /// member.
+    /// Reads the header of `file`. Fails if the header is damaged, has a newer format, or belongs to another
+    /// cluster or member.
     pub(crate) fn decode(
         bytes: &[u8],
         file: &Path,
@@ -136,8 +136,9 @@ impl SegmentHeader {
 #[derive(Debug)]
 pub struct Segment {
     pub(crate) number: u64,
-    /// Sequence of the first frame.
+    /// The sequence number of the segment's first frame.
     pub(crate) sequence: u64,
+    /// The initial value of the frames' checksums.
     pub(crate) seed: u32,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DiskFile>,
@@ -161,17 +162,17 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(number, 16).ok().filter(|parsed| segment_name(*parsed) == name)
 }
 
-/// Returns the file name of a spare.
+/// Returns the file name of a spare segment.
 pub(crate) fn spare_name(number: u64) -> String {
     format!("spare-{number:016x}.tmp")
 }
 
-/// Returns true if a file is a spare, even an unfinished one.
+/// Returns true if `name` is the file name of a spare segment, which may be incomplete.
 pub(crate) fn is_spare(name: &str) -> bool {
     name.starts_with("spare-") && name.ends_with(".tmp")
 }
 
-/// Creates a spare of `bytes` quickly: reserves the space without zeroing or syncing it.
+/// Creates a spare segment of size `bytes` quickly: reserves the space without zeroing or syncing it.
 pub(crate) fn reserve_spare(disk: &dyn Disk, path: PathBuf, bytes: u64) -> Result<Spare> {
     let file = disk.create(&path).map_err(|error| Error::io("create a segment", &path, error))?;
     if let Err(error) = file.preallocate(bytes) {
@@ -184,7 +185,7 @@ pub(crate) fn reserve_spare(disk: &dyn Disk, path: PathBuf, bytes: u64) -> Resul
 
 /// Turns a spare file into the segment that `header` describes: writes the header and `first_frame`, syncs
 /// the whole file, and renames it durably.
-pub(crate) fn activate(
+pub(crate) fn activate_spare(
     disk: &dyn Disk,
     dir: &Path,
     spare: Spare,

@@ -27,9 +27,9 @@ const ZERO_FILL_STEP_BYTES: u64 = 256 << 10;
 /// After each step of zero-filling, the thread pauses this many times as long as the step took.
 const PAUSE_FACTOR: u32 = 5;
 
-/// Bytes of a removed segment that are freed at once, and the pause after each step.
+/// A deleted segment's disk space is freed in steps of this size.
 const FREE_STEP_BYTES: u64 = 1 << 20;
-const FREE_PAUSE: Duration = Duration::from_millis(10);
+const FREE_STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum number of spares. Further purged segments are removed.
 const SPARES_MAX: usize = 2;
@@ -66,7 +66,8 @@ pub struct Surplus {
     /// The bytes in preallocated spare files. When space is tight, the next write to the log triggers their
     /// removal.
     pub spares: u64,
-    /// All segments but the newest. They are removed once the store has their entries on disk.
+    /// The bytes in all segments but the newest. These segments are removed once the store has their entries
+    /// on disk.
     pub old_segments: u64,
 }
 
@@ -242,7 +243,7 @@ impl Worker {
         Ok(())
     }
 
-    fn next_path(&mut self) -> PathBuf {
+    fn next_spare_path(&mut self) -> PathBuf {
         let path = self.pool.dir.join(spare_name(self.next_spare_number));
         self.next_spare_number += 1;
         path
@@ -253,7 +254,7 @@ impl Worker {
         {
             return Ok(());
         }
-        let path = self.next_path();
+        let path = self.next_spare_path();
         let spare = reserve_spare(self.pool.disk.as_ref(), path, self.pool.segment_bytes)?;
         if let Err(error) = self.fill_with_zeros(&spare) {
             // Remove the file to release its space. If that fails, the next startup removes it.
@@ -269,30 +270,30 @@ impl Worker {
     fn fill_with_zeros(&mut self, spare: &Spare) -> Result<()> {
         let bytes = self.pool.segment_bytes;
         let zeros = vec![0; ZERO_FILL_STEP_BYTES.min(bytes) as usize];
-        for at in (0..bytes).step_by(ZERO_FILL_STEP_BYTES as usize) {
-            let started = Instant::now();
-            let end = bytes.min(at + ZERO_FILL_STEP_BYTES);
+        for offset in (0..bytes).step_by(ZERO_FILL_STEP_BYTES as usize) {
+            let step_start = Instant::now();
+            let end = bytes.min(offset + ZERO_FILL_STEP_BYTES);
             spare
                 .file
-                .write_at(&zeros[..(end - at) as usize], at)
+                .write_at(&zeros[..(end - offset) as usize], offset)
                 .map_err(|error| Error::io("zero a segment", &spare.path, error))?;
             spare
                 .file
                 .sync_data()
                 .map_err(|error| Error::io("sync a segment", &spare.path, error))?;
             if end < bytes {
-                let pause = started.elapsed() * PAUSE_FACTOR;
+                let pause = step_start.elapsed() * PAUSE_FACTOR;
                 self.next_request = self.inbox.recv_timeout(pause).ok();
             }
-            if self.must_hurry() {
+            if self.should_stop_early() {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Returns true if another request waits, the log is being closed or space is tight.
-    fn must_hurry(&self) -> bool {
+    /// Returns true if another request is waiting, the log is being closed or space is tight.
+    fn should_stop_early(&self) -> bool {
         self.next_request.is_some() || self.is_stopping() || self.space_is_tight()
     }
 
@@ -300,10 +301,10 @@ impl Worker {
     /// (`discard`), and the writer's syncs then wait behind them. Closing the file frees the rest.
     fn free_gradually(&mut self, segment: &Segment) -> io::Result<()> {
         let mut bytes = segment.file.size()?;
-        while bytes > FREE_STEP_BYTES && segment.file.is_unlinked() && !self.must_hurry() {
+        while bytes > FREE_STEP_BYTES && segment.file.is_unlinked() && !self.should_stop_early() {
             bytes -= FREE_STEP_BYTES;
             segment.file.truncate(bytes)?;
-            self.next_request = self.inbox.recv_timeout(FREE_PAUSE).ok();
+            self.next_request = self.inbox.recv_timeout(FREE_STEP_PAUSE).ok();
         }
         Ok(())
     }
@@ -316,7 +317,7 @@ impl Worker {
             segment.file.drop_cache();
             let segment_path = segment.path.clone();
             let spare = if self.may_recycle() {
-                let path = self.next_path();
+                let path = self.next_spare_path();
                 let rename_result = self.pool.disk.rename(&segment_path, &path);
                 rename_result
                     .map_err(|error| Error::io("recycle a segment", &segment_path, error))?;

@@ -37,7 +37,7 @@ const MAGIC: [u8; 8] = *b"KVDVOTE1";
 const RECORD_BYTES: usize = 115;
 /// The sync mark has a page of its own, so that writing it cannot tear the record.
 const SYNC_MARK_OFFSET: usize = 4096;
-/// The vote copy is padded to whole pages, so that its length rarely changes.
+/// The second vote file is padded to whole pages, so that its length rarely changes.
 const PAGE_BYTES: usize = 4096;
 /// The maximum number of bytes to read from a vote file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -76,7 +76,7 @@ impl Doubt {
 
     /// Returns `None` if a log that ends at `last` has regained every entry that may have been lost.
     /// Otherwise returns the doubt unchanged.
-    pub(crate) fn after(self, last: Option<LogId>) -> Option<Doubt> {
+    pub(crate) fn unless_cleared_by(self, last: Option<LogId>) -> Option<Doubt> {
         (last < Some(self.bound)).then_some(self)
     }
 }
@@ -108,20 +108,22 @@ pub(crate) struct VoteRecord {
     /// The durable end of the log.
     pub(crate) mark: Mark,
     /// True after a clean shutdown, when nothing can have been written after `mark`.
-    pub(crate) is_closed: bool,
+    pub(crate) is_clean_shutdown: bool,
 }
 
 /// A vote record together with the bookkeeping that is stored next to it.
 #[derive(Debug, Clone, Copy)]
 struct StoredRecord {
     record: VoteRecord,
+    /// Incremented by each write, so that the newer of two records can be recognised.
     generation: u64,
+    /// True if the second vote file is expected to exist.
     has_copy: bool,
 }
 
 impl StoredRecord {
     fn encode(&self, identity: Identity) -> Vec<u8> {
-        let VoteRecord { vote, doubt, mark, is_closed } = self.record;
+        let VoteRecord { vote, doubt, mark, is_clean_shutdown } = self.record;
         let mut out = MAGIC.to_vec();
         for number in [identity.cluster_id, identity.member_id, self.generation, mark.sequence] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -133,7 +135,7 @@ impl StoredRecord {
             encode_optional_id(id, &mut out);
         }
         let committed = vote.is_some_and(|vote| vote.committed);
-        out.extend([committed, is_closed, self.has_copy].map(u8::from));
+        out.extend([committed, is_clean_shutdown, self.has_copy].map(u8::from));
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
@@ -149,14 +151,14 @@ impl StoredRecord {
             return None;
         }
         let [last, term_and_node, bound, synced] = [(); 4].map(|()| decode_optional_id(&mut rest));
-        let [committed, is_closed, has_copy] = [(); 3].map(|()| decode_flag(&mut rest));
+        let [committed, is_clean_shutdown, has_copy] = [(); 3].map(|()| decode_flag(&mut rest));
         let committed = committed?;
         let synced = synced?;
         let record = VoteRecord {
             vote: term_and_node?.map(|id| Vote { term: id.term, node: id.index, committed }),
             doubt: bound?.map(|bound| Doubt { bound, synced }),
             mark: Mark { sequence, last: last? },
-            is_closed: is_closed?,
+            is_clean_shutdown: is_clean_shutdown?,
         };
         Some(StoredRecord { record, generation, has_copy: has_copy? })
     }
@@ -172,7 +174,7 @@ pub(crate) struct SavedVotes {
     pub(crate) has_sync_mark: bool,
     /// The files that are damaged or missing.
     pub(crate) findings: Vec<Finding>,
-    /// The encoded memberships from the vote copy. Empty if they are missing or outdated.
+    /// The encoded memberships from the second vote file. Empty if they are missing or outdated.
     pub(crate) memberships: Bytes,
     generation: u64,
     has_copy: bool,
@@ -247,7 +249,7 @@ pub fn saved_memberships(options: &Options) -> Result<Bytes> {
     Ok(SavedVotes::read(options)?.memberships)
 }
 
-/// Encodes the vote copy: the record, followed by the checksummed memberships.
+/// Encodes the second vote file: the record, followed by the checksummed memberships.
 fn encode_copy(record: &[u8], memberships: &[u8]) -> Vec<u8> {
     let length = (memberships.len() as u32).to_le_bytes();
     let record_crc = &record[RECORD_BYTES - 4..];
@@ -283,7 +285,7 @@ pub(crate) struct VoteFiles {
     disk: Arc<dyn Disk>,
     identity: Identity,
     generation: u64,
-    /// True once the vote copy has been synced. Until then, a missing copy is not reported as damage.
+    /// True once the second vote file has been synced. Until then, its absence is not reported as damage.
     has_copy: bool,
     /// The encoded cluster memberships, which follow the record in the second vote file.
     pub(crate) memberships: Bytes,
@@ -302,7 +304,7 @@ impl VoteFiles {
         }
     }
 
-    /// Makes `record` durable in both files. Creates those that are missing.
+    /// Makes `record` durable in both files. Creates a file if it is missing.
     pub(crate) fn save(&mut self, record: VoteRecord) -> Result<()> {
         let mut bytes = self.encode(record);
         for (path, file) in &mut self.files {
@@ -354,7 +356,8 @@ impl VoteFiles {
         (path, file.as_ref().expect("the start has saved a record"))
     }
 
-    /// Writes the sync mark. The frames before `mark` must be durable.
+    /// Writes the sync mark, which records how far the log is synced. The frames before `mark` must be
+    /// durable.
     pub(crate) fn write_mark(&self, mark: Mark, durability: Durability) -> Result<()> {
         let bytes = mark.encode(sync_mark_seed(self.generation));
         let (path, file) = self.open_file(0);
@@ -377,7 +380,7 @@ fn sync_mark_seed(generation: u64) -> u32 {
     generation as u32
 }
 
-/// Reads a vote file past the page cache. Returns `None` if it is missing.
+/// Reads a vote file from disk, bypassing the page cache. Returns `None` if it is missing.
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>> {
     let file = match disk.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

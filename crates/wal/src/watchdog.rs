@@ -18,7 +18,8 @@ use crate::context::LogContext;
 use crate::error::{Error, Result};
 use crate::options::StallLimits;
 
-/// Starts the thread. It ends when the log is closed and all handles are dropped.
+/// Starts the watchdog thread, unless `limits.after` is zero. The thread exits when the log is closed and all
+/// handles are dropped.
 pub(crate) fn spawn(
     context: &Arc<LogContext>,
     limits: StallLimits,

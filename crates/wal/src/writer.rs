@@ -33,15 +33,15 @@ use crate::options::Options;
 use crate::record::{Entry, FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
 use crate::recovery::Recovered;
 use crate::segment::{
-    SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate, pad_to_page, reserve_spare,
-    spare_name,
+    SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate_spare, pad_to_page,
+    reserve_spare, spare_name,
 };
 use crate::spares::Spares;
 use crate::votes::{Doubt, Durability, VoteFiles, VoteRecord};
 
-/// The most bytes that a segment's first frame, which repeats the vote and positions, and an end mark can
-/// take.
-const STATE_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;
+/// The maximum size of a segment's first frame, including its end mark. That frame repeats the vote and the
+/// commit and purge positions.
+const STATE_FRAME_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;
 
 /// Bytes of a batch's frame before its records.
 const FRAME_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + EXTENT_BYTES;
@@ -52,7 +52,7 @@ const FAST_BATCH_TIME: Duration = Duration::from_millis(10);
 /// Called once with the outcome of a change. After a success the change is durable.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// A change that is queued for the file.
+/// A change that is waiting to be written.
 pub(crate) enum Op {
     Append(Vec<Entry>, Done),
     Vote(Vote, Done),
@@ -126,12 +126,15 @@ pub(crate) struct Writer {
     /// All segments, oldest first. The last one is being written.
     segments: VecDeque<SegmentWithLastIndex>,
     active_segment: Arc<Segment>,
-    /// Length of the active segment. It is shorter than others if the disk was full.
-    capacity: u64,
+    /// The size of the active segment. It is below the configured size if the disk was nearly full.
+    capacity_bytes: u64,
+    /// The offset of the next frame in the active segment.
     offset: u64,
+    /// The sequence number of the next frame.
     sequence: u64,
     positions: WrittenPositions,
     has_requested_spare: bool,
+    /// The reusable buffer in which each frame is encoded.
     frame: Vec<u8>,
     /// Time that the last batch took.
     last_batch_time: Duration,
@@ -147,7 +150,7 @@ struct EncodedFrame {
 }
 
 impl Writer {
-    /// Continues after recovery. Creates the first segment if there is none.
+    /// Creates a writer that appends to the recovered log. Creates the first segment if there is none.
     pub(crate) fn new(
         context: Arc<LogContext>,
         recovered: Recovered,
@@ -155,7 +158,7 @@ impl Writer {
     ) -> Result<Writer> {
         let options = &context.options;
         let spares = Spares::spawn(options)?;
-        let Recovered { log, segments, offset, sequence, votes, lacks_vote } = recovered;
+        let Recovered { log, segments, offset, sequence, votes, must_append_vote } = recovered;
         let positions = WrittenPositions {
             vote: log.vote,
             committed: log.committed,
@@ -173,7 +176,7 @@ impl Writer {
                 (first, offset)
             }
         };
-        let capacity = segment_capacity(&active_segment, options.segment_bytes)?;
+        let capacity_bytes = segment_capacity(&active_segment, options.segment_bytes)?;
         context.log.lock().segments.insert(active_segment.number, active_segment.clone());
         let mut writer = Writer {
             context,
@@ -181,7 +184,7 @@ impl Writer {
             votes,
             segments,
             active_segment,
-            capacity,
+            capacity_bytes,
             offset,
             sequence,
             positions,
@@ -192,21 +195,26 @@ impl Writer {
         };
         writer.save_votes(LogState::Open)?;
         // Copy a newer vote from the vote files into the log, where older releases read it.
-        let vote = if lacks_vote { positions.vote } else { None };
+        let vote = if must_append_vote { positions.vote } else { None };
         let batch = Vec::from_iter(vote.map(|vote| Op::Vote(vote, Box::new(drop))));
         writer.write(&batch, LogState::Open)?;
         Ok(writer)
     }
 
     /// Returns the durable end of the log.
-    fn mark(&self) -> Mark {
+    fn durable_end(&self) -> Mark {
         Mark { sequence: self.sequence, last: self.positions.last }
     }
 
     fn save_votes(&mut self, state: LogState) -> Result<()> {
         let WrittenPositions { vote, doubt, .. } = self.positions;
-        let mark = self.mark();
-        self.votes.save(VoteRecord { vote, doubt, mark, is_closed: state == LogState::Closing })
+        let mark = self.durable_end();
+        self.votes.save(VoteRecord {
+            vote,
+            doubt,
+            mark,
+            is_clean_shutdown: state == LogState::Closing,
+        })
     }
 
     /// Returns true if the last batch was fast enough for callers to write on their own thread.
@@ -263,12 +271,15 @@ impl Writer {
         if state == LogState::Closing || previous_positions.doubt != self.positions.doubt {
             self.save_votes(state)?;
         } else if has_records {
-            self.votes.write_mark(self.mark(), Durability::Buffered)?;
+            self.votes.write_mark(self.durable_end(), Durability::Buffered)?;
         }
         self.publish(encoded_frame);
         self.spares.release_if_space_is_tight();
         // Request the next segment when this one is half full, so that it is ready in time.
-        if self.offset > self.capacity / 2 && !self.has_requested_spare && state == LogState::Open {
+        if self.offset > self.capacity_bytes / 2
+            && !self.has_requested_spare
+            && state == LogState::Open
+        {
             self.has_requested_spare = true;
             self.spares.prepare();
         }
@@ -278,7 +289,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a frame with a new vote or new memberships, while another thread syncs the vote copy.
+    /// Writes a frame with a new vote or new memberships, while another thread syncs the second vote file.
     fn write_with_vote_copy(
         &mut self,
         has_records: bool,
@@ -287,8 +298,8 @@ impl Writer {
         let sync_copy = self.votes.write(VoteRecord {
             vote: encoded_frame.positions.vote,
             doubt: self.positions.doubt,
-            mark: self.mark(),
-            is_closed: false,
+            mark: self.durable_end(),
+            is_clean_shutdown: false,
         })?;
         if !has_records {
             return sync_copy();
@@ -311,8 +322,8 @@ impl Writer {
         let mut has_purge = false;
         for op in batch {
             match op {
-                Op::Append(appended, _) => {
-                    for entry in appended {
+                Op::Append(new_entries, _) => {
+                    for entry in new_entries {
                         let record_start = frame.len();
                         encode_entry(entry, frame);
                         let record = &frame[record_start..];
@@ -347,7 +358,7 @@ impl Writer {
                 Op::Close(_) => {}
             }
         }
-        positions.doubt = positions.doubt.and_then(|doubt| doubt.after(positions.last));
+        positions.doubt = positions.doubt.and_then(|doubt| doubt.unless_cleared_by(positions.last));
         // Add the commit position only to a frame that is written anyway, or at shutdown, because it is not
         // worth an extra sync. Skip it if it refers to an entry that is still queued.
         let committed = self.context.log.lock().committed;
@@ -368,8 +379,8 @@ impl Writer {
             self.segments.back().is_none_or(|(_, highest_index)| highest_index.is_none());
         // A frame larger than a segment gets a segment of its own, and extends it.
         let end = self.offset + length + MARK_BYTES as u64;
-        if end > self.capacity && !(is_segment_empty && length > self.capacity / 2) {
-            self.next_segment(length)?;
+        if end > self.capacity_bytes && !(is_segment_empty && length > self.capacity_bytes / 2) {
+            self.roll_over_segment(length)?;
         }
         let frame_identity = FrameIdentity {
             seed: self.active_segment.seed,
@@ -382,7 +393,7 @@ impl Writer {
         seal_frame(&mut self.frame, self.sequence, self.active_segment.seed);
         let end_mark = Mark { sequence: self.sequence + 1, last: encoded_frame.positions.last };
         self.frame.extend_from_slice(&end_mark.encode(self.active_segment.seed));
-        pad_to_page(&mut self.frame, self.offset, self.capacity);
+        pad_to_page(&mut self.frame, self.offset, self.capacity_bytes);
         let file = &self.active_segment.file;
         let path = &self.active_segment.path;
         let events = &self.context.options.events;
@@ -402,9 +413,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Continues in a new segment, which begins with the current positions and has room for a frame
-    /// of `length`.
-    fn next_segment(&mut self, length: u64) -> Result<()> {
+    /// Switches to a new segment, which begins with the current vote, commit and purge positions and has room
+    /// for a frame of `length` bytes.
+    fn roll_over_segment(&mut self, length: u64) -> Result<()> {
         let number = self.active_segment.number + 1;
         let (segment, offset) = make_segment(
             &self.context,
@@ -414,7 +425,7 @@ impl Writer {
             Some(self.positions),
             length,
         )?;
-        self.capacity = segment_capacity(&segment, self.context.options.segment_bytes)?;
+        self.capacity_bytes = segment_capacity(&segment, self.context.options.segment_bytes)?;
         // The new segment's state frame, if it has one, used a sequence number.
         self.sequence += u64::from(offset > SEGMENT_HEADER_BYTES);
         self.offset = offset;
@@ -424,10 +435,11 @@ impl Writer {
         self.segments.push_back((segment, None));
         // Sync the mark in the vote file. If the new segment's file were lost, the previous segment would
         // look like a complete log, and only this mark would reveal the loss.
-        self.votes.write_mark(self.mark(), Durability::Synced)
+        self.votes.write_mark(self.durable_end(), Durability::Synced)
     }
 
-    /// Publishes the entries' locations and retires purged segments.
+    /// Records the written entries' locations in the in-memory log, and hands fully purged segments over for
+    /// recycling.
     fn publish(&mut self, encoded_frame: EncodedFrame) {
         if let Some((_, highest_index)) = self.segments.back_mut() {
             *highest_index =
@@ -499,10 +511,10 @@ fn segment_capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
 }
 
 /// Reserves a file for a segment. If space is tight or the disk has no room for a whole segment, the file is
-/// shorter, but has room for a frame of `length`.
-pub(crate) fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spare> {
+/// shorter, but has room for a frame of `length` bytes.
+pub(crate) fn reserve_segment_file(options: &Options, path: &Path, length: u64) -> Result<Spare> {
     let disk = options.disk.as_ref();
-    let bytes_min = SEGMENT_HEADER_BYTES + STATE_BYTES_MAX + length;
+    let bytes_min = SEGMENT_HEADER_BYTES + STATE_FRAME_BYTES_MAX + length;
     let mut bytes = options.segment_bytes;
     if options.space_is_tight.load(Ordering::Relaxed) {
         bytes = (bytes / 4).max(bytes_min);
@@ -522,7 +534,7 @@ pub(crate) fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spa
 }
 
 /// Creates a durable segment, with `state` as its first frame if that holds any record. Returns the
-/// offset of the next frame. The segment has room for another frame of `length`.
+/// offset of the next frame. The segment has room for another frame of `length` bytes.
 fn make_segment(
     context: &LogContext,
     spares: &Spares,
@@ -538,7 +550,7 @@ fn make_segment(
             // Number this file downwards from `u64::MAX`, because the thread that prepares spares numbers its
             // files upwards from 1.
             let path = options.dir.join(spare_name(u64::MAX - number));
-            reserve(options, &path, length)?
+            reserve_segment_file(options, &path, length)?
         }
     };
     // Random, so that frames from an earlier use of the file are invalid.
@@ -555,6 +567,6 @@ fn make_segment(
     let offset = SEGMENT_HEADER_BYTES + frame.len() as u64;
     let end_mark = Mark { sequence: sequence + u64::from(!frame.is_empty()), last: state.last };
     frame.extend_from_slice(&end_mark.encode(header.seed()));
-    let segment = activate(options.disk.as_ref(), &options.dir, spare, header, &frame)?;
+    let segment = activate_spare(options.disk.as_ref(), &options.dir, spare, header, &frame)?;
     Ok((Arc::new(segment), offset))
 }

@@ -12,7 +12,7 @@ use super::encode as encode_whole;
 use crate::error::{Error, Result};
 
 /// Size of the largest message that is decoded as a whole.
-const WHOLE_BYTES_MAX: usize = 16 * 1024;
+const DECODE_AT_ONCE_BYTES_MAX: usize = 16 * 1024;
 
 /// Appends the same text to `out` as [`encode_whole`].
 ///
@@ -22,7 +22,7 @@ pub(crate) fn encode(
     message: Bytes,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    if message.len() <= WHOLE_BYTES_MAX {
+    if message.len() <= DECODE_AT_ONCE_BYTES_MAX {
         return encode_whole(descriptor, message, out);
     }
     out.push(b'{');

@@ -45,13 +45,13 @@ pub(crate) fn router(member: &Arc<dyn Member>) -> Router {
     router
 }
 
-/// Creates a route that runs `checks`. `root` is true for `/livez` and `/readyz` themselves, the only paths
-/// that accept `?exclude=CHECK`.
+/// Creates a route that runs `checks`. `accepts_exclude` is true for `/livez` and `/readyz` themselves, the
+/// only paths that accept `?exclude=CHECK`.
 fn probe_route(
     member: &Arc<dyn Member>,
     probe: Probe,
     checks: &'static [Check],
-    root: bool,
+    accepts_exclude: bool,
 ) -> axum::routing::MethodRouter {
     let member = member.clone();
     any(move |method: Method, query: Parameters| async move {
@@ -60,7 +60,7 @@ fn probe_route(
         }
         let parameters = query.map(|query| query.0).unwrap_or_default();
         let excluded_names =
-            if root { parameter_values(&parameters, "exclude") } else { Vec::new() };
+            if accepts_exclude { parameter_values(&parameters, "exclude") } else { Vec::new() };
         let verbose = parameters.iter().any(|(name, _)| name == "verbose");
         let checks = checks.iter().filter(|check| !excluded_names.contains(&check.name()));
         run_checks(&*member, probe, checks, verbose).await

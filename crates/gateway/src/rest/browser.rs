@@ -32,7 +32,10 @@ const CORS_HEADERS: [(&str, &str); 3] = [
 /// not cross-origin.
 ///
 /// Fails for a cross-origin request from an unlisted origin.
-pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Option<HeaderValue>> {
+pub(super) fn check_origin(
+    request: &Request,
+    origins: &BTreeSet<String>,
+) -> Result<Option<HeaderValue>> {
     let origin = request.headers().get(header::ORIGIN);
     if origin.is_some_and(|origin| is_listed(origin, origins)) {
         return Ok(origin.cloned());
@@ -66,7 +69,7 @@ pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -
     if !is_browser || is_link {
         return None;
     }
-    admit(request, origins).err().map(Problem::into_response)
+    check_origin(request, origins).err().map(Problem::into_response)
 }
 
 /// Returns true if `origins` contains `origin`. Browsers write it in lower case and without a default port.
@@ -83,8 +86,8 @@ fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
     let Some((_, host)) = origin.to_str().unwrap_or_default().split_once("://") else {
         return false;
     };
-    request.headers().get(header::HOST).is_some_and(|own| own == host)
-        || request.uri().authority().is_some_and(|own| own == host)
+    request.headers().get(header::HOST).is_some_and(|request_host| request_host == host)
+        || request.uri().authority().is_some_and(|request_host| request_host == host)
 }
 
 /// Adds the security headers and, if `origin` is given, the CORS headers that let it read the response.

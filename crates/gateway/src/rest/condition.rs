@@ -89,7 +89,7 @@ fn parse_tag(tag: &str) -> Option<i64> {
     (revision > 0 && revision.to_string() == digits).then_some(revision)
 }
 
-/// The state that a request requires of its key.
+/// A request's preconditions, from `If-Match` and `If-None-Match`.
 pub(super) struct Condition {
     if_match: Option<EntityTags>,
     if_none_match: Option<EntityTags>,
@@ -125,7 +125,7 @@ impl Condition {
     }
 
     /// Returns a transaction that runs `operation` if `key` meets the condition, and otherwise nothing.
-    pub(super) fn guard(&self, key: &Bytes, operation: RequestOp) -> TxnRequest {
+    pub(super) fn to_transaction(&self, key: &Bytes, operation: RequestOp) -> TxnRequest {
         use CompareResult::{Equal, NotEqual};
         let mut txn = TxnRequest::default();
         // A key that does not exist has the mod revision 0.

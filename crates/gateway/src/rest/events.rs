@@ -71,18 +71,18 @@ impl fmt::Display for Position {
 #[derive(Clone, Copy, Default)]
 pub(super) struct EventWriter {
     /// The position up to which the client has all events.
-    pub(super) sent: Position,
+    pub(super) sent_position: Position,
     /// The position after the last event received from the watch.
     received_position: Position,
     /// True while a large watch response is arriving as several messages. One revision's events may span
     /// several of those messages.
-    is_in_pieces: bool,
+    is_in_split_response: bool,
     is_keys_only: bool,
 }
 
 impl EventWriter {
     pub(super) fn new(start: Position, is_keys_only: bool) -> EventWriter {
-        EventWriter { sent: start, is_keys_only, ..EventWriter::default() }
+        EventWriter { sent_position: start, is_keys_only, ..EventWriter::default() }
     }
 
     /// Converts a RangeStream reply to `put` events. The events have no IDs, because a client cannot resume
@@ -103,7 +103,7 @@ impl EventWriter {
     /// Converts a reply of the Watch RPC to server-sent events.
     pub(super) fn write_changes(&mut self, reply: Bytes) -> Result<ChunkedText> {
         if reply == PIECES_MARK {
-            self.is_in_pieces = !self.is_in_pieces;
+            self.is_in_split_response = !self.is_in_split_response;
             return self.write_progress(self.received_position.revision);
         }
         let response = watcher::decode(reply.clone())?;
@@ -147,15 +147,15 @@ impl EventWriter {
                 }
             }
             self.received_position.events += 1;
-            if self.received_position > self.sent {
+            if self.received_position > self.sent_position {
                 ids.push(self.received_position);
             }
         }
         if let Some(last) = ids.last_mut() {
-            if !self.is_in_pieces {
+            if !self.is_in_split_response {
                 last.events = WHOLE_REVISION;
             }
-            self.sent = *last;
+            self.sent_position = *last;
         }
         Ok(ids)
     }
@@ -164,9 +164,9 @@ impl EventWriter {
     /// follow, or the client is already that far.
     fn write_progress(&mut self, revision: i64) -> Result<ChunkedText> {
         let mut text = String::new();
-        if !self.is_in_pieces && Position::end_of(revision) > self.sent {
-            self.sent = Position::end_of(revision);
-            text = self.sent.progress_event();
+        if !self.is_in_split_response && Position::end_of(revision) > self.sent_position {
+            self.sent_position = Position::end_of(revision);
+            text = self.sent_position.progress_event();
         }
         ChunkedText::new(Bytes::new(), move |output| {
             write!(output, "{text}");

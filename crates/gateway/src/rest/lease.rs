@@ -21,14 +21,14 @@ use super::session::Session;
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
-const RANDOM_BITS: i64 = (1 << 24) - 1;
+const RANDOM_BITS_MASK: i64 = (1 << 24) - 1;
 
 /// Derives a lease ID from `key` and the low bits of `seed`.
-fn id_for(key: &[u8], seed: i64) -> i64 {
-    let random = seed & RANDOM_BITS;
+fn derive_lease_id(key: &[u8], seed: i64) -> i64 {
+    let random = seed & RANDOM_BITS_MASK;
     let digest = Sha256::new_with_prefix(random.to_be_bytes()).chain_update(key).finalize();
     let hash = i64::from_be_bytes(std::array::from_fn(|index| digest[index]));
-    (hash & i64::MAX & !RANDOM_BITS) | random
+    (hash & i64::MAX & !RANDOM_BITS_MASK) | random
 }
 
 /// Grants a lease for one put of `key`.
@@ -38,7 +38,7 @@ pub(super) async fn grant(
     ttl: i64,
 ) -> Result<LeaseGrantResponse> {
     loop {
-        let request = LeaseGrantRequest { ttl, id: id_for(key, rand::random()) };
+        let request = LeaseGrantRequest { ttl, id: derive_lease_id(key, rand::random()) };
         match session.call_unary(GRANT, &request).await {
             Err(problem) if problem.is(WireError::LeaseAlreadyExists) => {}
             outcome => return outcome,
@@ -49,7 +49,7 @@ pub(super) async fn grant(
 /// Revokes the lease that `key` had before `revision`, if `?ttl` created it.
 pub(super) async fn release_replaced(session: &mut Session, key: &Bytes, revision: i64) {
     match session.member.lease_at(key.clone(), revision - 1).await {
-        Ok(id) if id == id_for(key, id) => release(session, id).await,
+        Ok(id) if id == derive_lease_id(key, id) => release(session, id).await,
         Ok(_) => {}
         Err(status) => {
             tracing::debug!(%status, "cannot find the lease of a replaced value to revoke it; the lease \

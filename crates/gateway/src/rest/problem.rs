@@ -12,7 +12,7 @@ pub(super) type Result<T> = std::result::Result<T, Problem>;
 
 /// The methods of `/v1/kv`.
 pub(super) const METHODS: &str = "GET, HEAD, PUT, DELETE";
-const CHALLENGE: &str = "Basic realm=\"kvd\", charset=\"UTF-8\"";
+const BASIC_AUTH_CHALLENGE: &str = "Basic realm=\"kvd\", charset=\"UTF-8\"";
 const TOO_LARGE: (StatusCode, &str) =
     (StatusCode::PAYLOAD_TOO_LARGE, "send a smaller value, or raise --max-request-bytes");
 
@@ -55,14 +55,14 @@ impl Problem {
     }
 
     pub(super) fn is(&self, error: WireError) -> bool {
-        wire_error(&self.message) == Some(error)
+        find_etcd_error(&self.message) == Some(error)
     }
 
     /// Returns true if the token is missing or outdated.
     pub(super) fn is_token_error(&self) -> bool {
         use WireError::{InvalidAuthToken, RevisionOfAuthStoreIsOld, UserNameIsEmpty};
         matches!(
-            wire_error(&self.message),
+            find_etcd_error(&self.message),
             Some(InvalidAuthToken | RevisionOfAuthStoreIsOld | UserNameIsEmpty)
         )
     }
@@ -78,7 +78,7 @@ impl Problem {
     }
 }
 
-/// Returns the error for a value that cannot be read.
+/// Returns the error for a parameter or header whose value is invalid.
 pub(super) fn bad_value(name: &str, value: &[u8], expected: &str) -> Problem {
     let value = String::from_utf8_lossy(value);
     Problem::invalid(format!("invalid {name} {value:?}: expected {expected}"))
@@ -86,7 +86,7 @@ pub(super) fn bad_value(name: &str, value: &[u8], expected: &str) -> Problem {
 
 /// Finds the etcd error whose message occurs first in `text`. Equality would not do, because quota and watch
 /// errors add more text.
-fn wire_error(text: &str) -> Option<WireError> {
+fn find_etcd_error(text: &str) -> Option<WireError> {
     WireError::ALL
         .iter()
         .filter_map(|error| Some((text.find(error.message())?, *error)))
@@ -96,7 +96,7 @@ fn wire_error(text: &str) -> Option<WireError> {
 
 fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
     use WireError::*;
-    match (wire_error(&error.to_string()), error.code()) {
+    match (find_etcd_error(&error.to_string()), error.code()) {
         (Some(UserNameIsEmpty), _) => (
             StatusCode::UNAUTHORIZED,
             "log in with a password (curl -u), a bearer token or a client certificate",
@@ -178,7 +178,7 @@ impl IntoResponse for Problem {
         let mut response =
             (self.status, [(header::CONTENT_TYPE, JSON)], self.to_json()).into_response();
         let (name, value) = match self.status {
-            StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, CHALLENGE),
+            StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, BASIC_AUTH_CHALLENGE),
             StatusCode::UNSUPPORTED_MEDIA_TYPE => (header::ACCEPT_ENCODING, "identity"),
             StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, METHODS),
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {

@@ -49,7 +49,7 @@ impl Operation {
     }
 }
 
-/// The change that a read waits for.
+/// The `wait` and `after` parameters of a long-polling read.
 #[derive(Clone, Copy)]
 pub(super) struct Wait {
     pub(super) timeout: Duration,
@@ -57,7 +57,7 @@ pub(super) struct Wait {
     pub(super) after: Option<i64>,
 }
 
-/// A valid request.
+/// A parsed and validated `/v1/kv` request.
 pub(super) struct Query {
     pub(super) operation: Operation,
     pub(super) key: Bytes,
@@ -65,11 +65,12 @@ pub(super) struct Query {
     path: String,
     has_key_parameter: bool,
     pub(super) is_prefix: bool,
+    /// True if a watch should first send the current keys (`?initial`).
     pub(super) wants_initial: bool,
     pub(super) is_keys_only: bool,
-    /// 0 for the current revision.
+    /// The revision to read at or watch from, or 0 for the current revision.
     pub(super) revision: i64,
-    /// 0 for all keys.
+    /// The maximum number of keys to return, or 0 for no limit.
     pub(super) limit: i64,
     /// The first key of a page.
     pub(super) from: Bytes,
@@ -109,7 +110,7 @@ impl Query {
         if operation == Operation::Get && form.get("separator").is_some() {
             return Err(Problem::invalid("separator requires a prefix: add &prefix"));
         }
-        check_names(&form, operation.parameters())?;
+        check_parameter_names(&form, operation.parameters())?;
         reject_likely_mistakes(head)?;
         let separator = parse_separator(&form)?;
         let query = Query {
@@ -128,11 +129,11 @@ impl Query {
             wait: parse_wait(&form)?,
             condition: Condition::read(&head.headers)?,
         };
-        query.check(parse_flag(&form, "all")?)?;
+        query.check_combinations(parse_flag(&form, "all")?)?;
         Ok(query)
     }
 
-    fn check(&self, may_delete_all: bool) -> Result<()> {
+    fn check_combinations(&self, may_delete_all: bool) -> Result<()> {
         let may_match_all_keys = self.is_prefix && self.key.iter().all(|byte| *byte == b'/');
         let message = if self.key.is_empty() && !self.is_prefix {
             "the key is empty: write /v1/kv/KEY or /v1/kv?key=KEY, or list the keys with GET /v1/kv/?prefix"
@@ -234,7 +235,7 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
 fn parse_key(uri: &Uri, form: &Form) -> Result<Bytes> {
     let key_in_path = uri.path().get(KV_PATH.len() + 1..).unwrap_or_default();
     match form.get("key") {
-        None => Ok(unescape(key_in_path.as_bytes(), false).map_err(badly_escaped)?.into()),
+        None => Ok(unescape(key_in_path.as_bytes(), false).map_err(invalid_escape_error)?.into()),
         Some(key) if key_in_path.is_empty() => Ok(key.clone()),
         Some(_) => Err(Problem::invalid(
             "the key is given twice, in the path and as a parameter: write /v1/kv?key=KEY",
@@ -269,17 +270,17 @@ fn parse_wait(form: &Form) -> Result<Option<Wait>> {
     Ok(Some(Wait { timeout, after }))
 }
 
-fn badly_escaped(reason: String) -> Problem {
+fn invalid_escape_error(reason: String) -> Problem {
     Problem::invalid(format!("{reason}: write % as %25, and ; as %3B"))
 }
 
 fn parameters(uri: &Uri) -> Result<Form> {
     let mut form = Form::default();
-    form.parse(uri.query().unwrap_or_default().as_bytes()).map_err(badly_escaped)?;
+    form.parse(uri.query().unwrap_or_default().as_bytes()).map_err(invalid_escape_error)?;
     Ok(form)
 }
 
-fn check_names(form: &Form, allowed: &[&str]) -> Result<()> {
+fn check_parameter_names(form: &Form, allowed: &[&str]) -> Result<()> {
     let mut seen_names = Vec::new();
     for name in form.names().map(String::from_utf8_lossy) {
         if !allowed.contains(&&*name) {
@@ -316,7 +317,7 @@ fn parse_number(form: &Form, name: &str) -> Result<i64> {
     }
 }
 
-/// Reads seconds or a duration, and rounds it up.
+/// Parses a TTL such as `30` or `5m`, rounded up to whole seconds.
 fn parse_ttl_seconds(value: &[u8]) -> Result<i64> {
     let text = String::from_utf8_lossy(value);
     match (text.parse(), parse_duration(&text)) {

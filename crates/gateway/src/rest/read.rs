@@ -21,9 +21,10 @@ use crate::error::{JSON, TEXT};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 const LIST_LEVEL: &str = "/kvdpb.Operations/ListLevel";
-/// The header with the revision that a response reflects. A client passes it to its next wait.
-pub(super) const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
-const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
+/// The header with the revision that a response reflects. A client passes it as `after` in its next `?wait`
+/// request.
+pub(super) const REVISION_HEADER: HeaderName = HeaderName::from_static("kvd-revision");
+const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 /// Checks that the client may read the keys of `query`, and returns the store's current revision.
 pub(super) async fn current_revision(session: &mut Session, query: &Query) -> Result<i64> {
@@ -33,16 +34,16 @@ pub(super) async fn current_revision(session: &mut Session, query: &Query) -> Re
     Ok(reply.header.unwrap_or_default().revision)
 }
 
-fn revision_read(query: &Query, reply: &RangeResponse) -> i64 {
+fn response_revision(query: &Query, reply: &RangeResponse) -> i64 {
     match query.revision {
         0 => reply.header.unwrap_or_default().revision,
-        past => past,
+        requested_revision => requested_revision,
     }
 }
 
 pub(super) async fn get(session: &mut Session, query: &Query) -> Result<Response> {
     let reply: RangeResponse = session.call_unary(RANGE, &query.range()).await?;
-    let revision_header = [(REVISION, revision_read(query, &reply))];
+    let revision_header = [(REVISION_HEADER, response_revision(query, &reply))];
     Ok((revision_header, respond_with_value(session, query, &reply)).into_response())
 }
 
@@ -55,7 +56,7 @@ fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -
     if !query.condition.passes_if_none_match(kv.mod_revision) {
         return Ok((StatusCode::NOT_MODIFIED, etag_header).into_response());
     }
-    let content_type = str::from_utf8(&kv.value).map_or(BINARY, |_| TEXT);
+    let content_type = str::from_utf8(&kv.value).map_or(OCTET_STREAM, |_| TEXT);
     let body = session.transcoder.respond(kv.value);
     Ok((etag_header, [(header::CONTENT_TYPE, content_type)], body).into_response())
 }
@@ -83,7 +84,7 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
             (length, Some(text)) => (length, text),
             (length, None) => (length, render_page(&query, reply)?.0),
         };
-        let headers = [(header::CONTENT_TYPE, JSON), (REVISION, revision.into())];
+        let headers = [(header::CONTENT_TYPE, JSON), (REVISION_HEADER, revision.into())];
         Ok((headers, text.respond(&transcoder, length)).into_response())
     };
     session.transcoder.convert(reply, respond).await?
@@ -92,7 +93,7 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
 /// Returns the JSON of a list, and its revision.
 fn render_page(query: &Query, reply: Bytes) -> Result<(ChunkedText, i64)> {
     let range = RangeResponse::decode(reply.clone())?;
-    let revision = revision_read(query, &range);
+    let revision = response_revision(query, &range);
     let mut json_suffix = String::from("]");
     if range.more
         && let Some(last) = range.kvs.last()

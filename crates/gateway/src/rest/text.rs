@@ -25,7 +25,7 @@ use crate::call::{self, Messages};
 use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder, run_long};
 
 /// Number of bytes that are escaped at once. A multiple of 3, so that Base64 is padded only at the end.
-const SLICE_BYTES: usize = 6 * 1024;
+const ESCAPE_SLICE_BYTES: usize = 6 * 1024;
 /// The buffered JSON may be this many times as large as the protobuf reply.
 const BUFFER_FACTOR: usize = 2;
 /// Caps the buffer space that a list gets on top of `BUFFER_FACTOR`. The extra space is for short entries,
@@ -52,7 +52,7 @@ type HasMore = std::result::Result<bool, DecodeError>;
 /// queued.
 #[derive(Default)]
 pub(super) struct Output {
-    /// The next piece to send, which is empty at the end.
+    /// The next piece of JSON to send. Empty once all JSON has been sent.
     piece: String,
     /// The remainder of the item that did not fit into `piece`.
     pending_parts: VecDeque<PendingPart>,
@@ -68,7 +68,7 @@ impl Output {
         }
     }
 
-    /// Writes a key-value pair as JSON. A deleted one has only its key and its mod revision.
+    /// Writes a key-value pair as JSON. A deleted pair has only its key and its mod revision.
     pub(super) fn key_value(&mut self, kv: KeyValue, event_type: Option<&str>, is_keys_only: bool) {
         let exists = kv.version != 0;
         if exists {
@@ -92,10 +92,10 @@ impl Output {
         }
     }
 
-    /// Writes `before` and a string field. Bytes that are not UTF-8 go into `NAME_base64`.
+    /// Writes the delimiter `before` and a string field. Bytes that are not UTF-8 go into `NAME_base64`.
     pub(super) fn field(&mut self, before: char, name: &str, bytes: Bytes) {
         let (suffix, mut part) = match str::from_utf8(&bytes) {
-            Ok(text) if text.len() <= SLICE_BYTES && text.is_ascii() => {
+            Ok(text) if text.len() <= ESCAPE_SLICE_BYTES && text.is_ascii() => {
                 write!(self, "{before}\"{name}\":{}", Value::from(text));
                 return;
             }
@@ -111,7 +111,7 @@ impl Output {
 }
 
 impl PendingPart {
-    /// Moves the next slice to `piece`. Returns true if it was the last slice.
+    /// Encodes the next slice of this part and appends it to `piece`. Returns true if nothing remains.
     fn write_slice(&mut self, piece: &mut String) -> bool {
         match self {
             PendingPart::Literal(text) => {
@@ -119,12 +119,12 @@ impl PendingPart {
                 true
             }
             PendingPart::Base64(bytes) => {
-                STANDARD.encode_string(bytes.split_to(bytes.len().min(SLICE_BYTES)), piece);
+                STANDARD.encode_string(bytes.split_to(bytes.len().min(ESCAPE_SLICE_BYTES)), piece);
                 bytes.is_empty()
             }
             PendingPart::Escaped(bytes) => {
                 // If the slice would end inside a UTF-8 character, leave that character for the next slice.
-                let mut end = bytes.len().min(SLICE_BYTES);
+                let mut end = bytes.len().min(ESCAPE_SLICE_BYTES);
                 while bytes.get(end).is_some_and(|byte| byte & 0xc0 == 0x80) {
                     end -= 1;
                 }
@@ -197,13 +197,13 @@ impl ChunkedText {
         Ok((length, None))
     }
 
-    fn piece_bytes(&self) -> usize {
+    fn target_piece_bytes(&self) -> usize {
         (self.reply.len() * BUFFER_FACTOR).clamp(RECLAIMABLE_BYTES_MIN, PIECE_BYTES_MAX)
     }
 
     fn write_piece(&mut self) -> std::result::Result<(), Status> {
         self.output.piece.clear();
-        self.write_up_to(self.piece_bytes())
+        self.write_up_to(self.target_piece_bytes())
     }
 
     fn write_up_to(&mut self, bytes: usize) -> std::result::Result<(), Status> {
@@ -236,7 +236,7 @@ impl ChunkedText {
         let pieces =
             stream::try_unfold(initial_state, |(mut text, transcoder, has_more)| async move {
                 if has_more {
-                    let bytes = text.piece_bytes() as u64;
+                    let bytes = text.target_piece_bytes() as u64;
                     let write = move || text.write_piece().map(|()| text);
                     text = run_long(&*transcoder.rpcs, &transcoder.peer, bytes, write).await??;
                 }

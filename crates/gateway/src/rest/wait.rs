@@ -1,8 +1,9 @@
 //! `?wait=30s&after=7`: holds a read back until its keys have changed after a revision.
 //!
 //! A wait may report a change that did not happen, but never misses one. If the history after the revision is
-//! compacted, or the store was restored to an earlier revision, the keys count as changed. So does a key
-//! that does not have the ETag in `If-None-Match` or `If-Match`, because a 304 would confirm that ETag.
+//! compacted, or the store was restored to an earlier revision, the keys count as changed. A key also counts
+//! as changed if its ETag is not listed in the request's `If-None-Match` or `If-Match`, because a 304 would
+//! tell the client that its copy is current.
 
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ pub(super) async fn wait(session: &mut Session, query: &Query, wait: Wait) -> Re
         None => current_revision(session, query).await?,
     };
     loop {
-        match wait_until(session, query, after, deadline).await {
+        match wait_for_change(session, query, after, deadline).await {
             Err(problem) if problem.is(WireError::Compacted) => return Ok(Outcome::Changed),
             Err(problem) if session.can_recover_from(&problem) && Instant::now() < deadline => {
                 sleep(RETRY_PAUSE).await;
@@ -52,7 +53,7 @@ pub(super) async fn wait(session: &mut Session, query: &Query, wait: Wait) -> Re
     }
 }
 
-async fn wait_until(
+async fn wait_for_change(
     session: &mut Session,
     query: &Query,
     mut after: i64,

@@ -53,7 +53,7 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
     let mut first_event = None;
     if let Some(start) = start {
         match events.resume(start, store_revision).await {
-            Ok(()) => first_event = Some(message(start.progress_event())),
+            Ok(()) => first_event = Some(text_stream(start.progress_event())),
             Err(problem) if events.should_reset_after(&problem) => {}
             Err(problem) => return Err(problem),
         }
@@ -63,12 +63,12 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
             let mut events = events?;
             Some(match events.next().await {
                 Ok(text) => (text, Some(events)),
-                Err(problem) => (message(error_event(&problem, None)), None),
+                Err(problem) => (text_stream(error_event(&problem, None)), None),
             })
         }));
     let events_with_heartbeats = stream::unfold(event_texts.boxed(), |mut event_texts| async {
         let text = timeout(HEARTBEAT_INTERVAL, event_texts.next()).await;
-        Some((text.unwrap_or_else(|_| Some(message(":\n\n".into())))?, event_texts))
+        Some((text.unwrap_or_else(|_| Some(text_stream(":\n\n".into())))?, event_texts))
     });
     Ok((HEADERS, Body::from_stream(events_with_heartbeats.flatten())).into_response())
 }
@@ -103,7 +103,7 @@ fn error_event(problem: &Problem, position: Option<Position>) -> String {
     format!("event: error\ndata: {}{id}\n", problem.to_json())
 }
 
-fn message(text: String) -> Messages {
+fn text_stream(text: String) -> Messages {
     call::single_message(text.into())
 }
 
@@ -201,7 +201,7 @@ impl EventStream {
         self.phase = Phase::Keys(keys, watcher);
         let reset_event =
             format!("event: reset\ndata: {{\"revision\":{revision}}}\nid: {RESET_ID}\n\n");
-        Ok(message(reset_event).chain(first_keys).boxed())
+        Ok(text_stream(reset_event).chain(first_keys).boxed())
     }
 
     async fn next_keys(&mut self, mut keys: Replies, watcher: Watcher) -> Result<Messages> {
@@ -210,8 +210,10 @@ impl EventStream {
             return self.write_keys(chunk).await;
         }
         self.phase = Phase::Changes(watcher);
-        let revision = self.writer.sent.revision;
-        Ok(message(format!("event: synced\ndata: {{\"revision\":{revision}}}\nid: {revision}\n\n")))
+        let revision = self.writer.sent_position.revision;
+        Ok(text_stream(format!(
+            "event: synced\ndata: {{\"revision\":{revision}}}\nid: {revision}\n\n"
+        )))
     }
 
     async fn write_keys(&mut self, chunk: Bytes) -> Result<Messages> {

@@ -20,18 +20,18 @@ use crate::call::Replies;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The replies to a watcher that the member has accepted.
+/// The reply stream of a successfully created watch.
 pub(super) struct Watcher(Replies);
 
 impl Watcher {
-    /// Watches the keys of `query`, and asks for its progress at `first_progress` and then once per `period`.
-    /// The member answers that request only after it has sent all earlier events.
+    /// Watches the keys of `query`, and asks for its progress at `first_progress_at` and then once per
+    /// `progress_interval`. The member answers that request only after it has sent all earlier events.
     pub(super) async fn open(
         session: &mut Session,
         query: &Query,
         start_revision: i64,
-        first_progress: Instant,
-        period: Duration,
+        first_progress_at: Instant,
+        progress_interval: Duration,
     ) -> Result<Watcher> {
         let (key, range_end) = query.bounds();
         let create_request = request(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -41,17 +41,17 @@ impl Watcher {
             progress_notify: true,
             ..WatchCreateRequest::default()
         }));
-        let progress_requests = stream::unfold(first_progress, move |due| async move {
+        let progress_requests = stream::unfold(first_progress_at, move |due| async move {
             sleep_until(due).await;
             let progress_request = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-            Some((Ok(progress_request.encode_to_vec().into()), Instant::now() + period))
+            Some((Ok(progress_request.encode_to_vec().into()), Instant::now() + progress_interval))
         });
         // Require a leader, so that a partitioned member ends the stream and the client resumes elsewhere.
         let headers = &mut session.head.headers;
         headers.insert("grpc-metadata-hasleader", HeaderValue::from_static("true"));
-        let (created, replies) =
+        let (create_reply, replies) =
             session.call_once(WATCH, &create_request, Some(progress_requests.boxed())).await?;
-        decode(created)?;
+        decode(create_reply)?;
         Ok(Watcher(replies))
     }
 

@@ -32,7 +32,7 @@ pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> 
     let new_lease = request.lease;
     let outcome = if query.condition.is_set() {
         let operation = request_op::Request::RequestPut(request);
-        write_if(session, query, operation).await.map(|reply| reply.header)
+        write_conditionally(session, query, operation).await.map(|reply| reply.header)
     } else {
         session.call_unary(PUT, &request).await.map(|reply: PutResponse| reply.header)
     };
@@ -50,7 +50,8 @@ pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Respo
     let request = DeleteRangeRequest { key, range_end, prev_kv: false };
     let (header, deleted) = if query.condition.is_set() {
         let mut reply =
-            write_if(session, query, request_op::Request::RequestDeleteRange(request)).await?;
+            write_conditionally(session, query, request_op::Request::RequestDeleteRange(request))
+                .await?;
         match reply.responses.pop().and_then(|operation| operation.response) {
             Some(response_op::Response::ResponseDeleteRange(deletion)) => {
                 (reply.header, deletion.deleted)
@@ -76,13 +77,13 @@ pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Respo
 }
 
 /// Runs `operation` if the conditions hold.
-async fn write_if(
+async fn write_conditionally(
     session: &mut Session,
     query: &Query,
     operation: request_op::Request,
 ) -> Result<TxnResponse> {
     let operation = RequestOp { request: Some(operation) };
-    let request = query.condition.guard(&query.key, operation);
+    let request = query.condition.to_transaction(&query.key, operation);
     let reply: TxnResponse = session.call_unary(TXN, &request).await?;
     if reply.responses.is_empty() {
         return Err(Problem::precondition_failed());

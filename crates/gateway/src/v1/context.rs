@@ -16,7 +16,7 @@ pub(super) struct V1 {
     pub(super) rpcs: Arc<dyn Rpcs>,
     pub(super) member: Arc<dyn Member>,
     /// True if responses may reveal key names and user names. False on a metrics port.
-    pub(super) with_keys: bool,
+    pub(super) may_reveal_keys: bool,
 }
 
 impl V1 {
@@ -33,7 +33,7 @@ impl V1 {
     }
 
     /// Calls a method of `kvdpb.Operations` with the credentials of a request.
-    pub(super) async fn operation<T: Message + Default>(
+    pub(super) async fn call_operation<T: Message + Default>(
         &self,
         head: &Parts,
         method: &str,
@@ -46,7 +46,7 @@ impl V1 {
         Ok(T::decode(reply).map_err(|error| internal(error.to_string()))?)
     }
 
-    /// Succeeds if the caller may make this call, and the call succeeds.
+    /// Checks the caller's permission by calling `rpc` and discarding the replies. Fails if the RPC does.
     pub(super) async fn authorize(
         &self,
         head: &Parts,

@@ -20,13 +20,13 @@ pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[PolledMember]) -> Va
     let mut view =
         ClusterView { has_quorum: has_quorum(&members), members, ..ClusterView::default() };
     let local_request = ListLimitsRequest { serializable: true };
-    if v1.with_keys
+    if v1.may_reveal_keys
         && let Some(Quotas { quotas }) = call_unary(v1, head, "ListQuotas", &local_request).await
     {
         view.quotas = quotas;
     }
     // Only root sees rate limits and load.
-    if v1.with_keys
+    if v1.may_reveal_keys
         && let Some(RateLimits { limits }) =
             call_unary(v1, head, "ListRateLimits", &local_request).await
     {
@@ -68,5 +68,5 @@ async fn call_unary<T: Message + Default>(
     message: &impl Message,
 ) -> Option<T> {
     let deadline = Instant::now() + v1.member.request_timeout();
-    v1.operation(head, method, message, Some(deadline)).await.ok()
+    v1.call_operation(head, method, message, Some(deadline)).await.ok()
 }

@@ -5,7 +5,7 @@
 //! {"folders":[{"bytes":8100,"history_bytes":21000,"keys":12,"name":"L3JlZ2lzdHJ5L3BvZHMv"}],"revision":70}
 //! ```
 //!
-//! The query takes `prefix`, `containing`, `depth` (0 for every key by itself), `revision`, `limit`, and
+//! The query takes `prefix`, `containing`, `depth` (0 lists each key separately), `revision`, `limit`, and
 //! `from`, the key at which a page begins. It is percent-encoded. Names and `next`, the `from` of the next
 //! page, are Base64 as in the JSON gateway. Sizes are those of stored key-value pairs; `value_bytes`, the
 //! size of the value alone, is only there for a single key.
@@ -33,19 +33,19 @@ use crate::error::{self, Error, JSON, Result, invalid_argument};
 use crate::form::Form;
 use crate::v3::transcoder::Transcoder;
 
-const COUNT_FOLDERS: &str = "/kvdpb.Operations/CountFolders";
+const COUNT_FOLDERS_RPC: &str = "/kvdpb.Operations/CountFolders";
 
 pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Result<Response> {
     if request.method() != Method::GET {
         return Ok(error::method_not_get());
     }
     let (head, _) = request.into_parts();
-    let request = read(head.uri.query().unwrap_or_default())?;
+    let request = parse_query(head.uri.query().unwrap_or_default())?;
     // Limit only the wait for the member to start serving, which never ends if it cannot join a cluster. The
     // count itself has no time limit.
     let deadline = Instant::now() + v1.member.request_timeout();
     before(Some(deadline), v1.member.opened().map(Ok)).await?;
-    let mut replies = v1.call(&head, COUNT_FOLDERS, &request, None).await?;
+    let mut replies = v1.call(&head, COUNT_FOLDERS_RPC, &request, None).await?;
     let reply = replies.next().await?.unwrap_or_default();
     let transcoder = Transcoder {
         rpcs: Arc::clone(&v1.rpcs),
@@ -84,7 +84,7 @@ fn write_json(reply: Bytes) -> Result<Bytes> {
     Ok(keeping(format!("{body}\n"), reply))
 }
 
-fn read(query: &str) -> Result<CountFoldersRequest> {
+fn parse_query(query: &str) -> Result<CountFoldersRequest> {
     let mut form = Form::default();
     form.parse(query.as_bytes()).map_err(invalid_argument)?;
     let parameter = |name| form.get(name).cloned().unwrap_or_default();
@@ -123,11 +123,11 @@ mod tests {
 
     #[test]
     fn queries_name_a_prefix_and_a_place_in_it() {
-        let request = read("prefix=%2Fa%ff&from=%2Fa%ff%2Fx&depth=2").expect("a query");
+        let request = parse_query("prefix=%2Fa%ff&from=%2Fa%ff%2Fx&depth=2").expect("a query");
         assert_eq!(request.prefix, &b"/a\xff"[..]);
         assert_eq!(request.from, &b"/a\xff/x"[..]);
         assert_eq!((request.depth, request.limit), (2, None));
-        assert_eq!(read("").expect("a query").depth, 1);
-        assert!(read("depth=x").is_err() && read("revision=x").is_err());
+        assert_eq!(parse_query("").expect("a query").depth, 1);
+        assert!(parse_query("depth=x").is_err() && parse_query("revision=x").is_err());
     }
 }

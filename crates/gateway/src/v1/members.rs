@@ -13,11 +13,11 @@
 //! IDs are hexadecimal, as `etcdctl member list` prints them, because browsers cannot represent
 //! 64-bit numbers. Sizes are in bytes. `lag` is the number of log entries that the member has not
 //! applied, out of those that any member knows to be committed. `problems` are the member's own.
-//! A member that receives the store, because it is new or was away for long, has `received_percent`.
-//! A member that does not answer has `silent_seconds`, unless it has not answered since this one started.
-//! `conditions` are those of `/v1/conditions`; members of older versions have none.
-//! Every member reports all alarms, but an alarm is listed only with the member that raised it.
-//! With `?findings`, the response also has the `findings` of `kvctl doctor`.
+//! A member that is receiving a snapshot has `received_percent`.
+//! A member that does not answer has `silent_seconds`, unless it has not answered since the serving member
+//! started. `conditions` are those of `/v1/conditions`; members of older versions have none. Every member
+//! reports all alarms, but an alarm is listed only with the member that raised it. With `?findings`, the
+//! response also has the `findings` of `kvctl doctor`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,13 +37,13 @@ use crate::error::{self, Error, Result, uncached_json};
 use crate::member::MemberError;
 
 /// A caller must be allowed to call this RPC in order to see the other members' state.
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const STATUS_RPC: &str = "/etcdserverpb.Maintenance/Status";
 
 pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Response {
     if request.method() != Method::GET {
         return error::method_not_get();
     }
-    match report(&v1, request).await {
+    match build_members_report(&v1, request).await {
         Ok(body) => uncached_json(&body),
         Err(error) => error.into_response(),
     }
@@ -56,30 +56,30 @@ pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Resp
         return error::method_not_get();
     }
     let (head, _) = request.into_parts();
-    let histories = match v1.authorize(&head, STATUS, &StatusRequest {}).await {
+    let histories = match v1.authorize(&head, STATUS_RPC, &StatusRequest {}).await {
         Ok(()) => v1.member.histories().await,
         Err(_) => Ok(vec![json!({ "history": v1.member.history() })]),
     };
     match histories {
         Ok(histories) => uncached_json(&json!({ "members": histories })),
-        Err(error) => unavailable(error).into_response(),
+        Err(error) => unavailable_error(error).into_response(),
     }
 }
 
-fn unavailable(error: MemberError) -> Error {
+fn unavailable_error(error: MemberError) -> Error {
     Error::Rpc { code: Code::Unavailable, message: error.to_string() }
 }
 
-async fn report(v1: &V1, request: Request) -> Result<Value> {
+async fn build_members_report(v1: &V1, request: Request) -> Result<Value> {
     let (head, _) = request.into_parts();
-    v1.authorize(&head, STATUS, &StatusRequest {}).await?;
-    let statuses = v1.member.member_statuses().await.map_err(unavailable)?;
+    v1.authorize(&head, STATUS_RPC, &StatusRequest {}).await?;
+    let statuses = v1.member.member_statuses().await.map_err(unavailable_error)?;
     let mut body = json!({
         "cluster_id": hex_id(v1.member.cluster_id()),
         "member_id": hex_id(v1.member.id().0),
         "leader_id": hex_id(v1.member.leader().unwrap_or(MemberId::NONE).0),
         "alarms": alarms(&statuses),
-        "members": list(v1, &statuses),
+        "members": describe_members(v1, &statuses),
     });
     let query = head.uri.query().unwrap_or_default();
     if query.split('&').any(|it| matches!(it, "findings" | "findings=true")) {
@@ -97,7 +97,7 @@ fn received_statuses(statuses: &[PolledMember]) -> impl Iterator<Item = &StatusR
     statuses.iter().filter_map(|it| it.answer.as_ref().ok()?.status.as_ref())
 }
 
-fn list(v1: &V1, statuses: &[PolledMember]) -> Vec<Value> {
+fn describe_members(v1: &V1, statuses: &[PolledMember]) -> Vec<Value> {
     let commit_index =
         received_statuses(statuses).map(|status| status.raft_index).max().unwrap_or(0);
     statuses

@@ -34,18 +34,18 @@ use crate::error::{self, Error, JSON, Result, TEXT, invalid_argument, uncached, 
 use crate::form::Form;
 
 pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    get(&v1, request, "Times", TEXT).await
+    serve_report(&v1, request, "Times", TEXT).await
 }
 
 /// Serves `/v1/busiest` for this member, or for the member given in the `member` query parameter.
 pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Response {
     let message = match relay_request(&request, Task::Busiest(ReportRequest {})) {
         Ok(Some(message)) if request.method() == Method::GET => message,
-        Ok(_) => return get(&v1, request, "Busiest", JSON).await,
+        Ok(_) => return serve_report(&v1, request, "Busiest", JSON).await,
         Err(error) => return error.into_response(),
     };
     let deadline = Instant::now() + v1.member.request_timeout();
-    let reply = v1.operation(&request.into_parts().0, "Relay", &message, Some(deadline)).await;
+    let reply = v1.call_operation(&request.into_parts().0, "Relay", &message, Some(deadline)).await;
     reply.map(|Report { text }| uncached(JSON, text)).into_response()
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> R
         }
         Err(error) => return error.into_response(),
     };
-    post(&v1, request, "Relay", &message, |_: Report| "{}\n".to_owned()).await
+    serve_post(&v1, request, "Relay", &message, |_: Report| "{}\n".to_owned()).await
 }
 
 /// Builds a request that relays `task` to the member given in the `member` query parameter. Returns `None` if
@@ -79,15 +79,15 @@ fn relay_request(request: &Request, task: Task) -> Result<Option<RelayRequest>> 
 }
 
 pub(super) async fn conditions(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    get(&v1, request, "Conditions", JSON).await
+    serve_report(&v1, request, "Conditions", JSON).await
 }
 
 pub(super) async fn backup(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    get(&v1, request, "Backup", JSON).await
+    serve_report(&v1, request, "Backup", JSON).await
 }
 
 pub(super) async fn follow(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    get(&v1, request, "Follow", JSON).await
+    serve_report(&v1, request, "Follow", JSON).await
 }
 
 pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -96,7 +96,8 @@ pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Respo
     }
     let deadline = Instant::now() + v1.member.request_timeout();
     let message = ListLimitsRequest { serializable: true };
-    let reply = v1.operation(&request.into_parts().0, "ListQuotas", &message, Some(deadline)).await;
+    let reply =
+        v1.call_operation(&request.into_parts().0, "ListQuotas", &message, Some(deadline)).await;
     reply.map(quotas_response).into_response()
 }
 
@@ -120,7 +121,7 @@ pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) ->
         Err(error) => return error.into_response(),
     };
     let message = CheckFollowRequest { quiet_for_ms };
-    post(&v1, request, "CheckFollow", &message, format_conditions).await
+    serve_post(&v1, request, "CheckFollow", &message, format_conditions).await
 }
 
 fn format_conditions(CheckFollowResponse { conditions }: CheckFollowResponse) -> String {
@@ -133,7 +134,7 @@ pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Re
         Ok(options) => options,
         Err(error) => return error.into_response(),
     };
-    post(&v1, request, "TakeOver", &message, format_revision).await
+    serve_post(&v1, request, "TakeOver", &message, format_revision).await
 }
 
 fn format_revision(TakeOverResponse { revision }: TakeOverResponse) -> String {
@@ -168,39 +169,44 @@ fn cutover_options(request: &Request) -> Result<TakeOverRequest> {
 }
 
 pub(super) async fn give_back(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    post(&v1, request, "GiveBack", &ReportRequest {}, take_text).await
+    serve_post(&v1, request, "GiveBack", &ReportRequest {}, take_text).await
 }
 
 pub(super) async fn finish(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    post(&v1, request, "FinishFollow", &ReportRequest {}, take_text).await
+    serve_post(&v1, request, "FinishFollow", &ReportRequest {}, take_text).await
 }
 
 fn take_text(report: Report) -> String {
     report.text
 }
 
-async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue) -> Response {
+async fn serve_report(
+    v1: &V1,
+    request: Request,
+    method: &str,
+    content_type: HeaderValue,
+) -> Response {
     if request.method() != Method::GET {
         return error::method_not_get();
     }
     // Allow twice the usual time, because a migration report queries two clusters.
     let deadline = Instant::now() + 2 * v1.member.request_timeout();
     let reply =
-        v1.operation(&request.into_parts().0, method, &ReportRequest {}, Some(deadline)).await;
+        v1.call_operation(&request.into_parts().0, method, &ReportRequest {}, Some(deadline)).await;
     reply.map(|Report { text }| uncached(content_type, text)).into_response()
 }
 
 /// Handles a POST by calling `method`. There is no deadline, because a cutover compares both stores.
-async fn post<T: Message + Default>(
+async fn serve_post<T: Message + Default>(
     v1: &V1,
     request: Request,
     method: &str,
     message: &impl Message,
-    body: fn(T) -> String,
+    format_body: fn(T) -> String,
 ) -> Response {
     if request.method() != Method::POST {
         return Error::MethodNotAllowed.into_response();
     }
-    let reply = v1.operation(&request.into_parts().0, method, message, None).await;
-    reply.map(|reply| uncached(JSON, body(reply))).into_response()
+    let reply = v1.call_operation(&request.into_parts().0, method, message, None).await;
+    reply.map(|reply| uncached(JSON, format_body(reply))).into_response()
 }

@@ -14,7 +14,7 @@ use crate::call;
 use crate::error::{Error, JSON, Result};
 use crate::v3::Gateway;
 
-const VIEW: &str = "/kvdpb.Operations/View";
+const VIEW_RPC: &str = "/kvdpb.Operations/View";
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -38,7 +38,7 @@ pub(crate) async fn view(
         show_secrets: options.show_secrets,
     };
     let message = call::single_message(request.encode_to_vec().into());
-    let mut replies = call::call(&transcoder.rpcs, VIEW, &head, message, None).await?;
+    let mut replies = call::call(&transcoder.rpcs, VIEW_RPC, &head, message, None).await?;
     let reply = replies.next().await?.unwrap_or_default();
     let text = transcoder
         .convert(reply, |reply| {

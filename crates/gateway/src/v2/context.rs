@@ -25,7 +25,7 @@ pub trait V2: Send + Sync + 'static {
         as_root: bool,
     ) -> BoxFuture<'_, Result<V2Reply, MemberError>>;
 
-    /// Reads a node. With `quorum`, a quorum confirms the read.
+    /// Reads a node. If `quorum` is true, the read is linearizable.
     fn get(
         &self,
         peer: &PeerInfo,

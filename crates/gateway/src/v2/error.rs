@@ -57,7 +57,7 @@ fn status(code: u32) -> StatusCode {
     }
 }
 
-/// An error of `/v2/keys`, with the store's index.
+/// Builds an error response for `/v2/keys`. `index` is the v2 store's index.
 pub(super) fn keys_error(error: &V2Error, index: u64) -> Response {
     let mut body =
         format!("{{\"errorCode\":{},\"message\":\"{}\"", error.code, message(error.code));
@@ -70,7 +70,7 @@ pub(super) fn keys_error(error: &V2Error, index: u64) -> Response {
     response
 }
 
-/// An error of the other endpoints: `{"message":"..."}`.
+/// Builds an error response for a v2 endpoint other than `/v2/keys`: `{"message":"..."}`.
 pub(super) fn message_error(status: StatusCode, message: &str) -> Response {
     let body = format!("{{\"message\":{}}}", json::string(message.as_bytes()));
     with_body(status, JSON, body)

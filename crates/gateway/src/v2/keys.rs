@@ -47,11 +47,12 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     }
     let headers = request.headers().clone();
     let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
-    let _reservation = match reserve(&api, &peer, request.body().size_hint().upper()).await {
-        Ok(reservation) => reservation,
-        Err(refusal) => return too_many_requests(refusal.message()),
-    };
-    let keys_request = read(&api, &peer, request).await;
+    let _reservation =
+        match reserve_body_memory(&api, &peer, request.body().size_hint().upper()).await {
+            Ok(reservation) => reservation,
+            Err(refusal) => return too_many_requests(refusal.message()),
+        };
+    let keys_request = read_request(&api, &peer, request).await;
     // Check the permission only after the body has arrived. A client can send the body arbitrarily slowly,
     // and may lose its permission meanwhile.
     let caller = guard::admit(&api, &peer, &headers).await;
@@ -68,7 +69,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
 }
 
 /// Reserves memory for a request body of this length, waiting if necessary. Small bodies need no reservation.
-async fn reserve(
+async fn reserve_body_memory(
     api: &Api,
     peer: &PeerInfo,
     length: Option<u64>,
@@ -81,16 +82,20 @@ async fn reserve(
     api.rpcs.reserve(peer, Stage::Reading, length * MEMORY_PER_JSON_BYTE).await.map(Some)
 }
 
-fn failure(cause: impl Display) -> Response {
+fn internal_error_response(cause: impl Display) -> Response {
     error::keys_error(&V2Error { code: RAFT_INTERNAL, cause: cause.to_string().into() }, 0)
 }
 
 fn too_many_requests(cause: impl Display) -> Response {
-    (StatusCode::TOO_MANY_REQUESTS, failure(cause)).into_response()
+    (StatusCode::TOO_MANY_REQUESTS, internal_error_response(cause)).into_response()
 }
 
 /// Reads a request from its path, query and form.
-async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysRequest, V2Error> {
+async fn read_request(
+    api: &Api,
+    peer: &PeerInfo,
+    request: Request,
+) -> Result<KeysRequest, V2Error> {
     let (head, body) = request.into_parts();
     let mut form = Form::default();
     let is_form = head
@@ -152,7 +157,8 @@ async fn respond_throttled(
         return too_many_requests(cause);
     }
     let is_read = matches!(request, KeysRequest::Get { .. });
-    let response = respond(api, peer, request, caller).await.unwrap_or_else(failure);
+    let response =
+        respond(api, peer, request, caller).await.unwrap_or_else(internal_error_response);
     let length = response
         .headers()
         .get(header::CONTENT_LENGTH)
@@ -183,8 +189,8 @@ async fn respond(
             to_http_response(api, peer, api.tree.get(peer, path, recursive, quorum).await?, false)
                 .await
         }
-        KeysRequest::Write(request, no_value) => {
-            to_http_response(api, peer, api.tree.write(peer, request, as_root).await?, no_value)
+        KeysRequest::Write(request, omits_nodes) => {
+            to_http_response(api, peer, api.tree.write(peer, request, as_root).await?, omits_nodes)
                 .await
         }
         KeysRequest::Watch { path, recursive, stream, since } => {
@@ -193,14 +199,19 @@ async fn respond(
     })
 }
 
-async fn to_http_response(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Response {
+async fn to_http_response(
+    api: &Api,
+    peer: &PeerInfo,
+    reply: V2Reply,
+    omits_nodes: bool,
+) -> Response {
     match reply.outcome {
         Some(Outcome::Event(event)) => {
             let is_creation = is_creation(&event);
             let mut response = if event.encoded_len() <= INLINE_BYTES_MAX {
-                with_headers(api, json::event(&event, no_value).into(), reply.index)
+                json_response(api, json::event(&event, omits_nodes).into(), reply.index)
             } else {
-                match long_reply(api, peer, event, no_value, reply.index).await {
+                match large_event_response(api, peer, event, omits_nodes, reply.index).await {
                     Ok(response) => response,
                     Err(refusal) => return too_many_requests(refusal.message()),
                 }
@@ -222,11 +233,11 @@ async fn to_http_response(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: 
 ///
 /// Fails if there is no memory for a read. Waiting is not an option, because it would keep the event in
 /// memory.
-async fn long_reply(
+async fn large_event_response(
     api: &Api,
     peer: &PeerInfo,
     event: V2Event,
-    no_value: bool,
+    omits_nodes: bool,
     index: u64,
 ) -> Result<Response, Status> {
     let rpcs = Arc::clone(&api.rpcs);
@@ -242,12 +253,13 @@ async fn long_reply(
         drop(reservation);
         reservation = reserve_now(&*rpcs, peer, &event, bytes + escape_overhead)?;
     }
-    let text =
-        run_long(&*rpcs, peer, bytes, move || keeping(json::event(&event, no_value), reservation))
-            .await?;
+    let text = run_long(&*rpcs, peer, bytes, move || {
+        keeping(json::event(&event, omits_nodes), reservation)
+    })
+    .await?;
     let length = HeaderValue::from(text.len());
     let pieces = rpcs.reclaimable(peer, text);
-    let mut response = with_headers(api, Body::from_stream(pieces), index);
+    let mut response = json_response(api, Body::from_stream(pieces), index);
     response.headers_mut().insert(header::CONTENT_LENGTH, length);
     Ok(response)
 }
@@ -284,10 +296,10 @@ fn watch(api: &Api, watching: V2Watching, stream: bool) -> Response {
         let event_json = Bytes::from(json::event(&event, false));
         Ok::<_, std::convert::Infallible>(event_json)
     });
-    with_headers(api, Body::from_stream(lines), watching.index)
+    json_response(api, Body::from_stream(lines), watching.index)
 }
 
-fn with_headers(api: &Api, body: Body, index: u64) -> Response {
+fn json_response(api: &Api, body: Body, index: u64) -> Response {
     let mut response = Response::new(body);
     let (raft_index, term) = api.tree.raft();
     let headers = response.headers_mut();

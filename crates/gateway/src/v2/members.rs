@@ -50,7 +50,7 @@ impl From<Member> for ListedMember {
 }
 
 #[derive(Deserialize)]
-struct Urls {
+struct PeerUrlsBody {
     #[serde(default, rename = "peerURLs")]
     peer_urls: Vec<String>,
 }
@@ -67,7 +67,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     };
     let subpath =
         request.uri().path().strip_prefix(PREFIX).unwrap_or_default().trim_matches('/').to_owned();
-    let call = Call { api: &api, peer, caller };
+    let call = ClusterClient { api: &api, peer, caller };
     let outcome = match method {
         Method::GET => call.get(&subpath).await,
         Method::POST => call.add(request).await,
@@ -80,13 +80,13 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     response
 }
 
-struct Call<'a> {
+struct ClusterClient<'a> {
     api: &'a Api,
     peer: PeerInfo,
     caller: Caller,
 }
 
-impl Call<'_> {
+impl ClusterClient<'_> {
     /// Calls the Cluster service with the caller's credentials.
     async fn call_unary<M: Message + Default>(
         &self,
@@ -123,7 +123,7 @@ impl Call<'_> {
                 let leader = self.api.member.leader();
                 let members = self.list().await?;
                 match members.into_iter().find(|member| leader == Some(MemberId(member.id))) {
-                    Some(leader) => Ok(member_page(StatusCode::OK, leader)),
+                    Some(leader) => Ok(member_response(StatusCode::OK, leader)),
                     None => Err(error::message_error(
                         StatusCode::SERVICE_UNAVAILABLE,
                         "During election",
@@ -135,18 +135,18 @@ impl Call<'_> {
     }
 
     async fn add(&self, request: Request) -> Result<Response, Response> {
-        let peer_urls = peer_urls(request).await?;
+        let peer_urls = read_peer_urls(request).await?;
         let request = MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false };
         let reply: MemberAddResponse =
             self.call_unary("MemberAdd", request).await.map_err(error_response)?;
         match reply.member {
-            Some(member) => Ok(member_page(StatusCode::CREATED, member)),
+            Some(member) => Ok(member_response(StatusCode::CREATED, member)),
             None => Err(internal_error()),
         }
     }
 
     async fn remove(&self, subpath: &str) -> Result<Response, Response> {
-        let id = member_id(subpath).ok_or_else(|| bad_id(subpath))?;
+        let id = parse_member_id(subpath).ok_or_else(|| invalid_id_response(subpath))?;
         if self.api.tree.is_removed(MemberId(id)) {
             let message = format!("Member permanently removed: {id:x}");
             return Err(error::message_error(StatusCode::GONE, &message));
@@ -159,8 +159,8 @@ impl Call<'_> {
     }
 
     async fn update(&self, subpath: &str, request: Request) -> Result<Response, Response> {
-        let id = member_id(subpath).ok_or_else(|| bad_id(subpath))?;
-        let peer_urls = peer_urls(request).await?;
+        let id = parse_member_id(subpath).ok_or_else(|| invalid_id_response(subpath))?;
+        let peer_urls = read_peer_urls(request).await?;
         let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls };
         self.call_unary::<MemberUpdateResponse>("MemberUpdate", request)
             .await
@@ -169,7 +169,7 @@ impl Call<'_> {
     }
 }
 
-fn member_page(status: StatusCode, member: Member) -> Response {
+fn member_response(status: StatusCode, member: Member) -> Response {
     match serde_json::to_string(&ListedMember::from(member)) {
         Ok(body) => with_body(status, JSON, body + "\n"),
         Err(_) => internal_error(),
@@ -207,12 +207,12 @@ fn no_such_member(id: &str) -> Response {
     error::message_error(StatusCode::NOT_FOUND, &format!("No such member: {id}"))
 }
 
-fn member_id(subpath: &str) -> Option<u64> {
+fn parse_member_id(subpath: &str) -> Option<u64> {
     let is_hex = subpath.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_hex.then(|| u64::from_str_radix(subpath, 16).ok()).flatten()
 }
 
-fn bad_id(subpath: &str) -> Response {
+fn invalid_id_response(subpath: &str) -> Response {
     match subpath {
         "" => error::method_not_allowed(""),
         subpath => no_such_member(subpath),
@@ -220,7 +220,7 @@ fn bad_id(subpath: &str) -> Response {
 }
 
 /// Reads the URLs from a request's body.
-async fn peer_urls(request: Request) -> Result<Vec<String>, Response> {
+async fn read_peer_urls(request: Request) -> Result<Vec<String>, Response> {
     let (head, body) = request.into_parts();
     let media_type = content_type(&head.headers);
     if media_type != "application/json" {
@@ -232,7 +232,7 @@ async fn peer_urls(request: Request) -> Result<Vec<String>, Response> {
         .await
         .map_err(|error| invalid_body(error.to_string()))?
         .to_bytes();
-    let urls: Urls =
+    let urls: PeerUrlsBody =
         serde_json::from_slice(&body).map_err(|error| invalid_body(error.to_string()))?;
     urls::canonical(&urls.peer_urls).map_err(|error| invalid_body(error.to_string()))
 }

@@ -14,18 +14,18 @@ use crate::call::peer_of;
 use crate::error::{JSON, TEXT, ok};
 use crate::login::{AutopilotSummary, LoginChecker};
 
-/// Returns the response for a caller without a login, or `None` if the caller may see the page: root with its
-/// password, or any user with a token.
-async fn anonymous_response(api: &Api, head: &Parts) -> Option<Response> {
+/// Returns a health-only response if a login is required and the caller has none, and otherwise `None`. Root
+/// may log in with a password, and any user with a token.
+async fn response_if_unauthenticated(api: &Api, head: &Parts) -> Option<Response> {
     let login_checker = LoginChecker { rpcs: api.rpcs.clone(), member: api.member.clone() };
     api.member.opened().await;
     let is_admitted = !api.member.requires_login()
         || matches!(guard::admit(api, &peer_of(head), &head.headers).await, Some(Caller::Root(_)))
-        || login_checker.is_user(head).await;
+        || login_checker.is_authenticated(head).await;
     if is_admitted {
         None
     } else {
-        Some(ok(JSON, AutopilotSummary::of(&api.member.autopilot().await).public()))
+        Some(ok(JSON, AutopilotSummary::of(&api.member.autopilot().await).to_public_json()))
     }
 }
 
@@ -34,7 +34,7 @@ pub(super) async fn machines(State(api): State<Arc<Api>>, head: Parts) -> Respon
     if head.method != Method::GET && head.method != Method::HEAD {
         return error::method_not_allowed("GET,HEAD");
     }
-    if let Some(mut response) = anonymous_response(&api, &head).await {
+    if let Some(mut response) = response_if_unauthenticated(&api, &head).await {
         // Return an error status, because clients would parse a successful body as URLs.
         *response.status_mut() = StatusCode::UNAUTHORIZED;
         return response;
@@ -50,7 +50,7 @@ async fn stats(api: &Api, head: &Parts, page: impl FnOnce() -> Response) -> Resp
     if head.method != Method::GET {
         return error::method_not_allowed("GET");
     }
-    anonymous_response(api, head).await.unwrap_or_else(page)
+    response_if_unauthenticated(api, head).await.unwrap_or_else(page)
 }
 
 /// Serves `/v2/stats/store`: this member's operation counters.

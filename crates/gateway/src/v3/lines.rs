@@ -32,44 +32,44 @@ enum ExpectedMessage {
     MoreItems,
 }
 
-struct Lines {
+struct LineEncoder {
     transcoder: Transcoder,
-    output: MessageDescriptor,
+    reply_type: MessageDescriptor,
     first_reply: Option<Bytes>,
     replies: Replies,
     expected: ExpectedMessage,
     /// The remaining chunks of the last converted message.
     unsent_chunks: Option<Messages>,
     /// True if a line has begun and not ended.
-    is_in_line: bool,
+    is_mid_line: bool,
 }
 
-/// Converts the reply `first_reply` and the following `replies`, of type `output`, to JSON lines. An error
-/// becomes the last line.
+/// Converts the reply `first_reply` and the following `replies`, of type `reply_type`, to JSON lines. An
+/// error becomes the last line.
 pub(crate) fn lines(
     transcoder: Transcoder,
-    output: MessageDescriptor,
+    reply_type: MessageDescriptor,
     first_reply: Bytes,
     replies: Replies,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    let lines = Lines {
+    let lines = LineEncoder {
         transcoder,
-        output,
+        reply_type,
         first_reply: Some(first_reply),
         replies,
         expected: ExpectedMessage::Reply,
         unsent_chunks: None,
-        is_in_line: false,
+        is_mid_line: false,
     };
     stream::unfold(Some(lines), |lines| async move {
         let mut lines = lines?;
         match lines.next().await.transpose()? {
             Ok(text) => {
-                lines.is_in_line = !text.ends_with(b"\n");
+                lines.is_mid_line = !text.ends_with(b"\n");
                 Some((Ok(text), Some(lines)))
             }
             Err(error) => {
-                let line_break = if lines.is_in_line { "\n" } else { "" };
+                let line_break = if lines.is_mid_line { "\n" } else { "" };
                 let error_line = format!("{line_break}{}", error.to_stream_line());
                 Some((Ok(error_line.into()), None))
             }
@@ -77,7 +77,7 @@ pub(crate) fn lines(
     })
 }
 
-impl Lines {
+impl LineEncoder {
     /// Returns the next part of the text, or `None` at its end.
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
@@ -121,7 +121,7 @@ impl Lines {
             ExpectedMessage::Reply => LINE_WRAPPER,
             _ => ["", ""],
         };
-        let text = self.transcoder.encode(&self.output, message, wrapper).await?;
+        let text = self.transcoder.encode(&self.reply_type, message, wrapper).await?;
         let (next, separator, part) = match expected {
             ExpectedMessage::Reply => return Ok(("", text)),
             ExpectedMessage::Head => (ExpectedMessage::FirstItems, "", text.strip_suffix(b"}")),

@@ -32,7 +32,7 @@ use crate::v3::transcoder::{INLINE_BYTES_MAX, Transcoder};
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
 /// How long to keep draining a body that was rejected as too large.
-const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads JSON objects from a request body, one at a time.
 pub(crate) struct JsonRequestReader {
@@ -43,7 +43,7 @@ pub(crate) struct JsonRequestReader {
     max_bytes: usize,
     /// The body's `Content-Length`, if the client sent one.
     length: Option<usize>,
-    /// The memory for a long object that is being read.
+    /// The memory reservation for a large JSON object that is being read.
     reservation: Option<Reserved>,
     /// Detects a slow upload of a large body. Holds the buffer length that counts as the next step of
     /// progress, and a future that completes if the member wants the memory back before that length is
@@ -93,7 +93,7 @@ impl JsonRequestReader {
         let mut body = std::mem::take(&mut self.body);
         drop(self);
         let drain_body = async { while let Some(Ok(_)) = body.frame().await {} };
-        let _unfinished = timeout(DISCARD_TIME_MAX, drain_body).await;
+        let _drain_result = timeout(DRAIN_TIMEOUT, drain_body).await;
         Err(refusal)
     }
 

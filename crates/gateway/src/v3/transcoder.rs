@@ -26,8 +26,8 @@ pub(crate) const INLINE_BYTES_MAX: usize = 16 * 1024;
 pub(crate) const RECLAIMABLE_BYTES_MIN: usize = 64 * 1024;
 /// A request is in memory three times: as JSON, as a protobuf message and as a Raft command.
 pub(crate) const MEMORY_PER_JSON_BYTE: u64 = 3;
-/// Memory that a value takes while it is decoded, in bytes.
-const VALUE_BYTES: u64 = 128;
+/// The estimated memory that one JSON value occupies while it is decoded, in bytes.
+const MEMORY_PER_JSON_VALUE: u64 = 128;
 
 /// Converts messages for one client, and charges the memory to that client.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub(crate) struct Transcoder {
 }
 
 impl Transcoder {
-    /// Waits for the memory for a request with `bytes` of JSON.
+    /// Reserves memory for a request with `bytes` of JSON, waiting if necessary.
     ///
     /// Fails like [`Rpcs::reserve`].
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reserved> {
@@ -55,12 +55,12 @@ impl Transcoder {
             Bytes::from(json::decode(input, &text)?)
         } else {
             let value_count = text.iter().filter(|byte| matches!(byte, b',' | b'{')).count() as u64;
-            let bytes = value_count * VALUE_BYTES;
+            let bytes = value_count * MEMORY_PER_JSON_VALUE;
             let reservation = self.rpcs.reserve(&self.peer, Stage::Decoding, bytes).await?;
             let input = input.clone();
             let length = text.len();
             let decode = move || -> Result<Bytes> {
-                let _until_decoded = reservation;
+                let _reservation_guard = reservation;
                 Ok(keeping(json::decode(&input, &text)?, text))
             };
             run_long(&*self.rpcs, &self.peer, length as u64, decode).await??

@@ -34,7 +34,7 @@ use crate::v3::{self, Gateway};
 /// TOKEN`.
 const BEARER: &str = "Bearer";
 /// A WebSocket message must be buffered whole. Any part beyond this size needs a memory reservation.
-const UNRESERVED_BYTES: usize = 4 << 20;
+const UNRESERVED_BYTES_MAX: usize = 4 << 20;
 /// How long to wait for the client to accept the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -87,7 +87,7 @@ async fn run_connection(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) 
         () = respond(gateway, request, &mut to_client) => {}
     }
     // An error means that the client has gone.
-    let _gone = timeout(CLOSE_TIMEOUT, to_client.close()).await;
+    let _close_result = timeout(CLOSE_TIMEOUT, to_client.close()).await;
 }
 
 /// Forwards the client's messages to `request_sender` until the client disconnects. If `is_stream` is false,
@@ -109,7 +109,7 @@ async fn forward_requests(
         if let Some(sender) = &request_sender {
             // Ignore a failed send. It means that the call has ended, so `respond` returns and the connection
             // is closed.
-            let _ended = sender.send(request_json.freeze()).await;
+            let _send_result = sender.send(request_json.freeze()).await;
         }
         if !is_stream {
             request_sender = None;
@@ -132,7 +132,7 @@ async fn respond(
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        if line.len() > UNRESERVED_BYTES {
+        if line.len() > UNRESERVED_BYTES_MAX {
             // Reserve twice the size, because the socket copies the line.
             match rpcs.reserve(&peer, Stage::Decoding, 2 * data.len() as u64).await {
                 Ok(reservation) => reservations.push(reservation),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{Disk, DiskFile, DiskLock};
 
-/// Files of the operating system.
+/// A [`Disk`] backed by the real file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk {
     skips_syncs: bool,
@@ -147,7 +147,7 @@ impl DiskFile for RealFile {
     }
 
     fn drop_cache(&self) {
-        // This is only a hint, so a refusal does no harm.
+        // This is only a hint, so a failure does no harm.
         let _ = kvd_os::evict(&self.file, 0, 0);
     }
 }

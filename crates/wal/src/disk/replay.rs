@@ -28,7 +28,7 @@ pub(super) enum Event {
 pub(super) struct Replay {
     names: BTreeMap<PathBuf, u64>,
     files: HashMap<u64, Vec<u8>>,
-    unsynced_names: Vec<Event>,
+    unsynced_directory_changes: Vec<Event>,
     unsynced_changes: BTreeMap<u64, Vec<Event>>,
     /// The page cache's content for each file on which a sync has failed. It may differ from the content on
     /// disk.
@@ -44,22 +44,26 @@ struct CachedFile {
 }
 
 impl Replay {
-    pub(super) fn new(base: &BTreeMap<PathBuf, Vec<u8>>) -> Replay {
+    pub(super) fn new(initial_files: &BTreeMap<PathBuf, Vec<u8>>) -> Replay {
         // Number the files in the same way as `SimDisk::with_files`.
         Replay {
-            names: base.iter().zip(0..).map(|((path, _), file)| (path.clone(), file)).collect(),
-            files: base
+            names: initial_files
+                .iter()
+                .zip(0..)
+                .map(|((path, _), file)| (path.clone(), file))
+                .collect(),
+            files: initial_files
                 .iter()
                 .zip(0..)
                 .map(|((_, content), file)| (file, content.clone()))
                 .collect(),
-            unsynced_names: Vec::new(),
+            unsynced_directory_changes: Vec::new(),
             unsynced_changes: BTreeMap::new(),
             cached_files: HashMap::new(),
         }
     }
 
-    pub(super) fn push(&mut self, event: &Event, number: u64) {
+    pub(super) fn push(&mut self, event: &Event, event_number: u64) {
         match event {
             Event::Write { file, .. } | Event::Resize { file, .. } => {
                 let event = match self.cached_files.get_mut(file) {
@@ -70,49 +74,55 @@ impl Replay {
             }
             Event::Sync { file } => {
                 for event in self.unsynced_changes.remove(file).unwrap_or_default() {
-                    apply_content(self.files.entry(*file).or_default(), &event, &mut || true);
+                    apply_content_change(self.files.entry(*file).or_default(), &event, &mut || {
+                        true
+                    });
                 }
             }
-            Event::FailedSync { file } => self.fail_sync(*file, number),
+            Event::FailedSync { file } => self.fail_sync(*file, event_number),
             Event::DropCache => {
                 for (file, cached) in &mut self.cached_files {
-                    cached.forget_lost(self.files.entry(*file).or_default());
+                    cached.evict_lost_blocks(self.files.entry(*file).or_default());
                 }
             }
             Event::SyncDir { dir } => {
-                for event in std::mem::take(&mut self.unsynced_names) {
+                for event in std::mem::take(&mut self.unsynced_directory_changes) {
                     if parent(&event) == Some(dir) {
-                        apply_name(&mut self.names, &event);
+                        apply_directory_change(&mut self.names, &event);
                     } else {
-                        self.unsynced_names.push(event);
+                        self.unsynced_directory_changes.push(event);
                     }
                 }
             }
             Event::Create { .. } | Event::Rename { .. } | Event::Remove { .. } => {
-                self.unsynced_names.push(event.clone());
+                self.unsynced_directory_changes.push(event.clone());
             }
         }
     }
 
     /// Simulates a failed sync: a random part of the dirty blocks reaches the disk, and the rest are marked
     /// as clean without being written. A change of the file's length remains unsynced.
-    fn fail_sync(&mut self, file: u64, number: u64) {
+    fn fail_sync(&mut self, file: u64, event_number: u64) {
         let durable_content = self.files.entry(file).or_default();
         let unsynced_changes = self.unsynced_changes.remove(&file).unwrap_or_default();
         let cached_file = self.cached_files.entry(file).or_insert_with(|| {
             let mut content = durable_content.clone();
             for event in &unsynced_changes {
-                apply_content(&mut content, event, &mut || true);
+                apply_content_change(&mut content, event, &mut || true);
             }
             CachedFile { content, lost_blocks: BTreeSet::new() }
         });
         // Seed with the event's number, so that every replay loses the same blocks. A test may already have
         // read the result of an earlier replay.
-        let mut rng = StdRng::seed_from_u64(number);
+        let mut rng = StdRng::seed_from_u64(event_number);
         let dirty_blocks: BTreeSet<u64> = unsynced_changes.iter().flat_map(blocks).collect();
         for block in dirty_blocks {
             if rng.random_bool(0.5) {
-                apply_content(durable_content, &cached_file.block(block, file), &mut || true);
+                apply_content_change(
+                    durable_content,
+                    &cached_file.write_event_for_block(block, file),
+                    &mut || true,
+                );
             } else {
                 cached_file.lost_blocks.insert(block);
             }
@@ -130,16 +140,16 @@ impl Replay {
     /// files.
     pub(super) fn cut_power(mut self, rng: &mut StdRng) -> BTreeMap<PathBuf, Vec<u8>> {
         let survival_rate = [0.0, 0.5, 0.95, 1.0][rng.random_range(0..4)];
-        for event in &self.unsynced_names {
+        for event in &self.unsynced_directory_changes {
             // A rename is kept or lost as a whole.
             if rng.random_bool(survival_rate) {
-                apply_name(&mut self.names, event);
+                apply_directory_change(&mut self.names, event);
             }
         }
         for (file, events) in &self.unsynced_changes {
             let content = self.files.entry(*file).or_default();
             for event in events {
-                apply_content(content, event, &mut || rng.random_bool(survival_rate));
+                apply_content_change(content, event, &mut || rng.random_bool(survival_rate));
             }
         }
         let files = &mut self.files;
@@ -154,7 +164,7 @@ impl CachedFile {
     /// Applies a change to the cached content. Returns it widened to whole blocks, as the page cache would
     /// write it.
     fn apply_change(&mut self, event: &Event) -> Event {
-        apply_content(&mut self.content, event, &mut || true);
+        apply_content_change(&mut self.content, event, &mut || true);
         let Event::Write { file, .. } = event else {
             return event.clone();
         };
@@ -165,14 +175,14 @@ impl CachedFile {
         let (Some(first), Some(last)) = (touched_blocks.first(), touched_blocks.last()) else {
             return event.clone();
         };
-        self.write_of_blocks(*file, *first, *last)
+        self.write_event_for_blocks(*file, *first, *last)
     }
 
-    fn block(&self, block: u64, file: u64) -> Event {
-        self.write_of_blocks(file, block, block)
+    fn write_event_for_block(&self, block: u64, file: u64) -> Event {
+        self.write_event_for_blocks(file, block, block)
     }
 
-    fn write_of_blocks(&self, file: u64, first: u64, last: u64) -> Event {
+    fn write_event_for_blocks(&self, file: u64, first: u64, last: u64) -> Event {
         let end = self.content.len().min(((last + 1) * BLOCK_BYTES) as usize);
         let start = end.min((first * BLOCK_BYTES) as usize);
         Event::Write {
@@ -183,7 +193,7 @@ impl CachedFile {
     }
 
     /// Drops the lost blocks, so that they are read from the disk again.
-    fn forget_lost(&mut self, durable_content: &[u8]) {
+    fn evict_lost_blocks(&mut self, durable_content: &[u8]) {
         for block in std::mem::take(&mut self.lost_blocks) {
             let start = (block * BLOCK_BYTES) as usize;
             let end = self.content.len().min(start + BLOCK_BYTES as usize);
@@ -212,7 +222,7 @@ fn parent(event: &Event) -> Option<&Path> {
     }
 }
 
-pub(super) fn apply_name(names: &mut BTreeMap<PathBuf, u64>, event: &Event) {
+pub(super) fn apply_directory_change(names: &mut BTreeMap<PathBuf, u64>, event: &Event) {
     match event {
         Event::Create { path, file } => {
             names.insert(path.clone(), *file);
@@ -229,8 +239,9 @@ pub(super) fn apply_name(names: &mut BTreeMap<PathBuf, u64>, event: &Event) {
     }
 }
 
-/// Applies a write block by block, if `survives` returns true for the block. A resize is one step.
-pub(super) fn apply_content(
+/// Applies a write or resize to `content`. `survives` is called once per written block, or once for a resize,
+/// and decides whether that change is kept.
+pub(super) fn apply_content_change(
     content: &mut Vec<u8>,
     event: &Event,
     survives: &mut dyn FnMut() -> bool,

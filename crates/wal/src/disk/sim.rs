@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::replay::{Event, Replay, apply_content, apply_name};
+use super::replay::{Event, Replay, apply_content_change, apply_directory_change};
 use super::{Disk, DiskFile, DiskLock};
 
 /// The operation that an injected fault affects.
@@ -71,7 +71,7 @@ struct Recording {
     files: HashMap<u64, Vec<u8>>,
     next_file_id: u64,
     faults: Vec<InjectedFault>,
-    space_left: Option<u64>,
+    free_bytes: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -123,7 +123,7 @@ impl SimDisk {
         SimDisk::with_files(recording.replay(events).cut_power(&mut rng))
     }
 
-    /// Returns the disk as a process killed right after the first `events` events leaves it. All
+    /// Returns the disk as it would be if the process were killed after the first `events` events. All
     /// data is readable, but a later [`SimDisk::crash_image`] can still lose un-synced data.
     pub fn kill_image(&self, events: usize) -> SimDisk {
         let recording = self.recording.lock();
@@ -132,10 +132,10 @@ impl SimDisk {
         image_recording.events = recording.events.iter().take(events).cloned().collect();
         image_recording.next_file_id = recording.next_file_id;
         for event in recording.events.iter().take(events) {
-            apply_name(&mut image_recording.names, event);
+            apply_directory_change(&mut image_recording.names, event);
             if let Event::Write { file, .. } | Event::Resize { file, .. } = event {
                 let content = image_recording.files.entry(*file).or_default();
-                apply_content(content, event, &mut || true);
+                apply_content_change(content, event, &mut || true);
             }
         }
         let replay = image_recording.replay(events);
@@ -169,7 +169,7 @@ impl SimDisk {
     /// Limits the growth of all files together. `None` lifts the limit. A write beyond the limit
     /// stores as much as fits and fails with ENOSPC.
     pub fn set_space_left(&self, bytes: Option<u64>) {
-        self.recording.lock().space_left = bytes;
+        self.recording.lock().free_bytes = bytes;
     }
 
     /// Removes all injected faults.
@@ -276,8 +276,8 @@ impl SimFile {
             return old_length;
         }
         let added_bytes =
-            recording.space_left.map_or(bytes - old_length, |left| left.min(bytes - old_length));
-        if let Some(left) = &mut recording.space_left {
+            recording.free_bytes.map_or(bytes - old_length, |left| left.min(bytes - old_length));
+        if let Some(left) = &mut recording.free_bytes {
             *left -= added_bytes;
         }
         content.resize((old_length + added_bytes) as usize, 0);

@@ -19,7 +19,7 @@ struct TimedFile {
     dir: PathBuf,
 }
 
-fn wrap(file: Arc<dyn DiskFile>, path: &Path) -> Arc<dyn DiskFile> {
+fn with_timing(file: Arc<dyn DiskFile>, path: &Path) -> Arc<dyn DiskFile> {
     let dir = path.parent().unwrap_or(path).to_owned();
     Arc::new(TimedFile { file, dir })
 }
@@ -30,11 +30,11 @@ impl Disk for TimedDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(wrap(timed(path, || self.0.create(path))?, path))
+        Ok(with_timing(timed(path, || self.0.create(path))?, path))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(wrap(self.0.open(path)?, path))
+        Ok(with_timing(self.0.open(path)?, path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
