@@ -8,7 +8,7 @@ use kvd_api::pb::kvdpeerpb::{BackupFailure, StandingReply};
 use kvd_member::replica::health::Reporter;
 
 use crate::feature::{Backup, Settings};
-use crate::schedule::{FULL_BACKUP_AGE_MAX, age};
+use crate::schedule::{FULL_BACKUP_AGE_SECONDS_MAX, age_seconds};
 use crate::status::Restorability;
 
 /// The `backup_age` condition turns bad when a change has waited this long for its upload.
@@ -58,8 +58,10 @@ impl Backup {
         const NAME: &str = "backup_verification";
         let remedy = "`kvctl backup verify` tries again, and `kvctl backup status` lists what can be restored.";
         let overdue_seconds = match state.proved {
-            0 => self.status.started().elapsed().as_secs(),
-            verified_at => age(verified_at).saturating_sub(interval.as_secs().saturating_mul(2)),
+            0 => self.status.started_at().elapsed().as_secs(),
+            verified_at => {
+                age_seconds(verified_at).saturating_sub(interval.as_secs().saturating_mul(2))
+            }
         };
         match state.proof_failure.as_str() {
             "" if overdue_seconds > OVERDUE_MARGIN_SECONDS => {
@@ -77,13 +79,15 @@ impl Backup {
         }
     }
 
-    fn running_conditions(&self, settings: &Settings) -> Vec<Condition> {
+    fn active_backup_conditions(&self, settings: &Settings) -> Vec<Condition> {
         let state = self.state();
-        let lag = self.lag(&state).unsigned_abs();
-        let is_behind = lag > LAG_SECONDS_MAX.max(settings.interval.as_secs().saturating_mul(2));
+        let lag_seconds = self.lag_seconds(&state).unsigned_abs();
+        let is_behind =
+            lag_seconds > LAG_SECONDS_MAX.max(settings.interval.as_secs().saturating_mul(2));
         // Round the lag down to whole minutes, so that all members report the same cause.
-        let lag_problem = is_behind
-            .then(|| format!("the backup lacks the changes of the last {} s", lag - lag % 60));
+        let lag_problem = is_behind.then(|| {
+            format!("the backup lacks the changes of the last {} s", lag_seconds - lag_seconds % 60)
+        });
         let failure = self.status.failure();
         let lag_problem = match failure {
             Some(failure) if lag_problem.is_none() && self.status.is_stuck(&state) => {
@@ -101,7 +105,8 @@ impl Backup {
                 lag_problem
             };
         let is_overdue = state.full_uploaded > 0
-            && age(state.full_uploaded) > 2 * FULL_BACKUP_AGE_MAX + OVERDUE_MARGIN_SECONDS;
+            && age_seconds(state.full_uploaded)
+                > 2 * FULL_BACKUP_AGE_SECONDS_MAX + OVERDUE_MARGIN_SECONDS;
         let overdue_problem = is_overdue.then(|| {
             format!("the last full backup dates from {}", kvd_backup::time(state.full_uploaded))
         });
@@ -132,7 +137,7 @@ impl Reporter for Backup {
         match &self.settings {
             None => Vec::new(),
             Some(settings) if self.member.upstream.has_complete_data() => {
-                self.running_conditions(settings)
+                self.active_backup_conditions(settings)
             }
             Some(_) => vec![Condition::unknown(
                 "backup_age",

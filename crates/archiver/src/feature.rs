@@ -21,7 +21,7 @@ pub struct Settings {
     pub repository: Repository,
     /// The installation's name (`--backup-owner`), with which its histories are labelled.
     pub owner: Option<String>,
-    /// Longest time until a change is in the backup.
+    /// The longest time that a change should take to reach the backup.
     pub interval: Duration,
     /// The retention window for point-in-time recovery. `None` keeps everything.
     pub keep: Option<Duration>,

@@ -16,18 +16,18 @@ use crate::uploader::Uploader;
 
 /// Time between checks for a leader. A normal election finishes within it.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after a listing is this many times as long as the listing took, up to `PAUSE_MAX`.
-const PAUSE_FACTOR: u32 = 10;
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pause after a listing is this many times as long as the listing took, up to `LISTING_PAUSE_MAX`.
+const LISTING_PAUSE_FACTOR: u32 = 10;
+const LISTING_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 impl Uploader {
-    /// Refreshes `Status::ends` for as long as the member has no leader. Never returns.
+    /// Keeps `Status::history_ends` up to date while the member has no leader. Never returns.
     pub(crate) async fn monitor_history_ends(&self) {
         let mut next_listing_at: Option<Instant> = None;
         loop {
             let now = Instant::now();
             if self.member.raft.leader().is_some() {
-                self.backup.status.ends.lock().clear();
+                self.backup.status.history_ends.lock().clear();
                 next_listing_at = None;
             } else if *next_listing_at.get_or_insert(now) < now {
                 // This is at least the second consecutive check without a leader, so it is no ordinary
@@ -37,9 +37,10 @@ impl Uploader {
                     tracing::debug!(%error, "cannot determine the newest revision in the backup");
                     vec![HistoryEnd::new(&state.history, 0, EndState::Unreadable)]
                 });
-                *self.backup.status.ends.lock() = history_ends;
-                next_listing_at =
-                    Some(Instant::now() + (now.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                *self.backup.status.history_ends.lock() = history_ends;
+                next_listing_at = Some(
+                    Instant::now() + (now.elapsed() * LISTING_PAUSE_FACTOR).min(LISTING_PAUSE_MAX),
+                );
             }
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }

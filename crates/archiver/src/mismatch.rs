@@ -39,8 +39,8 @@ impl From<&Settings> for BackupSettings {
 }
 
 impl Backup {
-    /// Returns true if the cluster's current history is not in this member's `--backup-to`. The member then
-    /// audits nothing.
+    /// Returns true if the cluster backs up to a destination other than this member's `--backup-to`. This
+    /// member then runs no audits.
     pub(crate) fn has_different_destination(&self) -> bool {
         let state = self.state();
         state.number > 0
@@ -50,21 +50,23 @@ impl Backup {
     /// Returns the last mismatch found, but only while this member cannot find the cluster's backup.
     pub(crate) fn mismatch(&self) -> Option<SettingsMismatch> {
         let mismatch = self.status.mismatch.lock().clone()?;
-        (self.status.lacks_objects() || self.has_different_destination()).then_some(mismatch)
+        (self.status.has_unusable_objects() || self.has_different_destination()).then_some(mismatch)
     }
 }
 
 impl Uploader {
-    /// Keeps the mismatch in the status up to date. Never returns.
+    /// Compares the members' backup settings while this member cannot find the backup, and stores any
+    /// difference in the status. Never returns.
     pub(crate) async fn watch_mismatch(&self) {
         let status = &self.backup.status;
         loop {
             tokio::time::sleep(COMPARISON_INTERVAL).await;
-            let mismatch = if status.lacks_objects() || self.backup.has_different_destination() {
-                self.find_mismatch().await
-            } else {
-                None
-            };
+            let mismatch =
+                if status.has_unusable_objects() || self.backup.has_different_destination() {
+                    self.find_mismatch().await
+                } else {
+                    None
+                };
             *status.mismatch.lock() = mismatch;
         }
     }
@@ -107,9 +109,9 @@ impl Uploader {
         let status = &self.backup.status;
         // Missing objects are expected until the first full backup has been uploaded.
         let state = self.backup.state();
-        let lacks_objects = state.full_uploaded > 0
+        let has_unusable_objects = state.full_uploaded > 0
             && status.current_audit(&state).is_some_and(|audit| audit.problem.is_some());
-        if !destination.starts_with("file:") || !lacks_objects {
+        if !destination.starts_with("file:") || !has_unusable_objects {
             return None;
         }
         let mut other_members = members.iter().filter(|it| it.member.id != self.member.member_id.0);
@@ -143,14 +145,17 @@ fn describe_key(settings: &BackupSettings) -> String {
 /// agree.
 fn list_differences(
     members: &[PolledMember],
-    value: fn(&BackupSettings) -> String,
+    read_setting: fn(&BackupSettings) -> String,
 ) -> Option<String> {
     let mut members_by_value: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for polled in members {
-        if let Ok(answer) = &polled.answer
+    for polled_member in members {
+        if let Ok(answer) = &polled_member.answer
             && let Some(settings) = &answer.backup_settings
         {
-            members_by_value.entry(value(settings)).or_default().push(member_name(&polled.member));
+            members_by_value
+                .entry(read_setting(settings))
+                .or_default()
+                .push(member_name(&polled_member.member));
         }
     }
     members_by_value.values_mut().for_each(|group| group.sort());

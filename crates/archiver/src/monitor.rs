@@ -18,7 +18,7 @@ use kvd_base::clock::unix_seconds;
 use kvd_state::apply;
 use kvd_state::error::Result;
 
-use crate::schedule::UPLOAD_CHANGES;
+use crate::schedule::DELTA_UPLOAD_ACTION;
 use crate::status::{AuditOutcome, FullBackupEpoch};
 use crate::uploader::{Uploader, head};
 
@@ -35,15 +35,14 @@ const AUDITS_PER_FULL_LISTING: u32 = 120;
 const OLD_SEGMENTS_MIN: usize = 3000;
 /// The time that the member waits for a missing object to be listed before it repairs the backup. It doubles
 /// after each repair that does not help.
-const LISTING_DELAY: Duration = Duration::from_secs(10);
-const DELAY_DOUBLINGS_MAX: u32 = 8;
+const REPAIR_DELAY_MIN: Duration = Duration::from_secs(10);
+const REPAIR_DELAY_DOUBLINGS_MAX: u32 = 8;
 /// After `--force-new-cluster`, the old cluster's histories are listed once in this many audits.
-const AUDITS_PER_PARENT_LISTING: u32 = 60;
+const AUDITS_PER_ANCESTOR_LISTING: u32 = 60;
 /// The interval between warnings that objects cannot be removed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// An upload that was the cluster's newest when an audit found that it cannot be restored, and the time of
-/// that audit.
+/// The cluster's newest upload at the time when an audit first failed, and the time of that audit.
 #[derive(Clone, Copy)]
 struct UnrestorableHead {
     head: Head,
@@ -67,9 +66,9 @@ struct Monitor<'a> {
     /// The number of full backups in a row that have not repaired the backup.
     failed_repairs: u32,
     /// The timestamp of the newest object, and when this member first saw it in a listing.
-    newest_object: Option<(i64, Instant)>,
+    newest_object_sighting: Option<(i64, Instant)>,
     ancestors: Ancestors,
-    next_parent_listing_at: Instant,
+    next_ancestor_listing_at: Instant,
     warned_at: Option<Instant>,
     /// True once this process has labelled the history with `--backup-owner`, which may have been set after
     /// the history began.
@@ -113,13 +112,13 @@ impl<'a> Monitor<'a> {
             has_cleanup_failed: false,
             unrestorable_head: None,
             failed_repairs: 0,
-            newest_object: None,
+            newest_object_sighting: None,
             ancestors: Ancestors::new(
                 &uploader.repository,
                 history,
                 notice_timeout.as_secs().cast_signed(),
             ),
-            next_parent_listing_at: Instant::now(),
+            next_ancestor_listing_at: Instant::now(),
             warned_at: None,
             has_set_owner: false,
         }
@@ -129,7 +128,8 @@ impl<'a> Monitor<'a> {
     async fn audit_if_due(&mut self, state: &BackupState) {
         let epoch = FullBackupEpoch::of(state);
         if self.epoch.as_ref() != Some(&epoch) {
-            // A new full backup counts as a failed repair until an audit succeeds and resets the count.
+            // If the backup was broken, count the new full backup as a failed repair. A successful audit
+            // resets the count.
             self.failed_repairs += u32::from(self.unrestorable_head.take().is_some());
             self.epoch = Some(epoch.clone());
         } else if Instant::now() < self.next_audit_at && !self.uploader.backup.status.is_audit_due()
@@ -141,8 +141,8 @@ impl<'a> Monitor<'a> {
         let head =
             self.unrestorable_head.map_or(head(state), |unrestorable_head| unrestorable_head.head);
         let (catalog, mut audit) = self.audit(head).await;
-        // Ignore a full backup that is ahead of the deltas. It looks like a gap, but the next delta will
-        // close it.
+        // Drop the ranges that start after the last delta. They come from a newer full backup and would be
+        // reported as a gap, although the next delta will close that gap.
         if let Ok(Audit { ranges, .. }) = &mut audit
             && let Some(current_range_index) =
                 ranges.iter().position(|it| it.last >= state.revision)
@@ -177,7 +177,7 @@ impl<'a> Monitor<'a> {
         if needs_delta || retention.idle_seconds > 0 && self.has_expiry_notice(&catalog).await {
             let result = self.upload_heartbeat_delta(head).await;
             let status = &self.uploader.backup.status;
-            status.record_outcome(&self.uploader.member.metrics, UPLOAD_CHANGES, &result);
+            status.record_outcome(&self.uploader.member.metrics, DELTA_UPLOAD_ACTION, &result);
         }
         if let Err(error) = self.clean_up(&catalog, head, retention, is_restorable).await
             && self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL)
@@ -188,7 +188,7 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Lists the history, or only its newest chain, and audits it.
+    /// Lists the history's objects, skipping old deltas if possible, and checks that `head` can be restored.
     async fn audit(
         &mut self,
         head: Head,
@@ -236,7 +236,7 @@ impl<'a> Monitor<'a> {
         (audit.chain_start >= Some(first_index)).then_some((catalog, audit))
     }
 
-    fn list_everything_now(&mut self) {
+    fn schedule_full_listing(&mut self) {
         self.cached_catalog = None;
         self.next_audit_at = Instant::now();
     }
@@ -244,12 +244,12 @@ impl<'a> Monitor<'a> {
     /// Periodically checks for writes that `--force-new-cluster` lost. Between those checks, it only drops
     /// findings about histories that have been deleted.
     async fn find_lost_writes(&mut self) -> Result<()> {
-        if Instant::now() < self.next_parent_listing_at {
-            return self.uploader.forget_deleted_parents().await;
+        if Instant::now() < self.next_ancestor_listing_at {
+            return self.uploader.forget_deleted_ancestors().await;
         }
         self.uploader.find_lost_writes().await?;
-        self.next_parent_listing_at =
-            Instant::now() + self.uploader.audit_period() * AUDITS_PER_PARENT_LISTING;
+        self.next_ancestor_listing_at =
+            Instant::now() + self.uploader.audit_period() * AUDITS_PER_ANCESTOR_LISTING;
         Ok(())
     }
 
@@ -305,14 +305,15 @@ impl<'a> Monitor<'a> {
             // The listing may just be lagging. Audit again soon, and request a full backup only if the
             // problem persists.
             let since = Instant::now();
-            let elapsed = self
+            let unrestorable_duration = self
                 .unrestorable_head
                 .get_or_insert(UnrestorableHead { head, since })
                 .since
                 .elapsed();
-            let repair_delay = LISTING_DELAY * (1 << self.failed_repairs.min(DELAY_DOUBLINGS_MAX));
-            needs_full_backup = audit.is_ok() && elapsed >= repair_delay;
-            period = period.min((elapsed / 4).max(Duration::from_secs(1)));
+            let repair_delay =
+                REPAIR_DELAY_MIN * (1 << self.failed_repairs.min(REPAIR_DELAY_DOUBLINGS_MAX));
+            needs_full_backup = audit.is_ok() && unrestorable_duration >= repair_delay;
+            period = period.min((unrestorable_duration / 4).max(Duration::from_secs(1)));
         }
         self.next_audit_at = Instant::now() + period;
         let is_displaced = audit.as_ref().is_ok_and(|audit| audit.is_displaced);
@@ -327,14 +328,14 @@ impl<'a> Monitor<'a> {
     fn retention(&mut self, catalog: &Catalog) -> Retention {
         let last_written_at = catalog.last_written().unwrap_or(0);
         let earlier_sighting =
-            self.newest_object.filter(|(newest_object, _)| *newest_object == last_written_at);
-        let (_, since) = *self
-            .newest_object
+            self.newest_object_sighting.filter(|(written_at, _)| *written_at == last_written_at);
+        let (_, first_seen_at) = *self
+            .newest_object_sighting
             .insert(earlier_sighting.unwrap_or((last_written_at, Instant::now())));
         Retention {
             keep: self.uploader.retention_seconds(),
             clock: unix_seconds(),
-            idle_seconds: i64::try_from(since.elapsed().as_secs()).unwrap_or(0),
+            idle_seconds: i64::try_from(first_seen_at.elapsed().as_secs()).unwrap_or(0),
         }
     }
 
@@ -352,14 +353,15 @@ impl<'a> Monitor<'a> {
             self.has_cleanup_failed = result.is_err();
             if let objects @ 1.. = result? {
                 tracing::info!(objects, "removed expired objects from the backup");
-                self.list_everything_now();
+                self.schedule_full_listing();
             }
         } else if !self.has_cleanup_failed
             && self.auditor.has_expired(catalog, head, retention).await?
         {
-            self.list_everything_now();
+            self.schedule_full_listing();
         }
-        // While this history cannot be restored, an ancestor may be the only usable backup.
+        // Keep the histories that this cluster was restored from while its own history is broken, because
+        // they may be the only usable backup.
         if is_restorable { self.expire_ancestors(catalog, retention).await } else { Ok(()) }
     }
 

@@ -105,7 +105,7 @@ impl Uploader {
         Ok(())
     }
 
-    pub(crate) async fn forget_deleted_parents(&self) -> Result<()> {
+    pub(crate) async fn forget_deleted_ancestors(&self) -> Result<()> {
         let lost_writes = &self.backup.status.lost_writes;
         if !lost_writes.lock().is_empty() {
             let history_names = self.repository.histories().await?;

@@ -26,13 +26,13 @@ const WAL_STAGING_DIR: &str = "restoring-log";
 /// opened only if the restore runs.
 #[derive(Clone, Debug)]
 pub struct Recovery {
-    /// The destination of the backup.
+    /// The URL of the backup to restore.
     pub from: Location,
     /// With `--restore-own-backup`, only histories labelled with this owner are considered.
     pub owner: Option<String>,
     /// The file that contains the backup's encryption keys.
     pub key_file: Option<PathBuf>,
-    /// Accepts unencrypted objects although there is a key.
+    /// True if unencrypted objects are accepted even when a key file is given.
     pub allows_unencrypted: bool,
     /// The name of the history, if there are several.
     pub history: Option<String>,
@@ -47,7 +47,7 @@ pub struct Recovery {
     pub backup_to: Option<Location>,
     /// True if all members have reported empty disks.
     pub all_are_empty: bool,
-    /// True if the member has `--follow`.
+    /// True if the member was started with `--follow` to copy another cluster.
     pub follows: bool,
     /// See [`Restore::bump_revision`]. The bump is added to the highest revision of all histories.
     pub bump_revision: u64,
@@ -192,9 +192,9 @@ impl Recovery {
         Ok(())
     }
 
-    /// Opens the history that the user selected. Without a selection, the newest state comes from the history
-    /// that superseded all others. Also returns the highest revision of all histories, which clients may have
-    /// seen.
+    /// Opens the history that the user selected. If the user selected none and wants the newest state, opens
+    /// the history that superseded all others. Also returns the highest revision in any history, because
+    /// clients may have seen that revision.
     pub async fn open(&self) -> Result<(History, i64)> {
         let repository = self.repository()?;
         let keys = repository.keys().clone();
@@ -264,17 +264,17 @@ fn new_runtime() -> Result<tokio::runtime::Runtime> {
         .map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))
 }
 
-/// Extends the error that asks the user to choose a history with the reasons why some are unreadable, such as
-/// a wrong key.
+/// If `error` asks the user to choose a history, appends the reason why each unreadable history cannot be
+/// read, such as a wrong key.
 fn add_unreadable_histories(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
-    let kvd_backup::Error::Unreachable(question) = error else {
+    let kvd_backup::Error::Unreachable(message) = error else {
         return error;
     };
     let reasons = histories.iter().filter_map(|history| {
         let cause = history.unreadable.as_ref()?;
         Some(format!("{} cannot be read: {cause}", history.name))
     });
-    let lines = Vec::from_iter(std::iter::once(question).chain(reasons));
+    let lines = Vec::from_iter(std::iter::once(message).chain(reasons));
     kvd_backup::Error::Unreachable(lines.join("\n"))
 }
 
@@ -317,7 +317,9 @@ fn check_no_peers_may_survive(config: &Config, history: &str, tables: &Tables) -
         .collect();
     let was_restored =
         succession::ancestors(tables).values().any(|flags| Fork::parse(flags).is_none());
-    if members.len() < 2 || !members.iter().any(|member| is_local(member, config)) || !was_restored
+    if members.len() < 2
+        || !members.iter().any(|member| is_this_member(member, config))
+        || !was_restored
     {
         return Ok(());
     }
@@ -330,7 +332,7 @@ fn check_no_peers_may_survive(config: &Config, history: &str, tables: &Tables) -
     )).into())
 }
 
-fn is_local(member: &Member, config: &Config) -> bool {
+fn is_this_member(member: &Member, config: &Config) -> bool {
     member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url))
 }
 
@@ -366,7 +368,7 @@ fn prepare_directories(config: &Config, staging_dir: &Path, staged_wal_dir: &Pat
     directories::create_durably(&[&config.data_dir])
 }
 
-/// Lists a directory. A missing one is empty.
+/// Lists a directory. Returns an empty list if the directory does not exist.
 fn list_directory(dir: &Path) -> Result<Vec<fs::DirEntry>> {
     if dir.exists() {
         fs::read_dir(dir).and_then(Iterator::collect).map_err(io_error_at(dir))

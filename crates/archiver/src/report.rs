@@ -43,7 +43,7 @@ fn gap_between(pair: &[RestorableRange]) -> RestorableRange {
 
 /// Returns the Unix time at which `action` last succeeded on any member. For a verification, returns 0 if the
 /// latest one failed.
-fn last_success(state: &BackupState, action: &str) -> i64 {
+fn last_success_time(state: &BackupState, action: &str) -> i64 {
     if action == BackupJob::Full.name() {
         state.full_uploaded
     } else if action != BackupJob::Verify.name() {
@@ -63,7 +63,7 @@ impl Backup {
     }
 
     /// Returns the age in seconds of the oldest change that is not uploaded.
-    pub(crate) fn lag(&self, state: &BackupState) -> i64 {
+    pub(crate) fn lag_seconds(&self, state: &BackupState) -> i64 {
         let store = &self.member.store;
         if state.number == 0 || !store.has_changed(state.revision, state.index) {
             return 0;
@@ -71,16 +71,20 @@ impl Backup {
         // Revision timestamps alone are not enough: lease and user changes have no revision, and a clock may
         // have been wrong. So also use the wait that this member has measured.
         let pending_seconds = self.status.pending_since().map_or(0, seconds_since);
-        let oldest_pending = store.times_after(state.revision).next();
-        pending_seconds
-            .max(oldest_pending.map_or(0, |(_, written)| unix_seconds().saturating_sub(written)))
+        let oldest_pending_change = store.times_after(state.revision).next();
+        pending_seconds.max(
+            oldest_pending_change
+                .map_or(0, |(_, written_at)| unix_seconds().saturating_sub(written_at)),
+        )
     }
 
     /// Returns the age in seconds of the oldest change that a restore could lose.
-    fn age(&self, state: &BackupState) -> i64 {
+    fn oldest_unprotected_change_seconds(&self, state: &BackupState) -> i64 {
         match self.status.restorability(state) {
-            Restorability::Broken { since, .. } => self.lag(state).max(seconds_since(since)),
-            _ => self.lag(state),
+            Restorability::Broken { since, .. } => {
+                self.lag_seconds(state).max(seconds_since(since))
+            }
+            _ => self.lag_seconds(state),
         }
     }
 
@@ -90,7 +94,9 @@ impl Backup {
     pub fn report(&self) -> BoxFuture<'_, Result<Value>> {
         Box::pin(async {
             match &self.settings {
-                Some(settings) => Ok(json!(self.describe(settings, self.last_failure().await?))),
+                Some(settings) => {
+                    Ok(json!(self.build_report(settings, self.last_failure().await?)))
+                }
                 None => Ok(json!({ "enabled": false })),
             }
         })
@@ -103,7 +109,7 @@ impl Backup {
         let state = self.state();
         let failures = statuses.iter().filter_map(|peer| {
             let failure = peer.answer.as_ref().ok()?.backup_failure.as_ref()?;
-            let is_current = failure.seconds >= last_success(&state, &failure.action);
+            let is_current = failure.seconds >= last_success_time(&state, &failure.action);
             Some((is_current, failure, &peer.member))
         });
         let newest_failure =
@@ -116,7 +122,7 @@ impl Backup {
         }))
     }
 
-    fn describe(&self, settings: &Settings, failure: Option<FailedAction>) -> Report {
+    fn build_report(&self, settings: &Settings, failure: Option<FailedAction>) -> Report {
         let state = self.state();
         let audit = self.status.current_audit(&state);
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
@@ -135,7 +141,7 @@ impl Backup {
             branch: has_forked.then(|| format!("{:016x}", state.link)),
             key: (key_id != KeyId::NONE).then(|| key_id.to_string()),
             waits_for_take_over: !self.member.upstream.has_complete_data(),
-            age_seconds: self.age(&state),
+            age_seconds: self.oldest_unprotected_change_seconds(&state),
             is_checked: Some(is_checked),
             is_complete: is_checked && !self.member.store.has_changed(state.revision, state.index),
             newest: (state.uploaded > 0).then(|| LastUpload {
@@ -166,9 +172,9 @@ impl Backup {
         }
     }
 
-    fn set_end_gauges(&self) {
+    fn set_history_end_gauges(&self) {
         let metrics = &self.member.metrics;
-        let history_ends = self.status.ends.lock();
+        let history_ends = self.status.history_ends.lock();
         let mut restorable_log_index = 0;
         metrics.backup_end_revision.reset();
         for end in history_ends.iter() {
@@ -186,7 +192,6 @@ impl Backup {
         metrics.backup_end_index.set(restorable_log_index);
     }
 
-    /// Sets the metrics of the backup.
     pub(crate) fn set_gauges(&self) {
         let Some(settings) = &self.settings else {
             return;
@@ -194,15 +199,15 @@ impl Backup {
         let metrics = &self.member.metrics;
         let state = self.state();
         metrics.backup_enabled.set(1);
-        self.set_end_gauges();
-        metrics.backup_age.set(self.age(&state));
+        self.set_history_end_gauges();
+        metrics.backup_age.set(self.oldest_unprotected_change_seconds(&state));
         metrics
             .backup_restorable
             .set((self.status.restorability(&state) == Restorability::Restorable).into());
         metrics.backup_gaps.set(self.status.ranges(&state).windows(2).len() as i64);
         metrics.backup_full.set(state.full_uploaded);
-        let interval = settings.verify_interval.map_or(0, |interval| interval.as_secs());
-        metrics.backup_verify_interval.set(i64::try_from(interval).unwrap_or(i64::MAX));
+        let interval_seconds = settings.verify_interval.map_or(0, |interval| interval.as_secs());
+        metrics.backup_verify_interval.set(i64::try_from(interval_seconds).unwrap_or(i64::MAX));
         metrics.backup_verified_at.set(state.proved);
         metrics.backup_verify_ok.set((state.proved > 0 && state.proof_failure.is_empty()).into());
     }

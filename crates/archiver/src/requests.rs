@@ -50,7 +50,7 @@ impl Backup {
                 uploader.catch_up().await?;
                 // Wait for any full backup in progress. If it is the first one, there is nothing to verify
                 // until it finishes.
-                drop(uploader.full_upload.lock().await);
+                drop(uploader.full_upload_lock.lock().await);
                 let result = verification::verify(&uploader, Scope::Window).await;
                 uploader.backup.status.record_outcome(
                     &uploader.member.metrics,

@@ -14,13 +14,13 @@ use crate::verification::{self, Scope};
 /// The longest interval between checks for changes to upload. It is short because a compaction may be waiting
 /// for the upload.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Shortest time between two polls.
+/// The shortest interval between checks for changes to upload.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The longest time between two full backups, in seconds.
-pub(crate) const FULL_BACKUP_AGE_MAX: u64 = 24 * 3600;
+pub(crate) const FULL_BACKUP_AGE_SECONDS_MAX: u64 = 24 * 3600;
 /// Large deltas trigger an early full backup, but only if the last one is this many seconds old and the
 /// deltas since then exceed `DELTA_BYTES_PER_FULL_MIN`.
-const FULL_BACKUP_AGE_MIN: u64 = 3600;
+const FULL_BACKUP_AGE_SECONDS_MIN: u64 = 3600;
 const DELTA_BYTES_PER_FULL_MIN: u64 = 256 << 20;
 /// A failed verification is retried within this time.
 const VERIFICATION_RETRY_SECONDS: u64 = 3600;
@@ -28,8 +28,8 @@ const VERIFICATION_RETRY_SECONDS: u64 = 3600;
 /// limit.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// The action under which the status reports a failed delta upload.
-pub(crate) const UPLOAD_CHANGES: &str = "upload changes";
+/// The name of a delta upload in failure reports.
+pub(crate) const DELTA_UPLOAD_ACTION: &str = "upload changes";
 
 /// A long-running job: starting a history, uploading a full backup, or verifying.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,8 +51,8 @@ impl BackupJob {
 
 /// Returns the distance in seconds between a Unix time and now. Future times count as old too, so that a
 /// clock that was once ahead cannot postpone full backups and verifications.
-pub(crate) fn age(seconds: i64) -> u64 {
-    unix_seconds().abs_diff(seconds)
+pub(crate) fn age_seconds(unix_time: i64) -> u64 {
+    unix_seconds().abs_diff(unix_time)
 }
 
 impl Uploader {
@@ -60,14 +60,14 @@ impl Uploader {
     pub(crate) async fn run(&self) {
         tokio::join!(
             self.upload_deltas(),
-            self.run_full_backups(),
+            self.run_backup_jobs(),
             self.monitor(),
             self.watch_mismatch(),
             self.monitor_history_ends()
         );
     }
 
-    /// The time between two polls of the state.
+    /// Returns how long the backup's tasks sleep between checks for work.
     pub(crate) fn poll_interval(&self) -> Duration {
         (self.settings.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
@@ -84,8 +84,8 @@ impl Uploader {
                 continue; // a full backup begins the history
             }
             store.note_backup(state.index, state.revision);
-            // If the destination allows listing but rejects writes, a chain starts but never gets its full
-            // backup. Nothing can be restored from it, so compactions need not wait for its deltas.
+            // Let compactions proceed without waiting for uploads if there is no full backup and deltas fail
+            // too, as in a read-only destination. Nothing could be restored from such a backup anyway.
             store.set_backup_paused(state.full_bytes == 0 && self.backup.status.is_stuck(&state));
             let has_changed = store.has_changed(state.revision, state.index);
             self.backup.status.record_pending_changes(has_changed, state.index);
@@ -107,7 +107,8 @@ impl Uploader {
             }
             let turns_expired = self.have_turns_expired(&preceding_members, pending_since);
             if !turns_expired {
-                // Step in early only if the upload is due and no preceding member can perform it.
+                // Upload before this member's turn only if the upload is due, and no member earlier in the
+                // upload order can perform it.
                 let must_step_in =
                     is_due(pending_since) && self.are_all_absent_or_stuck(&preceding_members).await;
                 if !must_step_in {
@@ -121,13 +122,13 @@ impl Uploader {
             if result.is_err() {
                 self.backup.status.mark_stuck(&state);
             }
-            self.backup.status.record_outcome(&self.member.metrics, UPLOAD_CHANGES, &result);
+            self.backup.status.record_outcome(&self.member.metrics, DELTA_UPLOAD_ACTION, &result);
         }
     }
 
     /// Makes full backups and verifies the backup, when it is this member's turn.
-    async fn run_full_backups(&self) {
-        let started = Instant::now();
+    async fn run_backup_jobs(&self) {
+        let started_at = Instant::now();
         let mut retry_pause = self.settings.interval;
         loop {
             tokio::time::sleep(POLL_INTERVAL_MAX).await;
@@ -140,17 +141,17 @@ impl Uploader {
                 || self.backup.status.needs_new_history(&state)
             {
                 BackupJob::Begin
-            } else if self.full_is_due(&state) {
+            } else if self.is_full_backup_due(&state) {
                 BackupJob::Full
-            } else if self.verification_is_due(&state) {
+            } else if self.is_verification_due(&state) {
                 BackupJob::Verify
             } else {
                 continue;
             };
-            // A preceding member may be running but unable to reach the destination, so do not wait for it
-            // indefinitely.
+            // Leave the job to a reachable member that is earlier in the upload order. For the first backup,
+            // wait only for a limited time, because that member may be unable to reach the destination.
             let is_first_backup_overdue =
-                state.number == 0 && self.have_turns_expired(&preceding_members, started);
+                state.number == 0 && self.have_turns_expired(&preceding_members, started_at);
             if !is_first_backup_overdue && !self.are_all_absent(&preceding_members).await {
                 continue;
             }
@@ -169,34 +170,35 @@ impl Uploader {
         }
     }
 
-    fn full_is_due(&self, state: &BackupState) -> bool {
-        let age = age(state.full_uploaded);
+    fn is_full_backup_due(&self, state: &BackupState) -> bool {
+        let full_backup_age_seconds = age_seconds(state.full_uploaded);
         let has_changed = state.revision > state.full_revision || state.part_bytes > 0;
         let are_deltas_large = state.part_bytes > state.full_bytes.max(DELTA_BYTES_PER_FULL_MIN);
         // Old objects expire only when a later full backup replaces them, so a short retention needs more
         // frequent full backups.
-        let age_max = self
-            .settings
-            .keep
-            .map_or(FULL_BACKUP_AGE_MAX, |keep| keep.as_secs().min(FULL_BACKUP_AGE_MAX));
+        let age_seconds_max = self.settings.keep.map_or(FULL_BACKUP_AGE_SECONDS_MAX, |keep| {
+            keep.as_secs().min(FULL_BACKUP_AGE_SECONDS_MAX)
+        });
         let is_required = state.full_uploaded == 0
-            || age >= FULL_BACKUP_AGE_MAX
+            || full_backup_age_seconds >= FULL_BACKUP_AGE_SECONDS_MAX
             || self.backup.status.needs_full_backup(state);
-        let allows_expiry = age >= age_max;
-        let speeds_up_restore = are_deltas_large && age >= FULL_BACKUP_AGE_MIN;
+        let allows_expiry = full_backup_age_seconds >= age_seconds_max;
+        let speeds_up_restore =
+            are_deltas_large && full_backup_age_seconds >= FULL_BACKUP_AGE_SECONDS_MIN;
         is_required || has_changed && (allows_expiry || speeds_up_restore)
     }
 
-    fn verification_is_due(&self, state: &BackupState) -> bool {
+    fn is_verification_due(&self, state: &BackupState) -> bool {
         let Some(interval) = self.settings.verify_interval else {
             return false;
         };
-        let mut interval = interval.as_secs();
+        let mut interval_seconds = interval.as_secs();
         if !state.proof_failure.is_empty() {
-            interval = interval.min(VERIFICATION_RETRY_SECONDS);
+            interval_seconds = interval_seconds.min(VERIFICATION_RETRY_SECONDS);
         }
         // Verify only after a successful audit. A backup that is known to be broken must be repaired first.
         let audit = self.backup.status.current_audit(state);
-        age(state.proved) >= interval && audit.is_some_and(|audit| audit.problem.is_none())
+        age_seconds(state.proved) >= interval_seconds
+            && audit.is_some_and(|audit| audit.problem.is_none())
     }
 }

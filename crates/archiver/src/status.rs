@@ -37,7 +37,7 @@ impl FullBackupEpoch {
 pub(crate) struct AuditOutcome {
     pub(crate) epoch: FullBackupEpoch,
     pub(crate) audit: kvd_backup::Result<Audit>,
-    /// True if a new full backup is the remedy.
+    /// True if a new full backup is needed, because the backup is broken or depends on an old encryption key.
     pub(crate) needs_full_backup: bool,
     /// True if the full backup must start a new history, because a restore from this one would follow a
     /// clone's uploads.
@@ -50,7 +50,7 @@ pub(crate) enum Restorability {
     /// The history has not been audited, or an operator's command has failed since the last audit.
     Unknown,
     Restorable,
-    /// It cannot be restored, or the destination cannot be read.
+    /// The last upload cannot be restored, or the destination cannot be read.
     Broken {
         cause: String,
         since: Instant,
@@ -83,11 +83,12 @@ impl HistoryEnd {
     }
 }
 
-/// A failed action.
+/// A failed upload or verification on this member.
 #[derive(Clone)]
 pub(crate) struct Failure {
     pub(crate) text: String,
     pub(crate) action: &'static str,
+    /// When the action failed, in seconds since 1970.
     pub(crate) seconds: i64,
     logged_at: Instant,
 }
@@ -111,7 +112,7 @@ impl From<Failure> for BackupFailure {
 /// This member's latest observations of the backup.
 pub(crate) struct Status {
     /// When the backup task started.
-    started: Mutex<Instant>,
+    started_at: Mutex<Instant>,
     failure: Mutex<Option<Failure>>,
     /// The log index that the backup has reached, and when this member first saw changes beyond that index.
     /// `None` if no changes are waiting to be uploaded.
@@ -126,26 +127,26 @@ pub(crate) struct Status {
     pub(crate) lost_writes: Mutex<Vec<(String, i64, i64)>>,
     /// How far each relevant backup history reaches, so that the operator can find the newest data after a
     /// quorum loss. Empty while this member has a leader.
-    pub(crate) ends: Mutex<Vec<HistoryEnd>>,
+    pub(crate) history_ends: Mutex<Vec<HistoryEnd>>,
     /// A difference in the members' backup settings that explains why this member cannot find or read some
     /// objects.
     pub(crate) mismatch: Mutex<Option<SettingsMismatch>>,
     /// The last audit, and when the backup last changed between restorable and broken.
     audit_outcome: Mutex<Option<(AuditOutcome, Instant)>>,
-    /// True from the failure of an operator's command until the next audit.
+    /// True if an immediate audit is needed, because a requested upload or verification has failed.
     is_audit_due: AtomicBool,
 }
 
 impl Default for Status {
     fn default() -> Status {
         Status {
-            started: Mutex::new(Instant::now()),
+            started_at: Mutex::new(Instant::now()),
             failure: Mutex::default(),
             pending_changes: Mutex::default(),
             stuck_state_number: AtomicU64::new(0),
             lost_writes: Mutex::default(),
             predecessors: Mutex::default(),
-            ends: Mutex::default(),
+            history_ends: Mutex::default(),
             mismatch: Mutex::default(),
             audit_outcome: Mutex::default(),
             is_audit_due: AtomicBool::new(false),
@@ -165,12 +166,12 @@ impl AuditOutcome {
 impl Status {
     /// Records that the task has started, and discards the previous run's audit.
     pub(crate) fn record_start(&self) {
-        *self.started.lock() = Instant::now();
+        *self.started_at.lock() = Instant::now();
         *self.audit_outcome.lock() = None;
     }
 
-    pub(crate) fn started(&self) -> Instant {
-        *self.started.lock()
+    pub(crate) fn started_at(&self) -> Instant {
+        *self.started_at.lock()
     }
 
     /// Records whether any changes are waiting to be uploaded. `index` is the log index that the backup has
@@ -229,11 +230,12 @@ impl Status {
         });
     }
 
-    /// Returns true if the destination is known to contain a restorable backup up to `revision`. This is
-    /// known only while the member has no leader, because only then does it fill in `ends`.
+    /// Returns true if the destination is known to contain a restorable backup up to `revision`. Relies on
+    /// `history_ends`, which is filled in only while the member has no leader.
     pub(crate) fn is_restorable_without_quorum(&self, revision: i64) -> bool {
-        let ends = self.ends.lock();
-        ends.iter()
+        let history_ends = self.history_ends.lock();
+        history_ends
+            .iter()
             .any(|end| matches!(end.state, EndState::Restorable { .. }) && end.revision >= revision)
     }
 
@@ -284,13 +286,13 @@ impl Status {
             None if state.number > 0 => Restorability::Unknown,
             None => Restorability::Broken {
                 cause: "the first full backup has not started".to_owned(),
-                since: self.started(),
+                since: self.started_at(),
             },
         }
     }
 
     /// Returns true if the last audit could list the destination, but found objects missing or unusable.
-    pub(crate) fn lacks_objects(&self) -> bool {
+    pub(crate) fn has_unusable_objects(&self) -> bool {
         let audit_outcome = self.audit_outcome.lock();
         audit_outcome.as_ref().is_some_and(|(it, _)| it.audit.is_ok() && it.problem().is_some())
     }
@@ -333,11 +335,12 @@ impl Status {
             return Vec::new();
         };
         let mut ranges = audit.ranges.clone();
-        let is_continued = audit.problem.is_none() && *epoch == FullBackupEpoch::of(state);
-        if let Some(last) =
-            ranges.last_mut().filter(|last| is_continued && last.last < state.revision)
+        let can_extend_last_range = audit.problem.is_none() && *epoch == FullBackupEpoch::of(state);
+        if let Some(last_range) = ranges
+            .last_mut()
+            .filter(|last_range| can_extend_last_range && last_range.last < state.revision)
         {
-            (last.last, last.until) = (state.revision, state.seconds);
+            (last_range.last, last_range.until) = (state.revision, state.seconds);
         }
         ranges
     }

@@ -8,7 +8,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
-/// The same reduced priority that long-running reads use.
+/// The nice value of the backup threads, which is the same as for long-running reads.
 const NICENESS: i32 = 5;
 
 /// The threads of the backup. Dropping this stops them without waiting.
@@ -19,7 +19,7 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    /// Starts the threads. `run_guard` is released when the last one has ended.
+    /// Starts the threads. `run_guard` is released when the last thread has exited.
     pub(crate) fn start(run_guard: OwnedMutexGuard<()>) -> io::Result<Threads> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

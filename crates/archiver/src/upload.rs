@@ -19,15 +19,15 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 /// The maximum number of attempts to read the store's content and its hash with no compaction in between.
-const ATTEMPTS_MAX: usize = 10;
+const HASH_ATTEMPTS_MAX: usize = 10;
 /// How long a chunk's upload may delay an urgent compaction before it is cancelled.
 const CHUNK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The interval between checks for a shortage of space.
-const SPACE_POLL: Duration = Duration::from_millis(100);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The history that an upload writes to, with the handles that blocking code needs to access it.
+/// The backup history that an upload writes to, and the handles that blocking code needs for the upload.
 #[derive(Clone)]
-pub(crate) struct Sink {
+pub(crate) struct UploadContext {
     pub(crate) member: Arc<MemberContext>,
     pub(crate) repository: Repository,
     pub(crate) history: String,
@@ -35,9 +35,9 @@ pub(crate) struct Sink {
     pub(crate) stop: CancellationToken,
 }
 
-impl Sink {
-    fn writer(&self, segment: Segment, file: Option<File>) -> SegmentWriter {
-        SegmentWriter::new(&self.repository, &self.history, segment, file)
+impl UploadContext {
+    fn writer(&self, segment: Segment, spool_file: Option<File>) -> SegmentWriter {
+        SegmentWriter::new(&self.repository, &self.history, segment, spool_file)
     }
 
     /// Adds an entry to the segment. The caller is blocking compactions, so this fails if the upload is slow
@@ -46,7 +46,7 @@ impl Sink {
         self.run_unless_cancelled(writer.add(entry), async {
             tokio::time::sleep(CHUNK_GRACE_PERIOD).await;
             while !self.is_compaction_urgent() {
-                tokio::time::sleep(SPACE_POLL).await;
+                tokio::time::sleep(SPACE_POLL_INTERVAL).await;
             }
             "the backup destination is too slow, and the upload blocks a compaction that must free space now"
         })
@@ -56,7 +56,7 @@ impl Sink {
     fn finish_spooled(&self, writer: SegmentWriter) -> Result<u64> {
         self.run_unless_cancelled(writer.finish(), async {
             while !self.is_disk_nearly_full() {
-                tokio::time::sleep(SPACE_POLL).await;
+                tokio::time::sleep(SPACE_POLL_INTERVAL).await;
             }
             "the member's disk has no room to keep the temporary file of the upload"
         })
@@ -95,6 +95,7 @@ impl Sink {
 pub(crate) struct FullBackup {
     content: Content,
     hash: HashKv,
+    /// When the revisions were written, as pairs of revision and Unix time.
     times: Box<dyn Iterator<Item = (i64, i64)> + Send + Sync>,
     pub(crate) segment: Segment,
 }
@@ -103,7 +104,7 @@ pub(crate) struct FullBackup {
 ///
 /// Fails with the errors of the store.
 pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..HASH_ATTEMPTS_MAX {
         let compacted_revision = store.compacted_revision();
         let content = store.content()?;
         match store.hash_history(content.revision()) {
@@ -128,7 +129,7 @@ impl FullBackup {
         store: &Store,
         previous_state: &BackupState,
         parent: u64,
-        key: KeyId,
+        key_id: KeyId,
     ) -> Result<FullBackup> {
         // Read the timestamps before hashing, which is slow: the store discards exact times once a delta has
         // uploaded them.
@@ -151,38 +152,42 @@ impl FullBackup {
             parent,
             id: 0,
         };
-        Ok(FullBackup { content, hash, times, segment: segment.with_new_id(key) })
+        Ok(FullBackup { content, hash, times, segment: segment.with_new_id(key_id) })
     }
 
-    /// Uploads the backup and returns its stored size. If `file` is given, the backup is spooled there first,
-    /// so that compactions can resume during the upload.
-    pub(crate) fn upload(mut self, sink: &Sink, file: Option<File>) -> Result<u64> {
-        let is_spooled = file.is_some();
-        let mut writer = sink.writer(self.segment, file);
-        write_records(&mut self.content, &mut writer, sink)?;
-        write_all_tables(&self.content, &mut writer, sink)?;
-        write_times(&mut self.times, &mut writer, sink)?;
+    /// Uploads the backup and returns its stored size. If `spool_file` is given, the backup is spooled there
+    /// first, so that compactions can resume during the upload.
+    pub(crate) fn upload(
+        mut self,
+        upload_context: &UploadContext,
+        spool_file: Option<File>,
+    ) -> Result<u64> {
+        let is_spooled = spool_file.is_some();
+        let mut writer = upload_context.writer(self.segment, spool_file);
+        write_records(&mut self.content, &mut writer, upload_context)?;
+        write_all_tables(&self.content, &mut writer, upload_context)?;
+        write_times(&mut self.times, &mut writer, upload_context)?;
         let hash = Hash {
             revision: self.hash.revision,
             compacted: self.hash.compact_revision,
             hash: self.hash.hash,
         };
-        sink.add(&mut writer, &Entry::Hash(hash))?;
+        upload_context.add(&mut writer, &Entry::Hash(hash))?;
         drop(self.content);
         if is_spooled {
-            return sink.finish_spooled(writer);
+            return upload_context.finish_spooled(writer);
         }
-        Ok(sink.runtime.block_on(writer.finish())?)
+        Ok(upload_context.runtime.block_on(writer.finish())?)
     }
 }
 
 /// Uploads the changes since `previous_state`. Returns the segment and its size in the destination.
 ///
-/// Fails with [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of them.
+/// Fails with [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of these changes.
 pub(crate) fn write_delta(
     store: &Store,
     previous_state: &BackupState,
-    sink: &Sink,
+    upload_context: &UploadContext,
 ) -> Result<(Segment, u64)> {
     let mut changes = store.changes(previous_state.revision, previous_state.index)?;
     let segment = Segment {
@@ -194,12 +199,12 @@ pub(crate) fn write_delta(
         parent: previous_state.link,
         id: 0,
     };
-    let segment = segment.with_new_id(sink.repository.keys().current());
-    let mut writer = sink.writer(segment, None);
-    write_records(&mut changes.content, &mut writer, sink)?;
+    let segment = segment.with_new_id(upload_context.repository.keys().current());
+    let mut writer = upload_context.writer(segment, None);
+    write_records(&mut changes.content, &mut writer, upload_context)?;
     match changes.edits {
         // The individual edits are unknown, for example after a restart, so write the tables in full.
-        None => write_all_tables(&changes.content, &mut writer, sink)?,
+        None => write_all_tables(&changes.content, &mut writer, upload_context)?,
         Some(edits) => {
             for edit in edits {
                 let entry = Entry::Edit {
@@ -209,13 +214,13 @@ pub(crate) fn write_delta(
                     key: edit.key,
                     value: edit.value,
                 };
-                sink.add(&mut writer, &entry)?;
+                upload_context.add(&mut writer, &entry)?;
             }
         }
     }
-    write_times(changes.times.iter().copied(), &mut writer, sink)?;
+    write_times(changes.times.iter().copied(), &mut writer, upload_context)?;
     drop(changes.content);
-    Ok((segment, sink.runtime.block_on(writer.finish())?))
+    Ok((segment, upload_context.runtime.block_on(writer.finish())?))
 }
 
 /// Returns the timestamp of the newest revision. Using the maximum of all timestamps instead would let one
@@ -228,10 +233,15 @@ fn newest_revision_time(newest: Option<(i64, i64)>, previous_state: &BackupState
     }
 }
 
-fn write_records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
+fn write_records(
+    content: &mut Content,
+    writer: &mut SegmentWriter,
+    upload_context: &UploadContext,
+) -> Result<()> {
     loop {
-        // Check explicitly, because spooling to a file sends no request that could be cancelled.
-        if sink.stop.is_cancelled() {
+        // Check for a stop here. Stopping cancels only requests to the destination, and writing to a
+        // temporary file sends none.
+        if upload_context.stop.is_cancelled() {
             return Err(Error::Unknown("the backup task has stopped".to_owned()));
         }
         let page = content.next_records()?;
@@ -240,18 +250,22 @@ fn write_records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink)
         }
         for (key, value) in page {
             let key = Bytes::copy_from_slice(key.as_bytes());
-            sink.add(writer, &Entry::Record { key, value })?;
+            upload_context.add(writer, &Entry::Record { key, value })?;
         }
     }
 }
 
-fn write_all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
+fn write_all_tables(
+    content: &Content,
+    writer: &mut SegmentWriter,
+    upload_context: &UploadContext,
+) -> Result<()> {
     let index = content.position().index;
     let revision = content.revision();
-    sink.add(writer, &Entry::AllTables { index, revision })?;
+    upload_context.add(writer, &Entry::AllTables { index, revision })?;
     for (table, key, value) in content.tables().entries() {
         let entry = Entry::Edit { index, revision, table: table as u8, key, value: Some(value) };
-        sink.add(writer, &entry)?;
+        upload_context.add(writer, &entry)?;
     }
     Ok(())
 }
@@ -259,10 +273,10 @@ fn write_all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) 
 fn write_times(
     times: impl Iterator<Item = (i64, i64)>,
     writer: &mut SegmentWriter,
-    sink: &Sink,
+    upload_context: &UploadContext,
 ) -> Result<()> {
     for (revision, seconds) in times {
-        sink.add(writer, &Entry::Time { revision, seconds })?;
+        upload_context.add(writer, &Entry::Time { revision, seconds })?;
     }
     Ok(())
 }

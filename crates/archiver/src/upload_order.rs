@@ -55,16 +55,16 @@ impl Uploader {
 
     /// Returns true if each of these members is unreachable or has no backup configured.
     pub(crate) async fn are_all_absent(&self, members: &[MemberId]) -> bool {
-        self.none_matches(members, |answer| answer.backup.is_some()).await
+        self.no_status_matches(members, |answer| answer.backup.is_some()).await
     }
 
     /// Returns true if none of these members can upload the next changes.
     pub(crate) async fn are_all_absent_or_stuck(&self, members: &[MemberId]) -> bool {
-        self.none_matches(members, |answer| answer.backup.is_some() && !answer.backup_is_stuck)
+        self.no_status_matches(members, |answer| answer.backup.is_some() && !answer.backup_is_stuck)
             .await
     }
 
-    async fn none_matches(
+    async fn no_status_matches(
         &self,
         members: &[MemberId],
         predicate: impl Fn(&MemberStatus) -> bool,

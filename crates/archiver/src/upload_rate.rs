@@ -24,12 +24,13 @@ pub(crate) struct ThrottledStore {
 impl ThrottledStore {
     pub(crate) fn new(
         objects: Arc<dyn Objects>,
-        rate: u64,
+        bytes_per_second: u64,
         stop: CancellationToken,
     ) -> ThrottledStore {
         ThrottledStore {
             objects,
-            token_bucket: (rate > 0).then(|| Mutex::new(TokenBucket::new(rate, Duration::ZERO))),
+            token_bucket: (bytes_per_second > 0)
+                .then(|| Mutex::new(TokenBucket::new(bytes_per_second, Duration::ZERO))),
             stop,
         }
     }
@@ -45,7 +46,7 @@ impl ThrottledStore {
         token_bucket.delay(now)
     }
 
-    fn until_stopped<'a, T: Send + 'a>(
+    fn run_until_stopped<'a, T: Send + 'a>(
         &'a self,
         request: impl Future<Output = Result<T>> + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
@@ -72,18 +73,18 @@ impl fmt::Debug for ThrottledStore {
 
 impl Objects for ThrottledStore {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
-        self.until_stopped(async move {
+        self.run_until_stopped(async move {
             tokio::time::sleep(self.reserve_bandwidth(body.len())).await;
             self.objects.put(name, body).await
         })
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
-        self.until_stopped(self.objects.get(name))
+        self.run_until_stopped(self.objects.get(name))
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        self.until_stopped(self.objects.list(folder))
+        self.run_until_stopped(self.objects.list(folder))
     }
 
     fn list_after<'a>(
@@ -91,14 +92,14 @@ impl Objects for ThrottledStore {
         folder: &'a str,
         start: &'a str,
     ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        self.until_stopped(self.objects.list_after(folder, start))
+        self.run_until_stopped(self.objects.list_after(folder, start))
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
-        self.until_stopped(self.objects.folders())
+        self.run_until_stopped(self.objects.folders())
     }
 
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
-        self.until_stopped(self.objects.delete(names))
+        self.run_until_stopped(self.objects.delete(names))
     }
 }

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::feature::{Backup, Settings};
 use crate::threads::Threads;
-use crate::upload::{self, FullBackup, Sink};
+use crate::upload::{self, FullBackup, UploadContext};
 use crate::upload_rate::ThrottledStore;
 
 /// The maximum number of attempts at a state update or an upload, either of which can conflict with another
@@ -37,8 +37,8 @@ const ATTEMPTS_MAX: usize = 5;
 const SPOOL_BYTES_MAX: u64 = 256 << 20;
 /// How long a stopping member tries to record its last delta in the log. The quorum may already be gone.
 const FINAL_RECORD_TIMEOUT: Duration = Duration::from_millis(500);
-/// Longest wait for a compaction after a failed upload.
-const COMPACTION_WAIT: Duration = Duration::from_secs(30);
+/// After a failed upload, a running compaction is given this long to finish before the next attempt.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pauses between checks for a new object, because a destination's listings may lag.
 pub(crate) const LISTING_RETRY_DELAYS: [Duration; 4] = [
     Duration::from_secs(1),
@@ -47,7 +47,7 @@ pub(crate) const LISTING_RETRY_DELAYS: [Duration; 4] = [
     Duration::from_secs(8),
 ];
 
-/// The member, the settings and the destination, which the tasks of a backup share.
+/// The state shared by a member's backup tasks, which upload, audit and verify.
 pub(crate) struct Uploader {
     pub(crate) backup: Arc<Backup>,
     pub(crate) member: Arc<MemberContext>,
@@ -58,9 +58,9 @@ pub(crate) struct Uploader {
     pub(crate) stop: CancellationToken,
     /// One lock per kind of job, so that this member runs at most one delta upload, one full backup and one
     /// verification at a time.
-    delta_upload: Mutex<()>,
-    pub(crate) full_upload: Mutex<()>,
-    pub(crate) verification: Mutex<()>,
+    delta_upload_lock: Mutex<()>,
+    pub(crate) full_upload_lock: Mutex<()>,
+    pub(crate) verification_lock: Mutex<()>,
 }
 
 /// Returns the ID and log index of the newest uploaded segment, according to `state`.
@@ -86,18 +86,19 @@ impl Uploader {
     pub(crate) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
         let stop = threads.stop.clone();
         let repository = &settings.repository;
-        let rate = settings.rate;
+        let bytes_per_second = settings.rate;
         Uploader {
-            repository: repository
-                .wrap_objects(|objects| Arc::new(ThrottledStore::new(objects, rate, stop.clone()))),
+            repository: repository.wrap_objects(|objects| {
+                Arc::new(ThrottledStore::new(objects, bytes_per_second, stop.clone()))
+            }),
             member: Arc::clone(&backup.member),
             backup,
             settings,
             stop,
             runtime: threads.handle().clone(),
-            delta_upload: Mutex::new(()),
-            full_upload: Mutex::new(()),
-            verification: Mutex::new(()),
+            delta_upload_lock: Mutex::new(()),
+            full_upload_lock: Mutex::new(()),
+            verification_lock: Mutex::new(()),
         }
     }
 
@@ -125,8 +126,8 @@ impl Uploader {
         Ok(())
     }
 
-    pub(crate) fn sink(&self, history: &str) -> Sink {
-        Sink {
+    pub(crate) fn upload_context(&self, history: &str) -> UploadContext {
+        UploadContext {
             member: Arc::clone(&self.member),
             repository: self.repository.clone(),
             history: history.to_owned(),
@@ -135,15 +136,15 @@ impl Uploader {
         }
     }
 
-    /// Uploads the changes since `state`. If this member has already compacted some of them, another member
-    /// may still have them. Only the last candidate in the upload order therefore accepts a gap and starts a
-    /// new chain.
+    /// Uploads the changes since `state`. If this member has already compacted some of them, it leaves the
+    /// upload to another member. If no other member is left to try (`is_last_candidate`), it accepts a gap in
+    /// the backup and uploads a full backup instead.
     pub(crate) async fn upload_delta(
         &self,
         state: &BackupState,
         is_last_candidate: bool,
     ) -> Result<()> {
-        let _guard = self.delta_upload.lock().await;
+        let _guard = self.delta_upload_lock.lock().await;
         if self.state()?.link != state.link {
             return Ok(()); // another upload was faster
         }
@@ -151,7 +152,7 @@ impl Uploader {
         // destination may be a separate disk on each member, and deltas spread over several disks could not
         // be restored.
         if MemberId(state.member) != self.member.member_id
-            && !self.has_history(&state.history).await?
+            && !self.is_history_listed(&state.history).await?
         {
             tracing::warn!(
                 history = state.history,
@@ -196,7 +197,8 @@ impl Uploader {
         self.record_delta(&segment, bytes).await
     }
 
-    /// Uploads deltas until the backup has every change up to a log index. Returns that state.
+    /// Uploads deltas until the backup contains every change up to the log index `index`. Returns the
+    /// resulting backup state.
     pub(crate) async fn upload_through(&self, index: u64) -> Result<BackupState> {
         for _ in 0..ATTEMPTS_MAX {
             let state = self.state()?;
@@ -211,7 +213,7 @@ impl Uploader {
     /// Uploads the remaining changes at shutdown. A restore finds them even if the upload cannot be recorded
     /// in the log.
     pub(crate) async fn upload_last_delta(&self) -> Result<()> {
-        let _guard = self.delta_upload.lock().await;
+        let _guard = self.delta_upload_lock.lock().await;
         let state = self.state()?;
         if !self.has_started_history(&state) {
             return Err(Error::Backup("the first full backup has not started".to_owned()));
@@ -241,15 +243,15 @@ impl Uploader {
         Ok(())
     }
 
-    /// Runs an upload. After a destination error, waits for any running compaction, which back-to-back
-    /// retries could otherwise block for the whole outage.
+    /// Runs an upload. After a destination error, waits for any running compaction to finish. Uploads block
+    /// compactions, so immediate retries could delay a compaction for the whole outage.
     async fn run_upload<T: Send + 'static>(
         &self,
         upload: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let outcome = blocking(upload).await;
         if matches!(outcome, Err(Error::Repository(_))) {
-            let deadline = Instant::now() + COMPACTION_WAIT;
+            let deadline = Instant::now() + COMPACTION_WAIT_MAX;
             while self.member.store.is_removing_records() && Instant::now() < deadline {
                 tokio::time::sleep(self.poll_interval()).await;
             }
@@ -260,9 +262,10 @@ impl Uploader {
     async fn write_delta(&self, state: &BackupState) -> Result<(Segment, u64)> {
         let store = self.member.store.clone();
         let previous_state = state.clone();
-        let sink = self.sink(&state.history);
-        let (segment, bytes) =
-            self.run_upload(move || upload::write_delta(&store, &previous_state, &sink)).await?;
+        let upload_context = self.upload_context(&state.history);
+        let (segment, bytes) = self
+            .run_upload(move || upload::write_delta(&store, &previous_state, &upload_context))
+            .await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         Ok((segment, bytes))
     }
@@ -281,7 +284,7 @@ impl Uploader {
     }
 
     /// Returns true if the destination contains the history. Retries for a while, because listings may lag.
-    async fn has_history(&self, name: &String) -> Result<bool> {
+    async fn is_history_listed(&self, name: &String) -> Result<bool> {
         for pause in LISTING_RETRY_DELAYS {
             if self.repository.histories().await?.contains(name) {
                 return Ok(true);
@@ -312,7 +315,7 @@ impl Uploader {
     /// Uploads the full backup that starts a new history, or a new chain after a gap. It is recorded in the
     /// log first, so that deltas can follow while it uploads.
     async fn begin_chain(&self, previous_state: &BackupState, is_new_history: bool) -> Result<()> {
-        let _guard = self.full_upload.lock().await;
+        let _guard = self.full_upload_lock.lock().await;
         if self.state()?.link != previous_state.link {
             return Ok(()); // another upload was faster
         }
@@ -327,15 +330,15 @@ impl Uploader {
         let full_backup = self.begin_full_backup(previous_state, parent).await?;
         let segment = full_backup.segment;
         let own_id = self.member.member_id;
-        let has_begun = self
+        let is_chain_recorded = self
             .update_state(|state| {
-                let mut next = state_after_upload(state, &segment, own_id);
+                let mut next_state = state_after_upload(state, &segment, own_id);
                 // Discard the last verification's result, which concerned another destination, or the cluster
                 // before `--force-new-cluster`.
                 if !self.has_started_history(state) {
-                    next.proved = 0;
-                    next.proved_revision = 0;
-                    next.proof_failure.clear();
+                    next_state.proved = 0;
+                    next_state.proved_revision = 0;
+                    next_state.proof_failure.clear();
                 }
                 (state.link == previous_state.link).then(|| BackupState {
                     history: history.clone(),
@@ -345,11 +348,11 @@ impl Uploader {
                     full_uploaded: 0,
                     full_bytes: 0,
                     oldest: if is_new_history { 0 } else { state.oldest },
-                    ..next
+                    ..next_state
                 })
             })
             .await?;
-        if !has_begun {
+        if !is_chain_recorded {
             return Ok(()); // another member was faster
         }
         tracing::info!(
@@ -363,7 +366,7 @@ impl Uploader {
     /// Uploads an additional full backup without interrupting the deltas. `scheduled_from` is the state in
     /// which the backup became due: if another full backup has finished since then, this does nothing.
     pub(crate) async fn upload_full(&self, scheduled_from: Option<&BackupState>) -> Result<()> {
-        let _guard = self.full_upload.lock().await;
+        let _guard = self.full_upload_lock.lock().await;
         let state = self.state()?;
         if scheduled_from
             .is_some_and(|previous_state| state.full_uploaded != previous_state.full_uploaded)
@@ -390,20 +393,21 @@ impl Uploader {
 
     async fn finish_full_backup(&self, full_backup: FullBackup, history: &str) -> Result<()> {
         let segment = full_backup.segment;
-        let sink = self.sink(history);
+        let upload_context = self.upload_context(history);
         let space = &self.member.space;
         let store_bytes = self.member.store.size_in_use();
-        let folder = self.member.config.member_dir();
-        // Without a spool file, compactions must wait for the whole upload. A large store skips the file only
-        // if its quota leaves room for the history that builds up meanwhile.
+        let member_dir = self.member.config.member_dir();
+        // Spooling the backup to a temporary file lets compactions resume during the upload. A large store
+        // skips the file if its quota has room for the revisions that accumulate until the upload ends.
         let has_spare_quota =
             u64::try_from(self.member.config.quota()).map_or(true, |it| store_bytes < it / 2);
         let should_spool = (store_bytes <= SPOOL_BYTES_MAX || !has_spare_quota)
             && space.lacks_for_copy(store_bytes).is_none()
             && !space.is_near_reserve(store_bytes + self.member.store.waiting_bytes());
-        let spool_file = should_spool.then(|| tempfile::tempfile_in(folder).ok()).flatten();
+        let spool_file = should_spool.then(|| tempfile::tempfile_in(member_dir).ok()).flatten();
         let _reservation = spool_file.as_ref().map(|_| space.copying(store_bytes));
-        let bytes = self.run_upload(move || full_backup.upload(&sink, spool_file)).await?;
+        let bytes =
+            self.run_upload(move || full_backup.upload(&upload_context, spool_file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
         self.update_state(|state| {
@@ -416,8 +420,7 @@ impl Uploader {
                 full_uploaded: now + i64::from(now == state.full_uploaded),
                 full_bytes: bytes,
                 part_bytes: 0,
-                // Keep the earliest restorable time up to date for members of earlier releases, which report
-                // it.
+                // Members of earlier releases report this field as the earliest restorable time.
                 oldest: ranges.last().map_or(segment.seconds, |range| range.from),
                 ..state.clone()
             })
@@ -426,20 +429,20 @@ impl Uploader {
         Ok(())
     }
 
-    /// Updates the replicated state by compare-and-swap. Returns false if `next` returns `None`, meaning that
-    /// the update no longer applies.
+    /// Updates the replicated state by compare-and-swap. Returns false if `compute_new_state` returns `None`,
+    /// meaning that the update no longer applies.
     pub(crate) async fn update_state(
         &self,
-        next: impl Fn(&BackupState) -> Option<BackupState>,
+        compute_new_state: impl Fn(&BackupState) -> Option<BackupState>,
     ) -> Result<bool> {
         for _ in 0..ATTEMPTS_MAX {
             let current_state = self.state()?;
-            let Some(new_state) = next(&current_state) else {
+            let Some(new_state) = compute_new_state(&current_state) else {
                 return Ok(false);
             };
             let new_state =
                 BackupState { number: current_state.number.max(new_state.number) + 1, ..new_state };
-            let reply = self.member.propose(self.command(new_state)).await?;
+            let reply = self.member.propose(self.set_state_command(new_state)).await?;
             if matches!(reply.applied, Applied::BackupNoted { is_next: true }) {
                 return Ok(true);
             }
@@ -451,9 +454,9 @@ impl Uploader {
         ))
     }
 
-    /// Returns the command that sets `state`. If the protocol level is too low for `SetBackupState`, the
-    /// state is carried in `SetClusterVersion`.
-    fn command(&self, state: BackupState) -> Request {
+    /// Returns the Raft command that stores `state`. If some members may not understand `SetBackupState`, the
+    /// state is carried in a `SetClusterVersion` command instead.
+    fn set_state_command(&self, state: BackupState) -> Request {
         let request = Request::SetBackupState(state.clone());
         if self.member.request_level(commands::row(&request).level) {
             return request;

@@ -26,13 +26,13 @@ use crate::uploader::{LISTING_RETRY_DELAYS, Uploader, head};
 
 /// The maximum number of attempts to find a log index at which the backup and this member's store can be
 /// compared.
-const ATTEMPTS_MAX: usize = 3;
+const COMPARISON_ATTEMPTS_MAX: usize = 3;
 /// How long a verification waits for free memory before it fails.
-const MEMORY_WAIT: Duration = Duration::from_secs(3);
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(3);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The scratch directory that kvd 0.2.0 left behind if it was killed during a verification.
 const LEGACY_SCRATCH_DIR: &str = "proof";
-/// The tables that are compared.
+/// The metadata tables that must be identical in the backup and in this member's store.
 const COMPARED_TABLES: [Table; 7] = [
     Table::Alarm,
     Table::Lease,
@@ -42,9 +42,11 @@ const COMPARED_TABLES: [Table; 7] = [
     Table::Quotas,
     Table::RateLimits,
 ];
-/// How many bytes and how many old segments a scheduled verification reads. Samples grow if covering the
-/// retention window would take more than [`SAMPLES_MAX`] verifications.
-const SAMPLE_SIZE: (u64, u64) = (1 << 30, 10_000);
+/// Roughly how many bytes of old segments a scheduled verification reads.
+const SAMPLE_BYTES: u64 = 1 << 30;
+/// Roughly how many old segments a scheduled verification reads.
+const SAMPLE_SEGMENTS: u64 = 10_000;
+/// The history is split into at most this many samples, even if each then exceeds the sizes above.
 const SAMPLES_MAX: u64 = 7;
 
 /// How much of the retention window a verification reads.
@@ -79,15 +81,15 @@ impl Checkpoint {
 
 /// Verifies the backup, and tells all members the result.
 ///
-/// Fails if the backup is damaged or differs, or could not be read.
+/// Fails if the backup is damaged, differs from this member's data, or cannot be read.
 pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
-    let _guard = uploader.verification.lock().await;
+    let _guard = uploader.verification_lock.lock().await;
     // A verification first uploads the latest changes. If this member had a different key or destination, the
     // other members could not read that upload, so compare the settings first.
     if uploader.backup.status.restorability(&uploader.state()?) != Restorability::Restorable {
         uploader.check_settings_match().await?;
     }
-    let (verified_plan, mut failures) = match compare_current(uploader).await {
+    let (verified_plan, mut failures) = match compare_with_current_state(uploader).await {
         Ok(plan) => (Some(plan), Vec::new()),
         Err(error @ (Error::Io { .. } | Error::Store(_))) => {
             record_local_failure(uploader, &error).await?;
@@ -141,11 +143,11 @@ async fn record_local_failure(uploader: &Uploader, error: &Error) -> Result<()> 
     Ok(())
 }
 
-/// Blocks until the process is below its memory limit, and fails if that takes longer than `MEMORY_WAIT`.
-fn check_memory(member: &MemberContext) -> Result<()> {
-    let started = Instant::now();
+/// Blocks until the process is below its memory limit, and fails if that takes longer than `MEMORY_WAIT_MAX`.
+fn wait_for_memory(member: &MemberContext) -> Result<()> {
+    let started_at = Instant::now();
     while member.budget.is_exceeded() {
-        if started.elapsed() > MEMORY_WAIT {
+        if started_at.elapsed() > MEMORY_WAIT_MAX {
             let text = format!(
                 "{VERIFICATION_EXCEEDS_MEMORY}={}: give the member more memory",
                 member.config.memory_limit
@@ -171,30 +173,34 @@ fn is_inconclusive(error: &Error) -> bool {
     }
 }
 
-/// Verifies the checksums of the segments in `scope` that the plan `compared` did not cover. Returns the
-/// newly found faults.
+/// Verifies the checksums of the segments in `scope`, except those already read for `replayed_plan`. Returns
+/// a message for each newly found fault.
 async fn scrub(
     uploader: &Uploader,
     state: &BackupState,
     scope: Scope,
-    compared: Option<&Plan>,
+    replayed_plan: Option<&Plan>,
 ) -> Result<Vec<String>> {
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let total_bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
     let segment_count = catalog.segments().len() as u64;
-    let sample_count = match (scope, compared) {
+    let sample_count = match (scope, replayed_plan) {
         (Scope::Sample, Some(_)) => total_bytes
-            .div_ceil(SAMPLE_SIZE.0)
-            .max(segment_count.div_ceil(SAMPLE_SIZE.1))
+            .div_ceil(SAMPLE_BYTES)
+            .max(segment_count.div_ceil(SAMPLE_SEGMENTS))
             .clamp(1, SAMPLES_MAX),
         _ => 1,
     };
-    let interval =
+    let interval_seconds =
         uploader.settings.verify_interval.map_or(1, |interval| interval.as_secs().max(1));
-    // Derive the sample from the clock, so that it rotates whichever member verifies.
-    let sample_index = unix_seconds().unsigned_abs() / interval % sample_count;
-    let compared_ids: HashSet<u64> =
-        compared.iter().flat_map(|plan| &plan.segments).map(|stored| stored.segment.id).collect();
+    // Choose the sample by the current time, so that successive verifications read different samples even if
+    // different members run them.
+    let sample_index = unix_seconds().unsigned_abs() / interval_seconds % sample_count;
+    let compared_ids: HashSet<u64> = replayed_plan
+        .iter()
+        .flat_map(|plan| &plan.segments)
+        .map(|stored| stored.segment.id)
+        .collect();
     let is_due = |stored: &StoredSegment| {
         let segment = stored.segment;
         !compared_ids.contains(&segment.id)
@@ -210,12 +216,12 @@ async fn scrub(
 
 /// Replays the backup and compares the result with this member's current state. Returns the restore plan that
 /// was replayed.
-async fn compare_current(uploader: &Uploader) -> Result<Plan> {
+async fn compare_with_current_state(uploader: &Uploader) -> Result<Plan> {
     use kvd_backup::Error::{Missing, Unreachable};
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..COMPARISON_ATTEMPTS_MAX {
         let member = Arc::clone(&uploader.member);
         let checkpoint = blocking(move || {
-            check_memory(&member)?;
+            wait_for_memory(&member)?;
             Checkpoint::take(&member.store)
         })
         .await?;
@@ -272,15 +278,15 @@ async fn replay_and_compare(
         return Ok(None);
     };
     plan.revision = checkpoint.revision;
-    let sink = uploader.sink(&state.history);
+    let upload_context = uploader.upload_context(&state.history);
     let checkpoint = checkpoint.clone();
     blocking(move || {
         let point = Point::in_member(
-            &sink.repository,
-            &sink.history,
+            &upload_context.repository,
+            &upload_context.history,
             &plan,
-            sink.runtime,
-            Box::new(move || check_memory(&member)),
+            upload_context.runtime,
+            Box::new(move || wait_for_memory(&member)),
         );
         Ok(compare(point, &checkpoint)?.then_some(plan))
     })

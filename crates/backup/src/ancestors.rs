@@ -24,8 +24,8 @@ use crate::fork::Fork;
 use crate::repository::Repository;
 use crate::retention::Retention;
 
-/// A history's cluster may be running even if it has uploaded nothing for this many seconds, because an idle
-/// cluster uploads only once a day.
+/// A history counts as in use for this many seconds after its last upload, because an idle cluster uploads
+/// only once a day.
 pub const IN_USE: i64 = 25 * 3600;
 /// A running cluster answers an expiry notice with an upload within this many seconds, however it is
 /// configured.
@@ -46,7 +46,7 @@ pub struct Ancestors {
     history: String,
     /// How many seconds a running cluster needs to answer an expiry notice, assuming that it is configured
     /// like this cluster.
-    answer_time: i64,
+    answer_seconds: i64,
     /// The time of each ancestor's newest segment when it was last listed. `None` if the ancestor is gone or
     /// must be kept.
     last_written: HashMap<String, Option<i64>>,
@@ -54,12 +54,12 @@ pub struct Ancestors {
 
 impl Ancestors {
     /// Creates a tracker for the ancestors of `history`. An ancestor's cluster is given at least
-    /// `answer_time` seconds to answer an expiry notice.
-    pub fn new(repository: &Repository, history: &str, answer_time: i64) -> Ancestors {
+    /// `answer_seconds` seconds to answer an expiry notice.
+    pub fn new(repository: &Repository, history: &str, answer_seconds: i64) -> Ancestors {
         Ancestors {
             repository: repository.clone(),
             history: history.to_owned(),
-            answer_time,
+            answer_seconds,
             last_written: HashMap::new(),
         }
     }
@@ -83,14 +83,14 @@ impl Ancestors {
         let now = retention.now(own_catalog);
         let notice_time = own_catalog.notices.get(ancestor).copied();
         let keep_seconds = retention.keep.unwrap_or(i64::MAX);
-        let answer_time = self.answer_time;
+        let answer_seconds = self.answer_seconds;
         let step_for = |last_written_at: Option<i64>| {
             last_written_at.map_or(ExpiryStep::Wait, |last_written_at| {
                 next_step(
                     now - last_written_at,
                     notice_time.map(|notice_time| now - notice_time),
                     keep_seconds,
-                    answer_time,
+                    answer_seconds,
                 )
             })
         };
@@ -102,51 +102,65 @@ impl Ancestors {
             return Ok(0);
         }
         let catalog = Catalog::read(&self.repository, ancestor).await?;
-        let name = format!("{NOTICES_FOLDER}/{ancestor}");
+        let notice_name = format!("{NOTICES_FOLDER}/{ancestor}");
         // Check that the last upload precedes the successor's creation. A history's name starts with its
         // creation time, so a formatted time can be compared with the name.
-        let has_ended = |last_written_at: &i64| {
+        let ended_before_successor = |last_written_at: &i64| {
             successor.is_none_or(|name| *time(*last_written_at).replace(':', "-") <= *name)
         };
         let last_written_at = catalog.last_written().filter(|last_written_at| {
-            has_ended(last_written_at)
+            ended_before_successor(last_written_at)
                 && fork.is_none_or(|fork| fork.includes_all_changes_of(&catalog))
         });
         self.last_written.insert(ancestor.to_owned(), last_written_at);
         match step_for(last_written_at) {
             ExpiryStep::Wait => Ok(0),
             ExpiryStep::Notify => {
-                let path = format!("{}/{name}", self.history);
+                let path = format!("{}/{notice_name}", self.history);
                 self.repository.objects.put(&path, Bytes::new()).await?;
                 Ok(0)
             }
             ExpiryStep::Remove => {
                 let deleted_count = self.repository.delete_history(ancestor, &catalog).await?;
-                self.repository.delete(&self.history, &[name]).await?;
+                self.repository.delete(&self.history, &[notice_name]).await?;
                 Ok(deleted_count)
             }
         }
     }
 }
 
-/// Decides whether to wait, announce an ancestor history's deletion, or delete it. `age` is the time since
-/// its last upload, and `notice_age` is the time since the last announcement. All times are in seconds.
-fn next_step(age: i64, notice_age: Option<i64>, keep: i64, answer_time: i64) -> ExpiryStep {
-    let answer_timeout = answer_time.max((keep / 2).min(ANSWER_SECONDS_MAX));
+/// Decides whether to wait, announce an ancestor history's deletion, or delete it. `upload_age` is the time
+/// since its last upload, and `notice_age` is the time since the last announcement. All times are in seconds.
+fn next_step(
+    upload_age: i64,
+    notice_age: Option<i64>,
+    keep_seconds: i64,
+    answer_seconds: i64,
+) -> ExpiryStep {
+    let answer_timeout = answer_seconds.max((keep_seconds / 2).min(ANSWER_SECONDS_MAX));
     match notice_age {
-        _ if age > keep.max(IN_USE) => ExpiryStep::Remove,
+        _ if upload_age > keep_seconds.max(IN_USE) => ExpiryStep::Remove,
         None => ExpiryStep::Notify,
         // The ancestor's cluster uploaded after the last expiry notice, but has since been idle for half the
         // retention period. Write a new notice.
-        Some(answered) if answered >= age && age > keep / 2 => ExpiryStep::Notify,
+        Some(notice_age) if notice_age >= upload_age && upload_age > keep_seconds / 2 => {
+            ExpiryStep::Notify
+        }
         // The ancestor's cluster has not uploaded in response to the expiry notice, and its last upload is
         // older than the retention period.
-        Some(waited) if waited < age && waited > answer_timeout && age > keep => ExpiryStep::Remove,
+        Some(notice_age)
+            if notice_age < upload_age
+                && notice_age > answer_timeout
+                && upload_age > keep_seconds =>
+        {
+            ExpiryStep::Remove
+        }
         Some(_) => ExpiryStep::Wait,
     }
 }
 
-/// Returns the time of the newest notice about `history` in the other histories.
+/// Returns the Unix time at which another cluster last announced that it will delete `history`, or `None` if
+/// there is no such expiry notice.
 ///
 /// Fails with [`Error::Store`](crate::Error::Store).
 pub async fn last_notice(repository: &Repository, history: &str) -> Result<Option<i64>> {

@@ -1,4 +1,4 @@
-//! Checks what a member's history can restore, and keeps it clean.
+//! Checks what can be restored from a backup history, and deletes its expired objects.
 //!
 //! An *audit* needs a listing and two small reads, so it runs every few minutes. A *scrub* reads whole
 //! segments, and marks those that are damaged. A *cleanup* removes what has expired.
@@ -16,15 +16,16 @@ use crate::retention::Retention;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
-/// A clone counts as active for this long after its last upload.
+/// A clone (a cluster started from a copy of this cluster's data) counts as running for this long after its
+/// last upload.
 const ACTIVE_CLONE_SECONDS: i64 = 600;
 
 /// The newest segment whose upload is recorded in the cluster's Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Its ID.
+    /// The segment's ID.
     pub id: u64,
-    /// Its log index.
+    /// The Raft log index at which the segment ends.
     pub index: u64,
 }
 
@@ -33,12 +34,12 @@ pub struct Head {
 pub struct Audit {
     /// The revisions that can be restored with this member's encryption keys.
     pub ranges: Vec<RestorableRange>,
-    /// The reason why the head cannot be restored. A new full backup repairs that.
+    /// Why the cluster's newest upload cannot be restored, or `None` if it can.
     pub problem: Option<String>,
-    /// True if the problem is that a restore would end at a segment unrelated to the head, such as a clone's
-    /// upload.
+    /// True if a restore would end at a segment that is unrelated to this cluster's newest upload, such as a
+    /// segment that a clone of the cluster uploaded.
     pub is_displaced: bool,
-    /// True if restoring the head requires a key other than the current encryption key.
+    /// True if restoring the newest upload requires a key other than the current encryption key.
     pub needs_old_key: bool,
     /// The number of clones that write to this history.
     pub branches: usize,
@@ -47,7 +48,8 @@ pub struct Audit {
     /// True if a restore could mistake a clone's segments for this cluster's latest uploads. Uploading a
     /// delta, even an empty one, removes the ambiguity.
     pub needs_delta: bool,
-    /// The log index of the full backup from which the head is restored, or `None` if there is a problem.
+    /// The log index of the full backup from which the newest upload is restored, or `None` if `problem` is
+    /// set.
     pub chain_start: Option<u64>,
 }
 
@@ -98,7 +100,7 @@ impl Auditor {
             catalog.segments.iter().map(|stored| stored.segment.id).collect();
         self.decrypted_full_backups.retain(|id| listed_ids.contains(id));
         self.unreadable_ids.retain(|id| listed_ids.contains(id));
-        self.unreadable_ids.extend(self.legacy_keys.undecryptable_segments(catalog).await?);
+        self.unreadable_ids.extend(self.legacy_keys.undecryptable_segment_ids(catalog).await?);
         let needs_delta = needs_delta(catalog, head);
         let mut cause = None;
         let active_since = catalog.last_written().unwrap_or(0) - ACTIVE_CLONE_SECONDS;
@@ -130,7 +132,7 @@ impl Auditor {
                 (audit.problem, audit.is_displaced) = (Some(text.to_owned()), true);
                 return Ok(audit);
             }
-            match self.probe(&plan.segments).await {
+            match self.probe_last_chunks(&plan.segments).await {
                 Ok(uses_current_key) => {
                     audit.chain_start = plan.segments.first().map(|full| full.segment.index);
                     let current_key_planner =
@@ -152,7 +154,7 @@ impl Auditor {
 
     /// Reads the plan's last chunk and, the first time, the last chunk of its full backup. Returns true if
     /// the full backup uses the current key.
-    async fn probe(&mut self, segments: &[Arc<StoredSegment>]) -> Result<bool> {
+    async fn probe_last_chunks(&mut self, segments: &[Arc<StoredSegment>]) -> Result<bool> {
         let [full, deltas @ ..] = segments else {
             return Ok(true);
         };
@@ -205,18 +207,19 @@ impl Auditor {
         let planner = Planner::new(catalog, Some(head.id));
         let mut findings = Vec::new();
         for (mark, written) in planner.lost() {
-            if written >= window_start && !is_marked(catalog, mark.id) {
+            if written >= window_start && !is_marked_damaged(catalog, mark.id) {
                 self.repository.mark(&self.history, mark).await?;
                 findings
                     .push(format!("some objects of backup segment {:016x} are missing", mark.id));
             }
         }
-        let undecryptable_ids: HashSet<u64> = self.uncheckable_segments(catalog).await?;
+        let undecryptable_ids: HashSet<u64> = self.uncheckable_segment_ids(catalog).await?;
         let mut due_segments: Vec<Arc<StoredSegment>> = Vec::new();
         for stored in
             planner.segments().filter(|stored| !undecryptable_ids.contains(&stored.segment.id))
         {
-            if stored.has_all_chunks() && (is_due(stored) || is_marked(catalog, stored.segment.id))
+            if stored.has_all_chunks()
+                && (is_due(stored) || is_marked_damaged(catalog, stored.segment.id))
             {
                 due_segments.push(Arc::clone(stored));
             }
@@ -229,7 +232,7 @@ impl Auditor {
                 && due_segments
                     .iter()
                     .any(|stored| stored.segment.id == mark.id && stored.written < window_start);
-            if !is_marked(catalog, mark.id) && !has_expired {
+            if !is_marked_damaged(catalog, mark.id) && !has_expired {
                 self.repository.mark(&self.history, *mark).await?;
                 findings.push(error.to_string());
             }
@@ -252,10 +255,10 @@ impl Auditor {
     }
 
     /// Returns the IDs of the segments that cannot be checked, because this member lacks their key.
-    async fn uncheckable_segments(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
+    async fn uncheckable_segment_ids(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
         let repository = self.repository_for_checks();
         let legacy_ids =
-            LegacyKeys::new(&repository, &self.history).undecryptable_segments(catalog).await?;
+            LegacyKeys::new(&repository, &self.history).undecryptable_segment_ids(catalog).await?;
         Ok(catalog
             .segments
             .iter()
@@ -295,7 +298,7 @@ impl Auditor {
         head: Head,
         retention: Retention,
     ) -> Result<bool> {
-        let undecryptable_ids = self.legacy_keys.undecryptable_segments(catalog).await?;
+        let undecryptable_ids = self.legacy_keys.undecryptable_segment_ids(catalog).await?;
         Ok(!retention
             .expired(catalog, head.id, self.repository.keys(), &undecryptable_ids)
             .names
@@ -313,14 +316,14 @@ impl Auditor {
         head: Head,
         retention: Retention,
     ) -> Result<usize> {
-        let undecryptable_ids = self.legacy_keys.undecryptable_segments(catalog).await?;
+        let undecryptable_ids = self.legacy_keys.undecryptable_segment_ids(catalog).await?;
         let expired =
             retention.expired(catalog, head.id, self.repository.keys(), &undecryptable_ids);
         if let Some(base) =
             expired.new_base.filter(|base| self.verified_base_id != Some(base.segment.id))
         {
             let id = base.segment.id;
-            if !self.uncheckable_segments(catalog).await?.contains(&id)
+            if !self.uncheckable_segment_ids(catalog).await?.contains(&id)
                 && let Some((mark, error)) = self.find_damage(vec![base]).await?.pop()
             {
                 self.repository.mark(&self.history, mark).await?;
@@ -333,7 +336,7 @@ impl Auditor {
     }
 }
 
-fn is_marked(catalog: &Catalog, id: u64) -> bool {
+fn is_marked_damaged(catalog: &Catalog, id: u64) -> bool {
     catalog.marks.iter().any(|mark| mark.id == id)
 }
 
@@ -356,9 +359,9 @@ fn descends_from(parent_by_id: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bo
         .any(|id| id == ancestor)
 }
 
-/// Returns true if this cluster must upload a delta to keep its branch visible. That is the case if a default
-/// restore would neither end at the head nor offer it as a branch, or if a clone has written so much later
-/// that it would consider this branch abandoned.
+/// Returns true if this cluster must upload a delta to distinguish its uploads from a clone's. There are two
+/// cases: a restore would neither choose `head` nor offer it as a branch, or a clone has uploaded so much
+/// later than `head` that this cluster will soon appear to have stopped.
 fn needs_delta(catalog: &Catalog, head: Head) -> bool {
     let is_head =
         |stored: &&Arc<StoredSegment>| stored.segment.id == head.id && stored.is_finished();

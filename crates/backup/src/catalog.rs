@@ -1,4 +1,4 @@
-//! The objects of a history, as one listing has shown them.
+//! Groups the listed objects of a backup history into segments, damage marks and expiry notices.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
-/// The subfolder of a history that holds its expiry notices. See `ancestors`.
+/// The subfolder in which a cluster announces that it will delete a history that it was restored from. See
+/// the `ancestors` module.
 pub(crate) const NOTICES_FOLDER: &str = "expires";
 /// The subfolder of a history that holds its [damage marks](DamageMark).
 const MARKS_FOLDER: &str = "damaged";
@@ -30,7 +31,7 @@ impl DamageMark {
         DamageMark { index: segment.index, id: segment.id }
     }
 
-    /// The name of its object.
+    /// Returns the name of the object that stores this mark, relative to the history's folder.
     pub fn name(&self) -> String {
         format!("{MARKS_FOLDER}/{:016}-{:016x}", self.index, self.id)
     }
@@ -44,7 +45,7 @@ impl DamageMark {
 /// The objects of a history.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// All segments, by log index.
+    /// All segments, sorted by log index.
     pub(crate) segments: Vec<Arc<StoredSegment>>,
     pub(crate) marks: Vec<DamageMark>,
     /// The temporary files of unfinished writes to a `file://` destination.
@@ -84,10 +85,10 @@ impl Catalog {
                 .await?,
         );
         let mut catalog = Catalog::of(history, listing);
-        let has_lost_full = (self.segments.iter())
+        let has_lost_full_backup = (self.segments.iter())
             .filter(|stored| stored.segment.kind == Kind::Full)
             .any(|full| !catalog.segments.iter().any(|it| it.segment == full.segment));
-        if has_lost_full || catalog.marks != self.marks {
+        if has_lost_full_backup || catalog.marks != self.marks {
             return Ok(None);
         }
         let is_old =
@@ -149,7 +150,7 @@ impl Catalog {
         catalog
     }
 
-    /// All segments, by log index.
+    /// Returns all segments, sorted by log index.
     pub fn segments(&self) -> &[Arc<StoredSegment>] {
         &self.segments
     }

@@ -30,11 +30,12 @@ const ZSTD_LEVEL: i32 = 1;
 pub(crate) const CHUNK_BYTES: usize = 8 << 20;
 /// Objects up to this size are cheap enough to prefetch, and to decompress without preallocating.
 pub(crate) const SMALL_OBJECT_BYTES: usize = 256 << 10;
-/// Largest decompressed chunk. A revision may have hundreds of large values.
+/// The size limit for a decompressed chunk. It is generous, because a revision may have hundreds of large
+/// values.
 const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
 /// Limits how many entries are decoded at once, because small entries take far more memory decoded than
 /// encoded.
-const PAGE_ENTRIES: usize = 4096;
+const PAGE_ENTRIES_MAX: usize = 4096;
 
 /// The hash by which members compare their history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,16 +60,16 @@ pub enum Entry {
     },
     /// Starts a complete dump of the tables. The edits that follow replace all earlier table contents.
     AllTables {
-        /// The log index.
+        /// The Raft log index at which the dump was taken.
         index: u64,
-        /// The revision.
+        /// The store's revision at that index.
         revision: i64,
     },
     /// A change to a metadata table, such as the leases or users.
     Edit {
         /// The log index of the command.
         index: u64,
-        /// The store's revision after it.
+        /// The store's revision after the command.
         revision: i64,
         /// The number of the table.
         table: u8,
@@ -88,7 +89,7 @@ pub enum Entry {
     Hash(Hash),
 }
 
-fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+fn put_length_prefixed(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(bytes);
 }
@@ -100,7 +101,7 @@ pub(crate) fn encode(entry: &Entry, out: &mut BytesMut) {
             out.put_u8(b'k');
             out.put_u8(key.len() as u8);
             out.put_slice(key);
-            put_bytes(out, value);
+            put_length_prefixed(out, value);
         }
         Entry::AllTables { index, revision } => {
             out.put_u8(b'a');
@@ -112,10 +113,10 @@ pub(crate) fn encode(entry: &Entry, out: &mut BytesMut) {
             out.put_u64(*index);
             out.put_i64(*revision);
             out.put_u8(*table);
-            put_bytes(out, key);
+            put_length_prefixed(out, key);
             out.put_u8(u8::from(value.is_some()));
             if let Some(value) = value {
-                put_bytes(out, value);
+                put_length_prefixed(out, value);
             }
         }
         Entry::Time { revision, seconds } => {
@@ -132,43 +133,44 @@ pub(crate) fn encode(entry: &Entry, out: &mut BytesMut) {
     }
 }
 
-/// Consumes one entry from `from`. Returns `None` if the bytes are not a valid entry.
-fn decode(from: &mut Bytes) -> Option<Entry> {
-    fn take(from: &mut Bytes, length: usize) -> Option<Bytes> {
-        (length <= from.len()).then(|| from.split_to(length))
+/// Consumes one entry from `input`. Returns `None` if the bytes are not a valid entry.
+fn decode(input: &mut Bytes) -> Option<Entry> {
+    fn take(input: &mut Bytes, length: usize) -> Option<Bytes> {
+        (length <= input.len()).then(|| input.split_to(length))
     }
-    fn take_length_prefixed(from: &mut Bytes) -> Option<Bytes> {
-        let length = from.try_get_u32().ok()?;
-        take(from, length as usize)
+    fn take_length_prefixed(input: &mut Bytes) -> Option<Bytes> {
+        let length = input.try_get_u32().ok()?;
+        take(input, length as usize)
     }
-    Some(match from.try_get_u8().ok()? {
+    Some(match input.try_get_u8().ok()? {
         b'k' => {
-            let length = from.try_get_u8().ok()?;
-            let key = take(from, length.into())?;
-            let value = take_length_prefixed(from)?;
+            let length = input.try_get_u8().ok()?;
+            let key = take(input, length.into())?;
+            let value = take_length_prefixed(input)?;
             Entry::Record { key, value }
         }
-        b'a' => {
-            Entry::AllTables { index: from.try_get_u64().ok()?, revision: from.try_get_i64().ok()? }
-        }
+        b'a' => Entry::AllTables {
+            index: input.try_get_u64().ok()?,
+            revision: input.try_get_i64().ok()?,
+        },
         b't' => Entry::Edit {
-            index: from.try_get_u64().ok()?,
-            revision: from.try_get_i64().ok()?,
-            table: from.try_get_u8().ok()?,
+            index: input.try_get_u64().ok()?,
+            revision: input.try_get_i64().ok()?,
+            table: input.try_get_u8().ok()?,
             // Copy the bytes: a replay retains them, and a slice would keep the whole chunk in memory.
-            key: Bytes::copy_from_slice(&take_length_prefixed(from)?),
-            value: match from.try_get_u8().ok()? {
+            key: Bytes::copy_from_slice(&take_length_prefixed(input)?),
+            value: match input.try_get_u8().ok()? {
                 0 => None,
-                _ => Some(Bytes::copy_from_slice(&take_length_prefixed(from)?)),
+                _ => Some(Bytes::copy_from_slice(&take_length_prefixed(input)?)),
             },
         },
         b's' => {
-            Entry::Time { revision: from.try_get_i64().ok()?, seconds: from.try_get_i64().ok()? }
+            Entry::Time { revision: input.try_get_i64().ok()?, seconds: input.try_get_i64().ok()? }
         }
         b'h' => Entry::Hash(Hash {
-            revision: from.try_get_i64().ok()?,
-            compacted: from.try_get_i64().ok()?,
-            hash: from.try_get_u32().ok()?,
+            revision: input.try_get_i64().ok()?,
+            compacted: input.try_get_i64().ok()?,
+            hash: input.try_get_u32().ok()?,
         }),
         _ => return None,
     })
@@ -241,7 +243,7 @@ pub(crate) fn open(
             None => Error::Undecryptable(name.to_owned()),
         })?,
     };
-    let Some((crc, compressed)) = body.split_first_chunk::<4>() else {
+    let Some((stored_checksum, compressed)) = body.split_first_chunk::<4>() else {
         return Err(damaged_error(name, "it is truncated"));
     };
     drop(object);
@@ -257,7 +259,7 @@ pub(crate) fn open(
             std::io::Read::read_to_end(&mut limited_decoder, &mut entries)
         })
         .map_err(|error| damaged_error(name, &format!("it cannot be decompressed: {error}")))?;
-    if checksum(name, &entries) != u32::from_be_bytes(*crc) {
+    if checksum(name, &entries) != u32::from_be_bytes(*stored_checksum) {
         return Err(damaged_error(name, "its checksum does not match"));
     }
     Ok(Chunk { name: name.to_owned(), entries: entries.into() })
@@ -275,12 +277,12 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Returns the next entries, or none after the last.
+    /// Decodes the next batch of entries. Returns an empty vector at the end of the chunk.
     ///
     /// Fails with [`Error::Damaged`].
     pub(crate) fn next_page(&mut self) -> Result<Vec<Entry>> {
         let mut page = Vec::new();
-        while self.entries.has_remaining() && page.len() < PAGE_ENTRIES {
+        while self.entries.has_remaining() && page.len() < PAGE_ENTRIES_MAX {
             page.push(decode(&mut self.entries).ok_or_else(|| Error::Damaged {
                 name: self.name.clone(),
                 problem: "an entry cannot be read".to_owned(),
@@ -306,13 +308,13 @@ mod tests {
     #[test]
     fn a_chunk_is_decoded_in_pages_and_its_edits_do_not_keep_it() {
         let mut encoded = BytesMut::new();
-        for _ in 0..=PAGE_ENTRIES {
+        for _ in 0..=PAGE_ENTRIES_MAX {
             encode(&entries()[4], &mut encoded);
         }
         let mut chunk = Chunk { name: String::new(), entries: encoded.freeze() };
         let page = chunk.next_page().unwrap();
         assert!(chunk.entries.is_unique());
-        assert_eq!(page.len(), PAGE_ENTRIES);
+        assert_eq!(page.len(), PAGE_ENTRIES_MAX);
         assert_eq!(chunk.next_page().unwrap(), entries()[4..5]);
         assert_eq!(chunk.next_page().unwrap(), []);
     }

@@ -5,21 +5,22 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat};
 use kvd_base::go::parse_duration;
 
-/// Writes a time as `2026-12-24T11:59:00Z`.
+/// Formats a Unix time as `2026-12-24T11:59:00Z`.
 pub fn time(seconds: i64) -> String {
     let time = DateTime::from_timestamp(seconds.max(0), 0).unwrap_or_default();
     time.to_rfc3339_opts(SecondsFormat::Secs, true)
 }
 
-/// Reads a date, with or without a time of day and seconds. It is in UTC unless it names another offset.
-fn read_date(text: &str) -> Option<i64> {
+/// Parses a date with an optional time of day into a Unix time. Assumes UTC unless `text` specifies an
+/// offset.
+fn parse_date(text: &str) -> Option<i64> {
     let text = text.trim().to_uppercase().replace("UTC", "Z").replace('T', " ");
     let text_without_zone = text.trim_end_matches(['Z', ' ']);
-    let date_time = ["%F %T%.f", "%F %R"].into_iter().find_map(|form| {
-        let zoned_time = DateTime::parse_from_str(&text, &format!("{form} %#z"));
+    let date_time = ["%F %T%.f", "%F %R"].into_iter().find_map(|time_format| {
+        let zoned_time = DateTime::parse_from_str(&text, &format!("{time_format} %#z"));
         zoned_time
             .map(|time| time.naive_utc())
-            .or_else(|_| NaiveDateTime::parse_from_str(text_without_zone, form))
+            .or_else(|_| NaiveDateTime::parse_from_str(text_without_zone, time_format))
             .ok()
     });
     let seconds = date_time
@@ -40,17 +41,17 @@ pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
     if let Some(seconds) = text.strip_prefix('@') {
         return seconds.parse().ok().filter(|seconds| (0..1 << 40).contains(seconds));
     }
-    read_date(text)
-        .or_else(|| read_time_of_day(text, now.into()))
-        .or_else(|| read_time_ago(text, now))
+    parse_date(text)
+        .or_else(|| parse_time_of_day(text, now.into()))
+        .or_else(|| parse_time_ago(text, now))
 }
 
-fn read_time_ago(text: &str, now: SystemTime) -> Option<i64> {
-    let time = now.checked_sub(read_age(text)?)?;
+fn parse_time_ago(text: &str, now: SystemTime) -> Option<i64> {
+    let time = now.checked_sub(parse_age(text)?)?;
     i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
 }
 
-fn read_age(text: &str) -> Option<Duration> {
+fn parse_age(text: &str) -> Option<Duration> {
     let age = match text.trim_end_matches("ago").trim_end() {
         "now" => return Some(Duration::ZERO),
         // A bare 0 is a revision number, although it would parse as a duration.
@@ -64,7 +65,7 @@ fn read_age(text: &str) -> Option<Duration> {
 }
 
 /// Parses `07:00` or `07:00:30` as the most recent occurrence of that local time.
-fn read_time_of_day(text: &str, now: DateTime<Local>) -> Option<i64> {
+fn parse_time_of_day(text: &str, now: DateTime<Local>) -> Option<i64> {
     let time = NaiveTime::parse_from_str(text, "%T")
         .or_else(|_| NaiveTime::parse_from_str(text, "%R"))
         .ok()?;
@@ -91,10 +92,10 @@ mod tests {
             "1970-01-01 23:00 -0100",
             &time(86_400),
         ] {
-            assert_eq!(read_date(text), Some(86_400), "{text}");
+            assert_eq!(parse_date(text), Some(86_400), "{text}");
         }
         for text in ["", "11:59", "1969-01-01", "1970-02-30", "1970-01-02 00:00 CET"] {
-            assert_eq!(read_date(text), None, "{text}");
+            assert_eq!(parse_date(text), None, "{text}");
         }
     }
 }

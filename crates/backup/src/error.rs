@@ -81,7 +81,7 @@ pub enum Error {
     NewerFormat {
         /// The object.
         name: String,
-        /// Its format.
+        /// The object's format version.
         version: u8,
     },
     /// The requested revision or time cannot be restored. The message says what is missing and what can be

@@ -13,7 +13,7 @@ const PREFIX: &str = "forced=";
 /// How much of the old cluster's history the surviving member had when it was forced into a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fork {
-    /// The survivor's revision, before any bump.
+    /// The surviving member's revision, before the recovery increased it.
     pub revision: i64,
     /// The log index of the last upload that is recorded in the survivor's log.
     pub noted_index: u64,

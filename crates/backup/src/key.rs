@@ -51,7 +51,8 @@ impl Key {
         })
     }
 
-    /// Appends the nonce and the encrypted `body` to `out`. `name` must be the same for [`open`](Key::open).
+    /// Appends the nonce and the encrypted `body` to `out`. The object's `name` is authenticated too, so
+    /// [`open`](Key::open) must be given the same name.
     pub(crate) fn seal(&self, name: &str, mut body: Vec<u8>, out: &mut BytesMut) -> Result<()> {
         let nonce =
             self.cipher.seal_in_place_append_tag(Aad::from(name), &mut body).map_err(|_| {
@@ -65,8 +66,8 @@ impl Key {
         Ok(())
     }
 
-    /// Decrypts what [`seal`](Key::seal) has appended. Returns `None` with another key, another name, or
-    /// damaged bytes.
+    /// Decrypts the output of [`seal`](Key::seal). Returns `None` if the key or the object's name differs, or
+    /// the data is damaged.
     fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let mut body = body.to_vec();
@@ -88,7 +89,7 @@ pub struct Keyring {
 impl Keyring {
     /// Reads key files. Each has one or more lines of 64 hexadecimal digits.
     ///
-    /// Fails with [`Error::KeyFile`], which does not repeat the content.
+    /// Fails with [`Error::KeyFile`], whose message never includes the file's content.
     pub fn read<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> Result<Keyring> {
         let mut keyring = Keyring::default();
         for path in paths {
@@ -127,7 +128,7 @@ impl Keyring {
         Keyring { keys: self.keys.iter().take(1).cloned().collect(), allows_unencrypted: false }
     }
 
-    /// The ID of the key that encrypts.
+    /// Returns the ID of the key that encrypts new chunks, or [`KeyId::NONE`] if the keyring is empty.
     pub fn current(&self) -> KeyId {
         self.first().map_or(KeyId::NONE, |key| key.id)
     }

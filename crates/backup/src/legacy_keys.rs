@@ -19,7 +19,7 @@ use crate::stored::StoredSegment;
 pub(crate) struct LegacyKeys {
     repository: Repository,
     history: String,
-    is_undecryptable: HashMap<u64, bool>,
+    is_undecryptable_by_id: HashMap<u64, bool>,
 }
 
 impl LegacyKeys {
@@ -27,14 +27,17 @@ impl LegacyKeys {
         LegacyKeys {
             repository: repository.clone(),
             history: history.to_owned(),
-            is_undecryptable: HashMap::new(),
+            is_undecryptable_by_id: HashMap::new(),
         }
     }
 
     /// Returns the IDs of the segments that have no key ID and that this keyring cannot decrypt.
     ///
     /// Fails with [`Error::Store`].
-    pub(crate) async fn undecryptable_segments(&mut self, catalog: &Catalog) -> Result<Vec<u64>> {
+    pub(crate) async fn undecryptable_segment_ids(
+        &mut self,
+        catalog: &Catalog,
+    ) -> Result<Vec<u64>> {
         let legacy_segments: Vec<_> = catalog
             .segments
             .iter()
@@ -63,7 +66,7 @@ impl LegacyKeys {
     /// Returns true if this keyring cannot decrypt the segment. Tries the last chunk only, and caches the
     /// result.
     async fn probe_is_undecryptable(&mut self, stored: &StoredSegment) -> Result<bool> {
-        if let Some(is_undecryptable) = self.is_undecryptable.get(&stored.segment.id) {
+        if let Some(is_undecryptable) = self.is_undecryptable_by_id.get(&stored.segment.id) {
             return Ok(*is_undecryptable);
         }
         let chunk = vec![Arc::new(stored.last_chunk())];
@@ -74,7 +77,7 @@ impl LegacyKeys {
                 // Damaged or missing objects are not a key problem. The verification reports them.
                 _ => false,
             };
-        self.is_undecryptable.insert(stored.segment.id, is_undecryptable);
+        self.is_undecryptable_by_id.insert(stored.segment.id, is_undecryptable);
         Ok(is_undecryptable)
     }
 }

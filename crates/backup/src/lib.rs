@@ -27,10 +27,9 @@
 //!
 //! # Several writers
 //!
-//! Every name is used once, because the ID in it is random. So no writer can replace what another one has
-//! written, and the store needs no conditional puts. Two members that upload at once add two segments after
-//! the same one. The cluster's log decides which of them the next segment follows, and the other one is a
-//! dead end.
+//! Every object name contains a random ID, so writers never overwrite each other, and the destination needs
+//! no conditional writes. If two members upload at once, their segments have the same parent. The Raft log
+//! decides which of the two becomes the next parent, and the other is ignored.
 //!
 //! A *history* belongs to one cluster. Its name is in the replicated state, and a restored cluster begins
 //! another one. If a data directory was copied and both clusters run, both continue the same history, each
@@ -54,7 +53,7 @@
 //! another one. A full backup has all revisions since the compacted one, so only those between the end of the
 //! chain and that revision are lost. [`Planner::plan`] names them.
 //!
-//! This crate does not know the store. `kvd_archiver` fills and reads it.
+//! This crate does not depend on the key-value store. `kvd_archiver` connects the two.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -23,10 +23,10 @@ use crate::catalog::Catalog;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
-/// The end of a lineage that a clone of the cluster has written.
+/// A sequence of segments that a clone of the cluster has written to the same history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
-    /// Its last segment, whose ID names the branch.
+    /// The branch's last segment, whose ID identifies the branch.
     pub end: Arc<StoredSegment>,
     /// True if this branch also matches the caller's selection, which is then ambiguous.
     pub is_candidate: bool,
@@ -36,46 +36,46 @@ pub struct Branch {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lineage {
     pub(crate) deltas: Vec<Arc<StoredSegment>>,
-    pub(crate) fulls: Vec<Arc<StoredSegment>>,
+    pub(crate) full_backups: Vec<Arc<StoredSegment>>,
     /// The newest segment of the lineage.
     pub(crate) head: Option<Arc<StoredSegment>>,
     pub(crate) branches: Vec<Branch>,
 }
 
-/// The parent links between the segments that can be part of a lineage: finished deltas and committed
-/// segments.
-struct Forest<'a> {
-    nodes: Vec<&'a Arc<StoredSegment>>,
+/// The parent links between segments. It includes finished deltas, and segments known to be committed to the
+/// Raft log because another segment refers to them or the caller chose them.
+struct SegmentGraph<'a> {
+    linked_segments: Vec<&'a Arc<StoredSegment>>,
     position_by_id: HashMap<u64, usize>,
     committed_ids: HashSet<u64>,
-    /// Has an entry for each segment ID that a segment in `nodes` refers to as its parent. The value is true
-    /// if at least one of those children is in `committed_ids`.
-    parents: HashMap<u64, bool>,
+    /// For each parent of a segment in `linked_segments`, whether one of its children is in `committed_ids`.
+    has_committed_child_by_id: HashMap<u64, bool>,
 }
 
-impl<'a> Forest<'a> {
-    fn new(catalog: &'a Catalog, chosen_id: Option<u64>) -> Forest<'a> {
+impl<'a> SegmentGraph<'a> {
+    fn new(catalog: &'a Catalog, chosen_id: Option<u64>) -> SegmentGraph<'a> {
         let segments = catalog.segments.iter();
-        let parents = segments.clone().map(|stored| stored.segment.parent);
-        let committed_ids: HashSet<u64> = parents.chain(chosen_id).collect();
-        let nodes: Vec<_> = segments
+        let parent_ids = segments.clone().map(|stored| stored.segment.parent);
+        let committed_ids: HashSet<u64> = parent_ids.chain(chosen_id).collect();
+        let linked_segments: Vec<_> = segments
             .filter(|stored| {
                 stored.segment.kind == Kind::Delta && stored.is_finished()
                     || committed_ids.contains(&stored.segment.id)
             })
             .collect();
         let mut position_by_id = HashMap::new();
-        let mut parents = HashMap::new();
-        for (position, stored) in nodes.iter().enumerate() {
+        let mut has_committed_child_by_id = HashMap::new();
+        for (position, stored) in linked_segments.iter().enumerate() {
             let Segment { id, parent, .. } = stored.segment;
             position_by_id.insert(id, position);
-            *parents.entry(parent).or_insert(false) |= committed_ids.contains(&id);
+            *has_committed_child_by_id.entry(parent).or_insert(false) |=
+                committed_ids.contains(&id);
         }
-        Forest { nodes, position_by_id, committed_ids, parents }
+        SegmentGraph { linked_segments, position_by_id, committed_ids, has_committed_child_by_id }
     }
 
     fn segment(&self, position: usize) -> &Segment {
-        &self.nodes[position].segment
+        &self.linked_segments[position].segment
     }
 
     fn parent(&self, position: usize) -> Option<usize> {
@@ -86,7 +86,7 @@ impl<'a> Forest<'a> {
     }
 
     fn has_committed_child(&self, id: u64) -> bool {
-        self.parents.get(&id) == Some(&true)
+        self.has_committed_child_by_id.get(&id) == Some(&true)
     }
 
     fn is_dead_end(&self, position: usize) -> bool {
@@ -94,10 +94,10 @@ impl<'a> Forest<'a> {
         !self.committed_ids.contains(&segment.id) && self.has_committed_child(segment.parent)
     }
 
-    /// Returns the IDs of a segment and of all that follow it.
+    /// Returns `id` and the IDs of all segments that descend from that segment.
     fn descendants(&self, id: u64) -> HashSet<u64> {
         let mut ids = HashSet::from([id]);
-        for stored in &self.nodes {
+        for stored in &self.linked_segments {
             if ids.contains(&stored.segment.parent) {
                 ids.insert(stored.segment.id);
             }
@@ -138,61 +138,64 @@ impl Lineage {
     /// Selects the lineage that contains the segment with the ID `chosen_id`. If `chosen_id` is `None` or
     /// unknown to the catalog, selects the newest lineage.
     pub(crate) fn select(catalog: &Catalog, chosen_id: Option<u64>) -> Lineage {
-        let forest = Forest::new(catalog, chosen_id);
-        let chosen_id = chosen_id
-            .filter(|id| forest.position_by_id.contains_key(id) || forest.parents.contains_key(id));
-        let candidate_ids = chosen_id.map(|id| forest.descendants(id));
+        let graph = SegmentGraph::new(catalog, chosen_id);
+        let chosen_id = chosen_id.filter(|id| {
+            graph.position_by_id.contains_key(id)
+                || graph.has_committed_child_by_id.contains_key(id)
+        });
+        let candidate_ids = chosen_id.map(|id| graph.descendants(id));
         let is_candidate = |id: u64| candidate_ids.as_ref().is_none_or(|ids| ids.contains(&id));
         // Find the newest eligible segment, and follow its parent links back to the oldest. That path is the
         // trunk.
-        let head = (0..forest.nodes.len()).rev().find(|position| {
-            is_candidate(forest.segment(*position).id) && !forest.is_dead_end(*position)
+        let head = (0..graph.linked_segments.len()).rev().find(|position| {
+            is_candidate(graph.segment(*position).id) && !graph.is_dead_end(*position)
         });
         let mut trunk_positions: Vec<usize> =
-            std::iter::successors(head, |position| forest.predecessor(*position)).collect();
+            std::iter::successors(head, |position| graph.predecessor(*position)).collect();
         trunk_positions.reverse();
         let trunk: Vec<Segment> =
-            trunk_positions.iter().map(|position| *forest.segment(*position)).collect();
+            trunk_positions.iter().map(|position| *graph.segment(*position)).collect();
         let is_off_trunk = |position: &usize| trunk_positions.binary_search(position).is_err();
         let mut branches = Vec::new();
         let mut fork_ids = HashSet::new();
-        for position in (0..forest.nodes.len()).rev().filter(is_off_trunk) {
-            let end = forest.segment(position);
+        for position in (0..graph.linked_segments.len()).rev().filter(is_off_trunk) {
+            let end = graph.segment(position);
             // Decide whether a second cluster wrote this segment, which is not on the trunk. The only
             // harmless case is a lone, childless segment whose revision is consistent with the trunk: two
             // members uploaded at once, and the Raft log recorded the other upload.
-            let is_branch = forest.committed_ids.contains(&end.id)
-                || forest.parent(position).filter(is_off_trunk).is_some()
+            let is_branch = graph.committed_ids.contains(&end.id)
+                || graph.parent(position).filter(is_off_trunk).is_some()
                 || !is_consistent(&trunk, end)
                 || trunk.last().is_some_and(|head| end.revision > head.revision);
             // Report each branch once, at its tip, and remember where it leaves the trunk.
-            if is_branch && !forest.parents.contains_key(&end.id) {
+            if is_branch && !graph.has_committed_child_by_id.contains_key(&end.id) {
                 let branch_positions = std::iter::successors(Some(position), |position| {
-                    forest.parent(*position).filter(is_off_trunk)
+                    graph.parent(*position).filter(is_off_trunk)
                 });
-                fork_ids.extend(branch_positions.last().map(|first| forest.segment(first).parent));
+                fork_ids.extend(branch_positions.last().map(|first| graph.segment(first).parent));
                 branches.push(Branch {
-                    end: Arc::clone(forest.nodes[position]),
+                    end: Arc::clone(graph.linked_segments[position]),
                     is_candidate: is_candidate(end.id),
                 });
             }
         }
         let trunk_segments =
-            trunk_positions.iter().map(|position| Arc::clone(forest.nodes[*position]));
+            trunk_positions.iter().map(|position| Arc::clone(graph.linked_segments[*position]));
         Lineage {
             deltas: trunk_segments.filter(|stored| stored.segment.kind == Kind::Delta).collect(),
-            fulls: select_full_backups(catalog, &forest, &trunk, &fork_ids),
-            head: head.map(|position| Arc::clone(forest.nodes[position])),
+            full_backups: select_full_backups(catalog, &graph, &trunk, &fork_ids),
+            head: head.map(|position| Arc::clone(graph.linked_segments[position])),
             branches,
         }
     }
 }
 
-/// Returns the full backups that are on `trunk` or attached to it. `fork_ids` are the IDs at which branches
-/// begin. A full backup attached to a fork could belong to either cluster, so it is left out.
+/// Returns the full backups of the cluster that wrote `trunk`. `fork_ids` are the segments at which clones
+/// branched off. A full backup that is not on `trunk` and has such a parent could belong to either cluster,
+/// so it is left out.
 fn select_full_backups(
     catalog: &Catalog,
-    forest: &Forest<'_>,
+    graph: &SegmentGraph<'_>,
     trunk: &[Segment],
     fork_ids: &HashSet<u64>,
 ) -> Vec<Arc<StoredSegment>> {
@@ -200,7 +203,7 @@ fn select_full_backups(
         trunk.iter().flat_map(|segment| [segment.id, segment.parent]).collect();
     let belongs_to_trunk = |stored: &&Arc<StoredSegment>| {
         let full = &stored.segment;
-        if forest.position_by_id.contains_key(&full.id) {
+        if graph.position_by_id.contains_key(&full.id) {
             return trunk_ids.contains(&full.id);
         }
         let is_attached = trunk_ids.contains(&full.parent) && !fork_ids.contains(&full.parent);

@@ -13,7 +13,7 @@ use crate::stored::StoredSegment;
 /// Number of chunks that are fetched at once.
 const PREFETCH_CHUNKS: usize = 8;
 
-/// The entries of some segments, page by page.
+/// A reader that returns the entries of a list of segments in batches, called pages.
 pub struct Pages {
     chunks: BoxStream<'static, Result<Chunk>>,
     current_chunk: Chunk,
@@ -23,7 +23,7 @@ impl Pages {
     /// Reads `segments` of a history in this order.
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
         Pages {
-            chunks: fetch(repository, history, &segments, PREFETCH_CHUNKS),
+            chunks: fetch_chunks(repository, history, &segments, PREFETCH_CHUNKS),
             current_chunk: Chunk::default(),
         }
     }
@@ -37,7 +37,7 @@ impl Pages {
     ) -> Pages {
         let chunk_streams = segments.chunk_by(|a, b| is_small(a) == is_small(b)).map(|run| {
             let prefetch_count = if is_small(&run[0]) { PREFETCH_CHUNKS } else { 1 };
-            fetch(repository, history, run, prefetch_count)
+            fetch_chunks(repository, history, run, prefetch_count)
         });
         Pages {
             chunks: stream::iter(Vec::from_iter(chunk_streams)).flatten().boxed(),
@@ -77,7 +77,7 @@ fn is_small(stored: &StoredSegment) -> bool {
 }
 
 /// Fetches the chunks of `segments` in order, with up to `prefetch_count` requests in flight.
-fn fetch(
+fn fetch_chunks(
     repository: &Repository,
     history: &str,
     segments: &[Arc<StoredSegment>],

@@ -1,4 +1,4 @@
-//! A destination with backups: its URL, its objects and the key.
+//! Access to a backup destination: its URL, its objects and the encryption keys.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::key::Keyring;
 
 /// The most objects that S3 deletes in one request.
-const DELETE_BATCH: usize = 1000;
+const DELETE_BATCH_OBJECTS_MAX: usize = 1000;
 /// The top-level folder that records who owns each history, as empty objects named `OWNER/HISTORY`.
 const OWNERS_FOLDER: &str = "owners";
 
@@ -131,7 +131,8 @@ impl Repository {
         self.objects.put(&name, Bytes::new()).await
     }
 
-    /// Returns the last owner of each history that has one.
+    /// Returns a map from history name to its most recently recorded owner. Histories without an owner are
+    /// omitted.
     ///
     /// Fails with [`Error::Store`].
     pub async fn owners(&self) -> Result<HashMap<String, String>> {
@@ -157,7 +158,7 @@ impl Repository {
     /// Fails with [`Error::Store`], for example if the bucket has a retention lock. The remaining batches are
     /// then not attempted.
     pub async fn delete(&self, history: &str, names: &[String]) -> Result<()> {
-        for batch in names.chunks(DELETE_BATCH) {
+        for batch in names.chunks(DELETE_BATCH_OBJECTS_MAX) {
             let paths: Vec<String> = batch.iter().map(|name| format!("{history}/{name}")).collect();
             self.objects.delete(&paths).await?;
         }

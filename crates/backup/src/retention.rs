@@ -20,7 +20,7 @@ const ABANDONED_UPLOAD_SECONDS: i64 = 3600;
 /// The retention period and the clock readings from which a cleanup decides what has expired.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// The length of the window in seconds. `None` keeps all finished segments.
+    /// The retention period in seconds. `None` keeps all finished segments.
     pub keep: Option<i64>,
     /// The clock of the member, in seconds since 1970.
     pub clock: i64,
@@ -48,25 +48,25 @@ impl Retention {
     }
 
     /// Returns the objects that are not needed to restore any moment in the window. `head` is the ID of the
-    /// cluster's last segment. `undecryptable` lists the legacy segments that `keys` cannot decrypt.
+    /// cluster's last segment. `undecryptable_ids` lists the legacy segments that `keys` cannot decrypt.
     pub fn expired(
         &self,
         catalog: &Catalog,
-        head: u64,
+        head_id: u64,
         keys: &Keyring,
-        undecryptable: &[u64],
+        undecryptable_ids: &[u64],
     ) -> Expired {
         let now = self.now(catalog);
-        let planner = Planner::new(catalog, Some(head)).without_marked(catalog);
+        let planner = Planner::new(catalog, Some(head_id)).without_marked(catalog);
         let decryptable_planner =
-            planner.clone().with_keys(keys).without(undecryptable.iter().copied());
+            planner.clone().with_keys(keys).without(undecryptable_ids.iter().copied());
         let window_start = self.keep.map(|keep| now.saturating_sub(keep));
         let mut expired = window_start
             .map(|window_start| {
                 expired_before_window(catalog, &planner, &decryptable_planner, window_start, now)
             })
             .unwrap_or_default();
-        expired.names.extend(failed_uploads(catalog, &planner, now));
+        expired.names.extend(failed_upload_objects(catalog, &planner, now));
         expired.names.sort();
         expired.names.dedup();
         expired
@@ -79,25 +79,25 @@ fn is_older_than(stored: &StoredSegment, window_start: i64) -> bool {
 
 /// Returns the full backup that must be kept to restore the time `window_start`. It is the newest one before
 /// that time whose deltas reach as far as those of any older full backup. Returns `None` if there is none.
-fn find_base(planner: &Planner, window_start: i64) -> Option<&Arc<StoredSegment>> {
+fn find_base_backup(planner: &Planner, window_start: i64) -> Option<&Arc<StoredSegment>> {
     let mut base = None;
     let mut furthest_chain_ends = (0, 0);
-    for (exact, records) in
+    for (exact_chain, records_chain) in
         planner.chains(LinkRequirement::Exact).zip(planner.chains(LinkRequirement::Records))
     {
-        let chain_ends = (exact.end().segment.index, records.end().segment.index);
+        let chain_ends = (exact_chain.end().segment.index, records_chain.end().segment.index);
         furthest_chain_ends =
             (furthest_chain_ends.0.max(chain_ends.0), furthest_chain_ends.1.max(chain_ends.1));
-        if chain_ends == furthest_chain_ends && is_older_than(exact.full, window_start) {
-            base = Some(exact.full);
+        if chain_ends == furthest_chain_ends && is_older_than(exact_chain.full, window_start) {
+            base = Some(exact_chain.full);
         }
     }
     base
 }
 
 /// Returns the IDs of the segments that are needed to restore any moment since `window_start`.
-fn needed_segments(planner: &Planner, window_start: i64) -> Vec<u64> {
-    let Some(base) = find_base(planner, window_start)
+fn needed_segment_ids(planner: &Planner, window_start: i64) -> Vec<u64> {
+    let Some(base) = find_base_backup(planner, window_start)
         .or_else(|| planner.chains(LinkRequirement::Exact).next().map(|chain| chain.full))
         .map(|base| base.segment)
     else {
@@ -116,14 +116,15 @@ fn needed_segments(planner: &Planner, window_start: i64) -> Vec<u64> {
         None if deltas.get(first_after_base).is_none_or(is_linked) => first_after_base,
         None => first_after_base.saturating_sub(1),
     };
-    let full_backups = planner.lineage.fulls.iter().filter(|full| full.segment.index >= base.index);
+    let full_backups =
+        planner.lineage.full_backups.iter().filter(|full| full.segment.index >= base.index);
     full_backups.chain(&deltas[first_needed..]).map(|stored| stored.segment.id).collect()
 }
 
 /// Returns the IDs of the deltas that belong to only one of the two lineages, and the IDs of their parents.
 /// If these segments were deleted, the fork would be invisible, and one branch could look like the
 /// continuation of the other.
-fn links_since_fork(one: &Planner, other: &Planner) -> Vec<u64> {
+fn segment_ids_since_fork(one: &Planner, other: &Planner) -> Vec<u64> {
     let [one, other] = [one, other].map(|planner| {
         let deltas = planner.lineage.deltas.iter();
         HashSet::<_>::from_iter(deltas.map(|delta| [delta.segment.id, delta.segment.parent]))
@@ -138,21 +139,22 @@ fn expired_before_window(
     window_start: i64,
     now: i64,
 ) -> Expired {
-    let Some(base) = find_base(planner, window_start) else {
+    let Some(base) = find_base_backup(planner, window_start) else {
         return Expired::default();
     };
-    // Keep what a restore needs with all keys, with only this member's keys, and for each clone that may be
-    // running.
-    let mut kept_ids: HashSet<u64> = needed_segments(planner, window_start).into_iter().collect();
-    kept_ids.extend(needed_segments(decryptable_planner, window_start));
+    // Keep the segments needed for three kinds of restore: with all encryption keys, with only this member's
+    // keys, and from the branch of each clone that may be running.
+    let mut kept_ids: HashSet<u64> =
+        needed_segment_ids(planner, window_start).into_iter().collect();
+    kept_ids.extend(needed_segment_ids(decryptable_planner, window_start));
     for branch in planner
         .branches()
         .iter()
         .filter(|branch| !is_older_than(&branch.end, window_start.min(now - IN_USE)))
     {
         let branch_planner = Planner::new(catalog, Some(branch.end.segment.id));
-        kept_ids.extend(links_since_fork(planner, &branch_planner));
-        kept_ids.extend(needed_segments(&branch_planner.without_marked(catalog), window_start));
+        kept_ids.extend(segment_ids_since_fork(planner, &branch_planner));
+        kept_ids.extend(needed_segment_ids(&branch_planner.without_marked(catalog), window_start));
     }
     let is_expired = |stored: &&Arc<StoredSegment>| {
         stored.segment.index <= base.segment.index
@@ -165,7 +167,7 @@ fn expired_before_window(
         .filter(is_expired)
         .flat_map(|stored| stored.chunk_names())
         .collect();
-    let replaces_full_backup = planner.lineage.fulls.iter().any(|full| is_expired(&full));
+    let replaces_full_backup = planner.lineage.full_backups.iter().any(|full| is_expired(&full));
     // A damage mark is deleted one cleanup later than its segment.
     let first_index = catalog.segments.first().map_or(0, |first| first.segment.index);
     let marks = catalog.marks.iter().filter(|mark| mark.index < first_index);
@@ -174,13 +176,13 @@ fn expired_before_window(
 }
 
 /// Returns the chunks of uploads that will never finish, because they were superseded or abandoned.
-fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String> {
+fn failed_upload_objects(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String> {
     let failed_segments = catalog.segments.iter().filter(|stored| {
         // Keep an incomplete delta if later segments refer to it as their parent. Its upload must once have
         // finished, and its name is what links those segments to the earlier ones.
         !stored.is_finished()
             && (is_abandoned(stored.written, now)
-                || planner.segments().any(|other| replaces(other, stored)))
+                || planner.segments().any(|other| supersedes(other, stored)))
             && (stored.segment.kind == Kind::Full || !has_children(catalog, stored.segment.id))
     });
     let stale_file_names = catalog
@@ -195,11 +197,11 @@ fn is_abandoned(written_at: i64, now: i64) -> bool {
     now.saturating_sub(written_at) > ABANDONED_UPLOAD_SECONDS
 }
 
-fn replaces(other: &StoredSegment, stored: &StoredSegment) -> bool {
-    other.segment.kind == stored.segment.kind
-        && other.has_all_chunks()
-        && other.segment.index > stored.segment.index
-        && other.written > stored.written
+fn supersedes(replacement: &StoredSegment, unfinished_upload: &StoredSegment) -> bool {
+    replacement.segment.kind == unfinished_upload.segment.kind
+        && replacement.has_all_chunks()
+        && replacement.segment.index > unfinished_upload.segment.index
+        && replacement.written > unfinished_upload.written
 }
 
 fn has_children(catalog: &Catalog, id: u64) -> bool {

@@ -14,12 +14,12 @@ const CHECKSUM_MASK: u64 = (1 << CHECKSUM_BITS) - 1;
 pub enum Kind {
     /// The whole content of the store.
     Full,
-    /// The changes since the segment before.
+    /// The changes since the previous segment.
     Delta,
 }
 
 impl Kind {
-    /// The folder of the segments.
+    /// Returns the subfolder of a history that contains the segments of this kind.
     pub fn folder(self) -> &'static str {
         match self {
             Kind::Full => "full",
@@ -31,7 +31,7 @@ impl Kind {
 /// A full backup or a delta, as its name describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Segment {
-    /// The kind.
+    /// Whether this is a full backup or a delta.
     pub kind: Kind,
     /// The Raft log index up to which the segment contains changes.
     pub index: u64,
@@ -42,9 +42,9 @@ pub struct Segment {
     pub since: i64,
     /// The time of its last revision, in seconds since 1970.
     pub seconds: i64,
-    /// The ID of the segment before, or 0 if there is none.
+    /// The ID of the previous segment, or 0 if there is none.
     pub parent: u64,
-    /// Its own ID, which no other segment has.
+    /// The segment's unique ID.
     pub id: u64,
 }
 
@@ -74,7 +74,7 @@ impl Segment {
             Some(name) => (name, true),
             None => (name, false),
         };
-        let (name, chunk) = name.split_once('.')?;
+        let (name, chunk_number) = name.split_once('.')?;
         let mut fields = name.split('-');
         let segment = Segment {
             kind,
@@ -91,7 +91,7 @@ impl Segment {
             && numbers.iter().all(|number| *number < i64::MAX)
             && segment.seconds < 1 << 40)
             .then_some(())?;
-        Some((segment, chunk.parse().ok()?, is_last))
+        Some((segment, chunk_number.parse().ok()?, is_last))
     }
 
     /// Returns the name of a chunk, with the folder.

@@ -5,10 +5,10 @@ use crate::segment::Segment;
 /// Seconds by which the clocks of members and of the destination may differ.
 pub(crate) const CLOCK_SKEW_MAX: i64 = 60;
 
-/// A segment and those of its objects that a listing contained.
+/// A segment, with details of the objects that the destination lists for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSegment {
-    /// The segment.
+    /// The metadata that is encoded in the object names.
     pub segment: Segment,
     /// The size of its objects in bytes.
     pub bytes: u64,
@@ -43,9 +43,12 @@ impl StoredSegment {
 
     /// Returns true if no object is missing or empty.
     pub fn has_all_chunks(&self) -> bool {
-        let is_complete =
-            self.chunks.iter().enumerate().all(|(at, (number, _))| at == *number as usize);
-        is_complete && self.is_finished() && !self.has_empty_chunk
+        let has_no_gaps = self
+            .chunks
+            .iter()
+            .enumerate()
+            .all(|(position, (number, _))| position == *number as usize);
+        has_no_gaps && self.is_finished() && !self.has_empty_chunk
     }
 
     /// Returns the names of its objects.

@@ -17,7 +17,7 @@ pub struct SegmentWriter {
     segment: Segment,
     encoded_entries: BytesMut,
     chunk_count: u32,
-    /// Bytes of the chunks so far.
+    /// The total size of the completed chunks, after compression and encryption.
     written_bytes: u64,
     /// The chunks that are in the destination.
     uploaded_names: Vec<String>,
@@ -27,6 +27,7 @@ pub struct SegmentWriter {
 /// Chunks that wait in a file for their upload.
 struct SpooledChunks {
     file: File,
+    /// The name and size in bytes of each chunk, in file order.
     chunks: Vec<(String, usize)>,
 }
 
@@ -93,7 +94,8 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Uploads a chunk. If that fails, it removes the earlier ones, which could fill the destination.
+    /// Uploads a chunk. After a failure, deletes the segment's earlier chunks, so that repeated failures do
+    /// not fill the destination.
     async fn upload(&mut self, name: String, object: Bytes) -> Result<()> {
         let path = format!("{}/{name}", self.history);
         let Err(error) = self.repository.objects.put(&path, object).await else {
@@ -103,9 +105,11 @@ impl SegmentWriter {
         // A failed write of the last chunk may still take effect, and the segment then needs its earlier
         // chunks.
         let is_last = name == self.segment.chunk(self.chunk_count - 1, true);
-        let may_arrive = self.segment.kind == Kind::Delta || matches!(error, Error::Timeout { .. });
-        if !(is_last && may_arrive) {
-            // Report the upload's error rather than this one. A later cleanup removes any leftovers.
+        let may_take_effect =
+            self.segment.kind == Kind::Delta || matches!(error, Error::Timeout { .. });
+        if !(is_last && may_take_effect) {
+            // Ignore a failure to delete, so that the upload's error is reported. A later cleanup removes any
+            // leftovers.
             let _ = self.repository.delete(&self.history, &self.uploaded_names).await;
         }
         Err(error)

@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retries are few and brief, because the caller tries again later anyway.
-const RETRIES: usize = 3;
+const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A bucket, and the path of the backup in it.
@@ -59,7 +59,7 @@ impl Cloud {
     fn new_client(url: &str) -> Result<Arc<dyn ObjectStore>> {
         let to_error = |error| settings_error(url, describe_error(&error));
         let retry = RetryConfig {
-            max_retries: RETRIES,
+            max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
@@ -240,7 +240,7 @@ fn settings_error(url: &str, problem: String) -> Error {
 /// Returns the HTTP client options: kvd's defaults, overridden by environment variables such as
 /// `AWS_PROXY_URL`. The builder has already read those variables, but `with_client_options` overwrites what
 /// it read, so this function reads them again. An `http://` endpoint allows plain HTTP.
-fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
+fn client_options(variable_prefix: &str, endpoint: Option<String>) -> ClientOptions {
     let defaults = ClientOptions::new()
         .with_timeout(timeout::READ_TIMEOUT)
         .with_connect_timeout(CONNECT_TIMEOUT)
@@ -249,7 +249,8 @@ fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
         .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
         .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));
     let settings = std::env::vars_os().filter_map(|(name, value)| {
-        let key = name.to_str()?.strip_prefix(prefix)?.to_ascii_lowercase().parse().ok()?;
+        let key =
+            name.to_str()?.strip_prefix(variable_prefix)?.to_ascii_lowercase().parse().ok()?;
         Some((key, value.into_string().ok().filter(|value| !value.is_empty())?))
     });
     settings.fold(defaults, |options, (key, value)| options.with_config(key, value))
@@ -307,7 +308,7 @@ fn describe_error(error: &object_store::Error) -> String {
     let summary = kvd_base::secret::hide_credentials_in(summary);
     let summary = summary.trim_end_matches([' ', ':']);
     let details: Vec<String> =
-        ["Code", "Message"].into_iter().filter_map(|name| find_element(body, name)).collect();
+        ["Code", "Message"].into_iter().filter_map(|name| find_xml_element(body, name)).collect();
     if details.is_empty() {
         summary.to_owned()
     } else {
@@ -315,7 +316,7 @@ fn describe_error(error: &object_store::Error) -> String {
     }
 }
 
-fn find_element(body: &str, name: &str) -> Option<String> {
+fn find_xml_element(body: &str, name: &str) -> Option<String> {
     let (_, rest) = body.split_once(&format!("{name}>"))?;
     Some(rest.split_once('<')?.0.to_owned())
 }

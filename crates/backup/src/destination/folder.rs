@@ -30,7 +30,7 @@ use crate::error::{Error, Result};
 
 /// Once this many timed-out threads are hanging, new requests wait for one of them to exit.
 const HUNG_THREADS_MAX: usize = 4;
-const HUNG_THREADS_POLL: Duration = Duration::from_millis(100);
+const HUNG_THREADS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A file is read in pieces of this size. Each piece restarts the request's timeout.
 const READ_BYTES: u64 = 1 << 20;
 
@@ -39,7 +39,7 @@ const READ_BYTES: u64 = 1 << 20;
 pub(crate) struct Folder {
     /// The path as the URL spells it.
     url_path: String,
-    /// The progress of each request that has started a thread, kept to count the threads that hang.
+    /// One entry for each request thread, used to count the threads that are running after a timeout.
     threads: Mutex<Vec<Weak<Progress>>>,
 }
 
@@ -69,7 +69,7 @@ impl Folder {
         let progress = Arc::clone(&request.progress);
         let run_on_thread = async move {
             while !self.try_register_thread(&progress) {
-                tokio::time::sleep(HUNG_THREADS_POLL).await;
+                tokio::time::sleep(HUNG_THREADS_POLL_INTERVAL).await;
             }
             let url_path = self.url_path.clone();
             let (sender, receiver) = oneshot::channel();
@@ -89,7 +89,8 @@ impl Folder {
     }
 }
 
-/// Returns the folder that the path of a `file://` URL names. File managers write a space as `%20`.
+/// Converts the path of a `file://` URL to a directory path. Decodes escapes such as `%20`, unless the
+/// literal path exists.
 fn folder_path(path: &str) -> PathBuf {
     match percent_decode_str(path).decode_utf8() {
         Ok(decoded) if decoded != path && !Path::new(path).exists() => PathBuf::from(&*decoded),
@@ -110,8 +111,8 @@ impl Objects for Folder {
             progress.checkpoint()?;
             replace_with(&path, UNFINISHED_SUFFIX, 0o600, NameSync::Required, |file| {
                 file.write_all(&body)?;
-                // The sync is the call most likely to hang. Run it before the last checkpoint, so that a
-                // write that timed out is not published.
+                // Sync before the last check for a timeout, because the sync is the call most likely to hang.
+                // A write that times out during the sync is then not renamed into place.
                 file.sync_all()?;
                 progress.checkpoint()
             })
@@ -148,7 +149,7 @@ impl Objects for Folder {
             for entry in fs::read_dir(root)? {
                 progress.checkpoint()?;
                 let entry = entry?;
-                // As in a bucket, a folder without objects does not count.
+                // Omit folders that contain no files, as a bucket's listing does.
                 if entry.file_type()?.is_dir() && has_files(&entry.path()) {
                     names.extend(entry.file_name().into_string());
                 }

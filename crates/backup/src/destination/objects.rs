@@ -26,7 +26,7 @@ pub struct ListedObject {
 /// Errors of all methods: [`Error::Store`](crate::Error::Store) with the reason, and
 /// [`Error::Timeout`](crate::Error::Timeout).
 pub trait Objects: Send + Sync + Debug {
-    /// Writes an object whole or not at all. It is durable on return.
+    /// Writes an object atomically. The object is durable when the call returns.
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>>;
 
     /// Reads an object.
@@ -34,7 +34,7 @@ pub trait Objects: Send + Sync + Debug {
     /// Can also fail with [`Error::Missing`](crate::Error::Missing).
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>>;
 
-    /// Lists the objects below a folder, at any depth. A missing folder has none.
+    /// Lists the objects below a folder, at any depth. Returns an empty list if the folder does not exist.
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>>;
 
     /// Like [`Self::list`], but may omit the objects whose names do not sort after `_start`.
@@ -46,9 +46,10 @@ pub trait Objects: Send + Sync + Debug {
         self.list(folder)
     }
 
-    /// Lists the names of the folders at the top.
+    /// Lists the names of the top-level folders.
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>>;
 
-    /// Removes objects. Succeeds for those that do not exist. A failure for one does not stop the others.
+    /// Deletes objects, ignoring any that do not exist. If one deletion fails, the others are attempted
+    /// anyway.
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
 }

@@ -23,8 +23,8 @@ const PAIRED_VARIABLES: [(&str, &str); 2] = [
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
 ];
-const METADATA_DISABLED: &str = "AWS_EC2_METADATA_DISABLED";
-const CREDENTIALS_FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
+const METADATA_DISABLED_VARIABLE: &str = "AWS_EC2_METADATA_DISABLED";
+const CREDENTIALS_FILE_VARIABLE: &str = "AWS_SHARED_CREDENTIALS_FILE";
 const KEY_ID: &str = "aws_access_key_id";
 const SECRET: &str = "aws_secret_access_key";
 const ENDPOINT: &str = "endpoint_url";
@@ -37,12 +37,13 @@ type Profile = HashMap<String, String>;
 /// A function that looks up an environment variable. It returns `None` if the variable is unset or empty.
 type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Builds the S3 settings from the environment. Unless a variable supplies credentials, it adds those of the
-/// profile `AWS_PROFILE`, or `default`.
+/// Builds the S3 settings from the environment. If no variable supplies credentials, they are read from the
+/// profile that `AWS_PROFILE` specifies, or from the profile `default`.
 ///
 /// Fails if a named file or profile is missing, or the profile cannot be used.
 pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<AmazonS3Builder> {
-    let mut profile = load(&|name| environment.get(name).filter(|it| !it.is_empty()).cloned())?;
+    let mut profile =
+        load_profile(&|name| environment.get(name).filter(|it| !it.is_empty()).cloned())?;
     // Ignore the environment's session token if the profile has a long-term key. Only temporary keys
     // (`ASIA…`) use a token.
     let uses_environment_token = profile.get(KEY_ID).is_none_or(|id| id.starts_with("ASIA"));
@@ -82,15 +83,19 @@ pub(crate) fn endpoint(builder: &AmazonS3Builder) -> Option<String> {
     keys.iter().find_map(|key| builder.get_config_value(key))
 }
 
-fn load(variable: VariableLookup<'_>) -> io::Result<Profile> {
-    if CREDENTIAL_VARIABLES.iter().any(|name| variable(name).is_some()) {
-        return check_credential_variables(variable).map(|()| Profile::new());
+fn load_profile(lookup_variable: VariableLookup<'_>) -> io::Result<Profile> {
+    if CREDENTIAL_VARIABLES.iter().any(|name| lookup_variable(name).is_some()) {
+        return check_credential_variables(lookup_variable).map(|()| Profile::new());
     }
-    let selected_profile = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
+    let selected_profile =
+        lookup_variable("AWS_PROFILE").or_else(|| lookup_variable("AWS_DEFAULT_PROFILE"));
     let name = selected_profile.as_deref().unwrap_or("default");
-    let config_text = read(variable, "AWS_CONFIG_FILE", "~/.aws/config")?;
-    let config = parse(&config_text, name);
-    let credentials = parse(&read(variable, CREDENTIALS_FILE, "~/.aws/credentials")?, name);
+    let config_text = read_profile_file(lookup_variable, "AWS_CONFIG_FILE", "~/.aws/config")?;
+    let config = parse_section(&config_text, name);
+    let credentials = parse_section(
+        &read_profile_file(lookup_variable, CREDENTIALS_FILE_VARIABLE, "~/.aws/credentials")?,
+        name,
+    );
     let profile_exists = config.is_some() || credentials.is_some();
     let mut profile = config.unwrap_or_default();
     if let Some(credentials) = credentials {
@@ -99,21 +104,27 @@ fn load(variable: VariableLookup<'_>) -> io::Result<Profile> {
             .retain(|setting, _| !setting.starts_with("aws_") || !credentials.contains_key(KEY_ID));
         profile.extend(credentials);
     }
-    choose_endpoint(&mut profile, &config_text, variable);
-    let key_count = [KEY_ID, SECRET].iter().filter(|it| profile.contains_key(**it)).count();
+    choose_endpoint(&mut profile, &config_text, lookup_variable);
+    let credential_part_count =
+        [KEY_ID, SECRET].iter().filter(|it| profile.contains_key(**it)).count();
     let problem = match UNSUPPORTED_SETTINGS.iter().find(|it| profile.contains_key(**it)) {
-        _ if key_count == 2 => return Ok(profile),
+        _ if credential_part_count == 2 => return Ok(profile),
         Some(setting) => format!("has {setting}, which kvd does not support"),
         None if !profile_exists && selected_profile.is_some() => "does not exist".to_owned(),
-        None if key_count == 1 || variable(CREDENTIALS_FILE).is_some() => "lacks a key".to_owned(),
-        None if is_true(variable, METADATA_DISABLED)
-            && !is_true(variable, "AWS_SKIP_SIGNATURE") =>
+        None if credential_part_count == 1
+            || lookup_variable(CREDENTIALS_FILE_VARIABLE).is_some() =>
         {
-            format!("has no keys, and {METADATA_DISABLED} disables the instance role")
+            "lacks a key".to_owned()
+        }
+        None if is_true(lookup_variable, METADATA_DISABLED_VARIABLE)
+            && !is_true(lookup_variable, "AWS_SKIP_SIGNATURE") =>
+        {
+            format!("has no keys, and {METADATA_DISABLED_VARIABLE} disables the instance role")
         }
         None => return Ok(profile),
     };
-    let file = variable(CREDENTIALS_FILE).unwrap_or_else(|| "~/.aws/credentials".to_owned());
+    let file = lookup_variable(CREDENTIALS_FILE_VARIABLE)
+        .unwrap_or_else(|| "~/.aws/credentials".to_owned());
     Err(io::Error::other(format!(
         "the profile {name:?} {problem}: give it {KEY_ID} and {SECRET} in {file:?}, or choose another one \
          with AWS_PROFILE"
@@ -122,30 +133,31 @@ fn load(variable: VariableLookup<'_>) -> io::Result<Profile> {
 
 /// Applies the S3 endpoint from the profile's `services` section. Removes the endpoint if configured
 /// endpoints are to be ignored.
-fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: VariableLookup<'_>) {
-    let services =
-        profile.get("services").and_then(|name| parse(config_text, &format!("services {name}")));
+fn choose_endpoint(profile: &mut Profile, config_text: &str, lookup_variable: VariableLookup<'_>) {
+    let services = profile
+        .get("services")
+        .and_then(|name| parse_section(config_text, &format!("services {name}")));
     if let Some(url) = services.and_then(|mut it| it.remove("s3.endpoint_url")) {
         profile.insert(ENDPOINT.to_owned(), url);
     }
-    let ignore_setting = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+    let ignore_setting = lookup_variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
         .or_else(|| profile.remove("ignore_configured_endpoint_urls"));
     if ignore_setting.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
         profile.remove(ENDPOINT);
     }
 }
 
-fn is_true(variable: VariableLookup<'_>, name: &str) -> bool {
-    variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+fn is_true(lookup_variable: VariableLookup<'_>, name: &str) -> bool {
+    lookup_variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
 /// Fails if the credential variables that are set are all unusable, because each needs a second variable that
 /// is unset. See `PAIRED_VARIABLES`.
-fn check_credential_variables(variable: VariableLookup<'_>) -> io::Result<()> {
+fn check_credential_variables(lookup_variable: VariableLookup<'_>) -> io::Result<()> {
     let mut outcome = Ok(());
-    for name in CREDENTIAL_VARIABLES.iter().filter(|name| variable(name).is_some()) {
+    for name in CREDENTIAL_VARIABLES.iter().filter(|name| lookup_variable(name).is_some()) {
         match PAIRED_VARIABLES.iter().find(|(first, _)| first == name) {
-            Some((_, second)) if variable(second).is_none() => {
+            Some((_, second)) if lookup_variable(second).is_none() => {
                 outcome =
                     Err(io::Error::other(format!("{name} needs {second}: set both or neither")));
             }
@@ -157,10 +169,14 @@ fn check_credential_variables(variable: VariableLookup<'_>) -> io::Result<()> {
 
 /// Reads the file that the variable `name` specifies, or else `default_path`. A missing default file counts
 /// as empty.
-fn read(variable: VariableLookup<'_>, name: &str, default_path: &str) -> io::Result<String> {
-    let configured_path = variable(name);
+fn read_profile_file(
+    lookup_variable: VariableLookup<'_>,
+    name: &str,
+    default_path: &str,
+) -> io::Result<String> {
+    let configured_path = lookup_variable(name);
     let path = configured_path.as_deref().unwrap_or(default_path);
-    let path = match path.strip_prefix("~/").zip(variable("HOME")) {
+    let path = match path.strip_prefix("~/").zip(lookup_variable("HOME")) {
         Some((relative_path, home)) => Path::new(&home).join(relative_path),
         None => PathBuf::from(path),
     };
@@ -177,7 +193,7 @@ fn read(variable: VariableLookup<'_>, name: &str, default_path: &str) -> io::Res
 }
 
 /// Returns the settings of the sections `[NAME]` and `[profile NAME]`, or `None` if there is none.
-fn parse(text: &str, name: &str) -> Option<Profile> {
+fn parse_section(text: &str, name: &str) -> Option<Profile> {
     let mut profile = None;
     let mut is_in_wanted_section = false;
     // A setting without a value opens a nested block. Its indented lines are stored as `OUTER.INNER`.
@@ -235,7 +251,7 @@ mod tests {
         std::fs::write(folder.join("config"), config).unwrap();
         let mut all = HashMap::from([("HOME", home.path().to_str().unwrap())]);
         all.extend(variables.iter().copied());
-        match load(&|name| all.get(name).map(ToString::to_string)) {
+        match load_profile(&|name| all.get(name).map(ToString::to_string)) {
             Ok(mut profile) => {
                 [KEY_ID, SECRET].map(|it| profile.remove(it).unwrap_or_default()).concat()
             }
@@ -292,13 +308,13 @@ mod tests {
             ("AWS_PROFILE", "typo", "does not exist"),
             ("AWS_PROFILE", "half", "lacks a key"),
             ("AWS_PROFILE", "role", "has role_arn"),
-            ("AWS_PROFILE", "machine", METADATA_DISABLED),
+            ("AWS_PROFILE", "machine", METADATA_DISABLED_VARIABLE),
             (PAIRED_VARIABLES[0].0, "token", PAIRED_VARIABLES[0].1),
             (PAIRED_VARIABLES[1].0, "url", PAIRED_VARIABLES[1].1),
-            (CREDENTIALS_FILE, "~/.aws/config", "lacks a key"),
-            (CREDENTIALS_FILE, "~/missing", CREDENTIALS_FILE),
+            (CREDENTIALS_FILE_VARIABLE, "~/.aws/config", "lacks a key"),
+            (CREDENTIALS_FILE_VARIABLE, "~/missing", CREDENTIALS_FILE_VARIABLE),
         ] {
-            let text = keys(&[(name, value), (METADATA_DISABLED, "True")]);
+            let text = keys(&[(name, value), (METADATA_DISABLED_VARIABLE, "True")]);
             assert!(text.contains(error), "{value}: {text}");
         }
     }

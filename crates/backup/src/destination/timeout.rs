@@ -1,7 +1,7 @@
 //! The timeout of a request, for every kind of destination.
 //!
-//! A request fails when it has made no progress for its limit. Its total time is not limited, because
-//! listing a long history on a healthy destination may take minutes.
+//! A request fails if it makes no progress for the length of its timeout. Its total time is not limited,
+//! because listing a long history on a healthy destination may take minutes.
 
 use std::io;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! A chosen history of a destination, ready to restore from.
+//! Opens one of a destination's backup histories, and restores from it.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub struct Choice<'a> {
 pub struct History {
     /// The destination.
     pub repository: Repository,
-    /// The name.
+    /// The name of the history's folder in the destination.
     pub name: String,
     /// The planner of the chosen branch.
     pub planner: Planner,
@@ -52,7 +52,7 @@ pub struct History {
 /// The outcome of [`History::restore`].
 #[derive(Debug)]
 pub struct Restored<T> {
-    /// The result of the caller's function.
+    /// The value that the `restore` callback returned.
     pub output: T,
     /// The restored revision.
     pub revision: i64,
@@ -122,7 +122,7 @@ impl History {
     ) -> Result<Restored<T>, E> {
         let mut planner = self.planner.clone();
         let mut skip_reasons: Vec<String> = Vec::new();
-        let mut only_keys_mismatch = true;
+        let mut has_only_key_errors = true;
         loop {
             let error = match self.plan(&planner, target, runtime) {
                 Ok((plan, mut warnings)) => {
@@ -141,7 +141,7 @@ impl History {
                 Err(Error::Unreachable(reason)) => {
                     // The planner's `reason` calls the skipped segments missing. Leave it out if they exist
                     // and only need another encryption key.
-                    if skip_reasons.is_empty() || !only_keys_mismatch {
+                    if skip_reasons.is_empty() || !has_only_key_errors {
                         skip_reasons.push(reason);
                     } else if let Some(ranges) =
                         planner.with_keys(self.repository.keys()).describe_ranges()
@@ -154,14 +154,14 @@ impl History {
                 }
                 Err(error) => error.into(),
             };
-            let Some((unusable, id)) =
+            let Some((segment_error, id)) =
                 cause(&error).and_then(|cause| Some((cause, cause.segment()?.id)))
             else {
                 return Err(error);
             };
-            only_keys_mismatch &=
-                matches!(unusable, Error::WrongKey { .. } | Error::Unencrypted(_));
-            skip_reasons.push(unusable.to_string());
+            has_only_key_errors &=
+                matches!(segment_error, Error::WrongKey { .. } | Error::Unencrypted(_));
+            skip_reasons.push(segment_error.to_string());
             planner = planner.without([id]);
         }
     }

@@ -22,8 +22,8 @@ pub struct Plan {
     pub segments: Vec<Arc<StoredSegment>>,
     /// The revision to restore. Later records are left out.
     pub revision: i64,
-    /// True if the delta that follows the full backup is missing. No revision is lost, because the full
-    /// backup covers them all, but changes to leases or users made just after the full backup may be.
+    /// True if a delta is missing right after the full backup. All keys can be restored, but changes to
+    /// leases or users in that delta may be lost.
     pub may_lack_edits: bool,
 }
 
@@ -82,10 +82,10 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Creates a planner for the lineage that contains the segment with the ID `chosen`, or for the newest
+    /// Creates a planner for the lineage that contains the segment with the ID `chosen_id`, or for the newest
     /// lineage if it is `None`.
-    pub fn new(catalog: &Catalog, chosen: Option<u64>) -> Planner {
-        Planner { lineage: Lineage::select(catalog, chosen), excluded_ids: HashSet::new() }
+    pub fn new(catalog: &Catalog, chosen_id: Option<u64>) -> Planner {
+        Planner { lineage: Lineage::select(catalog, chosen_id), excluded_ids: HashSet::new() }
     }
 
     /// Excludes the segments with these IDs from all plans.
@@ -120,20 +120,20 @@ impl Planner {
                  restored the first member"
             )));
         }
-        for segments in [&mut self.lineage.fulls, &mut self.lineage.deltas] {
+        for segments in [&mut self.lineage.full_backups, &mut self.lineage.deltas] {
             segments.retain(|stored| stored.segment.index <= index);
         }
         Ok(self)
     }
 
-    /// The ends of other lineages. There are some only if a clone of the cluster writes to this history.
+    /// Returns the branches that clones of the cluster have written to this history. Normally there are none.
     pub fn branches(&self) -> &[Branch] {
         &self.lineage.branches
     }
 
     /// Returns all segments of the lineage, full backups first, including those with missing chunks.
     pub fn segments(&self) -> impl Iterator<Item = &Arc<StoredSegment>> {
-        self.lineage.fulls.iter().chain(&self.lineage.deltas)
+        self.lineage.full_backups.iter().chain(&self.lineage.deltas)
     }
 
     /// Returns the newest segment whose upload finished, even if the segment is unreadable.
@@ -152,7 +152,7 @@ impl Planner {
         &self,
         link: LinkRequirement,
     ) -> impl DoubleEndedIterator<Item = Chain<'_>> {
-        self.lineage.fulls.iter().filter(|full| self.is_usable(full)).map(move |full| {
+        self.lineage.full_backups.iter().filter(|full| self.is_usable(full)).map(move |full| {
             let exact_first_delta = self.first_delta(&full.segment, LinkRequirement::Exact);
             let first = exact_first_delta.or_else(|| self.first_delta(&full.segment, link));
             Chain {
@@ -171,24 +171,24 @@ impl Planner {
         let start = deltas.partition_point(|delta| delta.segment.index <= full.index);
         let end =
             start + deltas[start..].partition_point(|delta| delta.segment.since <= full.revision);
-        let earlier_fulls =
-            self.lineage.fulls.iter().filter(|other| other.segment.index <= full.index);
-        let earlier_segments = earlier_fulls.chain(&deltas[start.saturating_sub(1)..start]);
+        let earlier_full_backups =
+            self.lineage.full_backups.iter().filter(|other| other.segment.index <= full.index);
+        let earlier_segments = earlier_full_backups.chain(&deltas[start.saturating_sub(1)..start]);
         let valid_parent_ids: Vec<u64> =
             earlier_segments.map(|stored| stored.segment.id).chain([full.parent]).collect();
         // Nothing is missing if the delta overlaps the full backup, or follows a segment that the full backup
         // covers.
-        let is_exact = |at: &usize| {
-            let delta = &deltas[*at].segment;
+        let is_exact = |position: &usize| {
+            let delta = &deltas[*position].segment;
             delta.since < full.revision || valid_parent_ids.contains(&delta.parent)
         };
         let first = match link {
-            // Search backwards, because an upload that lost a race may precede the delta that the log
-            // accepted.
+            // Search backwards: if two members uploaded at once, the discarded delta may precede the delta
+            // that the Raft log recorded.
             LinkRequirement::Exact => (start..end).rev().find(is_exact),
             LinkRequirement::Records => (start..end).next(),
         };
-        first.filter(|at| self.is_usable(&deltas[*at]))
+        first.filter(|position| self.is_usable(&deltas[*position]))
     }
 
     /// Returns the positions of a delta and of those that follow it without a break.
@@ -260,12 +260,12 @@ impl Planner {
         Some(chain.plan(chain.end().segment.revision))
     }
 
-    /// Returns the plan of a revision, or of the newest state.
+    /// Returns the plan that restores `revision`, or the newest state if `revision` is `None`.
     ///
     /// Fails with [`Error::Unreachable`], which says what can be restored.
     pub fn plan(&self, revision: Option<i64>) -> Result<Plan> {
-        let newest = self.newest().map_or(0, |newest| newest.segment.revision);
-        let target_revision = revision.unwrap_or(newest);
+        let newest_revision = self.newest().map_or(0, |newest| newest.segment.revision);
+        let target_revision = revision.unwrap_or(newest_revision);
         // To restore the newest state, the chain must reach the last delta, which may change leases or users
         // without creating a revision.
         let last_delta = if revision.is_none() { self.lineage.deltas.last() } else { None };
@@ -293,7 +293,7 @@ impl Planner {
                 revision: target_revision,
                 may_lack_edits: false,
             }),
-            None => Err(self.unreachable_error(revision, newest)),
+            None => Err(self.unreachable_error(revision, newest_revision)),
         }
     }
 
@@ -307,20 +307,20 @@ impl Planner {
         (!ranges.is_empty()).then(|| ranges.join(", "))
     }
 
-    fn unreachable_error(&self, revision: Option<i64>, newest: i64) -> Error {
+    fn unreachable_error(&self, revision: Option<i64>, newest_revision: i64) -> Error {
         let Some(ranges) = self.describe_ranges() else {
             return Error::Unreachable(
                 "there is no usable full backup, so nothing can be restored".to_owned(),
             );
         };
-        let reason = if revision > Some(newest) {
+        let reason = if revision > Some(newest_revision) {
             "the backup ends before that revision"
         } else {
             "some earlier changes are missing in the backup"
         };
         let summary = match revision {
             Some(revision) => format!("revision {revision} cannot be restored"),
-            None => format!("the newest state, revision {newest}, cannot be restored"),
+            None => format!("the newest state, revision {newest_revision}, cannot be restored"),
         };
         Error::Unreachable(format!(
             "{summary}: {reason}. Choose one of these with --revision: {ranges}"

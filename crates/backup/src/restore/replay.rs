@@ -37,12 +37,12 @@ pub struct Replay<T = Tables> {
     /// `None` if `tables` matches the restore point exactly. Otherwise, the revision at which `tables` is
     /// known to be accurate.
     pub tables_of: Option<i64>,
-    revision: i64,
-    index: u64,
+    target_revision: i64,
+    target_index: u64,
     /// Maps each delta's log index to the revision after which it starts.
-    delta_starts: BTreeMap<u64, i64>,
+    start_revision_by_delta_index: BTreeMap<u64, i64>,
     /// The encoded revision of the last record.
-    last_record: Bytes,
+    last_record_key: Bytes,
     /// The log index of the complete table dump (`Entry::AllTables`) from which `tables` was loaded.
     dump_index: Option<u64>,
     /// The log index of the dump in `later_tables`.
@@ -54,16 +54,16 @@ impl<T: TableSink> Replay<T> {
     pub fn new(plan: &Plan) -> Self {
         let deltas = plan.segments.iter().skip(1).map(|stored| stored.segment);
         Replay {
-            revision: plan.revision,
-            index: u64::MAX,
-            delta_starts: deltas.map(|delta| (delta.index, delta.since)).collect(),
+            target_revision: plan.revision,
+            target_index: u64::MAX,
+            start_revision_by_delta_index: deltas.map(|delta| (delta.index, delta.since)).collect(),
             ..Replay::default()
         }
     }
 
     /// Makes the replay ignore changes to the metadata tables after the log index `index`.
     pub fn stop_at(&mut self, index: u64) {
-        self.index = index;
+        self.target_index = index;
     }
 
     /// Applies the next entry. If it is a record to restore, returns its encoded revision and value.
@@ -73,8 +73,8 @@ impl<T: TableSink> Replay<T> {
                 let revision = key.first_chunk().map_or(0, |main| i64::from_be_bytes(*main));
                 // Skip records that were already returned, because the first delta may overlap the full
                 // backup.
-                if revision <= self.revision && key > self.last_record {
-                    self.last_record = key.clone();
+                if revision <= self.target_revision && key > self.last_record_key {
+                    self.last_record_key = key.clone();
                     return Some((key, value));
                 }
             }
@@ -90,7 +90,7 @@ impl<T: TableSink> Replay<T> {
     }
 
     fn is_after_target(&self, index: u64, revision: i64) -> bool {
-        revision > self.revision || index > self.index
+        revision > self.target_revision || index > self.target_index
     }
 
     fn begin_table_dump(&mut self, index: u64, revision: i64) {
@@ -103,7 +103,7 @@ impl<T: TableSink> Replay<T> {
             self.tables_of = is_after_target.then_some(revision);
         } else if self.later_dump_index.is_none() {
             self.later_dump_index = Some(index);
-            self.tables_of = self.delta_starts.get(&index).copied();
+            self.tables_of = self.start_revision_by_delta_index.get(&index).copied();
         }
     }
 

@@ -52,30 +52,30 @@ fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
             segments.insert(position, full);
         }
     }
-    // If every segment claims to be newer than its upload, the clock of the destination is behind.
+    // If every segment's timestamp is later than its upload time, the destination's clock is behind.
     let upload_delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
-    let skew = upload_delays.max().unwrap_or(0).min(0);
+    let clock_skew_seconds = upload_delays.max().unwrap_or(0).min(0);
     let mut timeline = Vec::new();
-    let mut latest_trusted = i64::MIN;
+    let mut latest_trusted_time = i64::MIN;
     for stored in segments {
         let claimed_time = stored.segment.seconds;
-        let uploaded_at = stored.written - skew;
+        let uploaded_at = stored.written - clock_skew_seconds;
         let has_suspect_time = claimed_time > uploaded_at + CLOCK_SKEW_MAX
-            || claimed_time + CLOCK_SKEW_MAX < latest_trusted;
+            || claimed_time + CLOCK_SKEW_MAX < latest_trusted_time;
         if !has_suspect_time {
-            latest_trusted = latest_trusted.max(claimed_time);
+            latest_trusted_time = latest_trusted_time.max(claimed_time);
         }
         let seconds = if has_suspect_time { uploaded_at } else { claimed_time };
         timeline.push(TimedSegment { stored, uploaded_at, seconds, has_suspect_time });
     }
     // A suspect timestamp was replaced by the upload time above. That can be far too late, because copying a
     // backup resets upload times, so cap it at the next segment's trusted timestamp.
-    let mut next = i64::MAX;
+    let mut next_trusted_time = i64::MAX;
     for step in timeline.iter_mut().rev() {
         if step.has_suspect_time {
-            step.seconds = step.seconds.min(next);
+            step.seconds = step.seconds.min(next_trusted_time);
         } else {
-            next = step.seconds;
+            next_trusted_time = step.seconds;
         }
     }
     timeline
@@ -85,30 +85,32 @@ fn has_revision(segment: &Segment, revision: i64) -> bool {
     segment.revision == revision || segment.kind == Kind::Delta && segment.since < revision
 }
 
-/// Returns the last revision written at or before the Unix time `seconds`, with a warning if the result may
-/// be wrong.
+/// Returns the last revision written at or before the Unix time `target_seconds`, with a warning if the
+/// result may be wrong.
 ///
 /// Fails with [`Error::Unreachable`] if that time precedes the backup or falls into a gap, or if the clocks
-/// disagree. Errors from `read` are passed on.
+/// disagree. Errors from `read_times` are passed on.
 pub(crate) fn revision_at(
     planner: &Planner,
-    seconds: i64,
-    read: &mut ReadTimes<'_>,
+    target_seconds: i64,
+    read_times: &mut ReadTimes<'_>,
 ) -> Result<(i64, Option<String>)> {
     let timeline = build_timeline(planner);
-    let past_steps = timeline.iter().take_while(|step| step.seconds <= seconds);
+    let past_steps = timeline.iter().take_while(|step| step.seconds <= target_seconds);
     let (earlier, later) = timeline.split_at(past_steps.count());
     let previous = earlier.last();
-    let last_before = previous.map_or(0, |previous| previous.stored.segment.revision);
-    let warning =
-        previous.and_then(|it| late_upload_warning(it, (last_before, it.seconds), seconds));
-    // A time exactly at the previous segment's end has a known revision, even if a gap follows.
-    let is_at_end = previous.is_some_and(|previous| previous.seconds == seconds);
+    let previous_revision = previous.map_or(0, |previous| previous.stored.segment.revision);
+    let warning = previous
+        .and_then(|it| late_upload_warning(it, (previous_revision, it.seconds), target_seconds));
+    // If the requested time is exactly when the previous segment ends, the result is that segment's last
+    // revision, even if a gap follows.
+    let is_at_previous_end = previous.is_some_and(|previous| previous.seconds == target_seconds);
     let Some(step) = later.first() else {
-        // If newer segments are unreadable, they may hold the answer, so let the planner decide.
-        let newest = planner.newest().map(|newest| newest.segment.revision);
-        return if is_at_end || newest == Some(last_before) {
-            Ok((last_before, warning))
+        // No readable segment ends after the requested time. If newer, unreadable segments exist, ask the
+        // planner, which fails unless the newest state can be restored.
+        let newest_revision = planner.newest().map(|newest| newest.segment.revision);
+        return if is_at_previous_end || newest_revision == Some(previous_revision) {
+            Ok((previous_revision, warning))
         } else {
             Ok((planner.plan(None)?.revision, warning))
         };
@@ -119,78 +121,90 @@ pub(crate) fn revision_at(
         && step.uploaded_at > step.seconds + CLOCK_SKEW_MAX;
     let segment = step.stored.segment;
     if step.has_suspect_time || is_contradicted {
-        return Err(clock_disagreement_error(step, previous, seconds));
+        return Err(clock_disagreement_error(step, previous, target_seconds));
     }
     let mut start_revision = segment.revision;
     if segment.kind == Kind::Delta {
         start_revision = segment.since;
-        let times = read(step.stored)?;
-        if !are_plausible(&times, step, previous) {
-            return Err(clock_disagreement_error(step, previous, seconds));
+        let times = read_times(step.stored)?;
+        if !are_timestamps_plausible(&times, step, previous) {
+            return Err(clock_disagreement_error(step, previous, target_seconds));
         }
-        let is_past = |full: &Arc<StoredSegment>| {
-            full.segment.revision >= start_revision && full.segment.seconds <= seconds
+        let has_ended_by_target = |full: &Arc<StoredSegment>| {
+            full.segment.revision >= start_revision && full.segment.seconds <= target_seconds
         };
-        // The delta can answer only if the requested time does not fall into a gap before it.
-        let covers_time = previous.is_some() && last_before >= start_revision
-            || times.first().is_some_and(|(_, first)| *first <= seconds)
-            || planner.lineage.fulls.iter().any(is_past);
+        // Use the delta's timestamps only if the requested time does not fall into a gap before the delta.
+        let covers_time = previous.is_some() && previous_revision >= start_revision
+            || times.first().is_some_and(|(_, first)| *first <= target_seconds)
+            || planner.lineage.full_backups.iter().any(has_ended_by_target);
         if covers_time {
-            let revision = last_revision_until(&times, seconds, segment.revision);
-            let timestamp = times.iter().rfind(|(timestamp, _)| *timestamp <= revision);
-            let late_warning =
-                timestamp.and_then(|timestamp| late_upload_warning(step, *timestamp, seconds));
+            let revision = last_revision_until(&times, target_seconds, segment.revision);
+            let timestamp = times.iter().rfind(|(timed_revision, _)| *timed_revision <= revision);
+            let late_warning = timestamp
+                .and_then(|timestamp| late_upload_warning(step, *timestamp, target_seconds));
             return Ok((revision, late_warning.or(warning)));
         }
     }
-    if is_at_end || previous.is_some() && segment.revision == last_before + 1 {
-        return Ok((last_before, warning));
+    if is_at_previous_end || previous.is_some() && segment.revision == previous_revision + 1 {
+        return Ok((previous_revision, warning));
     }
-    if let Some(revision) = revision_in_full(planner, seconds, start_revision, read)? {
+    if let Some(revision) =
+        revision_from_full_backup(planner, target_seconds, start_revision, read_times)?
+    {
         let warning = "the requested time was looked up in a full backup, whose timestamps are accurate \
             only to ten seconds";
         return Ok((revision, Some(warning.to_owned())));
     }
-    let target_time = time(seconds);
+    Err(uncovered_time_error(step, previous, target_seconds))
+}
+
+/// Returns the error for a requested time that precedes the backup or falls into a gap.
+fn uncovered_time_error(
+    step: &TimedSegment<'_>,
+    previous: Option<&TimedSegment<'_>>,
+    target_seconds: i64,
+) -> Error {
+    let target_time = time(target_seconds);
     let earliest_time = time(step.seconds);
-    Err(Error::Unreachable(match previous {
+    Error::Unreachable(match previous {
         None => format!(
             "the backup begins after {target_time}: the earliest time that can be restored is {earliest_time}"
         ),
         Some(_) => format!("the changes around {target_time} are missing in the backup"),
-    }))
+    })
 }
 
-/// Finds the revision that was current at the Unix time `seconds` from a full backup's timestamps, which are
-/// less precise than a delta's. Used if no delta covers that time. The result is capped at the revision
-/// `since`.
-fn revision_in_full(
+/// Finds the revision that was current at the Unix time `target_seconds` from a full backup's timestamps,
+/// which are less precise than a delta's. Used if no delta covers that time. The result is capped at the
+/// revision `revision_max`.
+fn revision_from_full_backup(
     planner: &Planner,
-    seconds: i64,
-    since: i64,
-    read: &mut ReadTimes<'_>,
+    target_seconds: i64,
+    revision_max: i64,
+    read_times: &mut ReadTimes<'_>,
 ) -> Result<Option<i64>> {
     let full = planner
         .chains(LinkRequirement::Exact)
         .map(|chain| chain.full)
-        .find(|full| full.segment.revision >= since);
-    let times = full.map(read).transpose()?.unwrap_or_default();
-    let covers_time = times.first().is_some_and(|(_, first)| *first <= seconds);
-    Ok(covers_time.then(|| last_revision_until(&times, seconds, since).min(since)))
+        .find(|full| full.segment.revision >= revision_max);
+    let times = full.map(read_times).transpose()?.unwrap_or_default();
+    let covers_time = times.first().is_some_and(|(_, first)| *first <= target_seconds);
+    Ok(covers_time
+        .then(|| last_revision_until(&times, target_seconds, revision_max).min(revision_max)))
 }
 
-/// Returns the revision that was current at the Unix time `seconds`. `times` contains pairs of revision and
-/// Unix time. If none of them is later than `seconds`, returns `last_revision`.
-fn last_revision_until(times: &[(i64, i64)], seconds: i64, last_revision: i64) -> i64 {
+/// Returns the revision that was current at the Unix time `target_seconds`. `times` contains pairs of
+/// revision and Unix time. If none of them is later than `target_seconds`, returns `last_revision`.
+fn last_revision_until(times: &[(i64, i64)], target_seconds: i64, last_revision: i64) -> i64 {
     times
         .iter()
-        .find(|(_, written)| *written > seconds)
+        .find(|(_, written)| *written > target_seconds)
         .map_or(last_revision, |(revision, _)| revision - 1)
 }
 
 /// Returns true if a delta's timestamps ascend, and lie between the previous segment and the delta's upload,
 /// allowing for clock skew.
-fn are_plausible(
+fn are_timestamps_plausible(
     times: &[(i64, i64)],
     step: &TimedSegment<'_>,
     previous: Option<&TimedSegment<'_>>,
@@ -210,9 +224,10 @@ fn are_plausible(
 fn late_upload_warning(
     step: &TimedSegment<'_>,
     (revision, claimed_time): (i64, i64),
-    seconds: i64,
+    target_seconds: i64,
 ) -> Option<String> {
-    let is_late = step.uploaded_at > seconds && step.uploaded_at > claimed_time + CLOCK_SKEW_MAX;
+    let is_late =
+        step.uploaded_at > target_seconds && step.uploaded_at > claimed_time + CLOCK_SKEW_MAX;
     (step.stored.segment.kind == Kind::Delta && is_late).then(|| {
         format!(
             "revision {revision} reached the destination only at {}. If a member's clock was behind, \
@@ -225,7 +240,7 @@ fn late_upload_warning(
 fn clock_disagreement_error(
     step: &TimedSegment<'_>,
     previous: Option<&TimedSegment<'_>>,
-    seconds: i64,
+    target_seconds: i64,
 ) -> Error {
     let segment = step.stored.segment;
     let last_known = previous.map_or(segment.since, |previous| previous.stored.segment.revision);
@@ -233,7 +248,7 @@ fn clock_disagreement_error(
         "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last \
          one has the time {}, but reached the backup destination at {}. Choose a revision from {last_known} \
          on with --revision",
-        time(seconds),
+        time(target_seconds),
         last_known + 1,
         segment.revision,
         time(segment.seconds),
