@@ -358,7 +358,8 @@ impl Store {
     ///
     /// Fails if the snapshot is damaged or in a newer format, or on an I/O error. The store remains usable.
     pub fn prepare(&self, snapshot: &mut dyn Read, position: Position) -> Result<Prepared> {
-        self.parts().records.prepare_install(snapshot, position)
+        let current_tables = self.parts().ledger.read(Clone::clone);
+        self.parts().records.prepare_install(snapshot, position, &current_tables)
     }
 
     /// Returns a reader for all records and tables as of the last commit. It waits and blocks compactions

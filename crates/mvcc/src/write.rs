@@ -164,9 +164,9 @@ impl Writer {
         let _gate = parts.keep_gate.lock();
         let mut guard = parts.index.lock();
         parts.recent_digests.clear();
-        let recovered = parts.records.finish_install(prepared)?;
-        // Free the old index first, because two indexes may not fit into memory.
-        *guard = IndexContent::default();
+        // Free the old index first, because it may not fit into memory beside the new data.
+        let recovered =
+            parts.records.finish_install(prepared, || *guard = IndexContent::unreadable())?;
         let write_back = &parts.records.write_back;
         let mut state = write_back.report_damage(build_index(&write_back.segments()))?;
         let unfinished = resume(&mut state, &recovered.tables)?;

@@ -34,6 +34,12 @@ impl Default for IndexContent {
 }
 
 impl IndexContent {
+    /// Returns a placeholder on which every read fails. If a snapshot cannot be loaded, it keeps the member
+    /// from serving an empty store until it has stopped.
+    pub(crate) fn unreadable() -> IndexContent {
+        IndexContent { compacted: i64::MAX, ..IndexContent::default() }
+    }
+
     /// Adds a put that was read from a stored record. Records must be added in revision order.
     pub(crate) fn restore_put(&mut self, key: &[u8], key_state: KeyState, lease: i64) {
         let revision = key_state.modified;

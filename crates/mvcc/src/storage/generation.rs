@@ -166,6 +166,13 @@ impl Generation {
         Ok(())
     }
 
+    /// Calls [`Segments::unload_slots`], and keeps the manifest entries for the next commit.
+    pub(crate) fn unload_slots(&mut self) {
+        for (id, entry) in self.segments.unload_slots() {
+            self.pending.insert(schema::segment_key(id), Some(entry));
+        }
+    }
+
     /// Returns true if so many table changes wait in memory that they should be committed.
     pub(crate) fn has_many_pending(&self) -> bool {
         self.pending.len() >= PENDING_MAX

@@ -525,6 +525,7 @@ impl Records {
         &self,
         snapshot: &mut dyn Read,
         position: Position,
+        current_tables: &Tables,
     ) -> Result<Prepared> {
         let write_back = &self.write_back;
         write_back.installs_waiting.fetch_add(1, Ordering::AcqRel);
@@ -534,15 +535,22 @@ impl Records {
         let options = &write_back.options;
         let files = NextFiles { dir: Some(dir.clone()), _rebuild: rebuild };
         let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
-        let tables = snapshot_file::load(snapshot, &mut generation, Some(position))?;
+        let tables =
+            snapshot_file::load(snapshot, &mut generation, Some(position), current_tables)?;
         Ok(Prepared { files, generation, tables })
     }
 
     /// Replaces the whole content by the prepared one. A crash leaves either the old content or the
     /// new. Records that were appended before and are not in the snapshot are lost.
     ///
+    /// Calls `free_memory` once the new content has been chosen on disk, before loading it into memory.
+    ///
     /// Fails with [`Error::Failed`], and keeps the old content, if the store has already failed.
-    pub(crate) fn finish_install(&self, mut prepared: Prepared) -> Result<Recovered> {
+    pub(crate) fn finish_install(
+        &self,
+        mut prepared: Prepared,
+        free_memory: impl FnOnce(),
+    ) -> Result<Recovered> {
         let write_back = &self.write_back;
         let mut guard = write_back.directory.lock();
         let directory = guard.as_mut().ok_or(Error::Closed)?;
@@ -552,6 +560,8 @@ impl Records {
             // Keep the new files from here on: even a switch that reports an error may have taken effect.
             prepared.files.dir = None;
             directory.switch()?;
+            free_memory();
+            write_back.fail_unless_closed(prepared.generation.segments.reload_slots())?;
             let old = std::mem::replace(&mut *generation, prepared.generation);
             write_back.replaced(&generation)?;
             old

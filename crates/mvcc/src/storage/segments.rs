@@ -328,6 +328,26 @@ impl Segments {
         }
     }
 
+    /// Frees the slots of all segments but the last, and returns their manifest entries. This is for a
+    /// snapshot that is being received: it has no compacted records, and nothing reads it before
+    /// [`reload_slots`](Segments::reload_slots).
+    pub(crate) fn unload_slots(&self) -> Vec<(u64, Bytes)> {
+        let mut list = self.list.write();
+        let mut entries = Vec::new();
+        for segment in list.segments.iter_mut().rev().skip(1).take_while(|it| !it.slots.is_empty())
+        {
+            debug_assert_eq!(segment.live.count, segment.slots.len() as u64);
+            entries.extend(segment.take_changed_entry());
+            segment.slots = Vec::new();
+        }
+        entries
+    }
+
+    /// Reads the slots that [`unload_slots`](Segments::unload_slots) has freed back from the files.
+    pub(crate) fn reload_slots(&self) -> Result<()> {
+        self.list.write().segments.iter_mut().try_for_each(Segment::reload_slots)
+    }
+
     /// Deletes the files of the given segments. They must already be durably removed from the list of
     /// segments.
     pub(crate) fn remove_files(&self, ids: &[u64]) -> Result<()> {

@@ -10,6 +10,7 @@
 //! the original, and a snapshot or backup can read it at leisure without a lock.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::Peekable;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -237,6 +238,46 @@ impl FromIterator<(Table, Bytes, Bytes)> for Tables {
     }
 }
 
+/// Builds the tables of a snapshot while the store's current tables are still in use.
+///
+/// Revision times can fill much of a member's memory, and most of them are the same in both. So this starts
+/// from a copy of the current [`Table::Meta`], which shares its pages, and applies only the differences.
+pub(crate) struct TablesLoader {
+    tables: Tables,
+    /// The entries of that copy that the snapshot has not reached yet.
+    unconfirmed: Peekable<Rows>,
+}
+
+impl TablesLoader {
+    pub(crate) fn new(current: &Tables) -> TablesLoader {
+        let pages = current.0.get(&Table::Meta).cloned().unwrap_or_default();
+        TablesLoader {
+            tables: Tables([(Table::Meta, pages)].into()),
+            unconfirmed: current.rows(Table::Meta).peekable(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, table: Table, key: &[u8], value: &[u8]) {
+        while table == Table::Meta
+            && let Some((old_key, old_value)) = self.unconfirmed.next_if(|row| *row.0 <= *key)
+        {
+            if old_key == key && old_value == value {
+                return;
+            }
+            self.tables.change(table, &old_key, None);
+        }
+        self.tables.change(table, key, Some(value));
+    }
+
+    /// Returns tables that contain exactly the added entries.
+    pub(crate) fn finish(mut self) -> Tables {
+        for (old_key, _) in self.unconfirmed {
+            self.tables.change(Table::Meta, &old_key, None);
+        }
+        self.tables
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;
@@ -248,7 +289,37 @@ mod tests {
         prop_oneof![9 => 0..20_usize, 1 => 100..300_usize]
     }
 
+    fn entries() -> impl Strategy<Value = Vec<(Table, Bytes, Bytes)>> {
+        let table = prop_oneof![Just(Table::Meta), Just(Table::Lease)];
+        let entry = (table, 0_u8..40, 0_u8..2)
+            .prop_map(|(table, key, value)| (table, vec![key].into(), vec![value; 20].into()));
+        vec(entry, 0..80)
+    }
+
+    fn load(current: &Tables, entries: impl Iterator<Item = (Table, Bytes, Bytes)>) -> Tables {
+        let mut loader = TablesLoader::new(current);
+        entries.for_each(|(table, key, value)| loader.add(table, &key, &value));
+        loader.finish()
+    }
+
+    #[test]
+    fn loaded_tables_share_the_pages_that_have_not_changed() {
+        let entry = |key| (Table::Meta, Bytes::from(vec![key]), Bytes::from(vec![0; 20]));
+        let current = Tables::from_iter((0..150).map(entry));
+        let loaded = load(&current, (50..200).map(entry));
+        let address = |tables: &Tables| tables.get(Table::Meta, &[100]).expect("kept").as_ptr();
+        assert_eq!(address(&loaded), address(&current));
+    }
+
     proptest! {
+        #[test]
+        fn loaded_tables_keep_nothing_of_the_current_ones(current in entries(), new in entries()) {
+            let current = Tables::from_iter(current);
+            let expected = Tables::from_iter(new.clone());
+            prop_assert!(load(&current, expected.entries()).entries().eq(expected.entries()));
+            prop_assert!(load(&current, new.into_iter()).entries().eq(expected.entries()));
+        }
+
         #[test]
         fn tables_agree_with_a_plain_map_and_readers_see_no_later_change(
             steps in vec((vec(0_u8..4, 0..4), prop::option::of(length())), 0..200)

@@ -10,6 +10,7 @@ use crate::integrity::engine_check;
 use crate::options::{Options, Position};
 use crate::storage::directory::Directory;
 use crate::storage::generation::{Generation, open_engine, reload_engine};
+use crate::storage::tables::Tables;
 use crate::transfer::snapshot_file;
 
 /// A new store beside a damaged one. Dropping this before [`install`](Replacement::install) removes it.
@@ -39,7 +40,7 @@ impl Replacement {
         let options = &self.options;
         let dir = self.directory.replacement_dir();
         let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
-        snapshot_file::load(snapshot, &mut generation, None)?;
+        snapshot_file::load(snapshot, &mut generation, None, &Tables::default())?;
         generation.engine.close()?;
         Ok(generation.committed.unwrap_or_default().position)
     }

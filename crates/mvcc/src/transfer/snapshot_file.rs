@@ -30,7 +30,7 @@ use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 use crate::storage::generation::Generation;
-use crate::storage::tables::Tables;
+use crate::storage::tables::{Tables, TablesLoader};
 
 /// How often the receiver logs its progress while it reads a snapshot.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -140,17 +140,21 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 /// Writes a snapshot into the empty store files of `generation`, and returns its metadata tables. Commits it
 /// at the Raft log `position`, or at the snapshot's own position if that is `None`.
 ///
+/// The data that the snapshot replaces may fill most of the memory. So the result shares what it can with
+/// `current_tables`, and the records cannot be read until the caller has reloaded their slots.
+///
 /// Fails if the snapshot is damaged or in a newer format. The caller must then discard the generation.
 pub(crate) fn load(
     stream: &mut dyn Read,
     generation: &mut Generation,
     position: Option<Position>,
+    current_tables: &Tables,
 ) -> Result<Tables> {
     let mut source = Source::open(stream)?;
     let (own_position, revision) = source.head()?;
-    let mut tables = Tables::default();
+    let mut loader = TablesLoader::new(current_tables);
     let mut last_logged = Instant::now();
-    loop {
+    let end_frame = loop {
         let ReadFrame { kind, body, records } = source.frame()?;
         let Digest { count, bytes, .. } = generation.segments.digest();
         if last_logged.elapsed() >= PROGRESS {
@@ -158,7 +162,7 @@ pub(crate) fn load(
             tracing::info!(records = count, bytes, "reading a snapshot into the store");
         }
         match kind {
-            TABLES => source.tables(body, &mut tables)?,
+            TABLES => source.tables(body, &mut loader)?,
             RECORDS => {
                 if let Some((last, _)) = records.last()
                     && last.key.revision() > revision
@@ -166,11 +170,14 @@ pub(crate) fn load(
                     return Err(source.corrupt(format!("revision {:?} is out of order", last.key)));
                 }
                 generation.segments.append_hashed(&records, SYNC_BYTES)?;
+                generation.unload_slots();
             }
-            END => break source.check_end(body, count, &tables)?,
+            END => break body,
             _ => return Err(source.corrupt(format!("unknown frame kind {kind}"))),
         }
-    }
+    };
+    let tables = loader.finish();
+    source.check_end(end_frame, generation.segments.digest().count, &tables)?;
     generation.finish(tables.entries(), position.unwrap_or(own_position), revision)?;
     Ok(tables)
 }
@@ -252,13 +259,13 @@ impl<'a> Source<'a> {
         Ok(ReadFrame { kind, body, records })
     }
 
-    fn tables(&self, mut body: Bytes, tables: &mut Tables) -> Result<()> {
+    fn tables(&self, mut body: Bytes, loader: &mut TablesLoader) -> Result<()> {
         while body.has_remaining() {
             let number = body.get_u8();
             let table = Table::from_number(number)
                 .ok_or_else(|| self.corrupt(format!("unknown table {number}")))?;
             let key = self.bytes(&mut body)?;
-            tables.change(table, &key, Some(&self.bytes(&mut body)?));
+            loader.add(table, &key, &self.bytes(&mut body)?);
         }
         Ok(())
     }

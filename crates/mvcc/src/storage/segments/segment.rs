@@ -469,14 +469,27 @@ impl Segment {
 
     fn load_footer(&mut self, count: usize, end: u64) -> Result<()> {
         self.end = end;
-        self.slots = self.read_slots(count).or_else(|_| {
-            self.file.evict(end, self.footer.bytes)?;
-            self.read_slots(count)
-        })?;
+        self.load_slots(count)?;
         for slot_index in 0..count {
             self.count_live(self.summary(slot_index));
         }
         self.key_frames().try_for_each(|frame| frame.map(drop))
+    }
+
+    /// Reads the slots back from the footer if they were [unloaded](super::Segments::unload_slots).
+    pub(super) fn reload_slots(&mut self) -> Result<()> {
+        if self.slots.is_empty() {
+            self.load_slots(self.live.count as usize)?;
+        }
+        Ok(())
+    }
+
+    fn load_slots(&mut self, count: usize) -> Result<()> {
+        self.slots = self.read_slots(count).or_else(|_| {
+            self.file.evict(self.end, self.footer.bytes)?;
+            self.read_slots(count)
+        })?;
+        Ok(())
     }
 
     /// Reads and checks the footer, if there is one.

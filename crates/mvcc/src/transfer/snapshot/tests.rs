@@ -78,9 +78,9 @@ fn install(
     file: &Path,
     position: Position,
 ) -> Result<crate::storage::records::Recovered> {
-    let prepared =
-        records.prepare_install(&mut std::fs::File::open(file).expect("open"), position)?;
-    records.finish_install(prepared)
+    let mut file = std::fs::File::open(file).expect("open");
+    let prepared = records.prepare_install(&mut file, position, &Tables::default())?;
+    records.finish_install(prepared, || {})
 }
 
 #[test]
