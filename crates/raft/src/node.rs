@@ -271,7 +271,7 @@ impl Node {
 
     /// Marks this member as [outdated](Status::outdated). `lost` says which of its data is missing.
     pub fn learn_loss(&self, lost: String) {
-        self.parts.context.status.send_if_modified(|status| status.note_loss(lost));
+        loss::stop(&self.parts.context, lost);
     }
 
     /// Returns the time since which a peer has been reachable, or `None` if it is unreachable.

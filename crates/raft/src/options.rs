@@ -79,6 +79,9 @@ pub struct Options {
     /// If set, discards the old membership and makes this member the only one. The URLs given here are used
     /// only if the old membership does not contain the member.
     pub force_new_cluster: Option<Member>,
+    /// True if this member was restored from a backup, or has ever forced a new cluster. Members of its old
+    /// cluster may then know of data that it has dropped on purpose.
+    pub was_recovered: bool,
     /// Returns true for members that were removed from the cluster. Their requests are refused, and
     /// the refusal tells them that they were removed.
     pub is_removed: MemberPredicate,

@@ -54,13 +54,6 @@ impl Status {
         self.doubt.is_none() && self.outdated.is_none()
     }
 
-    /// Sets `outdated`, and returns true, unless it is set already.
-    pub(crate) fn note_loss(&mut self, lost: String) -> bool {
-        let is_news = self.outdated.is_none();
-        self.outdated.get_or_insert(lost);
-        is_news
-    }
-
     /// Marks the node as stopped by `fault`. An earlier fault is not overwritten.
     pub(crate) fn fail(&mut self, fault: String) {
         self.fault.get_or_insert(fault);

@@ -24,6 +24,7 @@ pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod contact;
 pub(crate) mod evidence;
+pub(crate) mod fork;
 pub(crate) mod forwards;
 mod handle;
 mod hints;

@@ -19,7 +19,7 @@ use kvd_state::config::Config;
 use kvd_state::datadir::damage::Damage;
 use kvd_state::datadir::identity::{self, Identity};
 use kvd_state::datadir::space::Space;
-use kvd_state::datadir::{copied, directories, forced, log_location, origin, spare};
+use kvd_state::datadir::{copied, directories, forced, log_location, origin, recovered, spare};
 use kvd_state::leases::Leases;
 use kvd_state::rate_limits::RateLimits;
 use kvd_telemetry::audit::{self, Audit};
@@ -109,11 +109,11 @@ async fn assemble(
     space: Space,
 ) -> Result<Arc<Migration>> {
     let store = writer.store();
+    forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let (identity, bootstrap) = identify(&config, &store)?;
     metrics.identify(identity.member_id);
     let stop_repairing = repair_records_at_start(&config, &identity, &store);
     defragment_at_start(&config, &store).await?;
-    forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let waiters = Arc::new(Waiters::default());
     let (applied_sender, applied) = watch::channel(LogIndex(0));
     let alarms = Arc::new(Alarms::restore(&store)?);
@@ -314,6 +314,7 @@ fn raft_options(
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
         origin: None,
+        was_recovered: is_forced || recovered::is_recorded(&config.member_dir()),
         wal_dir: config.wal_path(),
         vote_copy: config.member_dir().join(log_location::VOTE_COPY),
         has_begun: log_location::has_begun(config),

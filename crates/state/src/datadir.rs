@@ -8,6 +8,7 @@ pub mod identity;
 pub mod log_location;
 pub mod origin;
 pub mod outvoted;
+pub mod recovered;
 pub mod remedies;
 mod sealed;
 pub mod snapshot;

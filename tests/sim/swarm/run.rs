@@ -98,10 +98,7 @@ fn record_panics(ledger: Arc<Ledger>) {
     std::panic::set_hook(Box::new(move |panic| {
         eprintln!("{panic}");
         let file = panic.location().map_or("", |it| it.file());
-        // A forgotten vote can give a term two leaders, which openraft detects only in test builds.
-        let is_second_leader =
-            ledger.has_amnesia() && panic.to_string().contains("new accepted.committed_vote");
-        if !file.contains("/redb-") && !file.contains("/sled-") && !is_second_leader {
+        if !file.contains("/redb-") && !file.contains("/sled-") {
             lock(&ledger.faults).push(panic.to_string());
         }
     }));

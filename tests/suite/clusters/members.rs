@@ -569,3 +569,17 @@ async fn force_new_cluster_from_before_the_upgrade_expels_no_running_member() ->
     ensure!(member.log().contains("--force-new-cluster is ignored"));
     Ok(())
 }
+
+#[tokio::test]
+async fn force_new_cluster_that_is_ignored_does_not_revive_a_retired_member() -> Result<()> {
+    let mut cluster = Cluster::start(3, &LENIENT).await?;
+    cluster.members[0].terminate(Duration::from_secs(30)).await?;
+    let member_dir = cluster.members[0].data_dir().join("member");
+    std::fs::rename(member_dir.join("armed"), member_dir.join("removed"))?;
+    cluster.members[0].add_arguments(&["--force-new-cluster"]);
+    cluster.spawn(0)?;
+    cluster.members[0].wait_exit(Duration::from_secs(30)).await?;
+    ensure!(cluster.members[0].log().contains("--force-new-cluster is ignored"));
+    ensure!(member_dir.join("removed").exists());
+    Ok(())
+}

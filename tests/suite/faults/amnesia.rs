@@ -6,7 +6,7 @@ use std::net::TcpStream;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use kvd_api::pb::etcdserverpb::MemberAddRequest;
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::{Member, copy_dir};
 use kvd_tests::pauses::{Timing, repeat_if_paused};
 use kvd_tests::wait::{DEADLINE, SHORT_DEADLINE};
@@ -191,6 +191,40 @@ async fn an_emptied_leader_does_not_resume_its_term() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_stops_instead_of_following_a_second_leader_of_its_term() -> Result<()> {
+    repeat_if_paused(elect_two_leaders_in_one_term).await
+}
+
+async fn elect_two_leaders_in_one_term() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT, "--scrub-interval=0"]).await?;
+    for leader in [1, 0].repeat(3) {
+        cluster.move_leader(leader).await?;
+    }
+    cluster.members[0].put("since", "1").await.context(Timing)?;
+    let term = cluster.members[0].status().await?.raft_term;
+    cluster.members.iter_mut().rev().try_for_each(Member::kill)?;
+    for emptied in [1, 2] {
+        fs::remove_dir_all(cluster.members[emptied].data_dir())?;
+        cluster.spawn(emptied)?;
+    }
+    for emptied in &mut cluster.members[1..] {
+        emptied.wait_ready(DEADLINE).await?;
+    }
+    for leader in [1, 2].into_iter().cycle() {
+        cluster.move_leader(leader).await?;
+        let new_term = cluster.members[leader].status().await?.raft_term;
+        ensure!(new_term <= term, anyhow!("term {term} was skipped").context(Timing));
+        if new_term == term {
+            break;
+        }
+    }
+    cluster.spawn(0)?;
+    exits_for_good(&mut cluster, 0, &["were both elected", "kvutl snapshot save"]).await?;
+    cluster.members[1].put("after", "1").await.context(Timing)?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

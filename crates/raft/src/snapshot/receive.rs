@@ -30,6 +30,7 @@ use crate::options::Options;
 use crate::snapshot::progress::TransferProgress;
 use crate::state_machine::{Fault, Loaded, Loader, Position};
 use crate::transport::codec::{self, PositionEncoder};
+use crate::transport::fork;
 
 /// File name extension of the partial snapshots that older versions of kvd left behind.
 const PART: &str = "part";
@@ -127,6 +128,7 @@ impl Receiver {
             return Err(peer_malformed("the snapshot does not begin with a header"));
         };
         let vote = codec::vote_in(header.vote).map_err(refuse_malformed)?;
+        fork::check_leader(context, vote.leader_id)?;
         let meta = codec::meta_in(header.position.unwrap_or_default()).map_err(refuse_malformed)?;
         let download = match header.resumes_at {
             Some(_) => self.find(header.transfer_id).ok_or_else(discarded)?,

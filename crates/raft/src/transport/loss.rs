@@ -33,12 +33,18 @@ use crate::limits::Purpose;
 /// Timeout for telling a peer that this member has lost data and must stop.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks this member's log against the `evidence` of the member `witness`. If data is missing, the member
-/// at once refuses to vote, follow or campaign, and then [stops](crate::Status::outdated).
+/// Checks this member's log against the `evidence` of the member `witness`, and [stops](stop) the member if
+/// data is missing.
 pub(crate) fn check(context: &Arc<NodeContext>, witness: MemberId, evidence: pb::Evidence) {
-    if let Some(lost) = find(context, witness, evidence)
-        && !context.has_lost_data.swap(true, Ordering::Relaxed)
-    {
+    if let Some(lost) = find(context, witness, evidence) {
+        stop(context, lost);
+    }
+}
+
+/// Makes this member refuse at once to vote, follow or campaign. It then tells its peers what it has `lost`,
+/// and becomes [outdated](crate::Status::outdated).
+pub(crate) fn stop(context: &Arc<NodeContext>, lost: String) {
+    if !context.has_lost_data.swap(true, Ordering::Relaxed) {
         context.allow_elections();
         tasks::spawn(report_and_stop(Arc::clone(context), lost));
     }
@@ -51,12 +57,13 @@ fn find(context: &NodeContext, witness: MemberId, evidence: pb::Evidence) -> Opt
     let memberships = context.log.memberships.get().memberships;
     let is_sole_voter = memberships.voters().into_keys().eq([context.options.member_id]);
     // An unknown witness has either joined in the forgotten entries, or was left behind by a restore or
-    // `--force-new-cluster`, which drop data on purpose. Both of those replace the initial membership, and
-    // usually leave a sole voter.
+    // `--force-new-cluster`, which drop data on purpose. Releases before 0.6.0 did not record those, so a
+    // sole voter assumes one.
     let is_leader =
         context.log.wal().vote().is_some_and(|vote| vote.committed && vote.node == witness.0);
-    let is_credible =
-        context.peer(witness).is_some() || memberships.is_initial() || is_leader && !is_sole_voter;
+    let is_credible = context.peer(witness).is_some()
+        || memberships.is_initial()
+        || is_leader && !is_sole_voter && !context.options.was_recovered;
     if !is_credible {
         return None;
     }
@@ -97,5 +104,5 @@ async fn report_and_stop(context: Arc<NodeContext>, lost: String) {
             }
         });
     tasks::join_all(reports).await;
-    context.status.send_if_modified(|status| status.note_loss(lost));
+    context.status.send_modify(|status| status.outdated = Some(lost));
 }

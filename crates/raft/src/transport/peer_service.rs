@@ -23,10 +23,9 @@ use crate::election::failover;
 use crate::log_store::{id_in, id_out};
 use crate::proposal::forwarded;
 use crate::snapshot::Receiver;
-use crate::status::Damage;
 use crate::transport::prober;
 use crate::transport::sender_check::Sender;
-use crate::transport::{MESSAGE_BYTES_MAX, codec};
+use crate::transport::{MESSAGE_BYTES_MAX, codec, fork};
 use crate::watcher;
 
 /// Maximum number of requests from one stream that are processed concurrently.
@@ -71,7 +70,7 @@ fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
 /// Refuses votes, entries and snapshots once this member knows that it has lost data. It keeps running until
 /// its clients have left, and must not count towards a quorum meanwhile.
 fn check_is_not_outdated(context: &NodeContext) -> Result<(), Status> {
-    if context.has_lost_data.load(Ordering::Relaxed) || context.status.borrow().outdated.is_some() {
+    if context.has_lost_data.load(Ordering::Relaxed) {
         Err(peer_unavailable("this member has lost data, and is stopping"))
     } else {
         Ok(())
@@ -347,11 +346,13 @@ impl Replies {
                 Poll::Ready(Some(request)) => {
                     let request = request?;
                     check_is_not_outdated(&self.context)?;
+                    let leader = codec::vote_in(request.vote).map_err(malformed)?.leader_id;
+                    fork::check_leader(&self.context, leader)?;
                     self.carries_entries |= !request.entries.is_empty();
                     let bytes = request.encoded_len() as u64;
                     self.context.options.events.peer_received(self.from, bytes);
                     let reply = if request.question {
-                        confirm_leader(&self.context, &request)?
+                        confirm_leader(&self.context, leader.term, request.sequence)
                     } else {
                         append(self.context.clone(), request)?
                     };
@@ -373,16 +374,15 @@ impl Drop for Replies {
 
 /// Answers a leader's check of its leadership, by reporting whether this member has voted in a later term.
 /// Reading the vote from the log is enough, because openraft saves every vote before granting it.
-fn confirm_leader(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight, Status> {
+fn confirm_leader(context: &NodeContext, term: u64, sequence: u64) -> InFlight {
     use pb::append_reply::Result::{HigherVote, Success};
-    let leader = codec::vote_in(request.vote).map_err(malformed)?;
-    let later = context.log.vote_after(leader.leader_id.term);
+    let later = context.log.vote_after(term);
     let reply = pb::AppendReply {
-        sequence: request.sequence,
+        sequence,
         result: Some(later.map_or(Success(true), |vote| HigherVote(codec::vote_out(&vote)))),
         in_doubt: false,
     };
-    Ok(Box::pin(std::future::ready(Some(reply))))
+    Box::pin(std::future::ready(Some(reply)))
 }
 
 /// Returns a future that hands the request to openraft when first polled. The caller must poll these futures
@@ -394,15 +394,7 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
     let request = codec::append_in(request).map_err(malformed)?;
     let ids =
         request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
-    // Stop if the leader's log conflicts with an entry that is committed here. openraft would assume that the
-    // entries are equal, and the members would diverge permanently.
-    if let Some(fault) = context.log.contradiction(request.vote.leader_id.term, ids) {
-        context.status.send_modify(|status| {
-            status.damage.get_or_insert(Damage::Store);
-            status.fail(fault.clone());
-        });
-        return Err(peer_unavailable(fault));
-    }
+    fork::check_entries(&context, request.vote.leader_id.term, ids)?;
     Ok(Box::pin(async move {
         // Check now, before appending, whether this member's log may have lost entries. The answer may change
         // while the reply waits for the disk.

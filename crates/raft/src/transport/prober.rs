@@ -140,12 +140,15 @@ pub(super) fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
         .collect()
 }
 
+fn probe_timeout(context: &NodeContext) -> Duration {
+    context.limits.response_timeout().max(PROBE_TIMEOUT_MIN)
+}
+
 /// Probes a peer on the connection for heartbeats. Returns true if it responded, and its version of kvd
 /// supports the cluster's protocol level.
 async fn probe(context: &Arc<NodeContext>, peer: &Peer) -> bool {
     let started = Instant::now();
-    let patience = context.limits.response_timeout().max(PROBE_TIMEOUT_MIN);
-    let outcome = timeout(patience, peer.probe(context.process)).await;
+    let outcome = timeout(probe_timeout(context), peer.probe(context.process)).await;
     let refusal = match &outcome {
         Ok(Err(status)) => PeerRefusal::decode(status.message()),
         _ => None,
@@ -191,8 +194,7 @@ pub(crate) async fn report_loss(
     sender: Option<SocketAddr>,
 ) {
     // A clone looks like a restart, which has just closed the connections. So a single probe could fail.
-    let limit = context.limits.response_timeout().max(PROBE_TIMEOUT_MIN);
-    if reach(&context, &peer, limit).await == Reach::Responds
+    if reach(&context, &peer, probe_timeout(&context)).await == Reach::Responds
         && peer.report().is_some_and(|reply| reply.process != notice.process)
     {
         peer.has_clone(sender);

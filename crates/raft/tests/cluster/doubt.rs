@@ -304,14 +304,15 @@ fn a_member_that_has_learned_of_a_loss_elects_no_leader_while_it_stops() {
     cluster.members[leader].write(1);
     cluster.converge(1);
     crash(&mut cluster.members[third]);
-    cluster.members[outdated].node().learn_loss("its disk was emptied".into());
+    let member = &cluster.members[outdated];
+    member.wait(async { member.node().learn_loss("its disk was emptied".into()) });
     crash(&mut cluster.members[leader]);
     cluster.members[third].start(None);
     assert_no_leader(&cluster);
 }
 
 #[test]
-fn a_reverted_member_believes_a_leader_that_joined_later() {
+fn a_reverted_member_believes_a_leader_that_joined_later_unless_it_was_recovered() {
     // With this timeout, no pause lets a founder take over.
     let mut cluster = Cluster::prepare(2, Setup { election: 20 * ELECTION, ..Setup::default() });
     cluster.begin_with_first_as_leader();
@@ -335,6 +336,17 @@ fn a_reverted_member_believes_a_leader_that_joined_later() {
     cluster.members[reverted].shutdown();
     cluster.net.isolate(id, &[cluster.members[0].id, cluster.members[1].id]);
     cluster.members[reverted].restore(&image);
+    cluster.members[reverted].setup.was_recovered = true;
+    cluster.members[reverted].start(None);
+    let term = cluster.members[late].status().term;
+    eventually("it follows", || (cluster.members[reverted].status().term >= term).then_some(()));
+    // Leave time for a probe and for reporting the loss. A slow machine cannot make this fail.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    assert_eq!(cluster.members[reverted].status().outdated, None);
+
+    cluster.members[reverted].shutdown();
+    cluster.members[reverted].restore(&image);
+    cluster.members[reverted].setup.was_recovered = false;
     cluster.members[reverted].start(None);
     eventually("it learns of the loss", || cluster.members[reverted].status().outdated);
 }

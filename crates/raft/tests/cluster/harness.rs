@@ -49,6 +49,7 @@ pub(crate) struct Setup {
     pub(crate) segments_max: usize,
     pub(crate) queue_max: usize,
     pub(crate) force_new_cluster: bool,
+    pub(crate) was_recovered: bool,
     pub(crate) protocol_level: u32,
 }
 
@@ -63,6 +64,7 @@ impl Default for Setup {
             segments_max: usize::MAX,
             queue_max: 10_000,
             force_new_cluster: false,
+            was_recovered: false,
             protocol_level: kvd_api::PROTOCOL_LEVEL,
         }
     }
@@ -127,6 +129,7 @@ impl TestMember {
             space_is_short: Arc::default(),
             disk_watch: kvd_base::disk_calls::DiskWatch::new(Vec::new()),
             force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id.0, true)),
+            was_recovered: self.setup.was_recovered,
             origin: None,
             protocol_level: Arc::new(move || level),
             has_started: Arc::new(|_| false),

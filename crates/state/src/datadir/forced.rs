@@ -17,7 +17,7 @@ use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use tokio::time::timeout;
 
-use super::{directories, identity};
+use super::{directories, identity, recovered};
 use crate::config::Config;
 use crate::error::{Error, Result};
 
@@ -45,7 +45,8 @@ pub fn resolve(config: &mut Config) -> Result<()> {
         Err(error) => return Err(failed(error)),
     }
     if !config.force_new_cluster {
-        fs::remove_file(&path).map_err(failed)?;
+        // Arm the flag at once, because this start may fail before it reaches `record`.
+        fs::rename(&path, armed_path(config)).map_err(failed)?;
         return identity::sync_parent(&path);
     }
     ignore_if_used(config);
@@ -88,6 +89,7 @@ pub(super) fn is_pending(config: &Config) -> bool {
 /// and before other members can join it.
 pub fn record(config: &Config) -> Result<()> {
     if config.force_new_cluster {
+        recovered::record(&config.member_dir())?;
         identity::write_durably(&path(config), b"")?;
         // The file `member/armed` permits `--force-new-cluster` to take effect. Remove it, so that the flag
         // cannot act again on a healthy cluster even if `member/forced`, the record of its use, is lost.

@@ -18,7 +18,7 @@ use crate::auth::{ENABLED, unlock_tables};
 use crate::datadir::directories;
 use crate::datadir::identity;
 use crate::datadir::log_location;
-use crate::datadir::origin;
+use crate::datadir::{origin, recovered};
 use crate::error::{Error, Result};
 
 /// Size of the storage engine's cache during a restore.
@@ -172,6 +172,7 @@ impl Restore {
         if members.len() > 1 {
             origin::record(&member_dir, self.engine)?;
         }
+        recovered::record(&member_dir)?;
         log_location::record(&member_dir, self.wal_dir.as_deref())?;
         // Write the identity last, because its presence marks the directory as complete.
         identity::write(&member_dir.join("identity"), &own_identity)
