@@ -115,10 +115,10 @@ impl Recovery {
     /// Performs a dry run: selects and reads the backup like a real restore, but writes nothing. Blocks.
     ///
     /// Fails wherever the real restore would.
-    pub fn rehearse(&self) -> Result<()> {
+    pub fn dry_run(&self) -> Result<()> {
         let runtime = new_runtime()?;
         let (history, _) = runtime.block_on(self.open())?;
-        let outcome = point::rehearse(&history, self.target, runtime.handle())
+        let outcome = point::dry_run(&history, self.target, runtime.handle())
             .map_err(with_server_flag_names)?;
         check_login_possible(&outcome.output)?;
         for note in &outcome.warnings {
@@ -267,7 +267,7 @@ fn new_runtime() -> Result<tokio::runtime::Runtime> {
 /// If `error` asks the user to choose a history, appends the reason why each unreadable history cannot be
 /// read, such as a wrong key.
 fn add_unreadable_histories(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
-    let kvd_backup::Error::Unreachable(message) = error else {
+    let kvd_backup::Error::Unrestorable(message) = error else {
         return error;
     };
     let reasons = histories.iter().filter_map(|history| {
@@ -275,17 +275,17 @@ fn add_unreadable_histories(error: kvd_backup::Error, histories: &[Summary]) -> 
         Some(format!("{} cannot be read: {cause}", history.name))
     });
     let lines = Vec::from_iter(std::iter::once(message).chain(reasons));
-    kvd_backup::Error::Unreachable(lines.join("\n"))
+    kvd_backup::Error::Unrestorable(lines.join("\n"))
 }
 
 /// Rewrites the `kvutl restore` flags in an error's advice as the server's `--restore-*` flags.
 fn with_server_flag_names(error: Error) -> Error {
     match error {
-        Error::Repository(kvd_backup::Error::Unreachable(text)) => {
+        Error::Repository(kvd_backup::Error::Unrestorable(text)) => {
             let text = text
                 .replace(" --revision", " --restore-revision")
                 .replace(" --allow-unencrypted", " --restore-allow-unencrypted");
-            kvd_backup::Error::Unreachable(text).into()
+            kvd_backup::Error::Unrestorable(text).into()
         }
         other => other,
     }

@@ -402,7 +402,7 @@ impl Uploader {
         let has_spare_quota =
             u64::try_from(self.member.config.quota()).map_or(true, |it| store_bytes < it / 2);
         let should_spool = (store_bytes <= SPOOL_BYTES_MAX || !has_spare_quota)
-            && space.lacks_for_copy(store_bytes).is_none()
+            && space.space_shortage_for_copy(store_bytes).is_none()
             && !space.is_near_reserve(store_bytes + self.member.store.waiting_bytes());
         let spool_file = should_spool.then(|| tempfile::tempfile_in(member_dir).ok()).flatten();
         let _reservation = spool_file.as_ref().map(|_| space.copying(store_bytes));

@@ -97,7 +97,7 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
         }
         Err(error) if is_inconclusive(&error) => return Err(error),
         Err(error) => {
-            if matches!(error, Error::Repository(kvd_backup::Error::Unreachable(_))) {
+            if matches!(error, Error::Repository(kvd_backup::Error::Unrestorable(_))) {
                 uploader.check_settings_match().await?;
             }
             (None, vec![error.to_string()])
@@ -217,7 +217,7 @@ async fn scrub(
 /// Replays the backup and compares the result with this member's current state. Returns the restore plan that
 /// was replayed.
 async fn compare_with_current_state(uploader: &Uploader) -> Result<Plan> {
-    use kvd_backup::Error::{Missing, Unreachable};
+    use kvd_backup::Error::{Missing, Unrestorable};
     for _ in 0..COMPARISON_ATTEMPTS_MAX {
         let member = Arc::clone(&uploader.member);
         let checkpoint = blocking(move || {
@@ -229,7 +229,7 @@ async fn compare_with_current_state(uploader: &Uploader) -> Result<Plan> {
         let mut result = replay_and_compare(uploader, &state, &checkpoint).await;
         // The delta that was just uploaded may not be listed yet.
         for pause in LISTING_RETRY_DELAYS {
-            if !matches!(result, Err(Error::Repository(Missing(_) | Unreachable(_)))) {
+            if !matches!(result, Err(Error::Repository(Missing(_) | Unrestorable(_)))) {
                 break;
             }
             tokio::time::sleep(pause).await;
@@ -264,7 +264,7 @@ async fn replay_and_compare(
             "the newest state, revision {}, cannot be restored: objects are missing or damaged",
             state.revision
         );
-        return Err(kvd_backup::Error::Unreachable(text).into());
+        return Err(kvd_backup::Error::Unrestorable(text).into());
     }
     // A full backup from after the checkpoint cannot reproduce the checkpoint's tables.
     let later_full_backups = catalog
@@ -299,7 +299,7 @@ async fn replay_and_compare(
 /// Fails with [`Error::Backup`] if they differ.
 fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
     point.replay.stop_at(checkpoint.index);
-    let (Some(hash), None) = (point.hash(checkpoint.hash)?, point.replay.tables_of) else {
+    let (Some(hash), None) = (point.hash(checkpoint.hash)?, point.replay.tables_revision) else {
         return Ok(false);
     };
     let mismatch_error = |what: String| {

@@ -26,7 +26,7 @@ use crate::retention::Retention;
 
 /// A history counts as in use for this many seconds after its last upload, because an idle cluster uploads
 /// only once a day.
-pub const IN_USE: i64 = 25 * 3600;
+pub const IN_USE_SECONDS: i64 = 25 * 3600;
 /// A running cluster answers an expiry notice with an upload within this many seconds, however it is
 /// configured.
 const ANSWER_SECONDS_MAX: i64 = 600;
@@ -139,7 +139,7 @@ fn next_step(
 ) -> ExpiryStep {
     let answer_timeout = answer_seconds.max((keep_seconds / 2).min(ANSWER_SECONDS_MAX));
     match notice_age {
-        _ if upload_age > keep_seconds.max(IN_USE) => ExpiryStep::Remove,
+        _ if upload_age > keep_seconds.max(IN_USE_SECONDS) => ExpiryStep::Remove,
         None => ExpiryStep::Notify,
         // The ancestor's cluster uploaded after the last expiry notice, but has since been idle for half the
         // retention period. Write a new notice.
@@ -198,11 +198,11 @@ mod tests {
         let catalog = Catalog::read(&repository, "parent").await.unwrap();
         let retention = Retention {
             keep: Some(1),
-            clock: catalog.last_written().unwrap() + 2 * IN_USE,
-            idle_seconds: 2 * IN_USE,
+            clock: catalog.last_written().unwrap() + 2 * IN_USE_SECONDS,
+            idle_seconds: 2 * IN_USE_SECONDS,
         };
-        for (revision, noted_index, removed) in [(8, 20, 0), (9, 19, 0), (9, 20, 1)] {
-            let fork = Some(Fork { revision, noted_index });
+        for (revision, last_upload_index, removed) in [(8, 20, 0), (9, 19, 0), (9, 20, 1)] {
+            let fork = Some(Fork { revision, last_upload_index });
             let mut ancestors = Ancestors::new(&repository, "forced", 1);
             let expiry = ancestors.expire("parent", None, fork, &catalog, retention);
             assert_eq!(expiry.await.unwrap(), removed, "{fork:?}");
@@ -220,10 +220,13 @@ mod tests {
             (90, Some(80), ExpiryStep::Wait),
             (500, Some(40), ExpiryStep::Wait),
             (110, Some(60), ExpiryStep::Remove),
-            (IN_USE + 1, None, ExpiryStep::Remove),
+            (IN_USE_SECONDS + 1, None, ExpiryStep::Remove),
         ] {
             assert_eq!(next_step(age, notice_age, 100, 6), step, "{age}, {notice_age:?}");
         }
-        assert_eq!(next_step(9 * IN_USE, Some(IN_USE), i64::MAX, 6), ExpiryStep::Wait);
+        assert_eq!(
+            next_step(9 * IN_USE_SECONDS, Some(IN_USE_SECONDS), i64::MAX, 6),
+            ExpiryStep::Wait
+        );
     }
 }

@@ -87,7 +87,7 @@ pub enum Error {
     /// The requested revision or time cannot be restored. The message says what is missing and what can be
     /// restored.
     #[error("{0}")]
-    Unreachable(String),
+    Unrestorable(String),
 }
 
 impl Error {

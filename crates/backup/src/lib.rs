@@ -76,7 +76,7 @@ mod segment;
 mod stored;
 mod writer;
 
-pub use ancestors::{Ancestors, IN_USE, last_notice};
+pub use ancestors::{Ancestors, IN_USE_SECONDS, last_notice};
 pub use audit::{Audit, Auditor, Head};
 pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};

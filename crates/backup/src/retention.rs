@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::ancestors::IN_USE;
+use crate::ancestors::IN_USE_SECONDS;
 use crate::catalog::Catalog;
 use crate::key::Keyring;
 use crate::restore::planner::{LinkRequirement, Planner};
@@ -150,7 +150,7 @@ fn expired_before_window(
     for branch in planner
         .branches()
         .iter()
-        .filter(|branch| !is_older_than(&branch.end, window_start.min(now - IN_USE)))
+        .filter(|branch| !is_older_than(&branch.end, window_start.min(now - IN_USE_SECONDS)))
     {
         let branch_planner = Planner::new(catalog, Some(branch.end.segment.id));
         kept_ids.extend(segment_ids_since_fork(planner, &branch_planner));

@@ -119,7 +119,7 @@ impl Url {
     }
 
     /// Returns true if both URLs name the same address or socket, with or without TLS.
-    pub fn is_same_place(&self, other: &Url) -> bool {
+    pub fn is_same_address(&self, other: &Url) -> bool {
         let sockets = (self.scheme.is_unix(), other.scheme.is_unix());
         match sockets {
             (true, true) => self.socket_path() == other.socket_path(),

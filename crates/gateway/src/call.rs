@@ -44,8 +44,8 @@ pub trait Rpcs: Send + Sync + 'static {
         _peer: &PeerInfo,
         _stage: Stage,
         _bytes: u64,
-    ) -> BoxFuture<'static, Result<Reserved, Status>> {
-        Box::pin(async { Ok(Box::new(()) as Reserved) })
+    ) -> BoxFuture<'static, Result<MemoryReservation, Status>> {
+        Box::pin(async { Ok(Box::new(()) as MemoryReservation) })
     }
 
     /// Wraps a large response in a stream that the member can abort to free its memory. That happens only if
@@ -87,7 +87,7 @@ pub trait Rpcs: Send + Sync + 'static {
 }
 
 /// A memory reservation for a request. Dropping it releases the memory.
-pub type Reserved = Box<dyn Send + Sync>;
+pub type MemoryReservation = Box<dyn Send + Sync>;
 
 /// The step of a request that needs memory.
 #[derive(Clone, Copy, Debug)]

@@ -50,7 +50,7 @@ mod v3;
 pub use autopilot::{
     AutopilotPeer, Waiting, autopilot_peer_router, waiting_peer_router, waiting_router,
 };
-pub use call::{Messages, Reserved, Rpcs, Stage};
+pub use call::{MemoryReservation, Messages, Rpcs, Stage};
 pub use error::http_status;
 pub use member::{Check, HttpCall, Member, MemberError, Probe, ProcessStats, Versions};
 pub use peer::{FROM_MEMBER, KVD_VERSION};

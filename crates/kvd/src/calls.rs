@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
-use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
+use kvd_gateway::{MemoryReservation, Messages, Rpcs, Stage};
 use kvd_member::admission::budget::Purpose;
 use kvd_member::admission::reclaim::Resource;
 use kvd_member::admission::refusal::Overload;
@@ -37,14 +37,14 @@ impl Rpcs for ThroughGateway {
         peer: &PeerInfo,
         stage: Stage,
         bytes: u64,
-    ) -> BoxFuture<'static, Result<Reserved, Status>> {
+    ) -> BoxFuture<'static, Result<MemoryReservation, Status>> {
         let kind = match stage {
             Stage::Reading => Purpose::Request,
             Stage::Decoding => Purpose::Decoded,
             Stage::Responding => Purpose::of_response(bytes),
         };
         let reservation = self.port.reserve(peer, kind, bytes);
-        Box::pin(async move { Ok(Box::new(reservation.await?) as Reserved) })
+        Box::pin(async move { Ok(Box::new(reservation.await?) as MemoryReservation) })
     }
 
     fn reclaimable_pieces(&self, peer: &PeerInfo, memory: usize, pieces: Messages) -> Messages {

@@ -102,7 +102,7 @@ impl Member for ServedMember {
             if let Some(reason) = self.member.unready_reason() {
                 return Err(MemberError::new(reason));
             }
-            self.member.check_serves().await.map_err(MemberError::new)?;
+            self.member.check_can_serve().await.map_err(MemberError::new)?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
             self.opening.ready().await;
             self.read()

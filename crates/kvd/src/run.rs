@@ -37,7 +37,7 @@ use crate::signals::Signals;
 
 /// Number of CPU cores for each thread of consensus. It also applies entries and serves peers, so a
 /// message hardly ever wakes another thread. It serves clients, too, while it has time. Long work
-/// leaves the thread ([`kvd_raft::let_others_run`]).
+/// leaves the thread ([`kvd_raft::run_blocking_in_place`]).
 const CORES_PER_THREAD: usize = 8;
 /// Maximum number of threads of consensus.
 const CONSENSUS_THREADS_MAX: usize = 2;
@@ -64,7 +64,7 @@ pub enum Exit {
 /// Fails if the member cannot start, or cannot continue.
 pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.restore_dry_run {
-        return kvd_setup::recovery::rehearse(settings.recovery.as_ref()).map(|()| Exit::Stop);
+        return kvd_setup::recovery::dry_run(settings.recovery.as_ref()).map(|()| Exit::Stop);
     }
     if settings.memory_mlock {
         memory::lock()?;

@@ -50,7 +50,7 @@ impl Account {
 
     /// Returns the password from the password file, or `None` if the file cannot be read.
     fn read_password_file(&self) -> Option<Secret> {
-        kvd_raft::let_others_run(|| text_file::read(&self.password_file))
+        kvd_raft::run_blocking_in_place(|| text_file::read(&self.password_file))
             .map(|text| parse_password(&text))
             .inspect_err(|error| tracing::debug!(%error, "cannot read --follow-password-file"))
             .ok()

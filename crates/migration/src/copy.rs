@@ -310,7 +310,7 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
         // Only one proposal is in flight. Events that arrive meanwhile accumulate into the next batch.
         if proposal.is_none() {
             if batches.full_batch_count() == 0 && batches.needs_encoding(store) {
-                kvd_raft::let_others_run(|| batches.encode_deletions(store))?;
+                kvd_raft::run_blocking_in_place(|| batches.encode_deletions(store))?;
             }
             if let Some(copy) =
                 if is_revision_complete { batches.take() } else { batches.take_full() }

@@ -231,7 +231,7 @@ impl UnclassifiedRevisions {
             return;
         }
         let store = &migration.member.store;
-        let lease_ids: Vec<Option<i64>> = kvd_raft::let_others_run(|| {
+        let lease_ids: Vec<Option<i64>> = kvd_raft::run_blocking_in_place(|| {
             deletions.iter().map(|(revision, key, _)| lease_at(store, key, revision - 1)).collect()
         });
         let ids: HashSet<i64> = lease_ids.iter().flatten().copied().collect();

@@ -138,7 +138,9 @@ pub(crate) async fn check_events(
     effects: RevisionEffects,
 ) -> Result<()> {
     if effects.pairs.is_empty()
-        || kvd_raft::let_others_run(|| matches_store(&migration.member.store, revision, &effects))?
+        || kvd_raft::run_blocking_in_place(|| {
+            matches_store(&migration.member.store, revision, &effects)
+        })?
     {
         return Ok(());
     }

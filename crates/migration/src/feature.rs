@@ -205,7 +205,7 @@ impl Upstream for Migration {
         users::check_known(self)
     }
 
-    fn check_serves(&self) -> BoxFuture<'_, Result<()>> {
+    fn check_can_serve(&self) -> BoxFuture<'_, Result<()>> {
         // A read-only standby must stay ready when its source cluster is lost, so do not contact the source.
         if self.source.as_ref().is_none_or(|source| source.is_read_only) {
             return Box::pin(async {

@@ -45,7 +45,7 @@ pub use accept::{Accepted, Client, Rejected};
 pub use auto::self_signed;
 pub use dialer::{Find, PeerAddress, PeerDialer};
 pub use error::Error;
-pub use live::{Live, Port};
+pub use live::{Port, ReloadableTls};
 pub use options::Options;
 pub use protocol::Protocol;
 pub use registry::Closing;

@@ -94,7 +94,7 @@ pub use node::Node;
 pub use options::{MemberPredicate, OnFailed, Options, ProposeFailure};
 #[cfg(feature = "sim")]
 pub use planted::Bug;
-pub use proposal::apply::let_others_run;
+pub use proposal::apply::run_blocking_in_place;
 pub use proposal::commands::{CommandIter, Commands};
 pub use state_machine::{
     Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine,

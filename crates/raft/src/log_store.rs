@@ -459,7 +459,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.wal.room().await;
         let done = Box::new(move |outcome| callback.io_completed(outcome));
         let result = if is_lone_command && self.is_alone.load(Ordering::Relaxed) {
-            self.wal.append_here(entries, done)
+            self.wal.append_inline(entries, done)
         } else {
             self.wal.append(entries, done)
         };

@@ -2,7 +2,8 @@
 //!
 //! Heartbeats can be sent only between two *polls*: one poll of a client connection, or one call of the state
 //! machine. No client may make a poll last longer than a few milliseconds.
-//! [`let_others_run`](crate::let_others_run) ends the measurement, because another thread takes over.
+//! [`run_blocking_in_place`](crate::run_blocking_in_place) ends the measurement, because another thread takes
+//! over.
 //!
 //! Polls are measured in CPU time, so a busy machine does not inflate them. Reading that clock takes a system
 //! call, so a reading is reused for [`RESOLUTION`], and a measurement may be too long by that much.

@@ -16,7 +16,7 @@ use crate::proposal::commands::Commands;
 ///
 /// One task calls it, so calls are never concurrent. The methods block. `apply` and `snapshot` must
 /// work at memory speed, because no other entry is applied during the call. Consensus shares the
-/// thread of `apply`, which wraps longer work in [`let_others_run`](crate::let_others_run).
+/// thread of `apply`, which wraps longer work in [`run_blocking_in_place`](crate::run_blocking_in_place).
 /// `install` may take long and runs on a thread that may block.
 ///
 /// A returned [`Fault`] stops the node. No entry is applied after it.

@@ -210,7 +210,7 @@ async fn open_store(
             });
         }
     }));
-    options.on_wait = Some(|wait| kvd_raft::let_others_run(wait));
+    options.on_wait = Some(|wait| kvd_raft::run_blocking_in_place(wait));
     let flushes = Arc::clone(metrics);
     options.on_flush = Some(Arc::new(move |_, took| {
         flushes.backend_commit.observe(took.as_secs_f64());

@@ -2,13 +2,13 @@
 //!
 //! A fault is only a warning, because the peers may trust other CAs, or know this member by another URL.
 
-use kvd_net::tls::Live;
+use kvd_net::tls::ReloadableTls;
 use tracing::warn;
 
 use crate::settings::Settings;
 
 /// Logs a warning for each reason why a peer with the same settings would refuse the certificate.
-pub(crate) fn warn_if_refused(settings: &Settings, peer: &Live) {
+pub(crate) fn warn_if_refused(settings: &Settings, peer: &ReloadableTls) {
     // Check `http://` URLs too, because a cluster that is switching to peer TLS installs its certificates
     // before it changes its URLs.
     for url in &settings.advertise_peer_urls {

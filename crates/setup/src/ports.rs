@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use kvd_base::urls::Url;
 use kvd_member::replica::context::MemberContext;
 use kvd_net::serve::{Listener, Secure, address_of};
-use kvd_net::tls::{self, Find, Live, PeerDialer, Port, TlsReporter, Watch};
+use kvd_net::tls::{self, Find, PeerDialer, Port, ReloadableTls, TlsReporter, Watch};
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
 use tracing::info;
@@ -58,10 +58,10 @@ impl Listeners {
                     .transpose()
                     .with_context(|| format!("cannot listen on {url} (--{flag})"))?;
                 for &(other_flag, other_url, other_address) in &checked_urls {
-                    let shares_socket = flag == other_flag && url.is_same_place(other_url);
+                    let shares_socket = flag == other_flag && url.is_same_address(other_url);
                     let collides = match address.zip(other_address) {
                         Some((a, b)) => !settings.socket_reuse_port && overlaps(a, b),
-                        None => url.is_same_place(other_url),
+                        None => url.is_same_address(other_url),
                     };
                     ensure!(
                         shares_socket || !collides,
@@ -124,7 +124,7 @@ fn bind(
 ) -> anyhow::Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for url in urls {
-        if !listeners.iter_mut().any(|listener| listener.also(url)) {
+        if !listeners.iter_mut().any(|listener| listener.try_share(url)) {
             let listener = Listener::bind_among(url, all_urls, flag, reuse_port);
             listeners.push(listener.context("bind failed")?);
         }
@@ -138,8 +138,8 @@ fn try_clone(listeners: &[Listener]) -> io::Result<Vec<Listener>> {
 
 /// The TLS state of the client and peer ports. Certificates are reloaded for as long as this exists.
 pub struct Security {
-    client: Arc<Live>,
-    peer: Arc<Live>,
+    client: Arc<ReloadableTls>,
+    peer: Arc<ReloadableTls>,
     finder: Option<Arc<dyn Find>>,
     reporter: Arc<TlsReporter>,
     _certificate_watch: Option<Watch>,
@@ -157,10 +157,10 @@ impl Security {
         ];
         let peer_urls = [&settings.listen_peer_urls, &settings.advertise_peer_urls];
         let client_options = options(settings, Port::Client, &client_urls)?;
-        let client = Live::open(Port::Client, client_options, Arc::clone(metrics))?;
+        let client = ReloadableTls::open(Port::Client, client_options, Arc::clone(metrics))?;
         let peer_options = options(settings, Port::Peer, &peer_urls)?;
-        let peer = Live::open(Port::Peer, peer_options, Arc::clone(metrics))?;
-        let tls_with_files: Vec<Arc<Live>> =
+        let peer = ReloadableTls::open(Port::Peer, peer_options, Arc::clone(metrics))?;
+        let tls_with_files: Vec<Arc<ReloadableTls>> =
             [&client, &peer].into_iter().filter(|port_tls| port_tls.has_files()).cloned().collect();
         let watch = if tls_with_files.is_empty() {
             None
@@ -185,7 +185,7 @@ impl Security {
             // validity of 0 years is still checked, because generation then fails before it writes anything.
             if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
                 let port_tls =
-                    Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
+                    ReloadableTls::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
                 if port == Port::Peer {
                     peer_certificate::warn_if_refused(settings, &port_tls);
                 }

@@ -70,8 +70,8 @@ pub(crate) async fn check_local_backup(recovery: &Recovery) -> anyhow::Result<()
 /// Runs `--restore-dry-run`. Blocks.
 ///
 /// Fails if the restore would fail.
-pub fn rehearse(recovery: Option<&Recovery>) -> anyhow::Result<()> {
-    recovery.context("--restore-dry-run needs --restore-from")?.rehearse().context("--restore-from")
+pub fn dry_run(recovery: Option<&Recovery>) -> anyhow::Result<()> {
+    recovery.context("--restore-dry-run needs --restore-from")?.dry_run().context("--restore-from")
 }
 
 /// Serves the peer port for up to `duration`. Returns true as soon as a cluster member sends a request.

@@ -127,7 +127,7 @@ impl Wal {
 
     /// Like [`Wal::append`], but if the log is idle and the disk is fast, the calling thread writes and syncs
     /// the entries and calls `done` itself. That saves two thread wake-ups.
-    pub fn append_here(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
+    pub fn append_inline(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
         self.append_on_thread(WritingThread::Caller, entries, done)
     }
 

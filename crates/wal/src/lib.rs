@@ -8,7 +8,7 @@
 //! ```
 //! One thread ([`writer`]) turns each batch of waiting changes into one frame, with one write and
 //! one fdatasync. In a single-member cluster, the Raft thread may write a command itself
-//! ([`Wal::append_here`]). Another thread ([`spares`]) keeps the next segment ready. [`recovery`] reads the
+//! ([`Wal::append_inline`]). Another thread ([`spares`]) keeps the next segment ready. [`recovery`] reads the
 //! log at the start ([`scan`], [`frames`]): it cuts a torn tail, replaces a damaged log ([`rebuild`]), and
 //! keeps a [`Doubt`] about lost entries in the vote files ([`votes`]). [`scrub`] checks a log that is in use.
 //! [`record`], [`extent`], [`segment`] and [`mark`] document the bytes. [`log`] is the part in memory:
@@ -59,7 +59,7 @@ pub use inspect::{Inspection, examine, exists, inspect};
 pub use log::EntrySource;
 pub use options::{Events, Options, StallLimits};
 pub use record::{Entry, LogId, Record, Vote};
-pub use spares::{Surplus, remove_spares};
+pub use spares::{ReclaimableSpace, remove_spares};
 pub use votes::saved_memberships;
 pub use votes::{Doubt, VOTE_FILE};
 pub use writer::Done;

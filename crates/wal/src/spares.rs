@@ -62,7 +62,7 @@ pub fn remove_spares(dir: &Path) -> Result<()> {
 
 /// The disk space, in bytes, that a log can release when the disk is nearly full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Surplus {
+pub struct ReclaimableSpace {
     /// The bytes in preallocated spare files. When space is tight, the next write to the log triggers their
     /// removal.
     pub spares: u64,
@@ -71,14 +71,14 @@ pub struct Surplus {
     pub old_segments: u64,
 }
 
-impl Surplus {
+impl ReclaimableSpace {
     /// Measures the log in `dir`, which may be open.
     ///
     /// Fails if the directory cannot be listed.
-    pub fn of(dir: &Path) -> io::Result<Surplus> {
+    pub fn of(dir: &Path) -> io::Result<ReclaimableSpace> {
         let mut names = RealDisk::default().list(dir)?;
         names.sort();
-        let mut surplus = Surplus::default();
+        let mut surplus = ReclaimableSpace::default();
         let mut newest_segment_bytes = 0;
         for name in names {
             // The log may have removed the file since the listing.

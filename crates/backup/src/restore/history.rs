@@ -65,13 +65,13 @@ pub struct Restored<T> {
 impl History {
     /// Opens the only history of a destination, or the chosen one.
     ///
-    /// Fails with [`Error::Unreachable`] if there is no history, or if the user must choose between several
+    /// Fails with [`Error::Unrestorable`] if there is no history, or if the user must choose between several
     /// histories or branches. The message lists the options.
     pub async fn open(repository: &Repository, choice: Choice<'_>) -> Result<History> {
         let names = repository.histories().await?;
         let name = match (choice.history, &names[..]) {
             (_, []) => {
-                return Err(Error::Unreachable(
+                return Err(Error::Unrestorable(
                     "there is no backup in this destination".to_owned(),
                 ));
             }
@@ -98,7 +98,7 @@ impl History {
             })
             .collect();
         if branch_ends.len() > 1 {
-            return Err(Error::Unreachable(format!(
+            return Err(Error::Unrestorable(format!(
                 "two clusters have written to history {name} of the backup, because one is a clone of the \
                  other. Choose a branch: {}",
                 branch_ends.join(", or ")
@@ -111,7 +111,7 @@ impl History {
     /// plans again without its segment. `cause` extracts the backup error from the caller's error type.
     /// Blocks.
     ///
-    /// Fails with [`Error::Unreachable`], which names the unusable objects and what can be restored, or
+    /// Fails with [`Error::Unrestorable`], which names the unusable objects and what can be restored, or
     /// with other errors of `restore`.
     pub fn restore<T, E: From<Error>>(
         &self,
@@ -138,7 +138,7 @@ impl History {
                         Err(error) => error,
                     }
                 }
-                Err(Error::Unreachable(reason)) => {
+                Err(Error::Unrestorable(reason)) => {
                     // The planner's `reason` calls the skipped segments missing. Leave it out if they exist
                     // and only need another encryption key.
                     if skip_reasons.is_empty() || !has_only_key_errors {
@@ -150,7 +150,7 @@ impl History {
                             "Alternatively, choose one of these with --revision: {ranges}"
                         ));
                     }
-                    return Err(Error::Unreachable(skip_reasons.join("\n")).into());
+                    return Err(Error::Unrestorable(skip_reasons.join("\n")).into());
                 }
                 Err(error) => error.into(),
             };
@@ -213,7 +213,7 @@ fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<
         .ok()
         .filter(|id| catalog.segments.iter().any(|stored| stored.segment.id == *id))
         .ok_or_else(|| {
-            Error::Unreachable(format!("{flag} {text:?} is not a branch of backup history {name}"))
+            Error::Unrestorable(format!("{flag} {text:?} is not a branch of backup history {name}"))
         })
 }
 
@@ -280,5 +280,5 @@ async fn ambiguous_history_error(
             Err(error) => return error,
         }
     }
-    Error::Unreachable(text)
+    Error::Unrestorable(text)
 }

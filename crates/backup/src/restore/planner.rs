@@ -112,10 +112,10 @@ impl Planner {
     /// Excludes the segments that end after the log index `index`, so that later uploads cannot affect a
     /// plan.
     ///
-    /// Fails with [`Error::Unreachable`] if no segment ends at that index.
+    /// Fails with [`Error::Unrestorable`] if no segment ends at that index.
     pub fn up_to(mut self, index: u64) -> Result<Planner> {
         if !self.segments().any(|stored| stored.segment.index == index) {
-            return Err(Error::Unreachable(format!(
+            return Err(Error::Unrestorable(format!(
                 "no upload ends at log index {index}: use the --log-index that was printed when you \
                  restored the first member"
             )));
@@ -262,7 +262,7 @@ impl Planner {
 
     /// Returns the plan that restores `revision`, or the newest state if `revision` is `None`.
     ///
-    /// Fails with [`Error::Unreachable`], which says what can be restored.
+    /// Fails with [`Error::Unrestorable`], which says what can be restored.
     pub fn plan(&self, revision: Option<i64>) -> Result<Plan> {
         let newest_revision = self.newest().map_or(0, |newest| newest.segment.revision);
         let target_revision = revision.unwrap_or(newest_revision);
@@ -309,7 +309,7 @@ impl Planner {
 
     fn unreachable_error(&self, revision: Option<i64>, newest_revision: i64) -> Error {
         let Some(ranges) = self.describe_ranges() else {
-            return Error::Unreachable(
+            return Error::Unrestorable(
                 "there is no usable full backup, so nothing can be restored".to_owned(),
             );
         };
@@ -322,7 +322,7 @@ impl Planner {
             Some(revision) => format!("revision {revision} cannot be restored"),
             None => format!("the newest state, revision {newest_revision}, cannot be restored"),
         };
-        Error::Unreachable(format!(
+        Error::Unrestorable(format!(
             "{summary}: {reason}. Choose one of these with --revision: {ranges}"
         ))
     }

@@ -36,7 +36,7 @@ pub struct Replay<T = Tables> {
     pub later_tables: T,
     /// `None` if `tables` matches the restore point exactly. Otherwise, the revision at which `tables` is
     /// known to be accurate.
-    pub tables_of: Option<i64>,
+    pub tables_revision: Option<i64>,
     target_revision: i64,
     target_index: u64,
     /// Maps each delta's log index to the revision after which it starts.
@@ -100,10 +100,10 @@ impl<T: TableSink> Replay<T> {
         if !is_after_target || self.dump_index.is_none() {
             self.tables = T::default();
             self.dump_index = Some(index);
-            self.tables_of = is_after_target.then_some(revision);
+            self.tables_revision = is_after_target.then_some(revision);
         } else if self.later_dump_index.is_none() {
             self.later_dump_index = Some(index);
-            self.tables_of = self.start_revision_by_delta_index.get(&index).copied();
+            self.tables_revision = self.start_revision_by_delta_index.get(&index).copied();
         }
     }
 

@@ -88,7 +88,7 @@ fn has_revision(segment: &Segment, revision: i64) -> bool {
 /// Returns the last revision written at or before the Unix time `target_seconds`, with a warning if the
 /// result may be wrong.
 ///
-/// Fails with [`Error::Unreachable`] if that time precedes the backup or falls into a gap, or if the clocks
+/// Fails with [`Error::Unrestorable`] if that time precedes the backup or falls into a gap, or if the clocks
 /// disagree. Errors from `read_times` are passed on.
 pub(crate) fn revision_at(
     planner: &Planner,
@@ -166,7 +166,7 @@ fn uncovered_time_error(
 ) -> Error {
     let target_time = time(target_seconds);
     let earliest_time = time(step.seconds);
-    Error::Unreachable(match previous {
+    Error::Unrestorable(match previous {
         None => format!(
             "the backup begins after {target_time}: the earliest time that can be restored is {earliest_time}"
         ),
@@ -244,7 +244,7 @@ fn clock_disagreement_error(
 ) -> Error {
     let segment = step.stored.segment;
     let last_known = previous.map_or(segment.since, |previous| previous.stored.segment.revision);
-    Error::Unreachable(format!(
+    Error::Unrestorable(format!(
         "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last \
          one has the time {}, but reached the backup destination at {}. Choose a revision from {last_known} \
          on with --revision",

@@ -452,7 +452,7 @@ impl Run<'_> {
         } else {
             self.cluster.at(plan.revision).last().unwrap()
         };
-        let Some(nearest) = replay.tables_of else {
+        let Some(nearest) = replay.tables_revision else {
             assert_eq!(replay.tables, wanted.tables, "{plan:?}");
             return Ok(());
         };

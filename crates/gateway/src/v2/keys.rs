@@ -22,7 +22,7 @@ use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
 use super::guard::{self, Caller};
 use super::json;
 use super::request::{self, KeysRequest};
-use crate::call::{Reserved, Rpcs, Stage};
+use crate::call::{MemoryReservation, Rpcs, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};
 use crate::member::MemberError;
@@ -73,7 +73,7 @@ async fn reserve_body_memory(
     api: &Api,
     peer: &PeerInfo,
     length: Option<u64>,
-) -> Result<Option<Reserved>, Status> {
+) -> Result<Option<MemoryReservation>, Status> {
     let limit = FORM_BYTES_MAX as u64;
     let length = length.map_or(limit, |length| length.min(limit));
     if length <= INLINE_BYTES_MAX as u64 {
@@ -271,7 +271,7 @@ fn reserve_now(
     peer: &PeerInfo,
     event: &V2Event,
     bytes: u64,
-) -> Result<Option<Reserved>, Status> {
+) -> Result<Option<MemoryReservation>, Status> {
     let reservation =
         rpcs.reserve(peer, Stage::Responding, bytes * MEMORY_PER_JSON_BYTE).now_or_never();
     if reservation.is_none() && event.action == "get" && bytes > RECLAIMABLE_BYTES_MIN as u64 {

@@ -22,7 +22,7 @@ use prost_reflect::MessageDescriptor;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::call::{Messages, Replies, Reserved};
+use crate::call::{MemoryReservation, Messages, Replies};
 use crate::error::{Error, JSON, Result};
 use crate::json::ObjectScanner;
 use crate::v3::lines::lines;
@@ -44,7 +44,7 @@ pub(crate) struct JsonRequestReader {
     /// The body's `Content-Length`, if the client sent one.
     length: Option<usize>,
     /// The memory reservation for a large JSON object that is being read.
-    reservation: Option<Reserved>,
+    reservation: Option<MemoryReservation>,
     /// Detects a slow upload of a large body. Holds the buffer length that counts as the next step of
     /// progress, and a future that completes if the member wants the memory back before that length is
     /// reached.

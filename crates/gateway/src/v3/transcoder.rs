@@ -16,7 +16,7 @@ use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use crate::call::{Reserved, Rpcs, Stage};
+use crate::call::{MemoryReservation, Rpcs, Stage};
 use crate::error::{Error, Result};
 use crate::json;
 
@@ -41,7 +41,7 @@ impl Transcoder {
     /// Reserves memory for a request with `bytes` of JSON, waiting if necessary.
     ///
     /// Fails like [`Rpcs::reserve`].
-    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reserved> {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<MemoryReservation> {
         let bytes = bytes as u64 * MEMORY_PER_JSON_BYTE;
         Ok(self.rpcs.reserve(&self.peer, Stage::Reading, bytes).await?)
     }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use kvd_backup::{Catalog, IN_USE, Keyring, Location, Repository, describe, time};
+use kvd_backup::{Catalog, IN_USE_SECONDS, Keyring, Location, Repository, describe, time};
 use kvd_base::clock::unix_seconds;
 
 use super::from_backup::runtime;
@@ -40,7 +40,8 @@ async fn delete(
 ) -> Outcome {
     let catalog = Catalog::read(repository, history).await?;
     let now = unix_seconds();
-    if let Some(written) = catalog.last_written().filter(|written| !force && now - written < IN_USE)
+    if let Some(written) =
+        catalog.last_written().filter(|written| !force && now - written < IN_USE_SECONDS)
     {
         return Err(Failure::new(format!(
             "history {history} has an upload from {}, so a cluster may still use it as its only backup: \

@@ -66,7 +66,7 @@ pub trait Upstream: Send + Sync {
 
     /// Fails if the migration keeps this cluster from serving clients, for example because the copy is
     /// incomplete.
-    fn check_serves(&self) -> BoxFuture<'_, Result<()>>;
+    fn check_can_serve(&self) -> BoxFuture<'_, Result<()>>;
 
     /// Executes a client's command: on the source cluster before the cutover, and on this cluster after it.
     fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>>;
@@ -184,11 +184,11 @@ impl MemberContext {
 
     /// Fails if this member cannot serve clients: it has no quorum, or a migration has not copied the users
     /// or data.
-    pub async fn check_serves(&self) -> Result<()> {
+    pub async fn check_can_serve(&self) -> Result<()> {
         self.read_barrier().await?;
         self.upstream.check_users_known()?;
         match self.upstream.get() {
-            Some(upstream) => upstream.check_serves().await,
+            Some(upstream) => upstream.check_can_serve().await,
             None => Ok(()),
         }
     }

@@ -33,7 +33,7 @@ pub(crate) fn remove_leftovers(migration: &Migration) -> io::Result<()> {
 }
 
 fn check_disk_space(migration: &Migration, bytes: u64) -> Result<()> {
-    let Some(disk_space) = migration.member.space.lacks_for_copy(bytes) else {
+    let Some(disk_space) = migration.member.space.space_shortage_for_copy(bytes) else {
         return Ok(());
     };
     let needed_bytes = disk_space.needed_for_copy(bytes);

@@ -86,7 +86,7 @@ impl Migration {
     /// the password may have been changed at the source deliberately.
     ///
     /// Fails with the errors of [`check_known`].
-    pub fn check_rescue(&self) -> BoxFuture<'_, Result<()>> {
+    pub fn check_emergency_login(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.check_has_copy()?;
             // Probe anonymously, because a slow login would make the source look unreachable.

@@ -30,7 +30,7 @@ use super::services::{Protocols, Serve, Services};
 use super::stop::Stop;
 use super::{hangup, limits, refusal};
 use crate::opening::Opening;
-use crate::tls::{Client, Closing, Live};
+use crate::tls::{Client, Closing, ReloadableTls};
 
 /// Bytes of requests that a connection may send before their readers take them. This is only room: each
 /// stream has a window of 1 MiB of its own, which slow readers fill.
@@ -50,7 +50,7 @@ const LINGER: Duration = Duration::from_millis(300);
 #[derive(Clone, Debug)]
 pub struct Secure {
     /// The current TLS configuration of the port, and its open connections.
-    pub live: Arc<Live>,
+    pub live: Arc<ReloadableTls>,
     /// True if a client's certificate must match the client's address.
     pub check_client_san: bool,
 }

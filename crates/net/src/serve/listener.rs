@@ -139,13 +139,13 @@ impl Listener {
 
     /// Adds `url` to this socket if it has the same address. Returns true if it does. The first byte of a
     /// connection shows if it uses TLS.
-    pub fn also(&mut self, url: &Url) -> bool {
-        let is_same_place = url.is_same_place(&self.url);
-        if is_same_place {
+    pub fn try_share(&mut self, url: &Url) -> bool {
+        let is_same_address = url.is_same_address(&self.url);
+        if is_same_address {
             self.plain |= !url.scheme().is_tls();
             self.tls |= url.scheme().is_tls();
         }
-        is_same_place
+        is_same_address
     }
 
     /// Reports whether the listener accepts connections without TLS.

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::greeting::Protocol;
-use crate::tls::{Live, Rejected};
+use crate::tls::{Rejected, ReloadableTls};
 
 /// Time for which a refused client is read from. Closing a socket with unread bytes resets the connection,
 /// and the client may lose the response.
@@ -32,7 +32,7 @@ fn text(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
-fn count(live: Option<&Live>, reason: &str) {
+fn count(live: Option<&ReloadableTls>, reason: &str) {
     if let Some(live) = live {
         live.count_rejected(reason);
     }
@@ -43,7 +43,7 @@ pub(super) async fn plain_to_tls(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     protocol: Protocol,
     from: Option<SocketAddr>,
-    live: &Live,
+    live: &ReloadableTls,
 ) {
     count(Some(live), "plaintext");
     if may_write() {
@@ -90,7 +90,11 @@ pub(super) async fn tls_to_plain(
 }
 
 /// Logs a failed handshake, and lets the alert reach the client.
-pub(super) async fn handshake(mut rejected: Box<Rejected>, from: Option<SocketAddr>, live: &Live) {
+pub(super) async fn handshake(
+    mut rejected: Box<Rejected>,
+    from: Option<SocketAddr>,
+    live: &ReloadableTls,
+) {
     let message = match live.port() {
         crate::tls::Port::Client => "rejected connection on client endpoint",
         crate::tls::Port::Peer => "rejected connection on peer endpoint",
@@ -115,7 +119,7 @@ pub(super) async fn handshake(mut rejected: Box<Rejected>, from: Option<SocketAd
 }
 
 /// Logs a handshake that took too long, or was evicted by newer connections.
-pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &Live, error: &str) {
+pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &ReloadableTls, error: &str) {
     count(Some(live), "timeout");
     if may_write() {
         let port = live.port().name();

@@ -11,7 +11,7 @@ use rustls::server::Acceptor;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::live::Live;
+use super::live::ReloadableTls;
 use super::registry::{Closing, End, Open, Registration};
 use super::san;
 
@@ -99,7 +99,7 @@ impl Rejected {
     }
 }
 
-impl Live {
+impl ReloadableTls {
     /// Accepts a TLS connection. `closing` is cancelled when the client's certificate is no longer
     /// accepted.
     ///

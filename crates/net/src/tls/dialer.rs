@@ -29,7 +29,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::failures::TlsFailure;
-use super::live::Live;
+use super::live::ReloadableTls;
 use super::registry::{Closing, End, Open, Registration};
 use super::trust::{explain_peer, verify_again};
 
@@ -60,13 +60,13 @@ pub trait Find: fmt::Debug + Send + Sync {
 /// Connects to members. A member's certificate must contain the host of its URL.
 #[derive(Clone, Debug)]
 pub struct PeerDialer {
-    live: Arc<Live>,
+    live: Arc<ReloadableTls>,
     finder: Option<Arc<dyn Find>>,
 }
 
 impl PeerDialer {
     /// Makes a dialer with the TLS of the peer port.
-    pub fn new(live: Arc<Live>) -> PeerDialer {
+    pub fn new(live: Arc<ReloadableTls>) -> PeerDialer {
         PeerDialer { live, finder: None }
     }
 
@@ -292,7 +292,7 @@ struct Watched {
     stream: TlsStream<Box<dyn Connection>>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Where to record whether the peer at this URL accepts the connection. The first read takes it.
-    unanswered: Option<(Arc<Live>, String)>,
+    unanswered: Option<(Arc<ReloadableTls>, String)>,
     _registration: Registration,
 }
 

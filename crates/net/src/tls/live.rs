@@ -44,7 +44,7 @@ impl Port {
 }
 
 /// The TLS of one port: the current configuration, and the open connections.
-pub struct Live {
+pub struct ReloadableTls {
     port: Port,
     options: Options,
     material: ArcSwap<Material>,
@@ -78,23 +78,27 @@ struct UnusableFiles {
     is_said: bool,
 }
 
-impl fmt::Debug for Live {
+impl fmt::Debug for ReloadableTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Live").field("port", &self.port).finish_non_exhaustive()
+        f.debug_struct("ReloadableTls").field("port", &self.port).finish_non_exhaustive()
     }
 }
 
-impl Live {
+impl ReloadableTls {
     /// Reads the files in `options` and uses them.
     ///
     /// Fails with an error that names the flag or file that cannot be used.
-    pub fn open(port: Port, options: Options, metrics: Arc<Metrics>) -> Result<Arc<Live>, Error> {
+    pub fn open(
+        port: Port,
+        options: Options,
+        metrics: Arc<Metrics>,
+    ) -> Result<Arc<ReloadableTls>, Error> {
         if !options.is_empty() {
             options.check()?;
         }
         let contents = Contents::read(&options, settings_file::load)?;
         let material = Material::build(&options, &contents)?;
-        let live = Live {
+        let live = ReloadableTls {
             port,
             material: ArcSwap::from_pointee(material),
             generation: AtomicU64::new(0),

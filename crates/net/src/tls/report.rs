@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 
 use super::failures::TlsFailure;
-use super::live::Live;
+use super::live::ReloadableTls;
 use super::trust::{explain_peer, verify_again};
 
-impl Live {
+impl ReloadableTls {
     /// Returns why a peer with the same settings would refuse this member's certificate when it connects to
     /// `host`, or `None` if it would accept it.
     pub fn fault_as_server(&self, host: &str) -> Option<String> {
@@ -30,8 +30,8 @@ impl Live {
         }
     }
 
-    /// As [`Live::fault_as_server`], for the connections that this member makes. It cannot check the address
-    /// that they come from.
+    /// As [`ReloadableTls::fault_as_server`], for the connections that this member makes. It cannot check the
+    /// address that they come from.
     pub fn fault_as_client(&self) -> Option<String> {
         let material = self.material();
         let verifier = material.client_verifier.as_ref()?;
@@ -47,15 +47,19 @@ impl Live {
 #[derive(Debug)]
 pub struct TlsReporter {
     member_name: String,
-    client: Arc<Live>,
-    peer: Arc<Live>,
+    client: Arc<ReloadableTls>,
+    peer: Arc<ReloadableTls>,
     /// The labels in the metric of failures.
     exported: Mutex<Vec<[String; 2]>>,
 }
 
 impl TlsReporter {
     /// Makes the reporter for a member's two ports.
-    pub fn new(member_name: String, client: Arc<Live>, peer: Arc<Live>) -> TlsReporter {
+    pub fn new(
+        member_name: String,
+        client: Arc<ReloadableTls>,
+        peer: Arc<ReloadableTls>,
+    ) -> TlsReporter {
         TlsReporter { member_name, client, peer, exported: Mutex::default() }
     }
 

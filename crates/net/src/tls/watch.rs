@@ -6,7 +6,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::live::Live;
+use super::live::ReloadableTls;
 
 /// Longest time between two checks, and so until new connections use changed files.
 const INTERVAL_MAX: Duration = Duration::from_millis(250);
@@ -26,7 +26,7 @@ impl Watch {
     /// (`--tls-recheck-interval`).
     ///
     /// Fails if the thread cannot be started.
-    pub fn start(ports: Vec<Arc<Live>>, bound: Duration) -> io::Result<Watch> {
+    pub fn start(ports: Vec<Arc<ReloadableTls>>, bound: Duration) -> io::Result<Watch> {
         let (stop, stopped) = channel();
         let interval = (bound / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let grace = (bound / 2).min(GRACE_MAX);

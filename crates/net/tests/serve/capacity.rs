@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvd_net::serve::{Options, Secure, Workers, limits, start};
-use kvd_net::tls::{self, Live, Port};
+use kvd_net::tls::{self, Port, ReloadableTls};
 use kvd_telemetry::metrics::{Level, Metrics};
 use tokio::sync::Semaphore;
 
@@ -113,7 +113,7 @@ fn secure() -> (Secure, tempfile::TempDir) {
     let options = tls::self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
     let metrics = Arc::new(Metrics::new(Level::Basic, "0"));
     let secure = Secure {
-        live: Live::open(Port::Client, options, metrics).expect("opened"),
+        live: ReloadableTls::open(Port::Client, options, metrics).expect("opened"),
         check_client_san: false,
     };
     (secure, folder)

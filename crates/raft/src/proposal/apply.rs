@@ -192,7 +192,7 @@ impl Applier {
         let position = Position { index: LogIndex(last.index), bytes: self.encoder.encode(&last) };
         let mut machine = self.machine.lock();
         let result = catch_panic(|| match machine.is_behind() {
-            true => let_others_run(|| machine.apply(&batch.entries, position)),
+            true => run_blocking_in_place(|| machine.apply(&batch.entries, position)),
             false if self.serving => {
                 longest_poll::measure(Instant::now(), || machine.apply(&batch.entries, position))
             }
@@ -375,7 +375,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
             return Ok(None);
         }
         let snapshot = if self.serving {
-            let source = catch_panic(|| let_others_run(|| self.machine.lock().snapshot()));
+            let source = catch_panic(|| run_blocking_in_place(|| self.machine.lock().snapshot()));
             SnapshotData::Source(source.map_err(|fault| self.fault(&fault))?)
         } else {
             SnapshotData::PositionOnly
@@ -386,7 +386,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
 
 /// Runs a slow or blocking `call`, while another thread takes over this thread's tasks. Heartbeats share the
 /// thread, and would otherwise be delayed.
-pub fn let_others_run<T>(call: impl FnOnce() -> T) -> T {
+pub fn run_blocking_in_place<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => {

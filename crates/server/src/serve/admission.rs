@@ -67,7 +67,7 @@ impl Head {
             (Ok(()), rule) => rule,
             (Err(_), Rule::Public | Rule::AdminIfKnown) => Rule::Public,
             (Err(_), rule) if RESCUE_RPCS.contains(&self.rpc.path) && auth.view().is_locked() => {
-                host.features.migration.check_rescue().await?;
+                host.features.migration.check_emergency_login().await?;
                 if rule == Rule::Admin { Rule::LastAdmin } else { rule }
             }
             (Err(unknown), _) => return Err(unknown.into()),

@@ -89,7 +89,7 @@ fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     let length = message.encoded_len();
     let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
     let mut encode = || outgoing::frame(message, length, &mut framed);
-    if length <= limits::PIECE_BYTES { encode() } else { kvd_raft::let_others_run(encode) }?;
+    if length <= limits::PIECE_BYTES { encode() } else { kvd_raft::run_blocking_in_place(encode) }?;
     Ok(framed)
 }
 

@@ -135,7 +135,7 @@ pub(crate) async fn leases(
             return Err(WireError::PermissionDenied);
         }
         let mut keys = ids.iter().map(|id| member.leases.lease_keys(*id));
-        kvd_raft::let_others_run(|| {
+        kvd_raft::run_blocking_in_place(|| {
             keys.try_for_each(|keys| view.each_key(caller, Access::Read, &keys))
         })
     })?;

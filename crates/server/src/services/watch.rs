@@ -363,7 +363,7 @@ impl Session {
         if self.watchers.len() <= limits::INLINE_RANGE_KEYS {
             work(self)
         } else {
-            kvd_raft::let_others_run(|| work(self))
+            kvd_raft::run_blocking_in_place(|| work(self))
         }
     }
 

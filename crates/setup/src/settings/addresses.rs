@@ -57,7 +57,7 @@ impl Addresses {
         match self
             .listen_http
             .iter()
-            .find(|url| self.listen_client.iter().any(|other| other.is_same_place(url)))
+            .find(|url| self.listen_client.iter().any(|other| other.is_same_address(url)))
         {
             Some(url) => Err(invalid_settings(format!(
                 "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"

@@ -124,7 +124,7 @@ impl Applier {
             self.request(request, authorization, entry, reads)
         } else {
             self.has_long_command = true;
-            kvd_raft::let_others_run(|| self.request(request, authorization, entry, reads))
+            kvd_raft::run_blocking_in_place(|| self.request(request, authorization, entry, reads))
         };
         let result = match result {
             Ok(applied) => Ok(applied),
@@ -208,7 +208,7 @@ impl Applier {
                 while let Some((request_id, command)) = commands.next() {
                     if self.is_long_batch() {
                         let mut rest = [(request_id, command)].into_iter().chain(commands);
-                        return kvd_raft::let_others_run(|| {
+                        return kvd_raft::run_blocking_in_place(|| {
                             rest.try_for_each(|(id, command)| self.command(entry, id, command))
                         });
                     }
@@ -242,7 +242,7 @@ impl StateMachine for Applier {
         self.has_long_command = false;
         for at in 0..entries.len() {
             if self.is_long_batch() {
-                kvd_raft::let_others_run(|| self.entries(&entries[at..]))?;
+                kvd_raft::run_blocking_in_place(|| self.entries(&entries[at..]))?;
                 break;
             }
             self.entries(&entries[at..=at])?;

@@ -68,7 +68,7 @@ pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -
     // Keep an existing entry. It exists if `--force-new-cluster` is used twice without a backup upload in
     // between, and the revisions written between the two uses are not in the old backup.
     if store.table_get(Table::Meta, &ancestor).is_none() {
-        let fork = Fork { revision, noted_index: state.index };
+        let fork = Fork { revision, last_upload_index: state.index };
         writer.table_put(Table::Meta, ancestor.into(), fork.to_string().into());
     }
     state.place.clear();

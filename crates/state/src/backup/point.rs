@@ -66,7 +66,7 @@ pub fn restore_chosen(
 
 /// Performs a dry run of [`restore`]: downloads and decodes everything that it needs, but writes nothing.
 /// Blocks.
-pub fn rehearse(history: &History, target: Target, runtime: &Handle) -> Result<Restored<Tables>> {
+pub fn dry_run(history: &History, target: Target, runtime: &Handle) -> Result<Restored<Tables>> {
     history.restore(target, runtime, cause, |plan| {
         let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
         while let Some(page) = runtime.block_on(point.pages.next())? {
@@ -210,7 +210,7 @@ impl Point {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let tables = self.replay.tables_of.map(|revision| {
+        let tables = self.replay.tables_revision.map(|revision| {
             format!("leases, users and roles are those of revision {revision}, the closest one recorded in the backup")
         });
         let leases = (self.added_leases > 0).then(|| {

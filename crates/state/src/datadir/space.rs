@@ -19,8 +19,8 @@
 //! member that starts on a full disk removes that file to make room.
 //!
 //! Files that the member is about to remove count as free space, so that they never raise the alarm: the
-//! log's [`Surplus`] and temporary copies. Those that may stay for a while count for at most half of the
-//! reserve.
+//! log's [`ReclaimableSpace`] and temporary copies. Those that may stay for a while count for at most half of
+//! the reserve.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use kvd_base::disk_calls::DiskWatch;
 use kvd_mvcc::DiskSpace;
-use kvd_raft::wal::Surplus;
+use kvd_raft::wal::ReclaimableSpace;
 use parking_lot::Mutex;
 
 use crate::limits::WAL_SEGMENT_BYTES;
@@ -69,7 +69,7 @@ pub struct Space {
     /// The size of the write-ahead log files that could be deleted, which counts as free space. After files
     /// are deleted, the old size is kept briefly, because the file system frees their blocks late. The
     /// `Instant` is when the deletion was first noticed.
-    surplus: Mutex<(Surplus, Option<Instant>)>,
+    surplus: Mutex<(ReclaimableSpace, Option<Instant>)>,
     /// A preallocated file that is deleted to make room for starting on a full disk.
     reserve_file: PathBuf,
     /// True while a disk's free space is below twice the amount reserved for deletions and compactions. The
@@ -179,7 +179,7 @@ impl Space {
         };
         // Do not count deletable write-ahead log files as free space here: startup needs room before they are
         // deleted.
-        if let Some(room) = space.measure_with(0, Surplus::default) {
+        if let Some(room) = space.measure_with(0, ReclaimableSpace::default) {
             space.release(wal_dir);
             tracing::warn!(
                 disk = %room.path.display(),
@@ -202,7 +202,7 @@ impl Space {
     /// Checks whether the store's disk has room for a temporary copy of the store that takes `bytes`. After
     /// the copy, twice the space reserved for deletions and compactions must still be free. Returns `None` if
     /// there is room, or else the measured free space.
-    pub fn lacks_for_copy(&self, bytes: u64) -> Option<Room> {
+    pub fn space_shortage_for_copy(&self, bytes: u64) -> Option<Room> {
         let room = self.disks.first()?.room().ok()?;
         (room.free < room.needed_for_copy(bytes)).then_some(room)
     }
@@ -323,9 +323,9 @@ impl Space {
 
     /// Returns the size of the write-ahead log files that could be deleted. Files that were just deleted
     /// still count for the duration [`FREEING`], because the file system may not have freed their blocks yet.
-    fn log_surplus(&self) -> Surplus {
+    fn log_surplus(&self) -> ReclaimableSpace {
         // Ignore a read error here: the write-ahead log reports it when it uses the directory.
-        let current = Surplus::of(&self.wal_dir).unwrap_or_default();
+        let current = ReclaimableSpace::of(&self.wal_dir).unwrap_or_default();
         let (surplus, shrunk_at) = &mut *self.surplus.lock();
         let has_shrunk =
             current.spares + current.old_segments < surplus.spares + surplus.old_segments;
@@ -336,7 +336,11 @@ impl Space {
         *surplus
     }
 
-    fn measure_with(&self, waiting: u64, log_surplus: impl Fn() -> Surplus) -> Option<Room> {
+    fn measure_with(
+        &self,
+        waiting: u64,
+        log_surplus: impl Fn() -> ReclaimableSpace,
+    ) -> Option<Room> {
         let mut low = None;
         let mut tight = false;
         let mut short = false;

@@ -144,7 +144,7 @@ fn entries_keep_their_order_whichever_thread_writes_them() {
             };
             let appended = match index % 10 {
                 0 => wal.append(vec![entry], done),
-                _ => wal.append_here(vec![entry], done),
+                _ => wal.append_inline(vec![entry], done),
             };
             appended.expect("an open log");
         }

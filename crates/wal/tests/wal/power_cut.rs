@@ -86,7 +86,7 @@ impl Life {
                     entries.push(Entry { id: LogId { term, index }, kind: 1, data });
                 }
                 if rng.random() {
-                    wal.append_here(entries, done)?
+                    wal.append_inline(entries, done)?
                 } else {
                     wal.append(entries, done)?
                 }

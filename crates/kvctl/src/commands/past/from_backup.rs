@@ -244,7 +244,7 @@ async fn pairs(
         for (revision, record) in entries.into_iter().filter_map(|entry| replay.apply(entry)) {
             // Decoding a slice copies it. Otherwise a pair would keep its whole chunk in memory.
             let kv = KeyValue::decode(&record[..]).map_err(|error| {
-                kvd_backup::Error::Unreachable(format!("a record is damaged: {error}"))
+                kvd_backup::Error::Unrestorable(format!("a record is damaged: {error}"))
             })?;
             if is_deletion(&revision) {
                 pairs.remove(&kv.key);

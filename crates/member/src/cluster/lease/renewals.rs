@@ -123,7 +123,7 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
 /// Runs `work`, which visits every lease. If there are many, consensus moves to another thread meanwhile.
 pub fn visit_all<T>(member: &MemberContext, work: impl FnOnce() -> T) -> T {
     if member.leases.len() > limits::INLINE_RANGE_KEYS {
-        kvd_raft::let_others_run(work)
+        kvd_raft::run_blocking_in_place(work)
     } else {
         work()
     }
