@@ -233,8 +233,8 @@ impl Recovery {
                 );
             }
         }
-        // If the new cluster backs up elsewhere, that destination may show that this restore has been done
-        // before.
+        // Also read the histories at `--backup-to`. If they show a cluster that was already restored with
+        // these flags, restoring again would discard its writes.
         if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
             match succession::summaries(to, &Repository::new(to.open()?, keys)).await {
                 Ok(summaries) => histories.extend(summaries),

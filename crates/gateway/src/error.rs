@@ -218,8 +218,7 @@ pub(crate) fn removed() -> Response {
     text_response(StatusCode::GONE, "the member has been permanently removed from the cluster")
 }
 
-/// The response if the member failed, with the reason.
-pub(crate) fn failed(reason: &str) -> Response {
+pub(crate) fn internal_server_error(reason: &str) -> Response {
     text_response(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }
 

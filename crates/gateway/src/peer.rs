@@ -104,7 +104,7 @@ pub(crate) async fn hash_kv(
     let hash = match timeout(member.request_timeout(), member.hash_kv(revision)).await {
         Ok(Ok(hash)) => hash,
         Ok(Err(reason)) => return error::bad_request(&reason.to_string()),
-        Err(_) => return error::failed("timed out while computing the hash"),
+        Err(_) => return error::internal_server_error("timed out while computing the hash"),
     };
     let mut fields = json!({"header": {"revision": hash.header.unwrap_or_default().revision}});
     // Zero values are left out, as Go does.
@@ -132,8 +132,10 @@ pub(crate) async fn downgrade_enabled(
     }
     let mut response = match timeout(member.request_timeout(), member.downgrade_enabled()).await {
         Ok(Ok(enabled)) => ok(HeaderValue::from_static("text/plain"), enabled.to_string()),
-        Ok(Err(reason)) => error::failed(&format!("failed linearized read: {reason}")),
-        Err(_) => error::failed("failed linearized read: context deadline exceeded"),
+        Ok(Err(reason)) => {
+            error::internal_server_error(&format!("failed linearized read: {reason}"))
+        }
+        Err(_) => error::internal_server_error("failed linearized read: context deadline exceeded"),
     };
     add_cluster_id_header(&mut response, member.as_ref());
     response

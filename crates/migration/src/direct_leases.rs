@@ -25,7 +25,7 @@ use crate::steps::{failed, source_error};
 
 /// The interval between checks of the leases that clients may be renewing directly at the source.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Shortest time for which a lease must not have been renewed directly.
+/// The minimum time to observe a lease before concluding that no client renews it directly at the source.
 const QUIET_PERIOD_MIN: Duration = Duration::from_secs(5);
 /// The uncertainty of a remaining TTL in seconds, due to rounding and clock differences.
 const TTL_TOLERANCE_SECONDS: f64 = 1.5;

@@ -54,7 +54,8 @@ pub(crate) struct Scan {
     pub(crate) damage: Vec<Finding>,
     /// Set if the log ends with an incomplete frame that is not known to have been synced.
     pub(crate) torn: Option<Finding>,
-    /// The last entry of the incomplete frame at the end of the log, if its [`extent`] is intact.
+    /// The ID of the last entry in the incomplete frame at the end of the log, if it can still be read from
+    /// the [`extent`] field after the frame's header.
     pub(crate) torn_frame_last_entry: Option<LogId>,
     /// True if frames may be missing after the last valid one.
     pub(crate) may_have_lost_tail: bool,

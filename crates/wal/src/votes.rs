@@ -318,8 +318,8 @@ impl VoteFiles {
         Ok(())
     }
 
-    /// Writes `record` to both vote files without syncing. Returns a closure that syncs the second file, or
-    /// the first if there is no second.
+    /// Writes `record` to `wal/vote` and, if configured, to `vote-copy`, without syncing. Returns a closure
+    /// that syncs `vote-copy`, or `wal/vote` if there is no copy.
     pub(crate) fn write(
         &mut self,
         record: VoteRecord,

@@ -131,25 +131,28 @@ impl Condition {
         // A key that does not exist has the mod revision 0.
         match &self.if_match {
             None => {}
-            Some(EntityTags::Any) => txn.compare.push(compare(key, NotEqual, 0)),
+            Some(EntityTags::Any) => txn.compare.push(mod_revision_condition(key, NotEqual, 0)),
             Some(EntityTags::Revisions(only)) if only.len() == 1 => {
-                txn.compare.push(compare(key, Equal, only[0]));
+                txn.compare.push(mod_revision_condition(key, Equal, only[0]));
             }
             Some(EntityTags::Revisions(revisions)) => {
                 // Transactions have no OR. Test that the key has none of the revisions, and run the operation
                 // in the failure branch.
                 let allowed_revisions =
                     revisions.iter().filter(|it| self.passes_if_none_match(**it));
-                txn.compare = allowed_revisions.map(|it| compare(key, NotEqual, *it)).collect();
+                txn.compare = allowed_revisions
+                    .map(|it| mod_revision_condition(key, NotEqual, *it))
+                    .collect();
                 txn.failure.push(operation);
                 return txn;
             }
         }
         match &self.if_none_match {
             None => {}
-            Some(EntityTags::Any) => txn.compare.push(compare(key, Equal, 0)),
+            Some(EntityTags::Any) => txn.compare.push(mod_revision_condition(key, Equal, 0)),
             Some(EntityTags::Revisions(revisions)) => {
-                txn.compare.extend(revisions.iter().map(|it| compare(key, NotEqual, *it)));
+                txn.compare
+                    .extend(revisions.iter().map(|it| mod_revision_condition(key, NotEqual, *it)));
             }
         }
         txn.success.push(operation);
@@ -157,7 +160,7 @@ impl Condition {
     }
 }
 
-fn compare(key: &Bytes, result: CompareResult, mod_revision: i64) -> Compare {
+fn mod_revision_condition(key: &Bytes, result: CompareResult, mod_revision: i64) -> Compare {
     Compare {
         result: result.into(),
         target: CompareTarget::Mod.into(),
