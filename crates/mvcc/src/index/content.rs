@@ -10,6 +10,9 @@ use crate::revision::Revision;
 
 #[derive(Debug)]
 pub(crate) struct IndexContent {
+    /// True for the placeholder that remains if a snapshot cannot be loaded. Reads then fail with
+    /// [`Error::Closed`] until the member has stopped, instead of finding an empty store.
+    pub(super) is_unreadable: bool,
     pub(super) keys: KeyTree,
     pub(super) current: i64,
     pub(super) compacted: i64,
@@ -23,6 +26,7 @@ pub(crate) struct IndexContent {
 impl Default for IndexContent {
     fn default() -> Self {
         IndexContent {
+            is_unreadable: false,
             keys: KeyTree::default(),
             current: 1,
             compacted: -1,
@@ -34,10 +38,8 @@ impl Default for IndexContent {
 }
 
 impl IndexContent {
-    /// Returns a placeholder on which every read fails. If a snapshot cannot be loaded, it keeps the member
-    /// from serving an empty store until it has stopped.
     pub(crate) fn unreadable() -> IndexContent {
-        IndexContent { compacted: i64::MAX, ..IndexContent::default() }
+        IndexContent { is_unreadable: true, ..IndexContent::default() }
     }
 
     /// Adds a put that was read from a stored record. Records must be added in revision order.
@@ -129,6 +131,9 @@ impl IndexContent {
     }
 
     pub(crate) fn check(&self, requested: i64) -> Result<()> {
+        if self.is_unreadable {
+            return Err(Error::Closed);
+        }
         if requested > self.current {
             return Err(Error::FutureRevision { requested, current: self.current });
         }

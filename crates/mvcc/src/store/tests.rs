@@ -493,6 +493,26 @@ fn a_snapshot_ends_when_its_content_is_replaced() {
     assert!(matches!(read, Err(Error::Engine { .. })), "{read:?}");
 }
 
+#[test]
+fn a_snapshot_that_cannot_be_read_back_leaves_no_empty_store() {
+    let dir = TempDir::new().expect("a directory");
+    let options = Options { segment_bytes_min: 1, ..Options::default() };
+    let (store, mut writer) = open(&dir.path().join("store"), options).expect("opens");
+    for key in ["a", "b", "c"] {
+        put(&mut writer, key, "v");
+    }
+    let file = dir.path().join("snapshot");
+    let position = save(&store, &file);
+    let snapshot = std::fs::read(file).expect("reads");
+    let prepared = store.prepare(&mut &snapshot[..], position).expect("writes");
+    for segment in std::fs::read_dir(dir.path().join("store/db/2/segments")).expect("exists") {
+        std::fs::write(segment.expect("is listed").path(), "").expect("truncates");
+    }
+    writer.switch_to(prepared).expect_err("the segments are empty");
+    let error = store.range(b"a", b"", &RangeOptions::default()).err();
+    assert!(matches!(error, Some(Error::Closed)), "{error:?}");
+}
+
 /// A backup of etcd may be restored at a higher revision, with everything below compacted.
 #[test]
 fn no_revision_is_given_twice_when_the_newest_records_are_gone() {
