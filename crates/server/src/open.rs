@@ -137,6 +137,9 @@ async fn assemble(
     applier.set_forced_bump(config.force_bump_revision, unix_seconds());
     let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
     options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
+    if options.force_new_cluster.is_some() {
+        recovered::record(&config.member_dir())?;
+    }
     let is_founder = bootstrap.is_some() && !options.has_begun;
     let node = Node::start(options, applier, bootstrap).await?;
     stop_repairing.await;

@@ -17,7 +17,7 @@ use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use tokio::time::timeout;
 
-use super::{directories, identity, recovered};
+use super::{directories, identity};
 use crate::config::Config;
 use crate::error::{Error, Result};
 
@@ -89,7 +89,6 @@ pub(super) fn is_pending(config: &Config) -> bool {
 /// and before other members can join it.
 pub fn record(config: &Config) -> Result<()> {
     if config.force_new_cluster {
-        recovered::record(&config.member_dir())?;
         identity::write_durably(&path(config), b"")?;
         // The file `member/armed` permits `--force-new-cluster` to take effect. Remove it, so that the flag
         // cannot act again on a healthy cluster even if `member/forced`, the record of its use, is lost.

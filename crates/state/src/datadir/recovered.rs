@@ -10,7 +10,7 @@ use crate::error::Result;
 
 const FILE: &str = "recovered";
 
-pub(super) fn record(member_dir: &Path) -> Result<()> {
+pub fn record(member_dir: &Path) -> Result<()> {
     write_durably(&member_dir.join(FILE), b"")
 }
 
