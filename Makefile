@@ -193,8 +193,9 @@ hogs:
 # Grows each thing that a member keeps in memory, and fails if a member is killed for it. Requires root.
 # make growth ROWS="keys leases" MIB=512 runs only some rows, with more memory.
 growth:
-	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test faults
-	KVD_GROWTH_ROWS="$(ROWS)" $(if $(MIB),KVD_GROWTH_MIB=$(MIB)) \
+	$(CARGO) build --release -p kvd
+	$(CARGO) build --workspace --bin kvctl --test faults
+	KVD_BIN="$(BUILD_DIR)/release/kvd" KVD_GROWTH_ROWS="$(ROWS)" $(if $(MIB),KVD_GROWTH_MIB=$(MIB)) \
 		$(CARGO) test --workspace --test faults -- --nocapture --ignored growth::nothing_that_grows
 
 # The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
