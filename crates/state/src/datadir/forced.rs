@@ -45,8 +45,7 @@ pub fn resolve(config: &mut Config) -> Result<()> {
         Err(error) => return Err(failed(error)),
     }
     if !config.force_new_cluster {
-        // Arm the flag at once, because this start may fail before it reaches `record`.
-        fs::rename(&path, armed_path(config)).map_err(failed)?;
+        fs::remove_file(&path).map_err(failed)?;
         return identity::sync_parent(&path);
     }
     ignore_if_used(config);
