@@ -78,12 +78,19 @@ impl Catalog {
             listing.extend(repository.objects.list(&format!("{history}/{folder}")).await?);
         }
         let delta_folder = format!("{history}/{}", Kind::Delta.folder());
-        listing.extend(
-            repository
-                .objects
-                .list_after(&delta_folder, &format!("{delta_folder}/{first_index:016}"))
-                .await?,
-        );
+        let old_deltas = (self.segments.iter())
+            .filter(|it| it.segment.kind == Kind::Delta && it.segment.index < first_index);
+        // Start after an object that exists, because some servers, such as rclone, ignore any other name.
+        let last_index = old_deltas.clone().next_back().map(|it| it.segment.index);
+        let last_name = (old_deltas.clone())
+            .filter(|it| Some(it.segment.index) == last_index)
+            .flat_map(|it| it.chunk_names())
+            .max();
+        let start = format!("{history}/{}", last_name.unwrap_or_default());
+        let deltas = repository.objects.list_after(&delta_folder, &start).await?;
+        let has_all_deltas = deltas.iter().any(|it| it.name < start);
+        // `start` itself is among the cached deltas, so do not add it twice.
+        listing.extend(deltas.into_iter().filter(|it| has_all_deltas || it.name != start));
         let mut catalog = Catalog::of(history, listing);
         let has_lost_full_backup = (self.segments.iter())
             .filter(|stored| stored.segment.kind == Kind::Full)
@@ -91,11 +98,9 @@ impl Catalog {
         if has_lost_full_backup || catalog.marks != self.marks {
             return Ok(None);
         }
-        let is_old =
-            |it: &StoredSegment| it.segment.kind == Kind::Delta && it.segment.index < first_index;
         // Add the cached old deltas, unless the destination ignored the start offset and listed them anyway.
-        if !catalog.segments.iter().any(|it| is_old(it)) {
-            catalog.segments.extend(self.segments.iter().filter(|it| is_old(it)).cloned());
+        if !has_all_deltas {
+            catalog.segments.extend(old_deltas.cloned());
             catalog.sort();
         }
         Ok(Some(catalog))

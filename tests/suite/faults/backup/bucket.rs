@@ -289,7 +289,9 @@ fn list(content: &Content, query: &str) -> String {
         value.unwrap_or_default().replace("%2F", "/")
     };
     let prefix = field("prefix");
-    let start = field("start-after");
+    // Like rclone, ignore a start that is not an object's name.
+    let start = Some(field("start-after")).filter(|it| content.objects.contains_key(it));
+    let start = start.unwrap_or_default();
     let delimiter = field("delimiter");
     let mut xml = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
     let mut folder = String::new();

@@ -141,7 +141,7 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
         }
         wait_full(member, revisions[day]).await?;
         if behavior == Behavior::Retains {
-            wait_until(|| member.log().contains("cannot be removed")).await?;
+            member.wait_log("cannot be removed", DEADLINE).await?;
             ensure!(first.iter().all(|name| bucket.names().contains(name)));
         }
     }
