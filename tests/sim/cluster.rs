@@ -30,8 +30,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts a member at each of `places`. They follow the members at `followed`, if there are any.
-    ///
-    /// Errors: no thread can be created.
     pub fn start(
         net: &Arc<Net>,
         places: RangeInclusive<Place>,
@@ -66,8 +64,6 @@ impl Cluster {
     }
 
     /// Ends the effects that `is_over` selects. Starts no member.
-    ///
-    /// Errors: the simulated clock is not loaded. The same holds for the next two functions.
     pub fn end_effects(&mut self, is_over: impl Fn(&Lasting) -> bool) -> Result<()> {
         let ended = Vec::from_iter(self.effects.extract_if(.., |it| is_over(it)));
         ended.iter().try_for_each(|it| self.refresh(it.machine, it.effect))

@@ -109,8 +109,6 @@ pub struct Run {
 }
 
 /// Plays a run to its end, and returns its summary.
-///
-/// Errors: the first violation.
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
     let outcome = run.damage_majority().await?;

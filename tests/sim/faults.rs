@@ -126,8 +126,6 @@ pub struct Lasting {
 
 impl Lasting {
     /// Begins an effect for `time`.
-    ///
-    /// Errors: the simulated clock is not loaded.
     pub fn begin(
         cluster: &mut Cluster,
         machine: usize,
@@ -163,8 +161,6 @@ impl Fault {
     }
 
     /// Begins the fault. The caller ends its effects after `time`.
-    ///
-    /// Errors: a machine cannot be switched off.
     pub fn begin(self, cluster: &mut Cluster, random: &mut StdRng, time: Duration) -> Result<()> {
         let Some(effect) = self.effect_on_machines(random) else {
             return self.change_links(cluster, random, time);

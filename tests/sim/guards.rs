@@ -55,8 +55,6 @@ struct Run {
 }
 
 /// Plays a run to its end, and returns its summary.
-///
-/// Errors: the first violation.
 pub async fn play(mut random: StdRng) -> Result<String> {
     let net = Net::new(random.random());
     let card = Card::start()?;

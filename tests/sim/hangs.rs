@@ -29,8 +29,6 @@ const UNBOUNDED: &str = "the leader's log keeps growing";
 const READY: &str = "is ready although its disk hangs";
 
 /// Plays a run to its end, and returns its summary.
-///
-/// Errors: the first violation.
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
     let leader = run.cluster.leader().context("a write has succeeded")?;

@@ -53,8 +53,6 @@ impl Tear {
 }
 
 /// Visits the records of the log on `disk`. Copies it to files in `folder` for that.
-///
-/// Errors: it cannot be read.
 pub fn inspect(
     disk: &SimDisk,
     (cluster, member): Ids,

@@ -184,8 +184,6 @@ impl Machine {
     }
 
     /// Starts the process.
-    ///
-    /// Errors: no thread can be created.
     pub fn start(&mut self, world: &World, first: &[Place]) -> Result<()> {
         self.set_reserve(RESERVE_BYTES)?;
         control::set_drift(self.number, world.settings.timers.drift(self.number))?;
@@ -297,8 +295,6 @@ impl Machine {
     }
 
     /// Returns the last entry that was written to the log.
-    ///
-    /// Errors: the log cannot be read.
     pub fn last_entry(&self) -> Result<Option<wal::LogId>> {
         let ids = self.ids().context("the member has no IDs")?;
         Ok(logs::inspect(&self.disk, ids, &self.folder.join("log"), |_| {})?.last)
@@ -358,22 +354,16 @@ impl Machine {
     }
 
     /// Sets the fault of the real files for this process.
-    ///
-    /// Errors: the simulated clock is not loaded.
     pub fn set_store_fault(&self, fault: Option<(StoreFault, u32)>) -> Result<()> {
         self.process.as_ref().map_or(Ok(()), |process| control::set_disk(process.member, fault))
     }
 
     /// Ends the syncs of the log that hang.
-    ///
-    /// Errors: the simulated clock is not loaded.
     pub fn end_hang(&self) -> Result<()> {
         self.process.as_ref().map_or(Ok(()), |process| control::wake(process.member))
     }
 
     /// Stops all threads of the process for a while.
-    ///
-    /// Errors: the simulated clock is not loaded.
     pub fn pause(&self, time: Duration) -> Result<()> {
         match &self.process {
             Some(process) => control::pause(process.member, time),
@@ -391,8 +381,6 @@ impl Machine {
     }
 
     /// Cuts the power. The log loses all data that was not synced, or a part of it.
-    ///
-    /// Errors: as [`Machine::kill`].
     pub fn cut_power(&mut self, world: &World, seed: u64) -> Result<()> {
         self.end(&world.net, true)?;
         let image = self.disk.crash_image(self.disk.event_count(), seed);
@@ -402,8 +390,6 @@ impl Machine {
     }
 
     /// Kills the process, and returns a copy of its log and store.
-    ///
-    /// Errors: as [`Machine::kill`].
     pub fn back_up(&mut self, world: &World) -> Result<Backup> {
         self.kill(world)?;
         let data_dir = self.folder.join(format!("m{}.backup", self.number));
@@ -413,8 +399,6 @@ impl Machine {
     }
 
     /// Kills the process, and replaces its log and store. Its log contradicts the ledger from then on.
-    ///
-    /// Errors: as [`Machine::kill`].
     pub fn restore(&mut self, world: &World, backup: Backup) -> Result<()> {
         self.kill(world)?;
         std::fs::remove_dir_all(self.data_dir())?;
@@ -432,8 +416,6 @@ impl Machine {
     }
 
     /// Makes the data of a single member from a continuous backup.
-    ///
-    /// Errors: the restore fails.
     pub async fn recover(&mut self, world: &World, recovery: Recovery) -> Result<()> {
         let config = self.config(world, &[self.number], SimDialer::start(self.number, &world.net)?);
         tokio::task::spawn_blocking(move || recovery.run(&config)).await??;

@@ -46,8 +46,6 @@ enum Recovery {
 }
 
 /// Plays a round of each kind, and returns the summary.
-///
-/// Errors: the first violation.
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
     let mut summary = String::new();

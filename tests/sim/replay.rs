@@ -62,8 +62,6 @@ pub async fn play_host_inputs(_: StdRng) -> Result<String> {
 }
 
 /// Sleeps for a time that the seed does not decide. The summary does not show it.
-///
-/// Errors: there is no source of randomness.
 pub async fn play_leak(_: StdRng) -> Result<String> {
     let mut bytes = [0; 4];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;

@@ -43,8 +43,6 @@ struct Outcome {
 }
 
 /// Plays the seed of this process, and ends the process.
-///
-/// Errors: there is no seed.
 pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
     let seed = env_number("KVD_SEED").context("KVD_SEED names the run")?;
     paths::listen();
@@ -59,8 +57,6 @@ pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
 }
 
 /// Runs the ignored `test` with `usual_count` seeds, or those of the environment.
-///
-/// Errors: a seed has failed.
 pub fn all(test: &str, usual_count: u64) -> Result<()> {
     let seeds: Vec<u64> = match (env_number("KVD_SEED"), env_number("KVD_SIM_SEEDS")) {
         (Some(seed), None) => vec![seed],

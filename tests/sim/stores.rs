@@ -15,8 +15,6 @@ use crate::member::SCRUB_INTERVAL;
 const STORED_KEY: &[u8] = b"\n\x08damage/0\x10";
 
 /// Plays a run to its end, and returns its summary.
-///
-/// Errors: the first violation.
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
     run.write_to_majority().await?;

@@ -33,8 +33,6 @@ pub fn with_slow_syncs(program: &Path) -> Command {
 }
 
 /// Passes the connections of `listener` on to the member with the same port.
-///
-/// Errors: a socket fails.
 pub async fn relay(listener: TcpListener) -> io::Result<()> {
     let port = listener.local_addr()?.port();
     loop {

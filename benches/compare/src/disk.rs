@@ -44,8 +44,6 @@ impl fmt::Display for Disk {
 }
 
 /// Changes the objects. Like an API server, it compacts to the revision that it saw the time before.
-///
-/// Errors: a request fails.
 pub async fn measure(kind: &Kind, start: Start<'_>) -> Result<Disk> {
     let cluster = Cluster::start(kind, start).await?;
     let client = Client::builder(cluster.urls()).build()?;

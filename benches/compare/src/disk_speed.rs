@@ -35,8 +35,6 @@ impl fmt::Display for DiskSpeed {
 }
 
 /// Times writes to a temporary file in `folder`.
-///
-/// Errors: the file cannot be created or written.
 pub fn measure(folder: &Path) -> io::Result<DiskSpeed> {
     let mut file = tempfile::tempfile_in(folder)?;
     // Some file systems compress.

@@ -54,8 +54,6 @@ impl fmt::Display for Failover {
 }
 
 /// Sends `signal` to the leaders of `rounds` new clusters.
-///
-/// Errors: a cluster does not start, or has no leader.
 pub async fn measure(
     kind: &Kind,
     start: Start<'_>,

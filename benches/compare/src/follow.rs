@@ -50,8 +50,6 @@ pub fn following(kvd: &std::path::Path, old: &Cluster) -> Kind {
 }
 
 /// Fills `old` with `keys` keys, follows it for `length`, and takes over.
-///
-/// Errors: a request fails.
 pub async fn measure(
     old: &Cluster,
     kvd: &Kind,

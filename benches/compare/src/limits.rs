@@ -25,8 +25,6 @@ pub struct Limits {
 }
 
 /// Compiles the library that delays cold reads into `folder`, and returns its path for `LD_PRELOAD`.
-///
-/// Errors: the C compiler is missing or fails.
 pub fn build_cold_reads(folder: &Path) -> Result<PathBuf> {
     let source = folder.join("cold_reads.c");
     let library = source.with_extension("so");

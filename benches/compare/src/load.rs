@@ -50,8 +50,6 @@ pub enum Workload {
 
 impl Workload {
     /// Returns the workload called `name`.
-    ///
-    /// Errors: when there is no such workload.
     pub fn named(name: &str) -> Result<Workload> {
         Ok(match name {
             "put" => Workload::Put,
@@ -79,8 +77,6 @@ async fn connect(cluster: &Cluster) -> Result<Vec<KvClient<Connection>>> {
 }
 
 /// Puts `keys` keys with values of `size` bytes.
-///
-/// Errors: when a put fails.
 pub async fn fill(cluster: &Cluster, keys: usize, size: usize) -> Result<()> {
     let connections = connect(cluster).await?;
     let next = Arc::new(AtomicUsize::new(0));
@@ -108,8 +104,6 @@ pub async fn fill(cluster: &Cluster, keys: usize, size: usize) -> Result<()> {
 }
 
 /// Reads some keys, because a store may open lazily.
-///
-/// Errors: when a read fails.
 pub async fn touch(cluster: &Cluster, reads: usize) -> Result<()> {
     let mut kv = connect(cluster).await?.remove(0);
     for number in 0..reads {
@@ -159,8 +153,6 @@ pub async fn run(
 }
 
 /// Measures the CPU time of a second of a member without clients.
-///
-/// Errors: when a server ends.
 pub async fn idle(cluster: &Cluster, members: usize, length: Duration) -> Result<Measured> {
     tokio::time::sleep(SETTLING).await;
     let usage = Usage::measure(cluster, &Tally::default(), length).await?;

@@ -166,8 +166,6 @@ pub struct Neighbour {
 }
 
 /// Measures each kind of neighbour with a cluster of its own, for `length` alone and `length` beside it.
-///
-/// Errors: when a cluster does not start or cannot be filled.
 pub async fn measure(kind: &Kind, start: Start<'_>, length: Duration) -> Result<Vec<Neighbour>> {
     let mut results = Vec::new();
     for noise in Noise::ALL {

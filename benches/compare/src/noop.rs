@@ -63,8 +63,6 @@ impl Kv for Noop {
 }
 
 /// Serves until the process is killed.
-///
-/// Errors: when the address cannot be bound.
 pub fn serve(address: SocketAddr) -> Result<()> {
     let kv = KeyValue {
         key: bytes::Bytes::from_static(b"key/00000000"),

@@ -85,8 +85,6 @@ fn version(program: &Path) -> Result<String> {
 
 impl Report {
     /// Returns an empty report that names the machine and the versions.
-    ///
-    /// Errors: when a binary cannot be run.
     pub fn new(kvd: PathBuf, etcd: Option<PathBuf>, disk_speed: DiskSpeed) -> Result<Report> {
         let cpu = std::fs::read_to_string("/proc/cpuinfo")?;
         let model = cpu

@@ -89,8 +89,6 @@ fn key(number: usize) -> String {
 }
 
 /// Fills one member, and measures each step.
-///
-/// Errors: a request fails.
 pub async fn measure(kind: &Kind, start: Start<'_>, size: Size) -> Result<Vec<Step>> {
     let cluster = Cluster::start(kind, start).await?;
     let mut noise = vec![0; size.value_bytes + (16 << 20)];

@@ -104,8 +104,6 @@ pub struct Setup {
 
 impl Setup {
     /// Writes certificates and keys into `folder`.
-    ///
-    /// Errors: when they cannot be made or written.
     pub fn new(security: Security, folder: &Path) -> Result<Setup> {
         let mut flags = Vec::new();
         if security.auth == Auth::Jwt {
@@ -135,8 +133,6 @@ impl Setup {
     }
 
     /// Connects the load to `address`.
-    ///
-    /// Errors: when the connection fails.
     pub async fn connect(&self, address: &str) -> Result<Connection> {
         let identity = self.identities.as_ref().map(|(load, _)| load);
         let channel = channel(identity, address).await?;
@@ -144,8 +140,6 @@ impl Setup {
     }
 
     /// Makes the users and turns auth on. Does nothing if clients do not authenticate.
-    ///
-    /// Errors: when a server refuses.
     pub async fn make_users(&mut self, address: &str) -> Result<()> {
         if self.security.auth == Auth::None {
             return Ok(());

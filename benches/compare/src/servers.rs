@@ -107,8 +107,6 @@ fn free_port() -> Result<u16> {
 }
 
 /// Restricts this process, and all that it starts later, to one core.
-///
-/// Errors: when the core does not exist.
 pub fn pin_this_process(core: usize) -> Result<()> {
     let mut set = CpuSet::new();
     set.set(core);
@@ -314,15 +312,11 @@ impl Cluster {
     }
 
     /// Connects to a member. Numbers beyond the last member start again with the first.
-    ///
-    /// Errors: when the connection fails.
     pub async fn connect(&self, number: usize) -> Result<Connection> {
         self.setup.connect(&self.address(number)).await
     }
 
     /// Returns the CPU seconds, user and system, that all processes have used.
-    ///
-    /// Errors: when a process has ended.
     pub fn cpu_seconds(&self) -> Result<f64> {
         let ids = self.process_ids().into_iter();
         Ok(self.exited_cpu_seconds + ids.map(process_cpu_seconds).sum::<Result<f64>>()?)
@@ -334,8 +328,6 @@ impl Cluster {
     }
 
     /// Returns the context switches of all threads that run.
-    ///
-    /// Errors: when a process has ended.
     pub fn switches(&self) -> Result<u64> {
         let mut switches = 0;
         for id in self.process_ids() {
@@ -351,15 +343,11 @@ impl Cluster {
     }
 
     /// Returns the resident bytes of all processes, including mapped files.
-    ///
-    /// Errors: when a process has ended.
     pub fn memory(&self) -> Result<u64> {
         Ok(self.memory_status("VmRSS:")?.iter().sum())
     }
 
     /// Returns the most resident bytes that any one process has had, including mapped files.
-    ///
-    /// Errors: when a process has ended.
     pub fn peak_memory(&self) -> Result<u64> {
         Ok(self.memory_status("VmHWM:")?.into_iter().fold(0, u64::max))
     }
@@ -381,8 +369,6 @@ impl Cluster {
     }
 
     /// Returns the ports and the peer URL for one more member.
-    ///
-    /// Errors: no port is free.
     pub fn next_member(&self) -> Result<((u16, u16), String)> {
         let client = free_port()?;
         let peer = free_port()?;
@@ -392,8 +378,6 @@ impl Cluster {
 
     /// Starts the member with the ports of [`Cluster::next_member`] after it was added, without TLS and
     /// users. Returns it as a cluster of its own.
-    ///
-    /// Errors: the process cannot be started.
     pub fn join(&self, kind: &Kind, ports: (u16, u16)) -> Result<Cluster> {
         let folder = tempfile::tempdir_in(self.folder.path().join(".."))?;
         let auth = Auth::None;
@@ -420,8 +404,6 @@ impl Cluster {
 
     /// Stops the servers with `signal` and starts them again on the same data. Returns the time from
     /// the start to the first linearizable answer.
-    ///
-    /// Errors: when the servers do not come back.
     pub async fn restart(&mut self, signal: Signal) -> Result<Duration> {
         for process in &mut self.processes {
             let pid = Pid::from_raw(i32::try_from(process.id())?).context("a process ID")?;
@@ -437,8 +419,6 @@ impl Cluster {
 
     /// Stops one member with `signal` and starts it again. Returns the time from the signal until all members
     /// answer linearizable reads, or refuse the token.
-    ///
-    /// Errors: when the member does not come back.
     pub async fn restart_member(&mut self, number: usize, signal: Signal) -> Result<Duration> {
         self.check_running()?;
         let start = Instant::now();
@@ -457,8 +437,6 @@ impl Cluster {
     }
 
     /// Starts a member that was killed, and waits until it serves.
-    ///
-    /// Errors: when it does not start.
     pub async fn revive_member(&mut self, number: usize) -> Result<()> {
         self.processes[number].wait()?;
         self.processes[number] = self.spawn_member(number)?;
@@ -484,8 +462,6 @@ impl Drop for Cluster {
 }
 
 /// Returns the CPU seconds of each thread of the process `leader` that is named `consensus`, by its ID.
-///
-/// Errors: when the process has ended.
 pub fn consensus_seconds(leader: u32) -> Result<HashMap<OsString, f64>> {
     let mut threads = HashMap::new();
     for thread in std::fs::read_dir(format!("/proc/{leader}/task"))? {
@@ -501,8 +477,6 @@ pub fn consensus_seconds(leader: u32) -> Result<HashMap<OsString, f64>> {
 }
 
 /// Returns the CPU seconds, user and system, of a process.
-///
-/// Errors: when the process has ended.
 pub fn process_cpu_seconds(id: u32) -> Result<f64> {
     cpu_seconds(&std::fs::read_to_string(format!("/proc/{id}/stat"))?)
 }

@@ -30,8 +30,6 @@ pub struct Tally {
 
 impl Tally {
     /// Counts an operation. Its time joins `latencies` during the timed window.
-    ///
-    /// Errors: when the time does not fit into the histogram.
     pub fn add(&self, latencies: &mut Histogram<u64>, micros: u64) -> Result<()> {
         self.operations.fetch_add(1, Ordering::Relaxed);
         if self.is_timed.load(Ordering::Relaxed) {
@@ -97,8 +95,6 @@ struct Traced {
 
 impl Usage {
     /// Measures for `length`, then counts system calls.
-    ///
-    /// Errors: when a server has ended.
     pub async fn measure(cluster: &Cluster, tally: &Tally, length: Duration) -> Result<Usage> {
         let cpu_before = cluster.cpu_seconds()?;
         let switches_before = cluster.switches()?;

@@ -183,8 +183,6 @@ async fn put(
 /// Measures events to `audience` while clients put keys, `rate` a second or as fast as possible. An
 /// operation is an event that arrived. Its latency is the time from before the put until the
 /// watcher has the event.
-///
-/// Errors: when a put or a stream fails.
 pub async fn fan_out(
     cluster: &Cluster,
     audience: Audience,
@@ -226,8 +224,6 @@ pub async fn fan_out(
 }
 
 /// Measures `clients` streams that each keep a lease alive, one renewal after the other.
-///
-/// Errors: when a grant or a stream fails.
 pub async fn keep_alive(cluster: &Cluster, clients: usize, length: Duration) -> Result<Measured> {
     let channels = channels(cluster).await?;
     let course = Course::new();
@@ -278,8 +274,6 @@ async fn keep(
 
 /// Returns the resident bytes that each of `count` watchers adds. Each has its own key; they share
 /// 100 streams.
-///
-/// Errors: when a watcher is not made.
 pub async fn watcher_bytes(cluster: &Cluster, count: usize) -> Result<u64> {
     let audience = Audience { streams: 100, watchers: count / 100, distinct: true };
     let before = cluster.memory()?;
@@ -291,8 +285,6 @@ pub async fn watcher_bytes(cluster: &Cluster, count: usize) -> Result<u64> {
 }
 
 /// Returns the resident bytes that each of `count` leases adds.
-///
-/// Errors: when a lease is not granted.
 pub async fn lease_bytes(cluster: &Cluster, count: usize) -> Result<u64> {
     let before = cluster.memory()?;
     let channels = channels(cluster).await?;

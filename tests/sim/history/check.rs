@@ -38,8 +38,6 @@ struct Index<'a> {
 
 /// Checks `calls`, which are in the order in which they began. `revisions` has the events of each revision
 /// after [`EMPTY`].
-///
-/// Errors: the first violation.
 pub fn check(calls: &[Call], revisions: &[Vec<Change>]) -> Result<()> {
     let mut index = Index::default();
     for call in calls {

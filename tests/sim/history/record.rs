@@ -101,8 +101,6 @@ impl History {
     }
 
     /// Records the events up to `revision`, and then compacts them.
-    ///
-    /// Errors: a call fails.
     pub async fn compact(&self, channel: &Channel, revision: i64, physical: bool) -> Result<()> {
         let recorded = lock(&self.0).last_revision();
         self.watch(channel, recorded, revision).await?;

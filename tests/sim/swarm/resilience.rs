@@ -24,8 +24,6 @@ const LASTING: [Kind; 5] =
 
 impl Run {
     /// Gives a healthy cluster two lasting faults and one transient event, and then heals it.
-    ///
-    /// Errors: see [`Run::survive`].
     pub async fn check_resilience(&mut self) -> Result<()> {
         let voters = self.voters();
         for _ in 0..2 {

@@ -12,7 +12,6 @@ use super::run::{RESTORED, Run, place};
 use crate::cluster::{self, Cluster};
 use crate::member::Settings;
 
-/// Errors: the folder cannot be made.
 pub fn backup_settings() -> Result<kvd_archiver::Settings> {
     let folder = Path::new(cluster::FOLDER).join("backup");
     std::fs::create_dir(&folder)?;

@@ -67,8 +67,6 @@ pub struct Run {
 }
 
 /// Plays a run to its end, and returns its summary.
-///
-/// Errors: the first violation.
 pub async fn play(mut random: StdRng) -> Result<String> {
     let begun = Instant::now();
     let plan = Plan::draw(&mut random);

@@ -196,11 +196,7 @@ async fn a_full_member_sends_snapshots_but_lets_none_hold_back_a_compaction() ->
     ensure!(read_to_end(spared).await? > (STORE as usize) << 20);
     let slow = open(member).await?;
     compact(member, put_mebibyte(member, 0).await?).await?;
-    wait::until("the end of the stream", DEADLINE, || async {
-        ensure!(member.log().contains("closed a slow client's stream"));
-        Ok(())
-    })
-    .await?;
+    member.wait_log("closed a slow client's stream", DEADLINE).await?;
     let error = read_to_end(slow).await.err().context("it is cut off")?;
     ensure!(error.to_string().contains("lacks space"), "{error}");
     let put = member.kvctl(&["put", "after", "1"])?;

@@ -130,11 +130,7 @@ async fn run_steps(
     if let Growth::Stored(data) = row.growth {
         data.remove(member, count).await?;
         for member in &cluster.members {
-            wait::until("the end of the compaction", DEADLINE, || async {
-                ensure!(member.log().contains("finished compaction"));
-                Ok(())
-            })
-            .await?;
+            member.wait_log("finished compaction", DEADLINE).await?;
         }
     }
     for member in &cluster.members {
