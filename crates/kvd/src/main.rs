@@ -12,6 +12,7 @@ use kvd_setup::error::{EXIT_FAILURE, EXIT_USAGE, Error};
 use kvd_setup::flags::env::Environment;
 use kvd_setup::flags::{help, secrets};
 use kvd_setup::memory;
+use kvd_setup::reexec;
 use kvd_setup::repair;
 use kvd_setup::settings::{LogLevel, LogSettings, Settings};
 use tracing::{error, info, warn};
@@ -24,6 +25,7 @@ fn main() -> ExitCode {
     // resident memory, and more time to clear it. If the kernel cannot turn them off, only memory
     // is lost.
     let _ = kvd_os::disable_huge_pages();
+    let reexec_result = reexec::restore_process_name().and(memory::configure_allocator());
     if let Err(error) = repair::import_settings() {
         logging::print_fatal(&format!(
             "kvd cannot read its settings after restarting: {error}; start it again to repair \
@@ -39,7 +41,9 @@ fn main() -> ExitCode {
         Ok(Command::ShortHelp) => print(help::SHORT),
         Ok(Command::Help) => print(&help::help()),
         Ok(Command::Version) => print(&version::lines()),
-        Ok(Command::Run(settings, deferred_logs)) => start(&settings, &deferred_logs),
+        Ok(Command::Run(settings, deferred_logs)) => {
+            start(&settings, &deferred_logs, reexec_result)
+        }
         Ok(Command::Check(settings, deferred_logs)) => check(&settings, &deferred_logs),
         Err(failure) => fail(&failure),
     }
@@ -57,7 +61,11 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-fn start(settings: &Settings, deferred_logs: &[DeferredLog]) -> ExitCode {
+fn start(
+    settings: &Settings,
+    deferred_logs: &[DeferredLog],
+    reexec_result: io::Result<()>,
+) -> ExitCode {
     let guard = match logging::init(&settings.log) {
         Ok(guard) => guard,
         Err(error) => {
@@ -66,6 +74,9 @@ fn start(settings: &Settings, deferred_logs: &[DeferredLog]) -> ExitCode {
         }
     };
     emit_deferred_logs(settings, deferred_logs);
+    if let Err(error) = reexec_result {
+        warn!(%error, "kvd cannot re-execute itself; on a small member, set MIMALLOC_PURGE_DELAY=10");
+    }
     info!(args = ?secrets::own_command_line(), "Running: ");
     match run::run(settings) {
         Ok(run::Exit::Stop) => ExitCode::SUCCESS,

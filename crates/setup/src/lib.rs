@@ -35,6 +35,7 @@ mod peer_certificate;
 pub mod ports;
 mod quota;
 pub mod recovery;
+pub mod reexec;
 pub mod repair;
 pub mod request;
 pub mod settings;

@@ -5,11 +5,15 @@
 //! time. The member therefore refuses to start under such a limit.
 
 use std::fs;
+use std::io;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use kvd_member::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
 use tracing::warn;
+
+use crate::reexec;
 
 /// The buffer of unflushed writes may use `memory limit / WRITE_BACK_DIVISOR`.
 const WRITE_BACK_DIVISOR: u64 = 16;
@@ -21,6 +25,22 @@ pub(crate) const STORE_TO_INDEX_RATIO: u64 = 8;
 
 /// Events queued for watchers may use `memory limit / WATCH_EVENTS_DIVISOR`.
 const WATCH_EVENTS_DIVISOR: u64 = 8;
+
+/// Sets how many milliseconds the allocator keeps freed memory before it returns it to the system.
+const PURGE_DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
+
+/// Makes the allocator return freed memory promptly if the container or machine is small. Call this before
+/// reading any input: the allocator reads its settings before `main`, so the process must re-execute itself.
+///
+/// The default delay of one second saves page faults, but holds about 50 MiB while a snapshot arrives. Larger
+/// members have room for that in [`MEMORY_WITHOUT_INDEX`], of which a small member reserves only a part.
+pub fn configure_allocator() -> io::Result<()> {
+    let is_small = default_limit() < 2 * MEMORY_WITHOUT_INDEX;
+    if !is_small || std::env::var_os(PURGE_DELAY_VARIABLE).is_some() {
+        return Ok(());
+    }
+    Err(reexec::command().env(PURGE_DELAY_VARIABLE, "10").exec())
+}
 
 /// Returns how many bytes of events may be queued for watchers, given a memory limit of `limit` bytes.
 pub fn watch_bytes(limit: u64) -> usize {

@@ -8,12 +8,9 @@
 //! standard input. On Linux that input is an in-memory file, so secrets are written neither to disk nor to
 //! the environment.
 
-use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::CommandExt;
-use std::process::Command;
 use std::sync::Arc;
 
 use kvd_api::error::passed_on;
@@ -24,12 +21,10 @@ use kvd_server::Config;
 use kvd_telemetry::metrics::Metrics;
 
 use crate::auto::early::{BootstrapServer, Ports};
+use crate::reexec;
 
 /// The environment variable that tells a process that it was started by re-executing kvd.
 const RESTARTED_VARIABLE: &str = "_KVD_RESTARTED";
-/// Carries the process name across the restart. The system would otherwise name the process after the file
-/// that it executes.
-const PROCESS_NAME_VARIABLE: &str = "_KVD_PROCESS_NAME";
 
 struct RepairStatus {
     progress: repair::Progress,
@@ -81,18 +76,8 @@ pub(crate) async fn run(
 
 /// Runs the program again with the same settings, in place of this process. Returns only if that fails.
 pub fn restart() -> io::Error {
-    // `/proc/self/exe` works even if an upgrade has replaced the program's file.
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
-    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
-    let mut arguments = std::env::args_os();
-    if let Some(name) = arguments.next() {
-        command.arg0(name);
-    }
-    if let Some(name) = kvd_os::thread_name() {
-        command.env(PROCESS_NAME_VARIABLE, OsStr::from_bytes(name.as_bytes()));
-    }
     match export_settings() {
-        Ok(settings) => command.args(arguments).env(RESTARTED_VARIABLE, "1").stdin(settings).exec(),
+        Ok(settings) => reexec::command().env(RESTARTED_VARIABLE, "1").stdin(settings).exec(),
         Err(error) => error,
     }
 }
@@ -104,16 +89,12 @@ fn export_settings() -> io::Result<File> {
     Ok(file)
 }
 
-/// If this process was started by [`restart`], restores the previous process's name and reads its settings
-/// from standard input.
+/// If this process was started by [`restart`], reads the previous process's settings from standard input.
 ///
 /// Fails if they cannot be read.
 pub fn import_settings() -> io::Result<()> {
     if std::env::var_os(RESTARTED_VARIABLE).is_none() {
         return Ok(());
-    }
-    if let Some(name) = std::env::var_os(PROCESS_NAME_VARIABLE) {
-        kvd_os::set_thread_name(&CString::new(name.into_vec())?)?;
     }
     let mut settings_bytes = Vec::new();
     io::stdin().read_to_end(&mut settings_bytes)?;
