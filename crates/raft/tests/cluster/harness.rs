@@ -192,7 +192,8 @@ impl TestMember {
     /// Replaces the disk by an older one: log and content.
     pub(crate) fn restore(&mut self, log: &TempDir) {
         let wal = self.dir.join("wal");
-        std::fs::rename(&wal, self.dir.join("replaced")).expect("moved");
+        let replaced = tempfile::tempdir_in(&self.dir).expect("a temporary folder").keep();
+        std::fs::rename(&wal, replaced).expect("moved");
         std::fs::create_dir(&wal).expect("made");
         copy_files(log.path(), &wal);
         // A new file, because the threads of a killed member may still write to the old one.

@@ -236,7 +236,8 @@ async fn old_deltas_are_listed_rarely_but_a_lost_new_one_is_found() -> Result<()
     let names = bucket.names();
     let (history, _) = names.iter().find_map(|it| it.split_once("/full/")).context("a backup")?;
     for id in 1..=OLD {
-        bucket.add(format!("{history}/part/{:016}-1-1-1-{:x}-{id:x}.000000.last", 1, id - 1));
+        let delta = format!("{0:016}-{0:016}-{0:016}-{0:011}-{1:016x}-{id:016x}", 1, id - 1);
+        bucket.add(format!("{history}/part/{delta}.000000.last"));
     }
     // Each new full backup is audited at once.
     let mut long_listings = Vec::new();
