@@ -52,7 +52,13 @@ async fn put_keys(source: &Client, keys: usize) -> Result<()> {
 
 fn prepare_standby(source: &Cluster, size: usize) -> Result<Cluster> {
     let follow = format!("--follow={}", source.members[0].client_url());
-    Cluster::prepare(size, &[&follow, "--follow-read-only", "--memory-limit=400000000"])
+    let mut standby =
+        Cluster::prepare(size, &[&follow, "--follow-read-only", "--memory-limit=400000000"])?;
+    for member in &mut standby.members {
+        // Otherwise the peak includes a second's worth of freed memory, which depends on the machine's load.
+        member.set_variable("MIMALLOC_PURGE_DELAY", 0);
+    }
+    Ok(standby)
 }
 
 async fn start_standby(source: &Cluster, size: usize) -> Result<Cluster> {

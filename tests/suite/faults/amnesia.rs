@@ -183,7 +183,8 @@ async fn an_emptied_leader_does_not_resume_its_term() -> Result<()> {
                 "it leads without an election"
             );
         }
-        let log = cluster.members[2].log();
+        // Any member may exit for the loss before it has logged the new term.
+        let log: String = cluster.members.iter().map(Member::log).collect();
         let terms = log.split("at term ").filter_map(|rest| rest.split_once('"')?.0.parse().ok());
         ensure!(terms.max() > Some(old.raft_term), "{log}");
         let log = cluster.members[0].log();
