@@ -39,7 +39,13 @@ pub fn configure_allocator() -> io::Result<()> {
     if !is_small || std::env::var_os(PURGE_DELAY_VARIABLE).is_some() {
         return Ok(());
     }
-    Err(reexec::command().env(PURGE_DELAY_VARIABLE, "10").exec())
+    let mut command = reexec::command();
+    // After `ld-linux.so kvd`, the running executable is the loader, and its own arguments are lost.
+    let program = Path::new(command.get_program()).file_name().unwrap_or_default();
+    if program.as_encoded_bytes().starts_with(b"ld-") {
+        return Err(io::Error::other("it was started through the dynamic loader"));
+    }
+    Err(command.env(PURGE_DELAY_VARIABLE, "10").exec())
 }
 
 /// Returns how many bytes of events may be queued for watchers, given a memory limit of `limit` bytes.
