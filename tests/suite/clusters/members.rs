@@ -583,3 +583,15 @@ async fn force_new_cluster_that_is_ignored_does_not_revive_a_retired_member() ->
     ensure!(member_dir.join("removed").exists());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_second_process_keeps_the_record_of_force_new_cluster() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let record = cluster.members[0].data_dir().join("member/forced");
+    std::fs::write(&record, "")?;
+    let mut second = Member::new("m0", &cluster.folder().join("m0"))?;
+    second.start(&format!("m0={}", second.peer_url()))?;
+    second.wait_exit(Duration::from_secs(30)).await?;
+    ensure!(second.log().contains("LOCK") && record.exists(), "{}", second.log());
+    Ok(())
+}

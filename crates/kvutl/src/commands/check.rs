@@ -6,7 +6,7 @@
 //! It changes nothing. An error of the machine, such as a lack of permissions or file descriptors, says
 //! nothing about the data, and ends the check without a verdict.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use kvd_mvcc::backend::is_damage;
 use kvd_raft::wal::{self, Inspection};
 use kvd_state::datadir::identity::{self, Identity};
-use kvd_state::datadir::{damage, log_location, spare};
+use kvd_state::datadir::{damage, directories, log_location, spare};
 use rustix::stdio::{dup2_stderr, dup2_stdout};
 
 use super::scratch::Scratch;
@@ -22,7 +22,7 @@ use super::store::store_dir;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Write) -> Outcome {
-    if is_locked(data_dir) {
+    if directories::is_in_use(data_dir) {
         return Err(in_use(data_dir));
     }
     let mut report = Report { out, problems: 0 };
@@ -74,12 +74,6 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
         1 => Err(Failure::new("1 problem was found")),
         problems => Err(Failure::new(format!("{problems} problems were found"))),
     }
-}
-
-/// Returns true if a process is writing to the store. The checks report any other trouble with the lock file.
-fn is_locked(data_dir: &Path) -> bool {
-    File::open(store_dir(data_dir).join("LOCK"))
-        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 fn in_use(dir: &Path) -> Failure {
