@@ -31,7 +31,7 @@ impl Kind {
 /// A full backup or a delta, as its name describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Segment {
-    /// Whether this is a full backup or a delta.
+    /// Distinguishes a full backup from a delta.
     pub kind: Kind,
     /// The Raft log index up to which the segment contains changes.
     pub index: u64,

@@ -29,7 +29,7 @@ use crate::forwarding::local_state::FORWARDED_WRITE_AGE_MAX;
 use crate::source::{RESPONSE_TIMEOUT, SourceCluster, revision_of};
 use crate::steps::{failed, source_error};
 
-/// How often newly copied revisions are checked for writes that bypassed this cluster.
+/// Interval between checks of newly copied revisions for writes that bypassed this cluster.
 const CLASSIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time allowed for the response to a forwarded write, because older members do not report writes in
 /// flight.

@@ -22,7 +22,7 @@ const TWO_TYPOS_LENGTH_MIN: usize = 10;
 pub struct Misspelled {
     /// The flag, variable or key that the user wrote.
     pub name: String,
-    /// What the user should write instead.
+    /// Advice on what the user should write instead.
     pub correct: String,
     /// True if the mistake is a duration without a unit. `--check-config` rejects that even for a member that
     /// already has data.

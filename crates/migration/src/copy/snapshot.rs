@@ -33,7 +33,7 @@ use crate::divergence;
 use crate::histories::key_of;
 use crate::steps::{compact, failed, propose_copy, propose_step};
 
-/// How many batches from the snapshot may wait to be proposed.
+/// Maximum number of snapshot batches that may wait to be proposed.
 const READ_AHEAD_BATCHES: usize = 2;
 
 /// Revisions that the source has compacted are copied in a single batch, called the gap. That batch may use

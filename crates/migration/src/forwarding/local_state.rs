@@ -16,7 +16,7 @@ use crate::direct_writes::DirectWriteLog;
 /// How long the revision of a forwarded write is remembered.
 pub(crate) const FORWARDED_WRITE_AGE_MAX: Duration = Duration::from_secs(15);
 const FORWARDED_WRITES_MAX: usize = 1 << 18;
-/// How long a forwarded renewal is remembered, unless more than half of [`RENEWALS_MAX`] are stored.
+/// Retention time of a forwarded renewal, unless more than half of [`RENEWALS_MAX`] are stored.
 const RENEWAL_AGE_MAX: Duration = Duration::from_secs(600);
 const RENEWALS_MAX: usize = 1 << 17;
 

@@ -18,7 +18,7 @@ const OLDEST_JOINABLE_VERSION: Version = (3, 0);
 /// Major and minor version.
 type Version = (u64, u64);
 
-/// Whether this member supports the running cluster's version.
+/// This member's compatibility with the running cluster's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VersionMatch {
     /// This member supports the version.
