@@ -175,7 +175,7 @@ async fn an_emptied_leader_does_not_resume_its_term() -> Result<()> {
     }
     cluster.move_leader(0).await?;
     cluster.spawn(2)?;
-    wait::until("an election", DEADLINE, || async {
+    wait::closely_until("an election", DEADLINE, || async {
         if let Ok(now) = cluster.members[0].status().await {
             assert_ne!(
                 (now.leader, now.raft_term),

@@ -126,7 +126,13 @@ async fn wait_fresh(member: &Member) -> Result<Value> {
 
 /// Waits until the last verification has passed, or has failed.
 async fn wait_verification(member: &Member, has_passed: bool) -> Result<Value> {
-    wait_status(member, |status| status["proof"]["ok"] == has_passed).await
+    // A failure can be brief: a new full backup repairs the damage, and the next verification passes.
+    wait::closely_until("a verification", DEADLINE, || async {
+        let status = status(member)?;
+        ensure!(status["proof"]["ok"] == has_passed, "{status}");
+        Ok(status)
+    })
+    .await
 }
 
 /// Waits for the first full backup. Returns the place of the member that uploads.

@@ -20,7 +20,7 @@ use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::requests::{self, put};
-use kvd_tests::wait::until;
+use kvd_tests::wait::{closely_until, until};
 use prost::Message;
 use tonic::Streaming;
 use tonic::body::Body;
@@ -235,7 +235,7 @@ async fn a_member_that_is_killed_during_a_deletion_replays_all_of_it() -> Result
     let mut kv = cluster.members[leader].kv().await?;
     let deletion = tokio::spawn(async move { kv.delete_range(delete_all()).await });
     // The store grows with the first tombstones, long before the last one.
-    until("some tombstones", DEADLINE, || async {
+    closely_until("some tombstones", DEADLINE, || async {
         ensure!(member.status().await?.db_size > size_before + (1 << 20));
         Ok(())
     })
