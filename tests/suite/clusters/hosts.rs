@@ -82,6 +82,16 @@ impl Members {
         Ok((id(&reply["leader"])?, id(&reply["header"]["member_id"])?))
     }
 
+    /// Returns how often the member at `place` has lost its connection to the peer `id`.
+    fn count_disconnections(&self, place: usize, id: u64) -> Result<u64> {
+        let metrics = http::get(&format!("{}:2379", self.running[place].0), "/metrics")?.body;
+        let count = metrics
+            .lines()
+            .filter(|line| line.starts_with("etcd_network_disconnected_peers_total"))
+            .find_map(|line| Some(line.split_once(&format!("Remote=\"{id:x}\"}} "))?.1));
+        Ok(count.unwrap_or("0").parse()?)
+    }
+
     async fn leader(&self) -> Result<usize> {
         wait::until("one leader", DEADLINE, || async {
             let leads =
@@ -157,11 +167,11 @@ async fn members_are_found_by_srv_records_and_followed_to_other_addresses() -> R
     let leader = members.leader().await?;
     let follower = (leader + 1) % 3;
     let (_, id) = members.status(follower)?;
+    let disconnections = members.count_disconnections(leader, id)?;
     members.lose(follower).await?;
+    // The peer may be down for only 100 ms, because the leader also dials the address that it calls from.
     wait::until("the leader to miss it", DEADLINE, || async {
-        let address = format!("{}:2379", members.running[leader].0);
-        let metrics = http::get(&address, "/metrics")?.body;
-        ensure!(metrics.contains(&format!("Remote=\"{id:x}\"}} 0")));
+        ensure!(members.count_disconnections(leader, id)? > disconnections);
         Ok(())
     })
     .await?;
