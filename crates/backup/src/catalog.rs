@@ -77,7 +77,7 @@ impl Catalog {
         for folder in [MARKS_FOLDER, NOTICES_FOLDER, Kind::Full.folder()] {
             listing.extend(repository.objects.list(&format!("{history}/{folder}")).await?);
         }
-        let delta_folder = format!("{history}/{}", Kind::Delta.folder());
+        let delta_folder = format!("{history}/{}/", Kind::Delta.folder());
         let old_deltas = (self.segments.iter())
             .filter(|it| it.segment.kind == Kind::Delta && it.segment.index < first_index);
         // Start after an object that exists, because some servers, such as rclone, ignore any other name.
@@ -87,7 +87,9 @@ impl Catalog {
             .flat_map(|it| it.chunk_names())
             .max();
         let start = format!("{history}/{}", last_name.unwrap_or_default());
-        let deltas = repository.objects.list_after(&delta_folder, &start).await?;
+        // List the same folder as `read` does, so that the destination can reuse that listing's bookmarks.
+        let mut deltas = repository.objects.list_after(history, &start).await?;
+        deltas.retain(|it| it.name.starts_with(&delta_folder));
         let has_all_deltas = deltas.iter().any(|it| it.name < start);
         // `start` itself is among the cached deltas, so do not add it twice.
         listing.extend(deltas.into_iter().filter(|it| has_all_deltas || it.name != start));

@@ -2,6 +2,7 @@
 
 pub(crate) mod cloud;
 pub(crate) mod folder;
+mod listing;
 pub(crate) mod objects;
 pub(crate) mod profile;
 mod timeout;

@@ -16,8 +16,9 @@ use object_store::aws::{AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
-use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, ClientOptions, ObjectStoreExt, RetryConfig};
 
+use crate::destination::listing::{Client, Lister};
 use crate::destination::objects::{ListedObject, Objects};
 use crate::destination::profile;
 use crate::destination::timeout::{self, Request};
@@ -31,7 +32,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A bucket, and the path of the backup in it.
 pub(crate) struct Cloud {
     /// `None` after a failed request, so that the next one reads the credentials again.
-    client: Mutex<Option<Arc<dyn ObjectStore>>>,
+    client: Mutex<Option<Arc<dyn Client>>>,
+    lister: Lister,
     root: Path,
     url: String,
 }
@@ -51,19 +53,20 @@ impl Cloud {
         let root = Path::parse(path.trim_matches('/'));
         Ok(Cloud {
             client: Mutex::new(Some(Cloud::new_client(url)?)),
+            lister: Lister::default(),
             root: root.map_err(|error| settings_error(url, describe_error(&error.into())))?,
             url: url.to_owned(),
         })
     }
 
-    fn new_client(url: &str) -> Result<Arc<dyn ObjectStore>> {
+    fn new_client(url: &str) -> Result<Arc<dyn Client>> {
         let to_error = |error| settings_error(url, describe_error(&error));
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
-        let store: Box<dyn ObjectStore> = if url.starts_with("s3://") {
+        let store: Box<dyn Client> = if url.starts_with("s3://") {
             let environment = std::env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
             let mut builder = profile::settings(&environment.collect())
@@ -96,11 +99,11 @@ impl Cloud {
         Ok(store.into())
     }
 
-    fn client_slot(&self) -> MutexGuard<'_, Option<Arc<dyn ObjectStore>>> {
+    fn client_slot(&self) -> MutexGuard<'_, Option<Arc<dyn Client>>> {
         self.client.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn client(&self) -> Result<Arc<dyn ObjectStore>> {
+    fn client(&self) -> Result<Arc<dyn Client>> {
         let mut slot = self.client_slot();
         let client = slot.take().map_or_else(|| Cloud::new_client(&self.url), Ok)?;
         Ok(Arc::clone(slot.insert(client)))
@@ -113,11 +116,10 @@ impl Cloud {
     }
 
     /// Returns an object's name relative to the backup's URL.
-    fn name(&self, location: &Path) -> String {
+    fn name(&self, location: &str) -> String {
         location
-            .as_ref()
             .strip_prefix(self.root.as_ref())
-            .unwrap_or(location.as_ref())
+            .unwrap_or(location)
             .trim_start_matches('/')
             .to_owned()
     }
@@ -125,18 +127,17 @@ impl Cloud {
     async fn list_from(&self, folder: &str, start: Option<&str>) -> Result<Vec<ListedObject>> {
         let client = self.client()?;
         let prefix = self.path(folder);
-        let listing = match start {
-            Some(start) => client.list_with_offset(Some(&prefix), &self.path(start)),
-            None => client.list(Some(&prefix)),
-        };
         let request = Request::list(folder);
-        let listing =
-            listing.inspect_ok(|_| request.progress.advance()).map_ok(|object| ListedObject {
-                name: self.name(&object.location),
-                size: object.size,
-                written: object.last_modified.timestamp(),
-            });
-        let mut objects: Vec<_> = self.send(&request, listing.try_collect()).await?;
+        let listing = async {
+            match start.map(|start| self.path(start)) {
+                Some(start) => self.lister.list_after(&*client, &request, &prefix, &start).await,
+                None => self.lister.list(&*client, &request, &prefix).await,
+            }
+        };
+        let mut objects = self.send(&request, listing).await?;
+        for object in &mut objects {
+            object.name = self.name(&object.name);
+        }
         objects.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(objects)
     }
@@ -203,7 +204,7 @@ impl Objects for Cloud {
             let client = self.client()?;
             let root = Some(&self.root).filter(|root| !root.as_ref().is_empty());
             let listing = self.send(&Request::folders(), client.list_with_delimiter(root)).await?;
-            Ok(listing.common_prefixes.iter().map(|path| self.name(path)).collect())
+            Ok(listing.common_prefixes.iter().map(|path| self.name(path.as_ref())).collect())
         }
         .boxed()
     }

@@ -227,8 +227,23 @@ async fn a_bucket_with_object_lock_gets_checksums() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_deltas_are_listed_rarely_but_a_lost_new_one_is_found() -> Result<()> {
+    audit_long_history(Behavior::Works).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_deltas_are_listed_rarely_if_the_bucket_ignores_start_after() -> Result<()> {
+    audit_long_history(Behavior::IgnoresStart).await
+}
+
+fn old_delta_name(history: &str, id: usize) -> String {
+    let delta = format!("{0:016}-{0:016}-{0:016}-{0:011}-{1:016x}-{id:016x}", 1, id - 1);
+    format!("{history}/part/{delta}.000000.last")
+}
+
+async fn audit_long_history(behavior: Behavior) -> Result<()> {
     const OLD: usize = 3000;
     let bucket = Bucket::start().await?;
+    bucket.set(behavior);
     let cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
     let member = &cluster.members[0];
     put_random(member, 100_000).await?;
@@ -236,18 +251,20 @@ async fn old_deltas_are_listed_rarely_but_a_lost_new_one_is_found() -> Result<()
     let names = bucket.names();
     let (history, _) = names.iter().find_map(|it| it.split_once("/full/")).context("a backup")?;
     for id in 1..=OLD {
-        let delta = format!("{0:016}-{0:016}-{0:016}-{0:011}-{1:016x}-{id:016x}", 1, id - 1);
-        bucket.add(format!("{history}/part/{delta}.000000.last"));
+        bucket.add(old_delta_name(history, id));
     }
     // Each new full backup is audited at once.
-    let mut long_listings = Vec::new();
+    let mut listing_counts = Vec::new();
     for _ in 0..3 {
         member.put("a", "1").await?;
         wait_fresh(member).await?;
         Kvctl::of(member).succeed(&["backup", "now"])?;
-        long_listings.push(bucket.listings().iter().filter(|objects| **objects >= OLD).count());
+        listing_counts.push(bucket.listing_count(&old_delta_name(history, OLD / 2)));
     }
-    ensure!(long_listings[0] > 0 && long_listings[0] == long_listings[2], "{long_listings:?}");
+    ensure!(listing_counts[0] > 0 && listing_counts[0] == listing_counts[2], "{listing_counts:?}");
+    bucket.expire_tokens();
+    Kvctl::of(member).succeed(&["backup", "now"])?;
+    ensure!(member.metric("kvd_backup_restorable")? == 1.0);
     bucket.set(Behavior::RefusesAbove(50_000));
     let lost = member.put("a", "2").await?;
     wait_fresh(member).await?;

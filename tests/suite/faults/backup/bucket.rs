@@ -22,6 +22,8 @@ use tokio::task::{JoinHandle, JoinSet};
 
 /// The secret in the members' environment. No log and no answer may have it.
 pub const SECRET: &str = "hunter2hunter2";
+/// The most objects in one response to a listing.
+const PAGE_SIZE: usize = 1000;
 
 /// The behaviour of the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +45,8 @@ pub enum Behavior {
     Retains,
     /// Listings lack what was written in the last so many seconds.
     ListsLate(Duration),
+    /// Listings ignore `start-after`.
+    IgnoresStart,
 }
 
 #[derive(Debug)]
@@ -58,8 +62,11 @@ struct Content {
     objects: BTreeMap<String, Bytes>,
     written: BTreeMap<String, SystemTime>,
     behavior: Behavior,
-    /// The number of objects in each listing so far.
-    listings: Vec<usize>,
+    /// The number of times that each object has been listed.
+    listing_counts: BTreeMap<String, usize>,
+    /// The name after which each continuation token resumes, or `None` if the token has expired. A token is
+    /// an index into this list.
+    tokens: Vec<Option<String>>,
     /// The time by which the clock of the bucket is ahead.
     ahead: Duration,
     /// Requests wait while this is locked for writing.
@@ -77,7 +84,8 @@ impl Bucket {
         let mut bucket = Bucket {
             port: Port::reserve()?,
             content: Arc::new(Mutex::new(Content {
-                listings: Vec::new(),
+                listing_counts: BTreeMap::new(),
+                tokens: Vec::new(),
                 objects: BTreeMap::new(),
                 written: BTreeMap::new(),
                 behavior: Behavior::Works,
@@ -146,9 +154,14 @@ impl Bucket {
         content.objects.insert(name, "x".into());
     }
 
-    /// Returns the number of objects in each listing so far.
-    pub fn listings(&self) -> Vec<usize> {
-        self.content.lock().listings.clone()
+    /// Returns the number of times that an object has been listed.
+    pub fn listing_count(&self, name: &str) -> usize {
+        self.content.lock().listing_counts.get(name).copied().unwrap_or(0)
+    }
+
+    /// Refuses all continuation tokens that have been issued so far.
+    pub fn expire_tokens(&self) {
+        self.content.lock().tokens.fill(None);
     }
 
     pub fn set(&self, behavior: Behavior) {
@@ -230,11 +243,8 @@ async fn answer(
             content.objects.insert(key, body);
             reply(200, String::new())
         }
-        Method::GET if key.is_empty() => {
-            let xml = list(content, query);
-            content.listings.push(xml.matches("<Key>").count());
-            reply(200, xml)
-        }
+        Method::GET if key.is_empty() => list(content, query)
+            .map_or_else(|| refusal(400, "InvalidArgument"), |xml| reply(200, xml)),
         Method::GET => match content.objects.get(&key) {
             Some(object) => with_dates(Response::new(Full::new(object.clone()))),
             None => reply(404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
@@ -281,29 +291,34 @@ fn reply(status: u16, body: String) -> Response<Full<Bytes>> {
     response
 }
 
-/// Answers ListObjectsV2. Nobody lists more than a page here.
-fn list(content: &Content, query: &str) -> String {
+/// Answers ListObjectsV2. Returns `None` if the continuation token has expired.
+fn list(content: &mut Content, query: &str) -> Option<String> {
     let field = |name: &str| {
         let mut fields = query.split('&').filter_map(|field| field.split_once('='));
         let value = fields.find(|(own, _)| *own == name).map(|(_, value)| value);
         value.unwrap_or_default().replace("%2F", "/")
     };
     let prefix = field("prefix");
-    // Like rclone, ignore a start that is not an object's name.
-    let start = Some(field("start-after")).filter(|it| content.objects.contains_key(it));
-    let start = start.unwrap_or_default();
+    let mut start = field("start-after");
+    if let Ok(token) = field("continuation-token").parse::<usize>() {
+        start = content.tokens[token].clone()?;
+    } else if content.behavior == Behavior::IgnoresStart || !content.objects.contains_key(&start) {
+        // Like rclone, always ignore a start that is not an object's name.
+        start.clear();
+    }
     let delimiter = field("delimiter");
-    let mut xml = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
+    let mut xml = String::from("<ListBucketResult>");
     let mut folder = String::new();
     let late = match content.behavior {
         Behavior::ListsLate(late) => late,
         _ => Duration::ZERO,
     };
+    let now = content.now();
     let listed = content.objects.iter().filter(|(key, _)| {
-        let age = content.now().duration_since(content.written[*key]);
+        let age = now.duration_since(content.written[*key]);
         key.starts_with(&prefix) && **key > start && !age.is_ok_and(|age| age < late)
     });
-    for (key, object) in listed {
+    for (position, (key, object)) in listed.enumerate() {
         let rest = &key[prefix.len()..];
         if !delimiter.is_empty()
             && let Some((own, _)) = rest.split_once('/')
@@ -320,6 +335,13 @@ fn list(content: &Content, query: &str) -> String {
             object.len(),
             humantime::format_rfc3339_millis(content.written[key])
         );
+        *content.listing_counts.entry(key.clone()).or_default() += 1;
+        if position + 1 == PAGE_SIZE {
+            let token = content.tokens.len();
+            content.tokens.push(Some(key.clone()));
+            xml += &format!("<NextContinuationToken>{token}</NextContinuationToken>");
+            break;
+        }
     }
-    xml + "</ListBucketResult>"
+    Some(xml + "</ListBucketResult>")
 }
