@@ -134,9 +134,6 @@ impl Resource {
 type Resources = BTreeMap<&'static str, Arc<Resource>>;
 
 /// Measures the whole record.
-///
-/// # Errors
-/// When a call fails.
 pub async fn run(cluster: &Cluster) -> Result<Measured> {
     let (watched, calls) = record()?;
     let mut resources = Resources::new();

@@ -58,9 +58,6 @@ pub struct Growth {
 }
 
 /// Measures all cases with one server of one member.
-///
-/// # Errors
-/// When a request fails.
 pub async fn measure(kind: &Kind, start: Start<'_>) -> Result<Vec<Growth>> {
     let mut results = Vec::new();
     for (item, counts) in CASES {

@@ -28,9 +28,6 @@ const OBJECTS: usize = 20;
 const OBJECT: usize = 2048;
 
 /// Watches a prefix from member `number`. The watch ends with the returned future.
-///
-/// # Errors
-/// When the watcher is not made.
 pub async fn watch(
     cluster: &Cluster,
     number: usize,
@@ -41,9 +38,6 @@ pub async fn watch(
 }
 
 /// Returns the events of a prefix from member `number`, each with the value before.
-///
-/// # Errors
-/// When the watcher is not made.
 pub async fn open_watch(
     cluster: &Cluster,
     number: usize,
@@ -76,9 +70,6 @@ pub fn prefix_end(prefix: &str) -> Result<Bytes> {
 }
 
 /// Watches all objects until the result is dropped.
-///
-/// # Errors
-/// When a watcher is not made.
 pub async fn watch_all(cluster: &Cluster) -> Result<JoinSet<()>> {
     let mut watchers = JoinSet::new();
     for number in 0..WATCHERS {

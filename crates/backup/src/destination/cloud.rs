@@ -1,8 +1,7 @@
 //! Buckets of S3, Google Cloud Storage and Azure as the destination of a backup.
 //!
-//! Credentials come from the same places as for each cloud's own tools: environment variables, files and
-//! workload identity. A response may echo a key ID or a signature, so errors include only its code and
-//! message.
+//! Credentials come from environment variables, files and workload identity, as `docs/backup.md` describes.
+//! A response may echo a key ID or a signature, so errors include only its code and message.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
