@@ -26,11 +26,17 @@ struct Bookmark {
     first_name: Path,
 }
 
+/// The bookmarks of a complete listing, and the greatest name in that listing.
+struct Bookmarks {
+    pages: Vec<Bookmark>,
+    last_name: String,
+}
+
 /// Lists folders. The names that it returns are relative to the bucket.
 #[derive(Default)]
 pub(super) struct Lister {
     /// The bookmarks from the last complete listing of each folder that has several pages.
-    bookmarks: Mutex<HashMap<Path, Vec<Bookmark>>>,
+    bookmarks: Mutex<HashMap<Path, Bookmarks>>,
 }
 
 impl Lister {
@@ -41,16 +47,18 @@ impl Lister {
         request: &Request,
         folder: &Path,
     ) -> Result<Vec<ListedObject>> {
-        let (objects, bookmarks) = read_pages(client, request, folder, None).await?;
-        if bookmarks.is_empty() {
+        let (objects, pages) = read_pages(client, request, folder, None).await?;
+        if pages.is_empty() {
             self.bookmarks().remove(folder);
         } else {
-            self.bookmarks().insert(folder.clone(), bookmarks);
+            let last_name = objects.iter().map(|it| &it.name).max().cloned().unwrap_or_default();
+            self.bookmarks().insert(folder.clone(), Bookmarks { pages, last_name });
         }
         Ok(objects)
     }
 
-    /// Lists the objects below `folder`, and omits either all or none of those that sort before `start`.
+    /// Lists the objects below `folder` that sort after `start`. Of the earlier objects in the same subfolder
+    /// as `start`, it returns either all or none.
     pub(super) async fn list_after(
         &self,
         client: &dyn Client,
@@ -62,7 +70,8 @@ impl Lister {
         let mut objects = Vec::new();
         while let Some(object) = listing.try_next().await? {
             request.progress.advance();
-            if object.location < *start {
+            // rclone sorts by time, so it returns earlier names from other subfolders despite `start-after`.
+            if object.location < *start && object.location.parent() == start.parent() {
                 return self.list_from_bookmark(client, request, folder, start).await;
             }
             objects.push(to_listed_object(object));
@@ -77,29 +86,32 @@ impl Lister {
         folder: &Path,
         start: &Path,
     ) -> Result<Vec<ListedObject>> {
-        if let Some(token) = self.find_token(folder, start) {
+        // An error may mean that the token has expired. Any other error recurs in the complete listing.
+        if let Some((token, last_name)) = self.find_token(folder, start)
+            && let Ok((mut objects, _)) = read_pages(client, request, folder, Some(token)).await
+        {
+            // A token is opaque: it might lead past the start, or replay the old listing and hide a loss.
             let start: &str = start.as_ref();
-            match read_pages(client, request, folder, Some(token)).await {
-                // A token is opaque, so check that it has not led past the start.
-                Ok((mut objects, _)) if objects.iter().any(|it| it.name == start) => {
-                    objects.retain(|it| it.name.as_str() > start);
-                    return Ok(objects);
-                }
-                // The token may have expired. Any other error recurs in the complete listing.
-                Ok(_) | Err(_) => {}
+            let includes_start = objects.iter().any(|it| it.name == start);
+            let has_new_object = objects.iter().any(|it| it.name > last_name);
+            if includes_start && has_new_object {
+                objects.retain(|it| it.name.as_str() > start);
+                return Ok(objects);
             }
         }
         self.list(client, request, folder).await
     }
 
-    /// Returns the token of the page on which `name` belongs, or `None` for the first page.
-    fn find_token(&self, folder: &Path, name: &Path) -> Option<String> {
+    /// Returns the token of the page on which `name` belongs, and the greatest name in that page's listing.
+    /// Returns `None` for the first page.
+    fn find_token(&self, folder: &Path, name: &Path) -> Option<(String, String)> {
         let bookmarks = self.bookmarks();
-        let bookmark = bookmarks.get(folder)?.iter().rfind(|it| it.first_name <= *name)?;
-        Some(bookmark.token.clone())
+        let Bookmarks { pages, last_name } = bookmarks.get(folder)?;
+        let page = pages.iter().rfind(|it| it.first_name <= *name)?;
+        Some((page.token.clone(), last_name.clone()))
     }
 
-    fn bookmarks(&self) -> MutexGuard<'_, HashMap<Path, Vec<Bookmark>>> {
+    fn bookmarks(&self) -> MutexGuard<'_, HashMap<Path, Bookmarks>> {
         self.bookmarks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
