@@ -24,7 +24,7 @@ use kvd_setup::memory;
 use kvd_setup::ports::{Listeners, Security};
 use kvd_setup::settings::{LogFormat, Settings};
 use kvd_setup::start;
-use kvd_state::datadir::forced;
+use kvd_state::datadir::{forced, lock};
 use kvd_telemetry::metrics::{Level, Metrics};
 use kvd_telemetry::traces::Tracer;
 use tracing::{info, warn};
@@ -71,6 +71,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     }
     let connections = limits::connections()?;
     let listeners = Listeners::bind(settings)?;
+    let _directory_lock = lock::acquire(&settings.member.data_dir)?;
     let monitoring = &settings.monitoring;
     let level = if monitoring.is_extensive { Level::Extensive } else { Level::Basic };
     let metrics = Arc::new(Metrics::new(level, kvd_api::ETCD_VERSION));

@@ -8,7 +8,7 @@ use kvd_base::urls::{Members, texts};
 use kvd_server::features::autopilot;
 use kvd_server::{Config, Ending, Server};
 use kvd_state::config::Join;
-use kvd_state::datadir::{damage, directories, forced, identity, log_location, spare};
+use kvd_state::datadir::{damage, forced, identity, log_location, spare};
 use kvd_telemetry::metrics::Metrics;
 use tracing::warn;
 
@@ -43,12 +43,7 @@ async fn complete_config(
     ports: &Ports<'_>,
 ) -> anyhow::Result<autopilot::Settings> {
     damage::restore_files(config)?;
-    if directories::is_in_use(&config.data_dir) {
-        // A second start must not erase the running member's record that `--force-new-cluster` was used.
-        forced::ignore_if_used(config);
-    } else {
-        forced::resolve(config)?;
-    }
+    forced::resolve(config)?;
     // An unreadable directory is reported when the member opens it.
     let has_data = identity::path(config).try_exists().unwrap_or(true);
     check_membership(settings, config, has_data)?;

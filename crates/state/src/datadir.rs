@@ -5,6 +5,7 @@ pub mod damage;
 pub mod directories;
 pub mod forced;
 pub mod identity;
+pub mod lock;
 pub mod log_location;
 pub mod origin;
 pub mod outvoted;

@@ -592,6 +592,6 @@ async fn a_second_process_keeps_the_record_of_force_new_cluster() -> Result<()> 
     let mut second = Member::new("m0", &cluster.folder().join("m0"))?;
     second.start(&format!("m0={}", second.peer_url()))?;
     second.wait_exit(Duration::from_secs(30)).await?;
-    ensure!(second.log().contains("LOCK") && record.exists(), "{}", second.log());
+    ensure!(second.log().contains("is in use") && record.exists(), "{}", second.log());
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use kvd_mvcc::backend::is_damage;
 use kvd_raft::wal::{self, Inspection};
 use kvd_state::datadir::identity::{self, Identity};
-use kvd_state::datadir::{damage, directories, log_location, spare};
+use kvd_state::datadir::{damage, lock, log_location, spare};
 use rustix::stdio::{dup2_stderr, dup2_stdout};
 
 use super::scratch::Scratch;
@@ -22,7 +22,7 @@ use super::store::store_dir;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Write) -> Outcome {
-    if directories::is_in_use(data_dir) {
+    if lock::is_store_in_use(data_dir) {
         return Err(in_use(data_dir));
     }
     let mut report = Report { out, problems: 0 };

@@ -3,7 +3,7 @@
 //! A new directory is durable only once its *parent* has been synced. If only its contents were synced, a
 //! power failure can remove the directory with everything in it.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
@@ -173,13 +173,6 @@ fn sync_above(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns true if a process is writing to the store in `data_dir`. Returns false if the lock file cannot be
-/// read, which opening the store then reports.
-pub fn is_in_use(data_dir: &Path) -> bool {
-    File::open(data_dir.join("member/store/LOCK"))
-        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 #[cfg(test)]

@@ -168,3 +168,21 @@ async fn an_older_member_abstains_and_another_one_sends_its_store() -> Result<()
     until_repaired(&cluster.members[0], 1).await?;
     cluster.equal_hashes(DEADLINE).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_process_is_refused_while_a_member_waits_for_its_repair() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    for member in &mut cluster.members {
+        member.terminate(DEADLINE).await?;
+    }
+    damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
+    cluster.spawn(0)?;
+    cluster.members[0].wait_log("the store is not repaired", LONG_DEADLINE).await?;
+    let record = cluster.members[0].data_dir().join("member/forced");
+    fs::write(&record, "")?;
+    let mut second = Member::new("m0", &cluster.folder().join("m0"))?;
+    second.start(&format!("m0={}", second.peer_url()))?;
+    second.wait_exit(DEADLINE).await?;
+    ensure!(second.log().contains("is in use") && record.exists(), "{}", second.log());
+    Ok(())
+}
