@@ -20,7 +20,7 @@ use tracing::{error, info, warn};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     // The allocator asks for huge pages, but a small store uses little of each: 50 MiB more
     // resident memory, and more time to clear it. If the kernel cannot turn them off, only memory
     // is lost.
