@@ -86,14 +86,10 @@ mod watchers;
 use anyhow::Result;
 use kvd_raft::Bug;
 
+/// Also checks that some seeds replay exactly.
 #[test]
 fn clusters_survive_their_faults() -> Result<()> {
-    seeds::fixed_or_fresh("one_cluster", swarm::SEEDS)
-}
-
-#[test]
-fn seeds_replay_exactly() -> Result<()> {
-    seeds::twice("one_cluster", swarm::REPLAYED_SEEDS)
+    seeds::fixed_or_fresh("one_cluster", swarm::SEEDS, swarm::REPLAYED_SEEDS)
 }
 
 #[test]

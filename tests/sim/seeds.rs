@@ -3,12 +3,12 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Read;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use kvd_base::seed::env_number;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -20,6 +20,12 @@ const CLOCK: &str = concat!(include_str!("clock.c"), include_str!("host.c"));
 /// A run hangs if its list of steps does not grow for this long. A busy machine only slows it down.
 const DEADLINE: Duration = Duration::from_secs(600);
 
+/// The library that each run preloads. All tests share one compilation.
+static CLOCK_LIBRARY: LazyLock<Result<Vec<u8>>> = LazyLock::new(|| {
+    let folder = tempfile::tempdir()?;
+    Ok(std::fs::read(kvd_tests::shim::compile_for_reads(folder.path(), "clock", CLOCK)?)?)
+});
+
 /// The number of runs per seed.
 #[derive(Clone, Copy, PartialEq)]
 enum Runs {
@@ -29,8 +35,9 @@ enum Runs {
 }
 
 impl Runs {
-    fn from_environment() -> Runs {
-        if env_number("KVD_SIM_TWICE").is_some_and(|it| it > 0) { Runs::Twice } else { Runs::Once }
+    fn of(seed: u64, replayed: &[u64]) -> Runs {
+        let replays_all = env_number("KVD_SIM_TWICE").is_some_and(|it| it > 0);
+        if replays_all || replayed.contains(&seed) { Runs::Twice } else { Runs::Once }
     }
 }
 
@@ -63,21 +70,21 @@ pub fn all(test: &str, usual_count: u64) -> Result<()> {
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
         (None, None) => (1..=usual_count).collect(),
     };
-    run_seeds(test, &seeds, Runs::from_environment(), |_| Ok(()))
+    run_seeds(test, &seeds, &[], |_| Ok(()))
 }
 
 /// Runs the ignored `test` twice with each of the `seeds`.
 ///
 /// Errors: a seed has failed, or its runs differ.
 pub fn twice(test: &str, seeds: &[u64]) -> Result<()> {
-    run_seeds(test, seeds, Runs::Twice, |_| Ok(()))
+    run_seeds(test, seeds, seeds, |_| Ok(()))
 }
 
 /// Runs the ignored `test` with the `fixed` seeds, or those of the environment, and reports what they have
-/// reached.
+/// reached. Those that are also in `replayed` run twice.
 ///
-/// Errors: a seed has failed, or the `fixed` seeds have missed a kind of event.
-pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
+/// Errors: a seed has failed or its runs differ, or the `fixed` seeds have missed a kind of event.
+pub fn fixed_or_fresh(test: &str, fixed: &[u64], replayed: &[u64]) -> Result<()> {
     let seeds = match (env_number("KVD_SEED"), env_number("KVD_SIM_FRESH")) {
         (Some(seed), None) => vec![seed],
         (first, Some(count)) => {
@@ -86,7 +93,7 @@ pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
         }
         (None, None) => fixed.to_vec(),
     };
-    run_seeds(test, &seeds, Runs::from_environment(), |summaries| {
+    run_seeds(test, &seeds, replayed, |summaries| {
         let mut events = swarm::event_names();
         paths::report(&events, summaries);
         events.retain(|name| paths::count(name, summaries) == 0);
@@ -100,12 +107,11 @@ pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
 fn run_seeds(
     test: &str,
     seeds: &[u64],
-    runs: Runs,
+    replayed: &[u64],
     report: impl FnOnce(&[String]) -> Result<()>,
 ) -> Result<()> {
     ensure!(!seeds.is_empty(), "0 seeds test nothing: ask for 1 or more");
-    let folder = tempfile::tempdir()?;
-    let clock = compile(folder.path())?;
+    let clock = CLOCK_LIBRARY.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     let summaries = Mutex::new(Vec::new());
     let left = Mutex::new(seeds.iter());
     let failed = Mutex::new(Vec::new());
@@ -114,7 +120,7 @@ fn run_seeds(
             scope.spawn(|| {
                 while let Some(seed) = { lock(&left).next() } {
                     let begun = Instant::now();
-                    let result = run_seed(test, &clock, *seed, runs);
+                    let result = run_seed(test, clock, *seed, Runs::of(*seed, replayed));
                     let took = begun.elapsed().as_secs_f64();
                     match result {
                         Ok(summary) => {
@@ -147,7 +153,7 @@ fn run_seeds(
 /// Runs one seed, and returns its summary with the hash of its steps.
 ///
 /// Errors: the output of the run if it has failed, or the difference between its runs.
-fn run_seed(test: &str, clock: &Path, seed: u64, runs: Runs) -> Result<String> {
+fn run_seed(test: &str, clock: &[u8], seed: u64, runs: Runs) -> Result<String> {
     let first = run_process(test, clock, seed)?;
     if runs == Runs::Twice {
         let second = run_process(test, clock, seed)?;
@@ -165,9 +171,9 @@ fn run_seed(test: &str, clock: &Path, seed: u64, runs: Runs) -> Result<String> {
 }
 
 /// Runs one seed in a process and a folder of its own.
-fn run_process(test: &str, clock: &Path, seed: u64) -> Result<Outcome> {
+fn run_process(test: &str, clock: &[u8], seed: u64) -> Result<Outcome> {
     let folder = tempfile::tempdir()?;
-    std::fs::copy(clock, folder.path().join("clock.so"))?;
+    std::fs::write(folder.path().join("clock.so"), clock)?;
     // The arguments and the environment decide the addresses in the stack and the heap, so they are fixed.
     let child = Command::new(std::env::current_exe()?)
         .arg0("sim")
@@ -235,8 +241,4 @@ fn await_summary(mut child: Child, steps_file: &Path) -> Result<String> {
     // The name of the test may stand before the summary.
     let summary = output.lines().find_map(|line| Some(line.split_once("summary: ")?.1));
     Ok(summary.context("it ended without a summary")?.to_owned())
-}
-
-fn compile(folder: &Path) -> Result<PathBuf> {
-    kvd_tests::shim::compile_for_reads(folder, "clock", CLOCK)
 }
