@@ -77,9 +77,11 @@ pub(super) async fn wait_phase(cluster: &Cluster, phase: &str) -> Result<Value> 
 pub(super) async fn compare(old: &Client, cluster: &Cluster, revision: i64) -> Result<()> {
     let endpoint = old.endpoints().next().context("an endpoint")?.to_owned();
     wait::until("equal hashes", DEADLINE, || async {
+        // A member that lacks the revision refuses at once, so the source hashes its store only at the end.
+        let hashes = cluster.members.iter().map(|member| member.hash_kv(revision));
+        let hashes = futures_util::future::try_join_all(hashes).await?;
         let expected = old.hash_kv(&endpoint, revision).await?;
-        for member in &cluster.members {
-            let hash = member.hash_kv(revision).await?;
+        for hash in hashes {
             ensure!(hash.compact_revision == expected.compact_revision, "{hash:?} {expected:?}");
             ensure!(hash.hash == expected.hash, "{hash:?} {expected:?}");
         }

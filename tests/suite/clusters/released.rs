@@ -83,9 +83,8 @@ fn answer(member: &Member, question: &str) -> Result<String> {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn data_of_every_release_opens_whole() -> Result<()> {
-    for archive in archives()? {
+async fn check_archives(archives: Vec<PathBuf>) -> Result<()> {
+    for archive in archives {
         let name = archive.display().to_string();
         let folder = tempfile::tempdir()?;
         let mut member = unpack(&archive, folder.path())?;
@@ -102,6 +101,18 @@ async fn data_of_every_release_opens_whole() -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// This test starts late, so it checks two archives at a time. Otherwise the suite would end on one core.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_every_release_opens_whole() -> Result<()> {
+    let mut first_half = archives()?;
+    let second_half = first_half.split_off(first_half.len() / 2);
+    let (first, second) = tokio::join!(
+        tokio::spawn(check_archives(first_half)),
+        tokio::spawn(check_archives(second_half))
+    );
+    first?.and(second?)
 }
 
 /// The data is that of 0.5.0, which can read only tokens with a dot.

@@ -23,6 +23,7 @@ use rcgen::{
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -128,8 +129,17 @@ fn chains() -> Result<Vec<Chain>> {
 
 async fn admits(address: &str, ca: &Authority, chain: &Chain) -> Result<bool> {
     let identity = Identity::with_protocols(&ca.pem(), Some(&chain.shown), &[b"http/1.1"])?;
-    let answer = identity.get(address, "/version").await;
-    Ok(answer.is_ok_and(|answer| answer.starts_with("HTTP/")))
+    Ok(start_of_answer(&identity, address).await.is_ok_and(|start| start == *b"HTTP/"))
+}
+
+/// Does not wait for the end of the connection, because etcd's peer port often delays that by five seconds.
+async fn start_of_answer(identity: &Identity, address: &str) -> Result<[u8; 5]> {
+    let mut stream = identity.connect(address).await?;
+    let request = format!("GET /version HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut start = [0; 5];
+    stream.read_exact(&mut start).await?;
+    Ok(start)
 }
 
 /// Returns for each chain if the client, the peer and the metrics port admit it.
