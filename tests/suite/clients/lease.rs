@@ -26,6 +26,11 @@ use tonic::transport::{Channel, Endpoint};
 const SECOND: Duration = Duration::from_secs(1);
 /// The default `--election-timeout` in seconds. A new leader adds it to every lease.
 const ELECTION: i64 = 1;
+/// The same for [`LONG_ELECTION_TIMEOUT`].
+const LONG_ELECTION: i64 = 3;
+/// A TTL that a test can wait for, and that outlasts a pause between two requests.
+const SHORT_TTL: i64 = 5;
+const SHORT_LIFE: Duration = Duration::from_secs(SHORT_TTL.unsigned_abs());
 /// Seconds that a leader may take to revoke an expired lease.
 const OVERDUE_MAX: i64 = 4;
 /// Seconds that a lease may gain from an election and from pauses of the leader. The tests let a lease age
@@ -66,12 +71,12 @@ async fn time_to_live(member: &Member, id: i64) -> Result<LeaseTimeToLiveRespons
     Ok(answer.into_inner())
 }
 
-/// Waits until a lease is revoked. Fails if the lease ever has more time left than `ttl` allows, or is long
+/// Waits until a lease is revoked. Fails if the lease ever has more than `left_max` seconds left, or is long
 /// overdue. It asks the leader for those times, because a lease does not age while the leader is paused.
-async fn wait_expiry(member: &Member, id: i64, ttl: i64) -> Result<()> {
+async fn wait_expiry(member: &Member, id: i64, left_max: i64) -> Result<()> {
     let lease = wait::closely_until("the expiry", DEADLINE, || async {
         let lease = time_to_live(member, id).await?;
-        let is_on_time = (-OVERDUE_MAX..=ttl + ELECTION).contains(&lease.ttl);
+        let is_on_time = (-OVERDUE_MAX..=left_max).contains(&lease.ttl);
         ensure!(lease.granted_ttl == 0 || !is_on_time, "{lease:?}");
         Ok(lease)
     })
@@ -206,26 +211,26 @@ async fn who_hears_of_the_end_of_a_leases_key_finds_no_lease() -> Result<()> {
 
 #[tokio::test]
 async fn a_lease_expires_on_time_and_lives_while_a_follower_renews_it() -> Result<()> {
-    let cluster = Cluster::start(3, &[]).await?;
+    let cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
     let follower = &cluster.members[(leader + 1) % 3];
-    grant(follower, 3, 1).await?;
+    grant(follower, SHORT_TTL, 1).await?;
     follower.put_with_lease("kept", "", 1).await?;
     let before_grant = Instant::now();
-    grant(follower, 3, 2).await?;
+    grant(follower, SHORT_TTL, 2).await?;
     follower.put_with_lease("lost", "", 2).await?;
     let renewing = async {
-        while keep_alive(follower, 1).await? == 3 {
+        while keep_alive(follower, 1).await? == SHORT_TTL {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         bail!("the renewed lease has expired")
     };
     let expiring = async {
-        wait_expiry(follower, 2, 3).await?;
+        wait_expiry(follower, 2, SHORT_TTL).await?;
         let lived = before_grant.elapsed();
-        ensure!(lived >= 3 * SECOND, "expired after {lived:?}");
+        ensure!(lived >= SHORT_LIFE, "expired after {lived:?}");
         // The other lease outlives a second TTL.
-        tokio::time::sleep(3 * SECOND).await;
+        tokio::time::sleep(SHORT_LIFE).await;
         assert_eq!(keys(follower).await?.0, 1, "one has expired, one is kept");
         Ok(())
     };
@@ -233,7 +238,7 @@ async fn a_lease_expires_on_time_and_lives_while_a_follower_renews_it() -> Resul
         failed = renewing => return failed,
         expired = expiring => expired?,
     }
-    wait_expiry(follower, 1, 3).await?;
+    wait_expiry(follower, 1, SHORT_TTL).await?;
     assert_eq!(keys(follower).await?.0, 0);
     Ok(())
 }
@@ -249,7 +254,7 @@ async fn a_leaders_death_neither_shortens_a_lease_nor_makes_it_last() -> Result<
     tokio::time::sleep(2 * SECOND).await;
     cluster.members[leader].kill()?;
     let new_leader = &cluster.members[cluster.leader().await?];
-    wait_expiry(new_leader, 1, 4).await?;
+    wait_expiry(new_leader, 1, 4 + ELECTION).await?;
     let lived = before_grant.elapsed();
     ensure!(lived >= 4 * SECOND, "expired after {lived:?}");
     assert_eq!(keys(new_leader).await?.0, 0);
@@ -262,14 +267,14 @@ async fn a_leaders_death_neither_shortens_a_lease_nor_makes_it_last() -> Result<
 #[tokio::test]
 async fn what_is_left_of_a_lease_survives_the_leaders_death() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
-    let leader = cluster.leader().await?;
-    let other = (leader + 1) % 3;
     let before_grant = Instant::now();
     for id in [1, 2] {
-        grant(&cluster.members[other], 60, id).await?;
+        grant(&cluster.members[0], 60, id).await?;
     }
     let granted = before_grant..Instant::now();
     tokio::time::sleep(12 * SECOND).await;
+    let leader = cluster.leader().await?;
+    let other = (leader + 1) % 3;
     let before_renewal = Instant::now();
     assert_eq!(keep_alive(&cluster.members[other], 2).await?, 60);
     let renewed = before_renewal..Instant::now();
@@ -288,16 +293,16 @@ async fn what_is_left_of_a_lease_survives_the_leaders_death() -> Result<()> {
 #[tokio::test]
 async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
-    let leader = cluster.leader().await?;
-    let at = &cluster.members[leader];
-    grant(at, 60, 1).await?;
+    grant(&cluster.members[0], 60, 1).await?;
     let granted = Instant::now();
     tokio::time::sleep(10 * SECOND).await;
+    let leader = cluster.leader().await?;
+    let at = &cluster.members[leader];
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     for other in others {
         cluster.members[other].signal(Signal::STOP)?;
     }
-    wait::closely_until("the loss of the quorum", 20 * SECOND, || async {
+    wait::closely_until("the loss of the quorum", DEADLINE, || async {
         let leader = at.status().await?.leader;
         ensure!(leader == 0, "{leader:x} leads");
         Ok(())
@@ -316,6 +321,7 @@ async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
 #[tokio::test]
 async fn leases_and_their_keys_survive_a_restart_of_all() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
+    let before_grant = Instant::now();
     grant(&cluster.members[0], 100, 7).await?;
     cluster.members[0].put_with_lease("a", "", 7).await?;
     for member in &mut cluster.members {
@@ -325,7 +331,8 @@ async fn leases_and_their_keys_survive_a_restart_of_all() -> Result<()> {
     for member in &cluster.members {
         let lease = time_to_live(member, 7).await?;
         // After an election a lease may have its whole TTL again, plus one election timeout.
-        ensure!((90..=101).contains(&lease.ttl), "{lease:?}");
+        let least = 99 - i64::try_from(before_grant.elapsed().as_secs())?;
+        ensure!((least..=100 + ELECTION).contains(&lease.ttl), "{lease:?}");
         assert_eq!((lease.granted_ttl, lease.keys), (100, vec![Bytes::from_static(b"a")]));
         let listed = leases(member).await?.lease_leases(LeaseLeasesRequest {}).await?;
         assert_eq!(listed.into_inner().leases.len(), 1);
@@ -333,7 +340,6 @@ async fn leases_and_their_keys_survive_a_restart_of_all() -> Result<()> {
     Ok(())
 }
 
-/// Renews a lease through one member. Returns `None` if there is no answer within a second.
 /// Adds checkpointed leases to the store of a stopped member. A leader would need five minutes for that.
 fn store_leases(member: &Member, count: i64, ttl: i64, remaining_ttl: i64) -> Result<()> {
     let directory = member.data_dir().join("member/store");
@@ -353,7 +359,7 @@ async fn renewals_clear_their_checkpoints_together_and_survive_a_crash_of_all() 
     const LEASES: i64 = 1200;
     const TTL: i64 = 3600;
     const CHECKPOINT: i64 = 1000;
-    let mut cluster = Cluster::start(3, &[]).await?;
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     for member in &mut cluster.members {
         member.terminate(DEADLINE).await?;
         store_leases(member, LEASES, TTL, CHECKPOINT)?;
@@ -384,6 +390,7 @@ async fn renewals_clear_their_checkpoints_together_and_survive_a_crash_of_all() 
     Ok(())
 }
 
+/// Renews a lease through one member. Returns `None` if there is no answer within a second.
 async fn try_keep_alive(member: &Member, id: i64) -> Option<i64> {
     let answer = tokio::time::timeout(SECOND, keep_alive(member, id)).await;
     answer.ok()?.ok()
@@ -394,19 +401,19 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
     let cluster = Cluster::start(3, &[]).await?;
     let leader = cluster.leader().await?;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
-    grant(&cluster.members[others[0]], 3, 1).await?;
+    grant(&cluster.members[others[0]], SHORT_TTL, 1).await?;
     cluster.members[others[0]].put_with_lease("a", "", 1).await?;
     cluster.members[leader].signal(Signal::STOP)?;
     let stopped = Instant::now();
     let mut renewed = Instant::now();
     // Both members relay renewals, first to a leader that does not answer, then to the next one.
-    while stopped.elapsed() < 7 * SECOND || renewed < stopped + 2 * SECOND {
+    while stopped.elapsed() < SHORT_LIFE + 4 * SECOND || renewed < stopped + 2 * SECOND {
         ensure!(stopped.elapsed() < DEADLINE, "no renewal without the old leader");
         for other in others {
             let before = Instant::now();
             match try_keep_alive(&cluster.members[other], 1).await {
                 Some(ttl) => {
-                    ensure!(ttl == 3, "TTL {ttl}, {:?} after the renewal", renewed.elapsed());
+                    ensure!(ttl == SHORT_TTL, "TTL {ttl} after {:?}", renewed.elapsed());
                     renewed = before;
                 }
                 None => println!("no answer {:?} after the stop", stopped.elapsed()),
@@ -420,16 +427,16 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
         for member in &cluster.members {
             let before = Instant::now();
             if let Some(ttl) = try_keep_alive(member, 1).await {
-                ensure!(ttl == 3, "TTL {ttl}, {:?} after the renewal", renewed.elapsed());
+                ensure!(ttl == SHORT_TTL, "TTL {ttl} after {:?}", renewed.elapsed());
                 renewed = before;
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let at = &cluster.members[others[0]];
-    wait_expiry(at, 1, 3).await?;
+    wait_expiry(at, 1, SHORT_TTL + ELECTION).await?;
     let lived = renewed.elapsed();
-    ensure!(lived >= 3 * SECOND, "expired {lived:?} after a renewal");
+    ensure!(lived >= SHORT_LIFE, "expired {lived:?} after a renewal");
     assert_eq!(keys(at).await?.0, 0);
     cluster.equal_hashes(20 * SECOND).await?;
     Ok(())
@@ -438,13 +445,13 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
 #[tokio::test]
 async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() -> Result<()> {
     const LEASES: i64 = 300;
-    let mut cluster = Cluster::start(3, &[]).await?;
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
     let other = &cluster.members[(leader + 1) % 3];
     let mut client = leases(other).await?;
     let mut kv = other.kv().await?;
     for id in 1..=LEASES {
-        client.lease_grant(LeaseGrantRequest { ttl: 2, id }).await?;
+        client.lease_grant(LeaseGrantRequest { ttl: SHORT_TTL, id }).await?;
         let request =
             PutRequest { key: Bytes::from(format!("k/{id}")), lease: id, ..PutRequest::default() };
         kv.put(request).await?;
@@ -461,7 +468,7 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     cluster.members[leader].kill()?;
     let survivor = cluster.leader().await?;
     let at = &cluster.members[survivor];
-    wait_expiry(at, LEASES, 2).await?;
+    wait_expiry(at, LEASES, SHORT_TTL + LONG_ELECTION).await?;
     wait::until("the end of all leases", 30 * SECOND, || async {
         let (count, _) = keys(at).await?;
         ensure!(count == 0, "{count} keys");

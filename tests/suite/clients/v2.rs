@@ -405,7 +405,7 @@ async fn a_ttl_ends_a_directory_and_all_below_it() -> Result<()> {
     assert_eq!((&event["node"]["dir"], &event["prevNode"]["dir"]), (&true.into(), &true.into()));
     assert_eq!(http::get(&address, "/v2/keys/d/x")?.status, 404);
     assert_eq!(http::get(&address, "/v2/keys/kept")?.status, 200);
-    wait::until("the count", Duration::from_secs(5), || async {
+    wait::until("the count", wait::DEADLINE, || async {
         let stats = http::get(&address, "/v2/stats/store")?.json()?;
         ensure!(stats["expireCount"] == 1, "{stats}");
         Ok(())

@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchRequest,
 };
 use kvd_api::wire::WatchResponse;
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
@@ -20,7 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 /// Flags for frequent snapshots and a short log.
-const SHORT_LOG: [&str; 4] = ["--snapshot-count", "20", "--snapshot-catchup-entries", "5"];
+const SHORT_LOG: [&str; 3] =
+    ["--snapshot-count=20", "--snapshot-catchup-entries=5", LONG_ELECTION_TIMEOUT];
 
 /// Revision and key of each put or event, in order.
 type Events = Vec<(i64, Bytes)>;
@@ -139,7 +140,7 @@ async fn leave_behind(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn defragmentation_takes_nothing_from_watchers() -> Result<()> {
-    let cluster = Cluster::start(3, &[]).await?;
+    let cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let mut watchers = Vec::new();
     for member in &cluster.members {
         watchers.push(Watcher::from(member, 1).await?);

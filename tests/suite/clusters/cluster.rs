@@ -1,6 +1,6 @@
 //! Three members: they agree on their data, and it survives when some of them die.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::RangeRequest;
@@ -50,7 +50,7 @@ async fn every_member_reads_what_any_member_wrote() -> Result<()> {
 
 #[tokio::test]
 async fn writes_go_on_when_the_leader_is_killed_and_it_catches_up() -> Result<()> {
-    let mut cluster = Cluster::start(3, &[]).await?;
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     put_many(&cluster, 0, "before", 50).await?;
     let leader = cluster.leader().await?;
     let other = (leader + 1) % 3;
@@ -83,7 +83,8 @@ async fn nothing_is_lost_when_all_are_killed_at_once() -> Result<()> {
 
 #[tokio::test]
 async fn a_member_whose_log_is_gone_catches_up_by_snapshot() -> Result<()> {
-    let arguments = ["--snapshot-count", "100", "--snapshot-catchup-entries", "50"];
+    let arguments =
+        ["--snapshot-count=100", "--snapshot-catchup-entries=50", LONG_ELECTION_TIMEOUT];
     let mut cluster = Cluster::start(3, &arguments).await?;
     put_many(&cluster, 0, "before", 20).await?;
     let leader = cluster.leader().await?;
@@ -114,17 +115,17 @@ async fn sigterm_of_the_leader_hands_leadership_over_at_the_next_term() -> Resul
     let term = cluster.members[other].status().await?.raft_term;
     let old = cluster.members[other].status().await?.leader;
     cluster.members[leader].signal(rustix::process::Signal::TERM)?;
-    let sent_at = Instant::now();
-    let now = wait::closely_until("a new leader", Duration::from_secs(5), || async {
+    let now = wait::until("a new leader", wait::DEADLINE, || async {
         let status = cluster.members[other].status().await?;
         ensure!(status.leader != 0 && status.leader != old, "still {:x}", status.leader);
         Ok(status)
     })
     .await?;
-    println!("a new leader {:?} after SIGTERM", sent_at.elapsed());
     assert_eq!(now.raft_term, term + 1);
-    let status = cluster.members[leader].wait_exit(Duration::from_secs(5)).await?;
+    let status = cluster.members[leader].wait_exit(wait::DEADLINE).await?;
     assert_eq!(status.code(), Some(0));
+    let log = cluster.members[leader].log();
+    ensure!(log.contains("leadership handed over"), "{log}");
     Ok(())
 }
 

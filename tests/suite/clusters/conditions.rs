@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::pb::{AlarmMember, AlarmType};
-use kvd_tests::cluster::{Cluster, READY_DEADLINE};
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
 use kvd_tests::{http, wait};
@@ -71,7 +71,7 @@ async fn problems(member: &Member) -> Result<Vec<Value>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_followers_without_a_link_are_one_finding() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &[])?;
+    let mut cluster = Cluster::prepare(3, &[LONG_ELECTION_TIMEOUT])?;
     let network = Network::between(&mut cluster, Duration::ZERO).await?;
     network.start_members(&mut cluster)?;
     cluster.start_all().await?;

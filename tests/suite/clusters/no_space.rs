@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use kvd_api::pb::kvdpb::Quota;
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
@@ -223,7 +223,7 @@ async fn doctor_blames_the_disk_for_as_long_as_it_keeps_the_alarm_active() -> Re
 /// The follower's quota is lower than the history that it replays, but not than the data that is left.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_replays_a_compacted_history_raises_no_alarm() -> Result<()> {
-    let mut cluster = Cluster::start(3, &[]).await?;
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     cluster.members[2].kill()?;
     wait::until("a leader", DEADLINE, || put(&cluster.members[0], "a", 1)).await?;
     for _ in 0..12 {

@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::{
     CompactionRequest, MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest,
 };
 use kvd_base::seed::env_number;
-use kvd_tests::cluster::{Cluster, READY_DEADLINE};
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
 use kvd_tests::requests;
@@ -20,9 +20,11 @@ use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use rustix::process::Signal;
 
-/// Flags for a log that is cut often, so that a member soon needs a snapshot.
-pub(super) const SHORT_LOG: [&str; 4] =
-    ["--snapshot-count", "10", "--snapshot-catchup-entries", "5"];
+use crate::stalls::{stalling_disks, until_a_write_waits};
+
+/// Flags for a log that is cut often, so that a member soon needs a snapshot, and for a leader that stays.
+pub(super) const SHORT_LOG: [&str; 3] =
+    ["--snapshot-count=10", "--snapshot-catchup-entries=5", LONG_ELECTION_TIMEOUT];
 const VALUE_BYTES: usize = 1_000_000;
 
 /// Returns a value that no engine can compress.
@@ -64,26 +66,22 @@ async fn fall_behind(cluster: &Cluster, at: usize, count: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind() -> Result<()> {
-    let mut cluster = Cluster::start(3, &SHORT_LOG).await?;
+    let mut cluster = Cluster::prepare(3, &SHORT_LOG)?;
+    let switches = stalling_disks(&mut cluster)?;
+    cluster.start_all().await?;
     let leader = cluster.leader().await?;
     let away = (leader + 1) % 3;
     cluster.members[away].kill()?;
     fall_behind(&cluster, leader, 60).await?;
 
+    // The receiver's disk holds up the transfer at its first segment.
+    cluster.members[away].set_variable("KVD_TEST_STALL_FILES", "member/store/db/2/segments/");
+    std::fs::write(&switches[away], "")?;
     cluster.spawn(away)?;
-    let end = Instant::now() + DEADLINE;
-    let sender = loop {
-        // Pause the receiver as soon as it has received some data.
-        let some = parts(&cluster.members[away]);
-        if some.iter().any(|part| part.metadata().is_ok_and(|part| part.len() > 0)) {
-            cluster.members[away].signal(Signal::STOP)?;
-            break cluster.leader().await?;
-        }
-        ensure!(Instant::now() < end, "no snapshot: {}", cluster.members[away].log());
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    };
+    until_a_write_waits(&switches[away]).await?;
+    let sender = cluster.leader().await?;
     cluster.members[sender].kill()?;
-    cluster.members[away].signal(Signal::CONT)?;
+    std::fs::remove_file(&switches[away])?;
     // Without the sender, there is no quorum unless the member that waits for the snapshot votes.
     cluster.members[away].wait_ready(DEADLINE).await?;
     cluster.restart(sender).await?;
@@ -98,7 +96,10 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
     })
     .await?;
     let log = cluster.members[away].log();
-    ensure!(log.contains("receiving a snapshot"), "{log}");
+    // Only the first line of a transfer has its estimated size.
+    let is_start =
+        |line: &&str| line.contains("receiving a snapshot") && line.contains("about_bytes");
+    ensure!(log.lines().filter(is_start).count() >= 2, "{log}");
     ensure!(log.contains("installed a snapshot"), "{log}");
     Ok(())
 }
@@ -116,8 +117,10 @@ async fn a_transfer_resumes_when_its_connection_breaks() -> Result<()> {
     for member in &mut cluster.members[..2] {
         member.wait_ready(READY_DEADLINE).await?;
     }
-    fall_behind(&cluster, 0, 16).await?;
-    cluster.members[1].cut_log(DEADLINE).await?;
+    for number in 0..16 {
+        put(&cluster.members[0], number).await?;
+    }
+    tokio::try_join!(cluster.members[0].cut_log(DEADLINE), cluster.members[1].cut_log(DEADLINE))?;
 
     network.break_after(6 * VALUE_BYTES);
     cluster.members[2].start(&initial)?;

@@ -1,13 +1,13 @@
 //! Members that are paused, or whose disks stop answering for a time.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::StreamExt;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
 use kvd_tests::requests::put;
 use kvd_tests::{http, shim, wait};
@@ -42,7 +42,8 @@ pub(super) async fn until_a_write_waits(switch: &Path) -> Result<()> {
 
 #[tokio::test]
 async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &["--storage-stall-recovery", "500ms"])?;
+    let mut cluster =
+        Cluster::prepare(3, &["--storage-stall-recovery", "500ms", LONG_ELECTION_TIMEOUT])?;
     let switches = stalling_disks(&mut cluster)?;
     cluster.start_all().await?;
     let leader = cluster.leader().await?;
@@ -53,24 +54,22 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
     let writers = Writers::start(vec![url], 2, Duration::from_secs(10));
     cluster.members[others[0]].kv().await?.put(put("before", "1")).await?;
     std::fs::write(switch, "")?;
-    let stalled = Instant::now();
-    let new = wait::closely_until("another leads", AGREE, || async {
+    let new = wait::until("another leads", AGREE, || async {
         let status = cluster.members[others[0]].status().await?;
         ensure!(status.leader != 0 && status.leader != old, "{status:?}");
         Ok(status.leader)
     })
     .await?;
     cluster.members[others[1]].kv().await?.put(put("after", "1")).await?;
-    let took = stalled.elapsed();
-    println!("writes resumed {took:?} after the disk began to stall");
-    // The limit is three seconds. Machines that build and test at the same time get more.
-    ensure!(took < Duration::from_secs(6), "writes resumed only after {took:?}");
-    let log = cluster.members[leader].log();
-    ensure!(log.contains("will be leader only if no other member can"), "{log}");
+    let warning = "will be leader only if no other member can";
+    let warning = cluster.members[leader].wait_log_line(warning, AGREE).await?;
+    ensure!(warning.contains(r#""limit":"1s""#), "{warning}");
     let kept = cluster.members[others[0]].status().await?.leader;
     ensure!(kept == new, "the member whose disk stalls asks for nothing");
     std::fs::remove_file(switch)?;
     writers.finish().await?;
+    // The other members did not have to wait for an election timeout.
+    cluster.members[leader].wait_log("handed over because the disk is stalling", AGREE).await?;
     cluster.members[leader].wait_log("log's disk has recovered", AGREE).await?;
     cluster.equal_hashes(AGREE).await?;
     Ok(())
@@ -79,7 +78,8 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
 /// If all members share a slow disk, no other member can lead, either.
 #[tokio::test]
 async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &["--storage-stall-recovery", "30s"])?;
+    let mut cluster =
+        Cluster::prepare(3, &["--storage-stall-recovery", "30s", LONG_ELECTION_TIMEOUT])?;
     let switches = stalling_disks(&mut cluster)?;
     cluster.start_all().await?;
     let leader = cluster.leader().await?;

@@ -126,11 +126,17 @@ async fn wait_fresh(member: &Member) -> Result<Value> {
 
 /// Waits until the last verification has passed, or has failed.
 async fn wait_verification(member: &Member, has_passed: bool) -> Result<Value> {
-    // A failure can be brief: a new full backup repairs the damage, and the next verification passes.
-    wait::closely_until("a verification", DEADLINE, || async {
-        let status = status(member)?;
-        ensure!(status["proof"]["ok"] == has_passed, "{status}");
-        Ok(status)
+    wait_status(member, |status| status["proof"]["ok"] == has_passed).await
+}
+
+/// Waits until a verification has found damage, and returns its log line. The status shows that only briefly,
+/// because a new full backup repairs the damage and the next verification passes.
+async fn wait_damage_found(member: &Member) -> Result<String> {
+    wait::until("a verification that finds damage", DEADLINE, || async {
+        let log = member.log();
+        let mut verifications = log.lines().filter(|line| line.contains("verified the backup"));
+        let line = verifications.find(|line| line.contains("damaged"));
+        line.map(str::to_owned).context(log)
     })
     .await
 }

@@ -16,7 +16,7 @@ use tonic::Code;
 
 /// Puts through `member` until a put is acknowledged.
 async fn put_soon(cluster: &Cluster, member: usize, request: PutRequest) -> Result<()> {
-    wait::closely_until("a write", Duration::from_secs(20), || async {
+    wait::closely_until("a write", wait::DEADLINE, || async {
         let mut kv = cluster.members[member].kv().await?;
         let write = kv.put(request.clone());
         tokio::time::timeout(Duration::from_millis(700), write).await??;

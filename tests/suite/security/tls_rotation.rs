@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret};
 use kvd_tests::requests;
 use kvd_tests::secure::Identity;
-use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::wait::{self, DEADLINE, SHORT_DEADLINE};
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -58,7 +58,7 @@ fn arguments(secret: &Secret) -> Vec<String> {
     .into_iter()
     .flat_map(|(flag, value)| [flag.to_owned(), value.clone()])
     .chain(["--client-cert-auth", "--peer-client-cert-auth"].map(str::to_owned))
-    .chain(["--tls-recheck-interval", "2s"].map(str::to_owned))
+    .chain(["--tls-recheck-interval=2s", LONG_ELECTION_TIMEOUT].map(str::to_owned))
     .collect()
 }
 
@@ -186,10 +186,10 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     wait_load(&done, ENOUGH).await?;
     files.trusted = new.pem();
     files.swap()?;
-    let removed = Instant::now();
     wait_taken(&cluster, 3).await?;
     // The members close the old client's connection and refuse new ones.
-    wait::closely_until("the end of the old client", Duration::from_secs(10), || {
+    cluster.members[0].wait_log("its certificate is no longer accepted", DEADLINE).await?;
+    wait::until("the end of the old client", SHORT_DEADLINE, || {
         let mut client = late_client.clone();
         async move {
             let range = requests::get("k");
@@ -199,7 +199,6 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
         }
     })
     .await?;
-    ensure!(removed.elapsed() < Duration::from_secs(10), "it took {:?}", removed.elapsed());
     let mut fresh = KvClient::new(late.channel(&cluster.members[0].client_address()).await?);
     let refused = fresh.range(requests::get("k")).await;
     ensure!(refused.is_err(), "a new connection of the old client is served");

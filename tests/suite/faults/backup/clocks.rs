@@ -187,9 +187,8 @@ async fn a_verification_finds_damage_from_before_the_newest_full_backup() -> Res
         deltas.for_each(|(_, delta)| delta.truncate(delta.len() - 1));
     });
     set_both_ahead(&bucket, &clock, 25)?;
-    let status = wait_verification(member, false).await?;
-    let error = status["proof"]["error"].to_string();
-    ensure!(error.contains("part/") && error.contains("damaged"), "{status}");
+    let finding = super::wait_damage_found(member).await?;
+    ensure!(finding.contains("part/"), "{finding}");
     Ok(())
 }
 

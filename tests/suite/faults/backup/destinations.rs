@@ -128,9 +128,7 @@ async fn a_verification_finds_planted_damage_and_a_new_full_backup_heals_it() ->
     let middle = object.len() / 2;
     object[middle] ^= 1;
     fs::write(&copy, object)?;
-    let status = wait_verification(&cluster.members[0], false).await?;
-    let error = status["proof"]["error"].as_str().unwrap_or_default();
-    ensure!(error.contains("damaged"), "{status}");
+    super::wait_damage_found(&cluster.members[0]).await?;
     wait::until("a new full backup", DEADLINE, || async {
         ensure!(newest(destination.path(), "full")? != copy);
         Ok(())

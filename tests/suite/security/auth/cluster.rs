@@ -7,7 +7,7 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::{
     AuthDisableRequest, AuthStatusRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
 };
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::relay::Network;
 use kvd_tests::{http, wait};
 use tonic::Code;
@@ -113,8 +113,13 @@ impl EqualAuth for Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
-    let arguments =
-        [CHEAP[0], CHEAP[1], "--snapshot-count", "20", "--snapshot-catchup-entries", "5"];
+    let arguments = [
+        CHEAP[0],
+        CHEAP[1],
+        "--snapshot-count=20",
+        "--snapshot-catchup-entries=5",
+        LONG_ELECTION_TIMEOUT,
+    ];
     let mut cluster = Cluster::start(3, &arguments).await?;
     let leader = cluster.leader().await?;
     let behind = (leader + 1) % 3;

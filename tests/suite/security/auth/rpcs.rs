@@ -16,6 +16,7 @@ use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_api::wire::WatchResponse;
 use kvd_tests::member::Member;
 use kvd_tests::requests;
+use kvd_tests::wait::DEADLINE;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -254,6 +255,9 @@ pub async fn call(session: &Session, rpc: &str, message: Vec<u8>) -> Result<Byte
         let first = answers.message().await?.unwrap_or_default();
         Ok(first)
     };
+    if !["/Lock", "/Campaign", "/Observe"].iter().any(|method| rpc.ends_with(method)) {
+        return tokio::time::timeout(DEADLINE, answer).await.expect("an answer in time");
+    }
     // A call that waits for other clients has been admitted.
     match tokio::time::timeout(Duration::from_secs(3), answer).await {
         Ok(answer) => answer,
