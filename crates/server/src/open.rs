@@ -109,7 +109,7 @@ async fn assemble(
     space: Space,
 ) -> Result<Arc<Migration>> {
     let store = writer.store();
-    forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
+    forced::resolve_unrecorded(&mut config, &apply::members(&store)?, store.applied()).await?;
     let (identity, bootstrap) = identify(&config, &store)?;
     metrics.identify(identity.member_id);
     let stop_repairing = repair_records_at_start(&config, &identity, &store);

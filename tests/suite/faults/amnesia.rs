@@ -397,7 +397,7 @@ async fn force_new_cluster_acts_on_restored_data_and_keeps_the_marker_until_it_h
     let mut cluster = Cluster::start(2, &[]).await?;
     wait::until("a write", DEADLINE, || cluster.members[0].put("key", "saved")).await?;
     save_backup(&cluster).await?;
-    cluster.members[0].kill()?;
+    cluster.members.iter_mut().try_for_each(Member::kill)?;
     restore(&cluster, 0, "'test#1'")?;
     let member_dir = cluster.members[0].data_dir().join("member");
     let marker = member_dir.join("removed");
@@ -416,4 +416,38 @@ async fn force_new_cluster_acts_on_restored_data_and_keeps_the_marker_until_it_h
     ensure!(!marker.exists());
     assert_eq!(get(&cluster, 0, "key").await?.context("the key")?, "saved");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_new_cluster_that_was_left_in_the_settings_does_not_split_a_restored_cluster()
+-> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    save_backup(&cluster).await?;
+    cluster.members.iter_mut().try_for_each(Member::kill)?;
+    for index in 0..3 {
+        restore(&cluster, index, "'test#1'")?;
+    }
+    cluster.spawn(0)?;
+    wait::until("its peer port", DEADLINE, || async {
+        Ok(TcpStream::connect(cluster.members[0].peer_address())?)
+    })
+    .await?;
+    for member in &mut cluster.members[1..] {
+        member.add_arguments(&["--force-new-cluster"]);
+    }
+    cluster.start_all().await?;
+    for member in &cluster.members[1..] {
+        let log = member.log();
+        ensure!(log.contains("is ignored, because a majority of the members is running"), "{log}");
+    }
+    wait::until("a write", DEADLINE, || cluster.members[1].put("key", "shared")).await?;
+    assert_eq!(get(&cluster, 2, "key").await?.context("the key")?, "shared");
+
+    // The way out that the warning describes.
+    for flag in ["--force-new-cluster=false", "--force-new-cluster"] {
+        cluster.members[2].kill()?;
+        cluster.members[2].add_arguments(&[flag]);
+        cluster.restart(2).await?;
+    }
+    cluster.members[2].wait_log("this member is now the only one", DEADLINE).await
 }

@@ -6,7 +6,8 @@
 //!
 //! Version 0.1.0 did not write it, so a second file, `member/armed`, records that a later version has run
 //! without the flag, or has restored the data. If neither file exists, the flag takes effect only if the
-//! cluster has no quorum.
+//! cluster has no quorum. The same holds at the first start after a restore, which has erased
+//! `member/forced` but not the flag that an earlier recovery left in the settings.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,9 +17,10 @@ use std::time::Duration;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::ids::MemberId;
 use kvd_base::tasks;
+use kvd_mvcc::Position;
 use tokio::time::timeout;
 
-use super::{directories, identity};
+use super::{directories, identity, log_location};
 use crate::config::Config;
 use crate::error::{Error, Result};
 
@@ -31,7 +33,7 @@ fn armed_path(config: &Config) -> PathBuf {
     config.member_dir().join(ARMED_FILE)
 }
 
-/// Lets the next `--force-new-cluster` take effect, whether or not the other members are running.
+/// Records that `--force-new-cluster` has not taken effect on this data.
 pub(super) fn arm(member_dir: &Path) -> Result<()> {
     identity::write_durably(&member_dir.join(ARMED_FILE), b"")
 }
@@ -116,15 +118,22 @@ pub fn record(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Handles data from kvd 0.1.0, which did not record whether `--force-new-cluster` had already been used.
-/// Ignores the flag if enough of `members` are reachable to form a quorum with this member.
-pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Result<()> {
+/// Handles data that cannot tell whether `--force-new-cluster` is left from an earlier use: that of kvd
+/// 0.1.0, and freshly restored data. Ignores the flag if enough of `members` are reachable to form a quorum
+/// with this member. `applied` is the store's log position.
+pub async fn resolve_unrecorded(
+    config: &mut Config,
+    members: &[Member],
+    applied: Option<Position>,
+) -> Result<()> {
+    let has_run_without_flag = armed_path(config).exists()
+        && !applied.is_some_and(|position| log_location::is_freshly_restored(config, &position));
     let voters = members.iter().filter(|member| !member.is_learner);
     let (this, others): (Vec<&Member>, Vec<&Member>) = voters
         .partition(|member| member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url)));
     // If no voter has this member's peer URLs (`this` is empty), the data was copied to another address.
     // `--force-new-cluster` must then take effect.
-    if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
+    if !config.force_new_cluster || has_run_without_flag || this.is_empty() {
         return Ok(());
     }
     let dials = others.iter().map(|other| {
@@ -136,5 +145,11 @@ pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Resu
         return Ok(());
     }
     record(config)?;
-    resolve(config)
+    config.force_new_cluster = false;
+    tracing::warn!(
+        "--force-new-cluster is ignored, because a majority of the members is running, and the flag may be \
+         left from an earlier recovery: remove it. To expel those members, start once without the flag, and \
+         then again with it"
+    );
+    Ok(())
 }

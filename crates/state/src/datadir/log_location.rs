@@ -133,13 +133,16 @@ pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
     identity::write_durably(&path, &line)
 }
 
+/// Returns true if the store, which is at `position`, was restored and no member has started on it since.
+pub(super) fn is_freshly_restored(config: &Config, position: &kvd_mvcc::Position) -> bool {
+    // A restore writes no copy of the vote, but every start does.
+    kvd_raft::is_seeded(position.bytes.clone()) && !config.member_dir().join(VOTE_COPY).exists()
+}
+
 /// At the first start after a restore, fails unless the log is the empty one that the restore wrote. This
 /// finds a log from before the restore even if the new log is gone, or hidden under a mount.
 pub fn check_restored(config: &Config, position: &kvd_mvcc::Position) -> Result<()> {
-    // A restore writes no copy of the vote, but every start does.
-    let is_first_start = kvd_raft::is_seeded(position.bytes.clone())
-        && !config.member_dir().join(VOTE_COPY).exists();
-    if is_first_start
+    if is_freshly_restored(config, position)
         && has_log(config, &config.wal_path())?
         && let Some(identity) = identity::load(&config.data_dir)?
         && read_log_end(&identity, &config.wal_path())
