@@ -72,7 +72,8 @@ pub(crate) fn check_entries(
 }
 
 /// Fails if a snapshot shows that `leader` is a leftover. A leader that has purged its log sends no entry
-/// that could conflict, but its snapshot names two: its last entry, and that of its membership.
+/// that could conflict, but its snapshot names two: its last entry, and that of its membership. It also lists
+/// the leader's members.
 pub(crate) fn check_snapshot(
     context: &NodeContext,
     leader: LeaderId,
@@ -82,10 +83,25 @@ pub(crate) fn check_snapshot(
         return Ok(());
     }
     let ids = [*meta.last_membership.log_id(), meta.last_log_id].into_iter().flatten();
-    match context.log.contradiction(leader.term, ids) {
+    match context.log.contradiction(leader.term, ids).or_else(|| undone_removal(context, meta)) {
         Some(conflict) => Err(refuse_leftover(context, leader.voted_for, &conflict)),
         None => Ok(()),
     }
+}
+
+/// Describes the conflict if a snapshot lists a member whose removal this member has applied at an earlier
+/// index. Member IDs are never reused, so that snapshot belongs to a history without the removal, such as the
+/// one that `--force-new-cluster` has left.
+fn undone_removal(context: &NodeContext, meta: &SnapshotMeta) -> Option<String> {
+    let mut ids = meta.last_membership.membership().nodes().map(|(id, _)| *id);
+    let removed_id = ids.find(|id| (context.options.is_removed)(*id))?;
+    // A delayed snapshot may predate the removal. Read the commit index last, so that it covers the removal.
+    let last = meta.last_log_id.filter(|last| !context.log.is_committed(last.index))?;
+    Some(format!(
+        "the leader's snapshot at entry {} lists member {removed_id:x}, but this member has applied the \
+         removal of that member",
+        last.index
+    ))
 }
 
 /// Returns true if this member was recovered, and does not know `sender`.

@@ -44,8 +44,12 @@ fn heartbeat(cluster: &Cluster, prev: Option<pb::LogId>) -> Result<(), Status> {
 }
 
 fn snapshot(cluster: &Cluster, membership_log_id: Option<pb::LogId>) -> Result<(), Status> {
-    let position = Some(pb::Position { applied: LATER, membership_log_id, ..Default::default() });
-    let header = pb::SnapshotHeader { vote: VOTE, position, ..Default::default() };
+    let position = pb::Position { applied: LATER, membership_log_id, ..Default::default() };
+    snapshot_at(cluster, position)
+}
+
+fn snapshot_at(cluster: &Cluster, position: pb::Position) -> Result<(), Status> {
+    let header = pb::SnapshotHeader { vote: VOTE, position: Some(position), ..Default::default() };
     let parts = [Part::Header(header), Part::Crc(0)].map(|it| pb::SnapshotPart { part: Some(it) });
     cluster.members[0].wait(async {
         connect(cluster).await.snapshot(request_from(LEFTOVER, stream::iter(parts))).await?;
@@ -89,6 +93,31 @@ fn a_recovered_member_refuses_an_unknown_leader_that_contradicts_it() {
 fn a_recovered_member_refuses_a_snapshot_whose_membership_contradicts_it() {
     let cluster = start_alone(true);
     assert_refused(snapshot(&cluster, CONFLICTING));
+    assert_leftover_has_no_effect(&cluster);
+}
+
+#[test]
+fn a_recovered_member_refuses_a_later_snapshot_that_lists_a_member_it_has_removed() {
+    const EXPELLED: u64 = 2;
+    let ids = vec![1, EXPELLED, LEFTOVER];
+    let nodes = ids.iter().map(|id| pb::Node { id: *id, ..Default::default() }).collect();
+    let membership = Some(pb::Membership { configs: vec![pb::VoterSet { ids }], nodes });
+    let position = |applied| pb::Position {
+        applied,
+        membership_log_id: applied,
+        membership: membership.clone(),
+    };
+    let cluster = start_alone(true);
+    cluster.members[0].state.removed.lock().insert(MemberId(EXPELLED));
+
+    // A snapshot from before the removal contradicts nothing.
+    let status = cluster.members[0].status();
+    let earlier = pb::LogId { term: status.term.0, index: status.applied_index.0 - 1 };
+    snapshot_at(&cluster, position(Some(earlier))).expect("it is only outdated");
+
+    let cluster = start_alone(true);
+    cluster.members[0].state.removed.lock().insert(MemberId(EXPELLED));
+    assert_refused(snapshot_at(&cluster, position(LATER)));
     assert_leftover_has_no_effect(&cluster);
 }
 
