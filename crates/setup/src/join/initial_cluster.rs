@@ -134,18 +134,15 @@ pub async fn has_been_bootstrapped(
             state = ClusterState::Existing;
         }
         let url = &cluster.url;
-        ensure!(
-            !started_ids.contains(&id),
-            "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
-             --data-dir is empty; use the data directory that it was started with, or run {}, and \
-             start the member with the flags that it prints. That needs a quorum: without one, run \
-             `kvctl doctor`. To found a new cluster instead, give all its members a new \
-             --initial-cluster-token, and stop the old members",
-            replace_command("", id.0)
-        );
+        ensure!(!started_ids.contains(&id), already_bootstrapped(id, url));
         if let Some(own_id) =
             own_cluster_id.filter(|own_id| !started_ids.is_empty() && *own_id != cluster.id)
         {
+            // A restore with a new token has changed all IDs, so only the URLs identify this member.
+            let has_own_urls = |member: &&Member| are_same_url_strings(own_urls, &member.peer_urls);
+            if let Some(member) = cluster.members.iter().find(has_own_urls) {
+                ensure!(!started_ids.contains(&member.id), already_bootstrapped(member.id, url));
+            }
             bail!(
                 "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the \
                  new cluster {own_id:x} that --initial-cluster defines: to join it, run `member add` \
@@ -163,6 +160,18 @@ pub async fn has_been_bootstrapped(
         );
     }
     Ok(state)
+}
+
+/// Returns the error for a member without data that the cluster at `url` knows as the started member `id`.
+fn already_bootstrapped(id: MemberId, url: &str) -> String {
+    format!(
+        "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
+         --data-dir is empty; use the data directory that it was started with, or run {}, and \
+         start the member with the flags that it prints. That needs a quorum: without one, run \
+         `kvctl doctor`. To found a new cluster instead, give all its members a new \
+         --initial-cluster-token, and stop the old members",
+        replace_command("", id.0)
+    )
 }
 
 /// Returns the peer URLs of all other members, sorted.
@@ -324,12 +333,11 @@ mod tests {
         stream.write_all(response.as_bytes()).await.expect("sent");
     }
 
-    /// Otherwise two of three founders could form a second cluster next to the running one.
-    #[tokio::test]
-    async fn no_new_cluster_begins_with_a_member_of_a_running_one() {
+    /// Returns why a founder with the peer URL `own_url` may not start beside a cluster with other IDs.
+    async fn refusal_beside_another_cluster(own_url: &str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let other = listener.local_addr().expect("bound");
-        let cluster = format!("a=http://127.0.0.1:1,b=http://{other},c=http://127.0.0.1:2");
+        let cluster = format!("a={own_url},b=http://{other},c=http://127.0.0.1:2");
         let arguments = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
         let Ok(Command::Run(settings, _)) = prepare(&arguments, &Default::default()) else {
             panic!("the command line is refused");
@@ -338,8 +346,21 @@ mod tests {
             has_been_bootstrapped(&settings, &PlainDialer),
             answer_once(listener, MemberId(7))
         );
-        let refusal = outcome.expect_err("another cluster").to_string();
+        outcome.expect_err("another cluster").to_string()
+    }
+
+    /// Otherwise two of three founders could form a second cluster next to the running one.
+    #[tokio::test]
+    async fn no_new_cluster_begins_with_a_member_of_a_running_one() {
+        let refusal = refusal_beside_another_cluster("http://127.0.0.1:3").await;
         assert!(refusal.contains("with the cluster id 1,"), "{refusal}");
+    }
+
+    #[tokio::test]
+    async fn an_emptied_member_is_recognised_by_its_url_after_a_restore_with_a_new_token() {
+        let refusal = refusal_beside_another_cluster("http://127.0.0.1:1").await;
+        assert!(refusal.contains("member 7 has already been bootstrapped"), "{refusal}");
+        assert!(refusal.contains(&replace_command("", 7)), "{refusal}");
     }
 
     #[tokio::test]
