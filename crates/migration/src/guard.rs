@@ -61,6 +61,8 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 ///
 /// Fails if the source, or a third cluster that took over from it, may be accepting writes.
 async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
+    // A standby remembers a restored source that is down. After the cutover, stopping it is the remedy.
+    source.identity.forget_other_clusters();
     let answer = source.first_responding_member().await;
     let is_account_refused = answer.as_ref().is_err_and(refuses_account);
     let replacement = replacement::find(migration, source, &answer);

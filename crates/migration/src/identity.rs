@@ -89,6 +89,12 @@ impl Identity {
         self.other_cluster_ids.lock().values().copied().collect()
     }
 
+    /// Forgets which endpoints have answered with another cluster ID. Their connections were rejected, so the
+    /// next request to each of them finds that out again.
+    pub(crate) fn forget_other_clusters(&self) {
+        self.other_cluster_ids.lock().clear();
+    }
+
     /// Returns the source's cluster ID and the migration's ID, or `None` if the migration has not started.
     fn ids(&self) -> Option<(u64, u64)> {
         let state_updates = self.state_updates.lock();

@@ -2,7 +2,8 @@
 //!
 //! A restore that keeps the cluster ID is found by its revisions; see [`divergence`]. With another ID there
 //! is nothing to compare, and no proof: DNS or a load balancer may lead to the wrong cluster for a while.
-//! Each member therefore keeps its finding in memory, and drops it when the source answers again.
+//! Each member therefore keeps its finding in memory, and drops it when the source answers again. After the
+//! cutover, the finding lasts only while the other cluster answers.
 
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_client::Client;

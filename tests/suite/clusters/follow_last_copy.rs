@@ -213,6 +213,15 @@ async fn a_source_that_is_restored_after_the_cutover_is_reported_but_not_fenced(
     wait::until("the cutover", DEADLINE, take_over).await?;
     restore_with_new_token(&mut source).await?;
     wait_for(&copy, "kvctl follow status", RESTORED).await?;
+    source.members[0].kill()?;
+    wait::until("the end of the warning", DEADLINE, || async {
+        let status = run(&copy, "kvctl follow status")?;
+        ensure!(!status.contains(RESTORED), "{status}");
+        Ok(())
+    })
+    .await?;
+    source.restart(0).await?;
+    wait_for(&copy, "kvctl follow status", RESTORED).await?;
     run(&source, "kvctl put color green")?;
     run(&copy, "kvctl put color blue; kvctl follow finish")?;
     ensure!(run(&source, "kvctl alarm list")?.is_empty());
