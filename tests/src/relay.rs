@@ -43,6 +43,7 @@ fn ordered(pairs: impl IntoIterator<Item = (usize, usize)>) -> Pairs {
 /// The network between the members of a cluster. It ends when this is dropped.
 #[derive(Debug)]
 pub struct Network {
+    delay: watch::Sender<Duration>,
     cut: watch::Sender<Pairs>,
     reset: watch::Sender<Pairs>,
     stopped: watch::Sender<Option<usize>>,
@@ -56,6 +57,7 @@ impl Network {
     /// Puts relays between the members, which must not have been started. Every byte is delayed by
     /// `delay`.
     pub async fn between(cluster: &mut Cluster, delay: Duration) -> Result<Network> {
+        let delay = watch::Sender::new(delay);
         let cut = watch::Sender::default();
         let processes = watch::Sender::default();
         let reset = watch::Sender::default();
@@ -71,7 +73,7 @@ impl Network {
             let relay = Relay {
                 to: index,
                 address: SocketAddr::from(([127, 0, 0, 1], port.number())),
-                delay,
+                delay: delay.subscribe(),
                 cut: cut.subscribe(),
                 reset: reset.subscribe(),
                 stopped: stopped.subscribe(),
@@ -81,7 +83,16 @@ impl Network {
             relays.spawn(relay.run(listener));
             ports.push(port);
         }
-        Ok(Network { cut, reset, stopped, processes, bytes_max, _ports: ports, _relays: relays })
+        Ok(Network {
+            delay,
+            cut,
+            reset,
+            stopped,
+            processes,
+            bytes_max,
+            _ports: ports,
+            _relays: relays,
+        })
     }
 
     /// Starts the processes of all members behind the relays. Does not wait until they serve.
@@ -99,6 +110,11 @@ impl Network {
     pub fn meet(&self, cluster: &Cluster) {
         let ids = cluster.members.iter().map(|member| member.pid()).collect();
         self.processes.send_replace(ids);
+    }
+
+    /// Delays every later byte by `delay`, also on open connections.
+    pub fn set_delay(&self, delay: Duration) {
+        self.delay.send_replace(delay);
     }
 
     /// Closes each later connection when it has carried `bytes` in one direction.
@@ -128,7 +144,7 @@ impl Network {
 struct Relay {
     to: usize,
     address: SocketAddr,
-    delay: Duration,
+    delay: watch::Receiver<Duration>,
     cut: watch::Receiver<Pairs>,
     reset: watch::Receiver<Pairs>,
     stopped: watch::Receiver<Option<usize>>,
@@ -177,7 +193,8 @@ impl Relay {
         .context("the connection is closed")?;
         let pair = (sender.min(self.to), sender.max(self.to));
         // TCP's handshake takes a round trip, too.
-        tokio::time::sleep(2 * self.delay).await;
+        let delay = *self.delay.borrow();
+        tokio::time::sleep(2 * delay).await;
         let mut cut = self.cut.clone();
         cut.wait_for(|cut| !cut.contains(&pair)).await?;
         let mut there = TcpStream::connect(self.address).await?;
@@ -187,8 +204,8 @@ impl Relay {
         let (read, write) = stream.split();
         let (read_there, write_there) = there.split();
         let carrying = try_join(
-            carry(read, write_there, self.delay, cut.clone(), pair, bytes_max),
-            carry(read_there, write, self.delay, cut, pair, bytes_max),
+            carry(read, write_there, self.delay.clone(), cut.clone(), pair, bytes_max),
+            carry(read_there, write, self.delay.clone(), cut, pair, bytes_max),
         );
         self.reset.mark_unchanged();
         let reset = async {
@@ -209,7 +226,7 @@ impl Relay {
 async fn carry(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    delay: Duration,
+    delay: watch::Receiver<Duration>,
     mut cut: watch::Receiver<Pairs>,
     pair: (usize, usize),
     mut bytes_left: usize,
@@ -220,7 +237,8 @@ async fn carry(
             let mut piece = Vec::with_capacity(64 << 10);
             // An error ends the connection, as a close does.
             let bytes = from.read_buf(&mut piece).await.unwrap_or(0);
-            let sent = sender.send((Instant::now() + delay, piece)).await;
+            let due = Instant::now() + *delay.borrow();
+            let sent = sender.send((due, piece)).await;
             if bytes == 0 || sent.is_err() {
                 return anyhow::Ok(());
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, Session, WatchOptions};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::relay::Network;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use rustix::process::Signal;
@@ -40,6 +41,27 @@ async fn no_request_through_a_follower_fails_when_the_leader_is_killed() -> Resu
     let mut histories = running.finish(&Histories::new()).await?;
     workload::read_back(&mut histories, &followers[0]).await?;
     workload::verify(&histories)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_warns_and_keeps_the_leases_if_the_renewal_times_are_late() -> Result<()> {
+    let mut cluster = Cluster::prepare(2, &["--election-timeout=6000"])?;
+    let network = Network::between(&mut cluster, Duration::ZERO).await?;
+    network.start_members(&mut cluster)?;
+    cluster.start_all().await?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
+    let lease = client.lease_grant(600, 0).await?.id;
+    let successor = 1 - cluster.leader().await?;
+
+    // A round trip takes longer than the second for which a new leader waits.
+    network.set_delay(Duration::from_millis(550));
+    cluster.move_leader(successor).await?;
+    let warning = "too few members sent their lease renewal times in time";
+    let line = cluster.members[successor].wait_log_line(warning, DEADLINE).await?;
+    ensure!(line.contains("each lease gets its full TTL"), "{line}");
+    network.set_delay(Duration::ZERO);
+    ensure!(client.lease_renew(lease).await?.ttl == 600);
+    Ok(())
 }
 
 /// Stops the leader with `signal` while a client of all members has a watch on each, and a session waits

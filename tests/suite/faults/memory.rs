@@ -1,5 +1,6 @@
 //! Memory that the size of requests does not show: copies of stored values, and the rest of the container.
 
+use std::ops::Range;
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::{http, wait};
+use rustix::process::Signal;
 use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -49,6 +51,36 @@ async fn puts_that_keep_large_values_take_little_memory_and_survive_a_kill() -> 
     let peak = cluster.members[0].peak_memory()?;
     ensure!(peak < peak_max, "the replay took {} MiB, above {} MiB", peak >> 20, peak_max >> 20);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_v2_write_reserves_memory_for_the_previous_value_before_it_is_applied() -> Result<()> {
+    const VALUE_BYTES: usize = 200_000;
+    const PATH: &str = "/v2/keys/large";
+    // The long election timeout raises the time limit of a request.
+    let cluster = Cluster::start(2, &["--enable-v2", "--election-timeout=10000"]).await?;
+    let leader = cluster.leader().await?;
+    let follower = &cluster.members[1 - leader];
+    let address = cluster.members[leader].client_address();
+    let value = "v".repeat(VALUE_BYTES);
+    ensure!(http::form(&address, "PUT", PATH, &format!("value={value}"))?.status == 201);
+    let wait_reserved = async |bytes: Range<usize>| {
+        wait::until("the reserved memory", DEADLINE, || async {
+            let reserved = cluster.members[leader].metric("kvd_client_memory_bytes")? as usize;
+            ensure!(bytes.contains(&reserved), "{reserved} bytes are reserved, not {bytes:?}");
+            Ok(())
+        })
+        .await
+    };
+    wait_reserved(0..VALUE_BYTES).await?;
+
+    // The deletion cannot be committed while the follower is paused.
+    follower.signal(Signal::STOP)?;
+    let deletion = tokio::task::spawn_blocking(move || http::request(&address, "DELETE", PATH, ""));
+    wait_reserved(VALUE_BYTES..usize::MAX).await?;
+    follower.signal(Signal::CONT)?;
+    ensure!(deletion.await??.json()?["prevNode"]["value"] == value);
+    wait_reserved(0..VALUE_BYTES).await
 }
 
 fn process_memory(member: &Member, state: &str) -> Result<Value> {
