@@ -22,14 +22,13 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, ExpireTokens};
 use kvd_base::ids::Term;
 use kvd_raft::Role;
 use kvd_state::apply;
-use kvd_state::auth::TokenTable;
 use kvd_state::auth::simple::Digest;
 use kvd_state::auth::tokens::STORED_TOKENS_LEVEL;
 use kvd_state::error::Result;
 use tokio::time::{sleep, timeout};
 
-use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::off_thread::visit_all;
 
 /// The period at the default lifetime. A longer one would be too long for a leader that has the default.
 const PERIOD_MAX: Duration = Duration::from_secs(30);
@@ -61,7 +60,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// Tells the cluster which tokens were used at this member since its last report.
 pub async fn report(member: &MemberContext) {
     let tokens = &member.auth.tokens;
-    let digests = visit_all(&tokens.stored, || tokens.take_unreported());
+    let digests = visit_all(tokens.stored.len(), || tokens.take_unreported());
     for (number, batch) in digests.chunks(BATCH).enumerate() {
         if let Err(error) = member.report_token_use(batch).await {
             tracing::debug!(%error, "cannot report the tokens in use; trying again");
@@ -79,7 +78,7 @@ async fn store_local(member: &MemberContext) {
     let tokens = &member.auth.tokens;
     // Read the revision first, so that a revocation at any later time makes the commands fail.
     let auth_revision = member.auth.view().revision();
-    let used = visit_all(&tokens.local, || tokens.take_used_local(Instant::now()));
+    let used = visit_all(tokens.local.len(), || tokens.take_used_local(Instant::now()));
     stream::iter(used)
         .for_each_concurrent(STORES_IN_FLIGHT, |(digest, token)| async move {
             let login = Authenticate {
@@ -103,7 +102,7 @@ async fn maintain_locally(member: &MemberContext, period: Duration) {
     loop {
         let _elapsed = timeout(period, tokens.local.grown_above(limit)).await;
         tokens.use_held(Instant::now());
-        visit_all(&tokens.local, || {
+        visit_all(tokens.local.len(), || {
             tokens.end_local(&tokens.local.idle_for(tokens.lifetime, Instant::now()));
             tokens.end_local(&tokens.local.surplus(limit));
         });
@@ -147,10 +146,10 @@ async fn expire(member: &MemberContext, tenure: Tenure) -> Result<()> {
     let stored = &tokens.stored;
     let idle_time = tokens.lifetime + tokens.lifetime / 5;
     if tenure.confirmed_at - tenure.since > idle_time {
-        let idle = visit_all(stored, || stored.idle_for(idle_time, tenure.confirmed_at));
+        let idle = visit_all(stored.len(), || stored.idle_for(idle_time, tenure.confirmed_at));
         propose_expiry(member, tenure.term, &idle).await?;
     }
-    let surplus = visit_all(stored, || stored.surplus(member.config.tokens_max()));
+    let surplus = visit_all(stored.len(), || stored.surplus(member.config.tokens_max()));
     propose_expiry(member, tenure.term, &surplus).await
 }
 
@@ -160,14 +159,4 @@ async fn propose_expiry(member: &MemberContext, term: Term, digests: &[Digest]) 
         member.propose(Request::ExpireTokens(expiry)).await?;
     }
     Ok(())
-}
-
-/// Runs `work`, which visits every token of `table`. If there are many, consensus moves to another thread
-/// meanwhile.
-fn visit_all<T>(table: &TokenTable, work: impl FnOnce() -> T) -> T {
-    if table.len() > limits::INLINE_RANGE_KEYS {
-        kvd_raft::run_blocking_in_place(work)
-    } else {
-        work()
-    }
 }

@@ -150,6 +150,12 @@ pub async fn blocking<T: Send + 'static>(
     tasks::spawn_blocking(work).await.map_err(unfinished)?
 }
 
+/// Runs `work`, which visits `count` items in memory, such as all leases or tokens. If there are many,
+/// consensus moves to another thread meanwhile.
+pub fn visit_all<T>(count: usize, work: impl FnOnce() -> T) -> T {
+    if count > limits::INLINE_RANGE_KEYS { kvd_raft::run_blocking_in_place(work) } else { work() }
+}
+
 /// Converts the panic or cancellation of a task to an internal error.
 pub fn unfinished(error: JoinError) -> Error {
     Error::Internal(format!("work on another thread did not finish: {error}"))

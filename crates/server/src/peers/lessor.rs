@@ -10,6 +10,7 @@ use kvd_api::pb::kvdpeerpb::{
 use kvd_base::ids::{LogIndex, Term};
 use kvd_member::cluster::lease::leader::LeaderReply;
 use kvd_member::cluster::lease::{renew, renewals};
+use kvd_member::replica::off_thread::visit_all;
 use kvd_state::leases::TimeToLive;
 use tonic::{Request, Response, Status};
 
@@ -78,8 +79,8 @@ impl Lessor for PeerPort {
         // Catch up with the Raft log first. The reply depends on log entries in which earlier leaders
         // announced whether they sent their lease renewal times to a quorum.
         self.member.raft.wait_applied(LogIndex(index)).await?;
-        let recalled =
-            renewals::visit_all(&self.member, || self.member.leases.recall(term, Instant::now()));
+        let leases = &self.member.leases;
+        let recalled = visit_all(leases.len(), || leases.recall(term, Instant::now()));
         Ok(Response::new(match recalled {
             Some((reply, _)) if self.is_current(term).await => reply,
             _ => LeaseRecallReply::default(),

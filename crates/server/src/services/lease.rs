@@ -16,9 +16,9 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::tasks;
 use kvd_member::cluster::lease;
-use kvd_member::cluster::lease::renewals::visit_all;
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::visit_all;
 use kvd_member::replica::upstream::Routed;
 use kvd_state::apply::{Applied, Reply};
 use kvd_state::auth::{Access, LeaseKeys};
@@ -125,7 +125,7 @@ pub(crate) async fn leases(
     };
     let (ids, has_keys) = match routed {
         Routed::Answered(ids) => (ids, false),
-        Routed::Here => (visit_all(member, || member.leases.ids()), true),
+        Routed::Here => (visit_all(member.leases.len(), || member.leases.ids()), true),
     };
     let reading = member.auth.reading(caller.clone(), |view, caller| {
         if view.admin(caller).is_ok() {

@@ -24,6 +24,7 @@ use super::renew::{Wait, verify_leadership};
 use super::{checkpoints, renewals};
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::off_thread::visit_all;
 
 /// Expires and checkpoints leases whenever this member is the leader. Returns when the member stops.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
@@ -59,7 +60,7 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
     let recalled = renewals::recall(member, term).await;
     let recording = RenewalRecording::of(recalled.as_ref());
     log_missing_renewal_times(member, recalled.as_ref());
-    renewals::visit_all(member, || {
+    visit_all(member.leases.len(), || {
         let started = Instant::now();
         member.leases.promote(term, started, extend, recalled);
         // Start the clock that lease TTLs run on at the time from which the deadlines count. A long

@@ -35,6 +35,7 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
+use crate::replica::off_thread::visit_all;
 
 /// Asks a quorum to record that this member, the leader in `term`, has renewed lease `id`.
 ///
@@ -114,19 +115,10 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
     Some(Recalled {
         is_whole: leader_terms.follows(leader_terms.noted)
             || last_noted.any(|term| leader_terms.follows(term)),
-        by_member: visit_all(member, || {
+        by_member: visit_all(member.leases.len(), || {
             replies.iter().map(|reply| RenewalTimes::decode(reply, now)).collect()
         }),
     })
-}
-
-/// Runs `work`, which visits every lease. If there are many, consensus moves to another thread meanwhile.
-pub fn visit_all<T>(member: &MemberContext, work: impl FnOnce() -> T) -> T {
-    if member.leases.len() > limits::INLINE_RANGE_KEYS {
-        kvd_raft::run_blocking_in_place(work)
-    } else {
-        work()
-    }
 }
 
 /// Proposes a Raft log entry that tells future leaders whether a quorum records the lease renewals of `term`.
