@@ -95,6 +95,25 @@ impl QuotaUsage {
     }
 }
 
+/// The words by which [`is_oversized_write`] recognises an [`oversized_write`].
+const OVERSIZED_WRITE: &str = "of history, but this write needs";
+
+/// Explains the refusal of a write of `bytes` that exceeds the history `limit` of `prefix` all by itself, so
+/// that no compaction can make room for it.
+pub fn oversized_write(prefix: &[u8], limit: u64, bytes: u64) -> String {
+    format!(
+        "{} allows {} {OVERSIZED_WRITE} {}; write less, or ask an administrator to raise --history-bytes",
+        quoted(prefix),
+        go::size(limit),
+        go::size(bytes)
+    )
+}
+
+/// Returns true if the error `message` contains an [`oversized_write`], which includes its remedy.
+pub fn is_oversized_write(message: &str) -> bool {
+    message.contains(OVERSIZED_WRITE)
+}
+
 /// Quotes a prefix, and escapes everything except printable text.
 pub fn quoted(prefix: &[u8]) -> String {
     match std::str::from_utf8(prefix) {

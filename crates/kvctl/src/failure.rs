@@ -6,6 +6,7 @@ use std::io;
 
 use kvd_api::error::{NotServing, WireError};
 use kvd_api::health::no_space_remedy;
+use kvd_api::quota::is_oversized_write;
 use kvd_base::escape;
 use kvd_client::{Attempt, Code, Error};
 
@@ -219,8 +220,7 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. }
             if message.starts_with(&format!("{}: ", WireError::NoSpace)) =>
         {
-            // The error of a write that is larger than the limit contains its own remedy.
-            if message.contains("but this write needs") {
+            if is_oversized_write(message) {
                 return String::new();
             }
             return "A quota is full: see `kvctl quota list`. To get below a --bytes or --keys limit, \

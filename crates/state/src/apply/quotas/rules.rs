@@ -17,8 +17,7 @@ use std::sync::atomic::Ordering;
 
 use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
 use kvd_api::pb::kvdpb::Quota;
-use kvd_api::quota::{Level, Resource, quoted};
-use kvd_base::go::size;
+use kvd_api::quota::{Level, Resource, oversized_write, quoted};
 use kvd_base::log_limit::LogLimit;
 use kvd_mvcc::{Store, Writer};
 use kvd_telemetry::metrics::Metrics;
@@ -72,13 +71,8 @@ pub(in crate::apply) fn admit(
                     metrics.history_full_at.store(store.current_revision(), Ordering::Relaxed);
                 }
                 let reason = if is_history && !needs_compaction {
-                    format!(
-                        "{} allows {} of history, but this write needs {}; write less, or ask an \
-                         administrator to raise --history-bytes",
-                        quoted(&prefix),
-                        size(level.limit),
-                        size(forecast.puts.iter().map(estimate_cost).sum())
-                    )
+                    let bytes = forecast.puts.iter().map(estimate_cost).sum();
+                    oversized_write(&prefix, level.limit, bytes)
                 } else {
                     reason(level)
                 };
