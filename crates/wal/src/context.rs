@@ -67,6 +67,7 @@ impl BatchTimer {
     }
 
     pub(crate) fn begin(&self) {
+        debug_assert_eq!(self.batch_start_ms.load(Ordering::Relaxed), 0, "two batches overlap");
         let elapsed_ms = self.start.elapsed().as_millis() as u64;
         self.batch_start_ms.store(elapsed_ms + 1, Ordering::Relaxed);
     }

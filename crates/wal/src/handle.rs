@@ -150,6 +150,7 @@ impl Wal {
             for entry in &entries {
                 if let Err(error) = log.push(entry.clone()) {
                     log.truncate_after(previous_last);
+                    debug_assert_eq!(log.last(), previous_last, "a refused append left entries");
                     return Err(error);
                 }
             }

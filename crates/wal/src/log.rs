@@ -235,6 +235,11 @@ impl Log {
         let mut bytes = 0;
         for index in start..end {
             let slot = &self.slots[(index - self.first_index) as usize];
+            debug_assert!(slot.entry.is_some() || slot.location.is_some(), "an entry was lost");
+            debug_assert!(
+                slot.entry.as_ref().is_none_or(|it| it.id == LogId { term: slot.term, index }),
+                "an entry is in the slot of another one"
+            );
             let (length, next) = match (&slot.entry, slot.location) {
                 (Some(entry), _) => (entry.data.len(), EntrySource::Cached(entry.clone())),
                 (None, Some(at)) => {

@@ -204,6 +204,10 @@ impl Scan {
         segment: &Segment,
         visit: RecordVisitor<'_>,
     ) -> Result<()> {
+        debug_assert!(
+            frame.offset >= self.offset && frame.sequence >= self.sequence,
+            "frames must be replayed in the order in which they were written"
+        );
         frame.preceding_entry = self.log.last();
         let path = &segment.path;
         let start = extent::length(&frame.payload, segment.seed, frame.sequence);

@@ -192,6 +192,10 @@ pub(crate) fn activate_spare(
     header: SegmentHeader,
     first_frame: &[u8],
 ) -> Result<Segment> {
+    debug_assert!(
+        spare.path.file_name().and_then(|name| name.to_str()).is_some_and(is_spare),
+        "a file must not have a segment's name before its header is durable"
+    );
     let path = dir.join(segment_name(header.number));
     let mut bytes = header.encode().to_vec();
     bytes.extend_from_slice(first_frame);

@@ -138,6 +138,7 @@ impl StoredRecord {
         out.extend([committed, is_clean_shutdown, self.has_copy].map(u8::from));
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
+        debug_assert_eq!(out.len(), RECORD_BYTES, "the next start could not read the record");
         out
     }
 
@@ -251,6 +252,7 @@ pub fn saved_memberships(options: &Options) -> Result<Bytes> {
 
 /// Encodes the second vote file: the record, followed by the checksummed memberships.
 fn encode_copy(record: &[u8], memberships: &[u8]) -> Vec<u8> {
+    debug_assert_eq!(record.len(), RECORD_BYTES, "the memberships must directly follow the record");
     let length = (memberships.len() as u32).to_le_bytes();
     let record_crc = &record[RECORD_BYTES - 4..];
     let mut copy = [record, &[0; 4], record_crc, &length, memberships].concat();

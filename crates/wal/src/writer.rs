@@ -248,7 +248,8 @@ impl Writer {
                 Err(why) => Err(Error::Failed { why: why.clone() }.into_io()),
             });
         }
-        self.context.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let queued_bytes = self.context.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(queued_bytes >= bytes, "wrote more than was queued");
         self.context.queue_drained.notify_waiters();
     }
 
@@ -374,6 +375,11 @@ impl Writer {
     }
 
     fn write_and_sync(&mut self, encoded_frame: &mut EncodedFrame) -> Result<()> {
+        debug_assert!(
+            self.frame.len() > FRAME_PREFIX_BYTES,
+            "a frame without records wastes a sync"
+        );
+        debug_assert!(self.offset >= SEGMENT_HEADER_BYTES, "the frame would overwrite the header");
         let length = self.frame.len() as u64;
         let is_segment_empty =
             self.segments.back().is_none_or(|(_, highest_index)| highest_index.is_none());
@@ -431,7 +437,8 @@ impl Writer {
         self.offset = offset;
         self.has_requested_spare = false;
         self.active_segment = segment.clone();
-        self.context.log.lock().segments.insert(number, segment.clone());
+        let replaced = self.context.log.lock().segments.insert(number, segment.clone());
+        debug_assert!(replaced.is_none(), "a segment number was reused");
         self.segments.push_back((segment, None));
         // Sync the mark in the vote file. If the new segment's file were lost, the previous segment would
         // look like a complete log, and only this mark would reveal the loss.
@@ -447,8 +454,13 @@ impl Writer {
         }
         let options = &self.context.options;
         let mut log = self.context.log.lock();
+        debug_assert!(self.sequence >= log.sequence, "the frame sequence went back");
         (log.doubt, log.sequence) = (self.positions.doubt, self.sequence);
         for (id, location) in encoded_frame.entries {
+            debug_assert!(
+                location.segment == self.active_segment.number && location.offset < self.offset,
+                "an entry's location must be in the synced part of the active segment"
+            );
             log.set_location(id, location);
         }
         log.evict(options.cache_entries_max, options.cache_bytes_max);
@@ -465,9 +477,18 @@ impl Writer {
             {
                 break;
             }
+            debug_assert!(
+                log.purged.is_some_and(|id| id.index >= purged),
+                "a segment must not be recycled while readers can find its entries"
+            );
             log.segments.remove(&oldest.number);
             purged_segments.extend(self.segments.pop_front().map(|(segment, _)| segment));
         }
+        debug_assert_eq!(log.segments.len(), self.segments.len(), "readers see other segments");
+        debug_assert!(
+            self.segments.back().is_some_and(|(it, _)| Arc::ptr_eq(it, &self.active_segment)),
+            "the active segment must be the newest"
+        );
         drop(log);
         self.spares.retire(purged_segments);
     }
@@ -492,6 +513,10 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
         } else {
             LogState::Open
         };
+        debug_assert!(
+            state == LogState::Open || matches!(batch.last(), Some(Op::Close(_))),
+            "a change was queued after the close"
+        );
         writer.write_and_report(&mut batch, bytes, state);
         if state == LogState::Closing {
             *guard = None;
@@ -567,6 +592,7 @@ fn make_segment(
     let offset = SEGMENT_HEADER_BYTES + frame.len() as u64;
     let end_mark = Mark { sequence: sequence + u64::from(!frame.is_empty()), last: state.last };
     frame.extend_from_slice(&end_mark.encode(header.seed()));
+    debug_assert!(frame.len() as u64 <= STATE_FRAME_BYTES_MAX, "too little space was reserved");
     let segment = activate_spare(options.disk.as_ref(), &options.dir, spare, header, &frame)?;
     Ok((Arc::new(segment), offset))
 }
