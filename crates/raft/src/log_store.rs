@@ -134,6 +134,10 @@ impl LogStore {
             self.wal.truncate_after(None)?;
             self.wal.purge(applied)?;
         }
+        debug_assert!(
+            self.last().is_some_and(|last| last.index >= applied.index),
+            "the log must reach the last applied entry"
+        );
         Ok(self.save_space(applied)?)
     }
 

@@ -72,6 +72,7 @@ pub(crate) async fn check(context: &NodeContext, laggards: &mut Laggards) {
     let followers = followers_within(context, &metrics, oldest_kept..due);
     let limit = laggards.purge_limit(&followers, Instant::now());
     let up_to = limit.unwrap_or(due);
+    debug_assert!(up_to <= durable, "an entry would be purged before the store has it on disk");
     if up_to.saturating_sub(purged) > count / PURGE_FRACTION {
         let _ = trigger.purge_log(up_to).await;
         let ids = metrics.replication.iter().flat_map(|it| it.keys());

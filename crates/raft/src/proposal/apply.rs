@@ -177,7 +177,21 @@ impl Applier {
 
     /// Applies the collected entries in one call of the state machine, and leaves `batch` empty.
     fn apply_batch(&mut self, batch: &mut ApplyBatch) -> io::Result<()> {
+        debug_assert_eq!(
+            batch.last.is_none(),
+            batch.entries.is_empty(),
+            "the batch has no position"
+        );
         let Some(last) = batch.last else { return Ok(()) };
+        debug_assert_eq!(
+            batch.entries[0].index.0,
+            self.applied.map_or(0, |applied| applied.index.saturating_add(1)),
+            "the batch must begin directly after the last applied entry"
+        );
+        debug_assert!(
+            batch.entries.len() <= ENTRIES_MAX,
+            "the batch would block consensus too long"
+        );
         assert!(
             self.log.is_committed(last.index),
             "entry {} is applied before it is committed",

@@ -140,6 +140,10 @@ impl Batcher {
             }
         }
         self.drained.extend(proposals);
+        debug_assert!(
+            self.drained.len() <= commands_max,
+            "took more than one batch from the queue"
+        );
         self.frame(permit)
     }
 
@@ -168,7 +172,12 @@ impl Batcher {
             self.drained.pop_front();
             removed += 1;
         }
-        self.waiting.fetch_sub(removed, Ordering::Relaxed);
+        let waiting = self.waiting.fetch_sub(removed, Ordering::Relaxed);
+        debug_assert!(waiting >= removed, "the waiting proposals are miscounted");
+        debug_assert!(
+            bytes <= bytes_max || builder.count() == 1,
+            "the batch exceeds its size limit"
+        );
         let commands = (builder.count() > 0).then(|| builder.finish())?;
         Some(Batch { commands, deadline, pause: None, _permit: permit })
     }

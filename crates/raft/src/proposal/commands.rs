@@ -99,6 +99,7 @@ impl Iterator for CommandIter {
 
     fn next(&mut self) -> Option<(u64, Bytes)> {
         if self.rest.len() < FRAME_HEADER_BYTES {
+            debug_assert!(self.rest.is_empty(), "the frames were not validated");
             return None;
         }
         let request_id = self.rest.get_u64_le();

@@ -53,6 +53,7 @@ pub(crate) struct Ticket {
 impl Verdicts {
     /// Starts watching for `commands` among the entries applied in `term`. Call this before proposing them.
     pub(crate) fn track(self: &Arc<Self>, commands: &Commands, term: Term) -> Ticket {
+        debug_assert!(commands.first_id().is_some(), "any blank entry would match an empty batch");
         let (sender, verdict) = oneshot::channel();
         self.open.lock().push(OpenBatch { first_id: commands.first_id(), term, verdict: sender });
         let verdicts = Arc::clone(self);

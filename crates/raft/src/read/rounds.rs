@@ -78,6 +78,10 @@ impl<T: Copy + Send + 'static> Rounds<T> {
     {
         let mut schedule = self.schedule.lock();
         if !schedule.inline && !schedule.running {
+            debug_assert!(
+                schedule.waiting.is_empty(),
+                "callers are waiting, but no task serves them"
+            );
             schedule.inline = true;
             return Participation::Inline(Inline { schedule: &self.schedule });
         }
@@ -110,7 +114,9 @@ struct Inline<'r, T> {
 
 impl<T> Drop for Inline<'_, T> {
     fn drop(&mut self) {
-        self.schedule.lock().inline = false;
+        let mut schedule = self.schedule.lock();
+        debug_assert!(schedule.inline, "two callers ran a round inline");
+        schedule.inline = false;
     }
 }
 
@@ -124,6 +130,7 @@ where
     loop {
         let waiting = {
             let mut schedule = schedule.lock();
+            debug_assert!(schedule.running, "a second task could start rounds");
             if schedule.waiting.is_empty() {
                 schedule.running = false;
                 return;

@@ -55,6 +55,10 @@ impl Feed {
         }
         loop {
             let part = self.unsent.recv().await?;
+            debug_assert!(
+                !matches!(self.sent.back(), Some((_, Part::Crc(_)))),
+                "the checksum must be the last part"
+            );
             self.progress.notify_one();
             self.sent.push_back((self.sent_bytes, part.clone()));
             if let Part::Chunk(chunk) = &part {

@@ -205,6 +205,11 @@ where
         if notice {
             return;
         }
+        debug_assert!(self.pending.len() < REQUESTS_MAX, "too many requests are in flight");
+        debug_assert!(
+            self.pending.back().is_none_or(|previous| previous.sequence < sequence),
+            "the link was replaced while requests were pending"
+        );
         self.last_sent = last;
         self.pending.push_back(Pending {
             sequence,
@@ -234,6 +239,7 @@ where
         let Pending { leader, has_entries, prev, last, bytes, sent, .. } =
             self.pending.pop_front()?;
         self.pending_bytes -= bytes;
+        debug_assert!(!self.pending.is_empty() || self.pending_bytes == 0, "pending bytes leaked");
         self.peer.note_response();
         self.peer.events().peer_round_trip(self.peer.id, sent.elapsed());
         let partial = |session: &mut Self, up_to: Option<LogId>| {
@@ -345,6 +351,7 @@ where
         loop {
             this.poll_input(cx);
             if let Some(notice) = this.notices.take_due(&this.peer.notice_wanted, cx) {
+                debug_assert!(this.is_notice(&notice), "a later request has overtaken the notice");
                 this.send(notice);
             }
             if this.pending.is_empty() {

@@ -127,7 +127,8 @@ impl Forwards {
         let mut outgoing = period.outgoing.lock();
         outgoing.requests.as_ref()?.send(message).ok()?;
         let (caller, reply) = oneshot::channel();
-        outgoing.callers.insert(period.count, caller);
+        let replaced = outgoing.callers.insert(period.count, caller);
+        debug_assert!(replaced.is_none(), "a sequence number was reused");
         Some(reply)
     }
 }

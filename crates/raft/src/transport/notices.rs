@@ -76,6 +76,7 @@ impl<T> Notices<T> {
         notice_wanted: &NoticeWanted,
         cx: &mut Context<'_>,
     ) -> Option<T> {
+        debug_assert!(self.held.is_none() || self.since.is_some(), "a notice would never be due");
         let (Some(since), Some(_)) = (self.since, &self.held) else { return None };
         notice_wanted.session.register(cx.waker());
         let may_wait = !notice_wanted.is_set.swap(false, Ordering::AcqRel) && self.is_back_to_back;

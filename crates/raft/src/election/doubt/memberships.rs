@@ -46,6 +46,10 @@ impl Memberships {
 
     /// Returns the committed membership configuration, followed by the later ones.
     fn all(&self) -> impl Iterator<Item = &StoredMembership> {
+        debug_assert!(
+            self.later.first_key_value().is_none_or(|(id, _)| *id > self.committed),
+            "a superseded membership was kept"
+        );
         self.committed.map(|_| &self.base).into_iter().chain(self.later.values())
     }
 
