@@ -379,6 +379,7 @@ impl Index {
         mut revision: Revision,
     ) -> Vec<Previous> {
         let mut state = self.state.write();
+        debug_assert!(revision.main > state.current, "a change must be above the current revision");
         keys.map(|key| {
             let previous = state.delete(key, revision);
             revision.sub += i64::from(previous.is_some());

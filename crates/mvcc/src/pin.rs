@@ -79,6 +79,10 @@ struct Held {
 impl Drop for Held {
     fn drop(&mut self) {
         let mut counts = self.holds.counts.lock();
+        debug_assert!(
+            counts.contains_key(&self.revision),
+            "a revision was released while it was held"
+        );
         match counts.get_mut(&self.revision) {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(counts.remove(&self.revision)),

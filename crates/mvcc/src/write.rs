@@ -361,6 +361,11 @@ impl WriteTxn<'_> {
             // `drop` calls `publish` again, and must find no changes.
             self.staged = 0;
             let for_watchers = parts.hub.has_synced_watchers().then(|| records.clone());
+            debug_assert_eq!(
+                self.main,
+                parts.index.current() + 1,
+                "the revision changed during the transaction"
+            );
             parts.records.stage(records, Vec::new());
             parts.index.publish(self.main);
             parts.hub.publish(self.main, for_watchers);

@@ -68,7 +68,8 @@ impl<K: Ord + Copy, V> DenseMap<K, V> {
             Err(_) if chunk.len() == CHUNK_MAX => {
                 let upper = chunk.split_off(CHUNK_MAX / 2);
                 trim(chunk);
-                self.chunks.insert(upper[0].0, upper);
+                let replaced = self.chunks.insert(upper[0].0, upper);
+                debug_assert!(replaced.is_none(), "two chunks overlap");
                 self.insert(key, value);
             }
             Err(position) => {
@@ -97,6 +98,7 @@ impl<K: Ord + Copy, V> DenseMap<K, V> {
         } else if chunk.capacity() - chunk.len() > GROWTH {
             trim(chunk);
         }
+        debug_assert_eq!(self.len == 0, self.chunks.is_empty(), "the entries are miscounted");
         Some(value)
     }
 

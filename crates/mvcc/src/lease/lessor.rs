@@ -61,6 +61,7 @@ impl Keys {
             Keys::AtMostOne(only) if **only == *key => *self = Keys::default(),
             Keys::AtMostOne(_) => {}
             Keys::Many(set) => {
+                debug_assert!(set.keys.len() > 1, "a single key needs no set");
                 if set.keys.remove(key) {
                     set.bytes -= SLOT_BYTES + copy_bytes(key);
                 }
@@ -184,6 +185,10 @@ impl Lessor {
     pub fn revoke(&mut self, id: i64) -> Option<Lease> {
         let mut lease = self.leases.remove(&id)?;
         lease.keys = self.key_memory.track(&mut lease.keys, std::mem::take);
+        debug_assert!(
+            !self.leases.is_empty() || (self.key_memory.bytes, self.key_memory.sets) == (0, 0),
+            "the memory of the keys is miscounted"
+        );
         Some(lease)
     }
 

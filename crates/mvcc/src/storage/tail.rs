@@ -286,6 +286,10 @@ impl Tail {
 
     /// Removes the changes in `chunk` from memory, once they have been written to the segments.
     pub(crate) fn written(&mut self, chunk: &Chunk) {
+        debug_assert!(
+            chunk.records.first().is_none_or(|(key, _)| Some(*key) == self.first()),
+            "the chunk must hold the oldest records"
+        );
         self.records.drain(..chunk.records.len());
         self.closed.drain(..chunk.units);
         self.closed_bytes -= chunk.bytes;
@@ -300,6 +304,19 @@ impl Tail {
         }
         if self.records.is_empty() {
             self.records.shrink_to(SPARE_RECORDS);
+        }
+        debug_assert_eq!(
+            self.closed_count - self.written_count,
+            self.closed.len() as u64,
+            "a flush would wait for the wrong unit"
+        );
+        if self.closed.is_empty() {
+            debug_assert_eq!(
+                (self.closed_bytes, self.closed_changes),
+                (0, 0),
+                "a unit is miscounted"
+            );
+            debug_assert_eq!(self.records.len(), self.open.records, "a record belongs to no unit");
         }
     }
 

@@ -118,6 +118,7 @@ impl Batch {
         self,
         revision: i64,
     ) -> impl Iterator<Item = (Arc<Watcher>, Delivery, usize)> {
+        debug_assert_eq!(self.parts.len(), self.positions.len(), "a watcher has two parts");
         self.parts.into_iter().map(move |(watcher, part)| {
             let id = watcher.id;
             match part {

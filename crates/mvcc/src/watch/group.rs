@@ -22,7 +22,8 @@ impl Group {
     }
 
     pub(crate) fn insert(&mut self, watcher: Arc<Watcher>) {
-        self.all.insert(watcher.serial, Arc::clone(&watcher));
+        let replaced = self.all.insert(watcher.serial, Arc::clone(&watcher));
+        debug_assert!(replaced.is_none(), "the watcher would receive each event twice");
         match &watcher.keys {
             Keys::One(key) => insert_sorted(self.keys.entry(key.clone()).or_default(), watcher),
             Keys::Range(start, end) => match self.ranges.get_mut(start, end) {
@@ -56,6 +57,7 @@ impl Group {
                 }
             }
         }
+        debug_assert!(!self.all.is_empty() || self.keys.is_empty(), "a watched key leaked");
     }
 
     pub(crate) fn each_watching(&self, key: &[u8], mut each: impl FnMut(&Arc<Watcher>)) {

@@ -300,6 +300,7 @@ impl Hub {
     /// Switches a watcher back to live events. It must have received everything up to `state.revision`.
     pub(crate) fn admit(&self, state: &mut SyncedWatchers, watcher: Arc<Watcher>) {
         if watcher.sync_state() == SyncState::Behind {
+            debug_assert!(watcher.next() > state.revision, "the watcher would miss a revision");
             self.clear_behind(&watcher);
             watcher.set_sync_state(SyncState::Synced);
             state.insert(watcher);
@@ -331,6 +332,11 @@ impl Hub {
     }
 
     fn hand_to_catch_up(&self, watcher: Arc<Watcher>, next: i64) {
+        debug_assert_eq!(
+            watcher.sync_state(),
+            SyncState::Synced,
+            "only a synced watcher falls behind"
+        );
         watcher.set_next(next);
         watcher.set_sync_state(SyncState::Behind);
         watcher.outbox.behind.fetch_add(1, Ordering::Relaxed);

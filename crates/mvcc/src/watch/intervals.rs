@@ -63,6 +63,7 @@ impl<T> Intervals<T> {
 
     /// Adds a range, which must not exist.
     pub(crate) fn insert(&mut self, start: Bytes, end: End, value: T) {
+        debug_assert!(self.get_mut(&start, &end).is_none(), "the range exists");
         self.inserted += 1;
         let (left, right) = split(self.root.take(), &start, &end);
         let node = Box::new(Node {

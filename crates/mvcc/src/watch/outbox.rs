@@ -45,7 +45,8 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.past_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        let past_bytes = self.budget.past_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        debug_assert!(past_bytes >= self.bytes, "released more than was charged");
     }
 }
 
@@ -261,7 +262,9 @@ impl Outbox {
     ) -> Poll<Option<(QueuedDelivery, bool)>> {
         let mut queue = self.queue.lock();
         if let Some((item, bytes)) = queue.items.pop_front() {
+            debug_assert!(!queue.closed, "a delivery was queued after the close");
             queue.bytes -= bytes;
+            debug_assert!(!queue.items.is_empty() || queue.bytes == 0, "queued bytes leaked");
             let has_room_again = queue.has_blocked_sender && queue.is_half_empty();
             queue.has_blocked_sender &= !has_room_again;
             return Poll::Ready(Some((item, has_room_again)));
