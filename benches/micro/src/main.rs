@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::Empty;
-use kvd_http2::{Body, Connection, Handler, Options as Http2, PREFACE, Quick};
+use kvd_http2::{Body, Connection, FastPathResponse, Handler, Options as Http2, PREFACE};
 use kvd_mvcc::{EngineKind, Options, Position, RangeOptions, Store, WatchOptions, Writer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -121,7 +121,7 @@ struct Answers;
 
 impl Handler for Answers {
     type Route = ();
-    type Quick = Ready<Quick<Empty<Bytes>>>;
+    type FastPathFuture = Ready<FastPathResponse<Empty<Bytes>>>;
     type Reply = Ready<Response<Empty<Bytes>>>;
     type Body = Empty<Bytes>;
 
@@ -129,8 +129,8 @@ impl Handler for Answers {
         Some(())
     }
 
-    fn quick(&self, (): &(), body: Bytes) -> Self::Quick {
-        std::future::ready(Quick::Message(body))
+    fn call_fast_path(&self, (): &(), body: Bytes) -> Self::FastPathFuture {
+        std::future::ready(FastPathResponse::Message(body))
     }
 
     fn call(&self, _: Request<Body>) -> Self::Reply {

@@ -1,10 +1,10 @@
-//! Key ranges and a user's permissions in words, for kvctl, `/v1` and the log.
+//! Describes key ranges and a user's permissions in plain English, for kvctl, kvd's HTTP API and the log.
 //!
-//! `etcdserver: permission denied` must stay exactly as it is, because clients compare it. These sentences
-//! are shown beside it:
+//! The error `etcdserver: permission denied` must not change, because clients compare its text. An
+//! explanation is therefore shown beside it. For example, if the user alice requests the key `app`:
 //!
 //! ```text
-//! shop may read and write the prefix "shop/". "shop" differs from the permitted "shop/" only by a slash
+//! alice may read and write the key "/app". "app" differs from the permitted "/app" only by a slash
 //! ```
 
 use std::collections::BTreeMap;
@@ -18,15 +18,16 @@ use crate::folders::prefix_end;
 use crate::pb::authpb::Permission;
 use crate::pb::authpb::permission::Type;
 
-/// The most ranges that an explanation lists for each kind of access.
+/// Maximum number of ranges that an explanation lists for each kind of access.
 const RANGES_MAX: usize = 8;
 
-/// The keys of a permission or a request.
+/// The key range of a permission or a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRange {
     /// The first key.
     pub key: Bytes,
-    /// Empty for a single key, and a zero byte for a range without an end.
+    /// The exclusive end of the range. It is empty for a single key, and a zero byte for a range without an
+    /// end.
     pub end: Bytes,
 }
 
@@ -49,7 +50,7 @@ impl KeyRange {
         KeyRange { end: prefix_end(&key), key }
     }
 
-    /// Returns the range in words, with at most `bytes_max` bytes of each key.
+    /// Describes the range, such as `prefix "a/"`. Keys are truncated to `bytes_max` bytes.
     pub fn describe(&self, bytes_max: usize) -> String {
         let show = |key: &[u8]| match key.get(..bytes_max) {
             Some(start) if start.len() < key.len() => format!("{} (truncated)", quote(start)),
@@ -106,7 +107,7 @@ impl fmt::Display for KeyRange {
     }
 }
 
-/// What one user may access, through all of their roles.
+/// A user's combined permissions from all of their roles.
 #[derive(Clone, Debug)]
 pub struct Grants {
     user: String,
@@ -129,8 +130,8 @@ impl Grants {
         Grants { user: user.to_owned(), ranges }
     }
 
-    /// Says what the user may access, and whether one of the `requested` ranges misses that only by a slash.
-    /// The text has no final full stop.
+    /// Describes the user's permissions. Adds a hint if one of the `requested` ranges differs from a
+    /// permitted one only by a slash. The text has no final full stop.
     pub fn explain(&self, access: Type, requested: &[KeyRange]) -> String {
         match requested.iter().find_map(|range| self.slash_hint(access, range)) {
             Some(hint) => format!("{self}. {hint}"),
@@ -138,8 +139,8 @@ impl Grants {
         }
     }
 
-    /// Returns a sentence if the user lacks `access` to `requested`, but would have it if a slash were
-    /// added or removed.
+    /// Returns a hint if the user lacks `access` to `requested`, but would have it if a slash were added or
+    /// removed.
     pub fn slash_hint(&self, access: Type, requested: &KeyRange) -> Option<String> {
         if self.covers(access, requested) {
             return None;
@@ -177,7 +178,7 @@ impl Grants {
     }
 }
 
-/// Writes `shop may read and write the prefix "shop/", and may read the key "version"`.
+/// Writes a sentence such as `alice may read and write the prefix "app/", and may read the key "version"`.
 impl fmt::Display for Grants {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = shell_word(&self.user);

@@ -12,41 +12,46 @@ pub struct Report {
     pub enabled: bool,
     /// The URL of the destination.
     pub to: String,
-    /// The name of this cluster's history in the destination. `None` before the first upload.
+    /// The name under which this cluster's series of backups is stored in the destination. `None` before the
+    /// first upload.
     pub history: Option<String>,
-    /// The `--branch` that selects this cluster, if a clone has written to the same history.
+    /// The value of `--branch` that restores this cluster. It is set only if a clone of the cluster has added
+    /// its own uploads to the same series of backups.
     pub branch: Option<String>,
     /// The ID of the encryption key. `None` if the backup is not encrypted.
     pub key: Option<String>,
-    /// True while uploads wait for the copy of a source cluster to complete.
+    /// True while backups are postponed, because this cluster is still copying the data of the cluster that
+    /// it migrates from (`--follow`).
     pub waits_for_take_over: bool,
     /// The age of the oldest change that a restore may lack, or 0 if there is none.
     pub age_seconds: i64,
-    /// True if an audit of the destination has found the backup restorable. Older members omit it.
+    /// True if a check of the files in the destination has found the backup restorable. Older members omit
+    /// it.
     pub is_checked: Option<bool>,
     /// True if a restore would contain every change that this member has applied.
     pub is_complete: bool,
     /// The last upload by any member.
     pub newest: Option<LastUpload>,
-    /// The last full backup. `None` before the first one, and from a failed verification until the next.
+    /// The last full backup. `None` before the first one, and after a failed verification until a new one is
+    /// uploaded.
     #[serde(rename = "full_copy")]
     pub full_backup: Option<FullBackup>,
     /// The time from which every revision up to the newest can be restored.
     pub restorable_since: Option<i64>,
     /// The revisions that can be restored, oldest first.
     pub ranges: Vec<Span>,
-    /// The revisions between those ranges, which cannot be restored.
+    /// The revisions between the restorable `ranges`, which cannot be restored.
     pub gaps: Vec<Span>,
     /// The reason why the last upload cannot be restored, if it cannot.
     pub problem: Option<String>,
-    /// The last verification by any member.
+    /// The last time that any member replayed the backup and compared it with its own data, and the result.
     #[serde(rename = "proof")]
     pub verification: Option<Verification>,
     /// The latest failed upload or verification.
     pub failure: Option<FailedAction>,
 }
 
-/// The most recent delta or full backup that continued the history.
+/// The most recent upload, which is a delta or a full backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastUpload {
@@ -92,9 +97,9 @@ pub struct Verification {
     pub time: i64,
     /// The revision that was compared.
     pub revision: i64,
-    /// True if it found no fault.
+    /// True if the backup matched the member's data.
     pub ok: bool,
-    /// The fault, unless `ok` is set.
+    /// The reason why the verification failed, or `None` if it succeeded.
     pub error: Option<String>,
 }
 

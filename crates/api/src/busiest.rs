@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The names that have recently caused the most load on a member.
+/// The prefixes, users and addresses that have recently caused the most load on a member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BusiestReport {
     /// The length of the period that the counts cover.
@@ -15,7 +15,8 @@ pub struct BusiestReport {
     pub addresses: Vec<Counts>,
 }
 
-/// The load that one name has caused. Older members omit the last three fields.
+/// The load that one prefix, user or address has caused. Older members omit `errors`, `timed` and
+/// `microseconds`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
@@ -33,6 +34,6 @@ pub struct Counts {
     pub errors: u64,
     /// Number of calls whose duration was measured.
     pub timed: u64,
-    /// The total duration of those calls.
+    /// The total duration of the calls that `timed` counts.
     pub microseconds: u64,
 }

@@ -5,40 +5,42 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// What a connection reveals about its client. `kvd` adds this to the extensions of every HTTP request that
-/// it accepts, where services read it.
+/// The address and TLS identity of a connection's client. `kvd` adds this to the extensions of every HTTP
+/// request that it accepts, where services read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The client's address; `None` on a Unix socket.
     pub address: Option<SocketAddr>,
     /// The common name of the client's certificate, if the client presented one and it was verified.
     pub common_name: Option<Arc<str>>,
-    /// True if the client showed a certificate that was verified, with or without a common name.
+    /// True if the client presented a verified certificate, with or without a common name.
     pub has_certificate: bool,
     /// True if the connection uses TLS.
     pub tls: bool,
     /// True if the request came through the HTTP gateway.
     pub gateway: bool,
-    /// True if the certificate may authenticate a user even though the request came through the gateway. As
-    /// in etcd, this is not allowed under `/v3`.
+    /// True if the client's certificate may authenticate a user even though the request came through the HTTP
+    /// gateway. As in etcd, that is not allowed under `/v3`.
     pub logs_in_by_certificate: bool,
-    /// Distinguishes connections that have no address.
+    /// A sequence number that distinguishes connections without an address, such as those on a Unix socket.
     pub serial: u32,
 }
 
 impl PeerInfo {
-    /// Describes a new connection from `address`.
+    /// Returns the `PeerInfo` for a newly accepted connection from `address`, with a new serial number.
     pub fn accepted(address: Option<SocketAddr>) -> PeerInfo {
         static SERIAL: AtomicU32 = AtomicU32::new(1);
         PeerInfo { address, serial: SERIAL.fetch_add(1, Ordering::Relaxed), ..PeerInfo::default() }
     }
 }
 
-/// Marks the start and the end of a large response that an in-process stream delivers in pieces. It cannot be
-/// mistaken for a message, because no protobuf field has the number 0.
+/// A one-byte marker in a response stream within the process. A large response is split into several pieces,
+/// and this marker is sent before the first and after the last. It cannot be mistaken for a message, because
+/// no protobuf field has the number 0.
 ///
-/// Each piece is a valid message. The first contains every field except the last, which is repeated, and each
-/// later piece contains some of that field's items.
+/// Only a response that ends with a repeated field, such as `kvs`, is split. Each piece is a valid protobuf
+/// message: the first contains all other fields, and each later one contains some items of the repeated
+/// field.
 pub const PIECES_MARK: &[u8] = &[0];
 
 /// Size of the prefix of a gRPC message: one byte for compression and four for the length.
@@ -77,7 +79,7 @@ pub fn parse_timeout(value: &[u8]) -> Option<Duration> {
 ///
 /// Fails with the call's own error, or with [`deadline_exceeded`](crate::error::deadline_exceeded).
 #[cfg(feature = "server")]
-pub async fn before<T>(
+pub async fn with_deadline<T>(
     deadline: Option<tokio::time::Instant>,
     outcome: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T, tonic::Status> {

@@ -38,171 +38,176 @@ macro_rules! wire_errors {
 }
 
 wire_errors! {
-    /// Raised by: empty key.
+    /// The request has an empty key.
     EmptyKey => InvalidArgument, "etcdserver: key is not provided";
-    /// Raised by: ignore_value/lease on absent key; empty txn op.
+    /// A put with `ignore_value` or `ignore_lease` refers to a missing key, or a transaction has an empty
+    /// operation.
     KeyNotFound => InvalidArgument, "etcdserver: key not found";
-    /// Raised by: ignore_value with value.
+    /// A put has both `ignore_value` and a value.
     ValueIsProvided => InvalidArgument, "etcdserver: value is provided";
-    /// Raised by: ignore_lease with lease.
+    /// A put has both `ignore_lease` and a lease.
     LeaseIsProvided => InvalidArgument, "etcdserver: lease is provided";
-    /// Raised by: txn size.
+    /// A transaction has more operations than `--max-txn-ops` allows.
     TooManyOps => InvalidArgument, "etcdserver: too many operations in txn request";
-    /// Raised by: txn nesting. Only in kvd.
+    /// Transactions are nested too deeply. Only kvd returns this.
     TxnTooDeep => InvalidArgument, "kvd: transactions may be nested up to 32 levels deep";
-    /// Raised by: txn overlap.
+    /// A transaction writes the same key more than once.
     DuplicateKey => InvalidArgument, "etcdserver: duplicate key given in txn request";
-    /// Raised by: metadata not UTF-8.
+    /// The client's API version in the request metadata is not UTF-8.
     InvalidClientApiVersion => InvalidArgument, "etcdserver: invalid client api version";
-    /// Raised by: bad enum.
+    /// A range request has an unknown sort order or sort target.
     InvalidSortOption => InvalidArgument, "etcdserver: invalid sort option";
-    /// Raised by: range, compact, hashkv, watch reason.
+    /// The revision of a range, compaction, hash or watch has been compacted.
     Compacted => OutOfRange, "etcdserver: mvcc: required revision has been compacted";
-    /// Raised by: range, compact, hashkv.
+    /// The revision of a range, compaction or hash is newer than the store's.
     FutureRevision => OutOfRange, "etcdserver: mvcc: required revision is a future revision";
-    /// Raised by: quota / NOSPACE.
+    /// The write would exceed the storage quota, or the NOSPACE alarm is active.
     NoSpace => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
-    /// Raised by: revoke, put with lease.
+    /// The lease that a revocation or a put refers to does not exist.
     RequestedLeaseNotFound => NotFound, "etcdserver: requested lease not found";
-    /// Raised by: grant dup ID.
+    /// A lease with the requested ID already exists.
     LeaseAlreadyExists => FailedPrecondition, "etcdserver: lease already exists";
-    /// Raised by: grant.
+    /// The requested TTL of a lease exceeds the maximum.
     TooLargeLeaseTtl => OutOfRange, "etcdserver: too large lease TTL";
-    /// Raised by: watch stream.
+    /// The watch stream was cancelled.
     WatchCanceled => Cancelled, "etcdserver: watch canceled";
-    /// Raised by: member add.
+    /// The ID of a new member is already in use.
     MemberIdAlreadyExist => FailedPrecondition, "etcdserver: member ID already exist";
-    /// Raised by: member add/update.
+    /// Another member already has one of the peer URLs of a new or updated member.
     PeerUrlsAlreadyExists => FailedPrecondition, "etcdserver: Peer URLs already exists";
-    /// Raised by: add/remove/promote (the wire code is Unknown).
+    /// A membership change would leave too few started members for a quorum.
     NotEnoughStartedMembers => Unknown, "etcdserver: re-configuration failed due to not enough started members";
-    /// Raised by: member add.
+    /// The peer URLs of a new member are invalid.
     MemberBadUrls => InvalidArgument, "etcdserver: given member URLs are invalid";
-    /// Raised by: remove/update/promote; removed ID.
+    /// The member to remove, update or promote does not exist, or has been removed.
     MemberNotFound => NotFound, "etcdserver: member not found";
-    /// Raised by: promote.
+    /// The member to promote is not a learner.
     MemberNotLearner => FailedPrecondition, "etcdserver: can only promote a learner member";
-    /// Raised by: promote.
+    /// The learner to promote has not caught up with the leader.
     LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
-    /// Raised by: learner add.
+    /// The cluster already has the maximum number of learners.
     TooManyLearnerMembersInCluster => FailedPrecondition, "etcdserver: too many learner members in cluster";
-    /// Raised by: peer hashkv.
+    /// In etcd, a peer's hash request came from another cluster.
     ClusterIdMismatch => FailedPrecondition, "etcdserver: cluster ID mismatch";
-    /// Raised by: > max-request-bytes.
+    /// The request is larger than `--max-request-bytes`.
     RequestIsTooLarge => InvalidArgument, "etcdserver: request is too large";
-    /// Raised by: apply backlog (the wire code is Unknown).
+    /// The member is overloaded, for example because too many committed entries wait to be applied.
     TooManyRequests => Unknown, "etcdserver: too many requests";
-    /// Raised by: auth enable.
+    /// Authentication cannot be enabled, because there is no user `root`.
     RootUserDoesNotExist => FailedPrecondition, "etcdserver: root user does not exist";
-    /// Raised by: auth enable.
+    /// Authentication cannot be enabled, because the user `root` lacks the role `root`.
     RootUserDoesNotHaveRootRole => FailedPrecondition, "etcdserver: root user does not have root role";
-    /// Raised by: user add.
+    /// The user to add already exists.
     UserNameAlreadyExists => FailedPrecondition, "etcdserver: user name already exists";
-    /// Raised by: user add; missing credentials.
+    /// The user to add has an empty name, or a request that needs credentials has none.
     UserNameIsEmpty => InvalidArgument, "etcdserver: user name is empty";
-    /// Raised by: user ops; admin check of deleted user.
+    /// The user that the request refers to does not exist, or the calling user has been deleted.
     UserNameNotFound => FailedPrecondition, "etcdserver: user name not found";
-    /// Raised by: role add.
+    /// The role to add already exists.
     RoleNameAlreadyExists => FailedPrecondition, "etcdserver: role name already exists";
-    /// Raised by: role ops.
+    /// The role that the request refers to does not exist.
     RoleNameNotFound => FailedPrecondition, "etcdserver: role name not found";
-    /// Raised by: role add.
+    /// The role to add has an empty name.
     RoleNameIsEmpty => InvalidArgument, "etcdserver: role name is empty";
-    /// Raised by: authenticate.
+    /// A login has a wrong user name or password.
     AuthFailed => InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
-    /// Raised by: grant with nil perm.
+    /// A request to grant a permission contains no permission.
     PermissionNotGiven => InvalidArgument, "etcdserver: permission not given";
-    /// Raised by: RBAC.
+    /// The user's roles do not permit the request.
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
-    /// Raised by: revoke role.
+    /// The user does not have the role to revoke.
     RoleIsNotGrantedToTheUser => FailedPrecondition, "etcdserver: role is not granted to the user";
-    /// Raised by: revoke permission.
+    /// The role does not have the permission to revoke.
     PermissionIsNotGrantedToTheRole => FailedPrecondition, "etcdserver: permission is not granted to the role";
-    /// Raised by: authenticate.
+    /// A client tried to log in while authentication is off.
     AuthenticationIsNotEnabled => FailedPrecondition, "etcdserver: authentication is not enabled";
-    /// Raised by: token check.
+    /// The authentication token is invalid or has expired.
     InvalidAuthToken => Unauthenticated, "etcdserver: invalid auth token";
-    /// Raised by: root guard, bad permission range.
+    /// The change would remove the root user or its role, or a permission has an invalid key range.
     InvalidAuthManagement => InvalidArgument, "etcdserver: invalid auth management";
-    /// Raised by: stale token.
+    /// Users or roles have changed since the token was issued.
     RevisionOfAuthStoreIsOld => InvalidArgument, "etcdserver: revision of auth store is old";
-    /// Raised by: hasleader metadata; forwarding.
+    /// The member has no leader, and the request requires one or must be forwarded to it.
     NoLeader => Unavailable, "etcdserver: no leader";
-    /// Raised by: MoveLeader on follower.
+    /// `MoveLeader` was sent to a member that is not the leader.
     NotLeader => FailedPrecondition, "etcdserver: not leader";
-    /// Raised by: ReadIndex, TimeToLive.
+    /// The leader changed during a linearizable read or a lease's `TimeToLive` request.
     LeaderChanged => Unavailable, "etcdserver: leader changed";
-    /// Raised by: v3 capability missing.
+    /// In etcd, the cluster's version does not support the v3 API.
     NotCapable => FailedPrecondition, "etcdserver: not capable";
-    /// Raised by: shutdown.
+    /// The member is shutting down.
     ServerStopped => Unavailable, "etcdserver: server stopped";
-    /// Raised by: propose/read timeout.
+    /// A proposal or a linearizable read timed out.
     Timeout => Unavailable, "etcdserver: request timed out";
-    /// Raised by: propose timeout.
+    /// A proposal timed out, possibly because the leader failed.
     TimeoutDueToLeaderFail => Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
-    /// Raised by: propose timeout.
+    /// A proposal timed out, possibly because the connection to the leader was lost.
     TimeoutDueToConnectionLost => Unavailable, "etcdserver: request timed out, possibly due to connection lost";
-    /// Raised by: lease ops, promote.
+    /// The member did not apply the committed entries in time to serve the request, such as a lease renewal.
     TimeoutWaitAppliedIndex => Unavailable, "etcdserver: request timed out, waiting for the applied index took too long";
-    /// Raised by: strict reconfig.
+    /// `--strict-reconfig-check` refuses a membership change, because too few members are connected.
     UnhealthyCluster => Unavailable, "etcdserver: unhealthy cluster";
-    /// Raised by: CORRUPT alarm.
+    /// The CORRUPT alarm is active.
     CorruptCluster => DataLoss, "etcdserver: corrupt cluster";
-    /// Raised by: learner.
+    /// The request was sent to a learner, which does not serve it.
     NotSupportedForLearner => FailedPrecondition, "etcdserver: rpc not supported for learner";
-    /// Raised by: MoveLeader.
+    /// The target of `MoveLeader` is not a voting member.
     BadLeaderTransferee => FailedPrecondition, "etcdserver: bad leader transferee";
-    /// Raised by: downgrade.
+    /// The target version of a downgrade is malformed.
     WrongDowngradeTargetVersionFormat => InvalidArgument, "etcdserver: wrong downgrade target version format";
-    /// Raised by: downgrade.
+    /// The cluster cannot be downgraded to the target version.
     InvalidDowngradeTargetVersion => InvalidArgument, "etcdserver: invalid downgrade target version";
-    /// Raised by: downgrade.
+    /// A downgrade was requested before the cluster's version is known.
     ClusterVersionUnavailable => FailedPrecondition, "etcdserver: cluster version not found during downgrade";
-    /// Raised by: downgrade.
+    /// A downgrade is already in progress.
     DowngradeInProcess => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
-    /// Raised by: nothing. etcd defines it, but its CANCEL request never returns it.
+    /// Never returned. etcd defines it for cancelling a downgrade, but does not use it.
     NoInflightDowngrade => FailedPrecondition, "etcdserver: no inflight downgrade job";
-    /// Raised by: propose with cancelled ctx.
+    /// In etcd, the client cancelled the request while its proposal was pending.
     RequestCanceled => Cancelled, "etcdserver: request canceled";
-    /// Raised by: nothing. etcd defines it, but returns the plain error of the context.
+    /// Never returned. etcd defines it, but returns Go's plain `context deadline exceeded` instead.
     ContextDeadlineExceeded => DeadlineExceeded, "etcdserver: context deadline exceeded";
-    /// Raised by: MoveLeader.
+    /// The leadership transfer of `MoveLeader` timed out.
     TimeoutLeaderTransfer => Unknown, "etcdserver: request timed out, leader transfer took too long";
-    /// Raised by: bad downgrade action.
+    /// A downgrade request has an unknown action.
     UnknownMethod => Unknown, "etcdserver: unknown method";
-    /// Raised by: a lock whose key is gone when its turn comes.
+    /// A client's lock key was deleted while the client waited for the lock.
     MutexSessionExpired => Unknown, "mutex: session is expired";
-    /// Raised by: Election.Leader of an election without candidates.
+    /// `Election.Leader` was called for an election without candidates.
     ElectionNoLeader => Unknown, "election: no leader";
-    /// Raised by: Election.Proclaim of a candidate that does not lead; a campaign whose key is
-    /// gone.
+    /// A candidate that is not the leader called `Election.Proclaim`, or a candidate's key was deleted during
+    /// its campaign.
     ElectionNotLeader => Unknown, "election: not leader";
-    /// Raised by: Election.Proclaim and Resign without `leader`.
+    /// An `Election.Proclaim` or `Election.Resign` request lacks the `leader` field.
     ElectionLeaderMissing => Unknown, "\"leader\" field must be provided";
-    /// Raised by: RangeStream with an explicit order.
+    /// A `RangeStream` request specifies a sort order.
     RangeStreamSort => Unimplemented, "RangeStream does not support custom sort orders";
-    /// Raised by: RangeStream with a revision filter.
+    /// A `RangeStream` request has a revision filter.
     RangeStreamFilter => Unimplemented, "RangeStream does not support revision filters";
-    /// Raised by: put of a key in the range that the v2 API uses. Only in kvd.
+    /// A put has a key in the range that the v2 API uses. Only kvd returns this.
     ReservedKey => InvalidArgument, "kvd: the key is in the range that is reserved for the v2 API";
-    /// Raised by: a new user or role whose name is too long for a snapshot. Only in kvd.
+    /// The name of a new user or role is too long to be stored in a snapshot. Only kvd returns this.
     NameTooLong => InvalidArgument, "kvd: the name is longer than 32768 bytes";
-    /// Raised by: a long range without memory for it. Only in kvd, with etcd's text and gRPC's code.
+    /// The member lacks the memory for a large range response. Only kvd returns this, using etcd's text for
+    /// overload and gRPC's code for it.
     NoMemory => ResourceExhausted, "etcdserver: too many requests";
-    /// Raised by: a range that is too long for a gRPC message. Only in kvd.
+    /// A range response is too large for a gRPC message. Only kvd returns this.
     AnswerTooLong => ResourceExhausted, "kvd: the answer is longer than 4 GiB: ask for pages, or use RangeStream";
-    /// Raised by: AuthEnable, AuthDisable or a change of the v2 tree while following. Only in kvd.
+    /// A client tried to turn authentication on or off, or to write through the v2 API, while this cluster
+    /// replicates another one for a migration (`--follow`). Only kvd returns this.
     NotWhileFollowing => FailedPrecondition, "kvd: not possible while this cluster follows another one: make the change there";
-    /// Raised by: a write with --follow-read-only. Only in kvd.
+    /// A client tried to write to a cluster that runs with `--follow-read-only`. Only kvd returns this.
     FollowsReadOnly => FailedPrecondition, "kvd: this cluster only reads the one that it follows (--follow-read-only)";
-    /// Raised by: a request to a member without --follow. Only in kvd.
+    /// The cluster replicates another one for a migration, but this member was started without `--follow`.
+    /// Only kvd returns this.
     FollowIsMissing => Unavailable, "kvd: this cluster follows another one, and this member was started without --follow";
-    /// Raised by: a read before the whole store is copied. Only in kvd.
+    /// A read arrived before this cluster had finished copying the cluster that it migrates from
+    /// (`--follow`). Only kvd returns this.
     StillCopying => Unavailable, "kvd: the other cluster is still being copied: see kvctl follow status";
 }
 
 impl WireError {
-    /// Returns the error of the table that `status` stands for, or `None` for any other status.
+    /// Returns the error with the code and text of `status`, or `None` if there is no such error.
     pub fn of(status: &Status) -> Option<WireError> {
         WireError::ALL
             .iter()
@@ -225,20 +230,22 @@ impl From<WireError> for Status {
     }
 }
 
-/// The refusal of a process that runs, but is no working member. As with a [`WireError`], its text identifies
-/// it on the wire, also for older versions, so the texts must not change. Details may surround them.
+/// The reason why a kvd process that is running cannot act as a cluster member, and so refuses requests.
+///
+/// As with a [`WireError`], callers of every version recognise the reason by its text, so the texts must not
+/// change. A message may contain further details around the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotServing {
-    /// It replaces its store.
+    /// The process is replacing its damaged store with a copy from another member.
     Repairing,
-    /// Its own disk prevents that repair.
+    /// The process must repair its store, but lacks the disk space for a copy.
     LacksRoom,
-    /// It looks for its cluster.
+    /// The process is still looking for its cluster.
     NotJoined,
 }
 
 impl NotServing {
-    /// Returns the text on the wire.
+    /// Returns the text that identifies this reason in an error message.
     pub fn message(self) -> &'static str {
         match self {
             NotServing::Repairing => "this member repairs its damaged store from another member",
@@ -247,58 +254,59 @@ impl NotServing {
         }
     }
 
-    /// Decodes the message of a refusal. Returns `None` for any other message.
+    /// Returns the reason that an error message contains, or `None` if it contains none.
     pub fn decode(message: &str) -> Option<NotServing> {
         [Self::LacksRoom, Self::Repairing, Self::NotJoined]
             .into_iter()
             .find(|it| message.contains(it.message()))
     }
 
-    /// Returns true if the process repairs its store, or waits for room to do so.
+    /// Returns true if the process is repairing its store, or is waiting for the disk space to do so.
     pub fn is_repair(self) -> bool {
         self != NotServing::NotJoined
     }
 }
 
-/// The response for a part of etcd's API that kvd does not implement. `rpc` is its full name.
+/// Returns the error for a part of etcd's API that kvd does not implement. `rpc` is the RPC's full name.
 pub fn unimplemented(rpc: &str) -> Status {
     Status::unimplemented(format!("kvd does not implement {rpc}"))
 }
 
-/// A failure of this member that no client can cause or repair.
+/// Returns the error for an internal failure of this member, which no client can cause or fix.
 pub fn internal(text: impl Into<String>) -> Status {
     Status::internal(text)
 }
 
-/// The text of [`answer_exceeds_memory`], which identifies it on the wire.
+/// The text of [`answer_exceeds_memory`], by which clients recognise that error.
 pub const ANSWER_EXCEEDS_MEMORY: &str = "kvd: the answer needs more memory than this member has: add a limit, and read the keys in pages";
 
-/// The response to a list that would not fit into memory even on an idle member.
+/// Returns the error for a range response that would not fit into memory even on an idle member.
 pub fn answer_exceeds_memory() -> Status {
     Status::resource_exhausted(ANSWER_EXCEEDS_MEMORY)
 }
 
-/// The response for an unknown name.
+/// Returns an error with the code NotFound.
 pub fn not_found(text: impl Into<String>) -> Status {
     Status::not_found(text)
 }
 
-/// An error with code Unknown, which etcd uses for errors outside its table.
+/// Returns an error with the code Unknown, which etcd uses for all errors that are not a [`WireError`].
 pub fn unknown(text: impl Into<String>) -> Status {
     Status::unknown(text)
 }
 
-/// The response of another cluster that this one follows, or the reason why it cannot be followed.
-pub fn passed_on(code: Code, text: impl Into<String>) -> Status {
+/// Returns an error with any code and text, such as one that is relayed from the source cluster of a
+/// migration.
+pub fn with_code(code: Code, text: impl Into<String>) -> Status {
     Status::new(code, text)
 }
 
-/// The response if a request's deadline passed while the server worked on it.
+/// Returns the error for a request whose deadline passed while the server was handling it.
 pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The response to a peer of another cluster, or one that wants to reach another member.
+/// Returns the error for a peer that belongs to another cluster, or meant to call a different member.
 pub fn peer_refused(text: impl Into<String>) -> Status {
     Status::failed_precondition(text)
 }
@@ -306,38 +314,38 @@ pub fn peer_refused(text: impl Into<String>) -> Status {
 /// The text for a peer that was removed from the cluster.
 const PEER_REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// The response to a peer that was removed from the cluster and may not know it.
+/// Returns the error for a peer that was removed from the cluster, and may not know it.
 pub fn peer_removed() -> Status {
     Status::failed_precondition(PEER_REMOVED)
 }
 
-/// Returns true if a peer answered that this member was removed.
+/// Returns true if `status` is a peer's report that this member was removed from the cluster.
 pub fn is_peer_removed(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message() == PEER_REMOVED
 }
 
-/// The response to a peer's request that cannot be served at the moment.
+/// Returns the error for a peer's request that cannot be served at the moment.
 pub fn peer_unavailable(text: impl Into<String>) -> Status {
     Status::unavailable(text)
 }
 
-/// The response to a peer's message with a missing or contradictory field.
+/// Returns the error for a peer's message with a missing or contradictory field.
 pub fn peer_malformed(text: impl Into<String>) -> Status {
     Status::invalid_argument(text)
 }
 
-/// The response to a message that is no valid protobuf.
+/// Returns the error for a message that is not valid protobuf.
 pub fn undecodable(error: &prost::DecodeError) -> Status {
     let text = error.to_string();
     if text.ends_with("recursion limit reached") {
-        // Only transactions can be nested.
+        // Transactions are the only recursive messages, so a transaction was nested too deeply.
         WireError::TxnTooDeep.into()
     } else {
         Status::internal(text)
     }
 }
 
-/// The response to a message in an encoding other than gzip.
+/// Returns the error for a message that is compressed with anything other than gzip.
 pub fn unsupported_encoding(encoding: &[u8]) -> Status {
     let encoding = String::from_utf8_lossy(encoding);
     let mut status = Status::unimplemented(format!(
@@ -348,8 +356,8 @@ pub fn unsupported_encoding(encoding: &[u8]) -> Status {
     status
 }
 
-/// The response to a message of more than `limit` bytes. `length` is `None` if it is too long only after
-/// decompression. The texts are those of gRPC for Go, because clients look for them.
+/// Returns the error for a message of more than `limit` bytes. `length` is `None` if the message exceeds the
+/// limit only after decompression. The texts match grpc-go's, because clients look for them.
 pub fn message_too_long(length: Option<usize>, limit: usize) -> Status {
     Status::resource_exhausted(match length {
         Some(length) => format!("grpc: received message larger than max ({length} vs. {limit})"),

@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 pub use crate::pb::kvdpb::{Folder, Folders};
 
-/// Length of the longest separator, which bounds the cost of searching a key for it.
+/// Maximum length in bytes of the separator at which a client may ask to split keys into folders. It bounds
+/// the cost of searching a key.
 pub const SEPARATOR_BYTES_MAX: usize = 32;
 
-/// The keys to count by folder.
+/// A query that counts the keys of a range, grouped by folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FolderQuery {
     /// The first key.
@@ -18,12 +19,13 @@ pub struct FolderQuery {
     pub revision: i64,
     /// Length of the prefix that all keys share. Folders begin after it.
     pub skip: usize,
-    /// Number of levels below the prefix. 0 returns every key by itself.
+    /// Number of folder levels below the prefix by which keys are grouped. With 0, each key is listed
+    /// separately.
     pub depth: usize,
     /// Bytes that a key must contain to be counted.
     pub containing: Bytes,
     /// Maximum number of folders.
-    pub most: usize,
+    pub folders_max: usize,
 }
 
 /// Returns the first key and the end of the range that contains the keys with `prefix`, starting at `from`.
@@ -46,15 +48,17 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// Returns `key` up to the end of the folder that is `depth` levels below its first `skip` bytes. Returns the
-/// whole key if it has fewer levels, or if `depth` is 0. A leading slash belongs to the first level, so
-/// `/registry/pods/a` is in `/registry/` at depth 1.
+/// Returns the folder of `key` that lies `depth` levels below its first `skip` bytes, including the trailing
+/// slash. Returns the whole key if it has fewer levels, or if `depth` is 0.
+///
+/// A leading slash belongs to the first level, so the folder of `/registry/pods/a` at depth 1 is
+/// `/registry/`.
 pub fn folder(key: &[u8], skip: usize, depth: usize) -> &[u8] {
-    let Some(further) = depth.checked_sub(1) else {
+    let Some(slashes_to_skip) = depth.checked_sub(1) else {
         return key;
     };
     let mut slashes = key.iter().enumerate().skip(skip + 1).filter(|(_, byte)| **byte == b'/');
-    match slashes.nth(further) {
+    match slashes.nth(slashes_to_skip) {
         Some((end, _)) => &key[..=end],
         None => key,
     }

@@ -1,8 +1,9 @@
-//! The status of a migration, as `/v1/follow` and `kvctl follow status` show it.
+//! The status of a live migration from another cluster, as `/v1/follow` and `kvctl follow status` show it.
 
 use std::time::Duration;
 
-/// By default, a cutover requires that no client has written directly to the source cluster for this long.
+/// By default, a migration's cutover requires that no client has written directly to the source cluster for
+/// this long.
 pub const QUIET_FOR: Duration = Duration::from_secs(30);
 
 /// Converts a duration to milliseconds, the unit of messages and reports.
@@ -10,20 +11,22 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The state of following another cluster.
+/// The state of a migration, in which this cluster follows (replicates) a source cluster until the cutover.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Status {
-    /// `none`, `copying`, `following`, `fencing`, `lifting` or `open`.
+    /// The migration's phase: `none`, `copying`, `following`, `fencing` (blocking writes to the source
+    /// cluster), `lifting` (unblocking them) or `open` (after the cutover).
     pub phase: String,
     /// This member's current revision.
     pub revision: i64,
     /// The source cluster's revision, or `None` if it does not respond. If this exceeds `taken_over_at`, the
     /// source has accepted writes that this cluster lacks.
     pub old_revision: Option<i64>,
-    /// How long the copy took to reach `old_revision`, or `None` if it did not get there in time.
+    /// The replication lag: the time that this cluster took to reach `old_revision`. `None` if it did not get
+    /// there in time.
     pub behind_ms: Option<u64>,
-    /// Why the copy is stalled. Empty if it is making progress.
+    /// The reason why replication is stalled. Empty if it is making progress.
     pub trouble: String,
     /// The endpoints of `--follow` that do not lead to the source cluster, each with the reason.
     #[cfg_attr(feature = "serde", serde(default))]
@@ -33,30 +36,31 @@ pub struct Status {
     pub source_alarm: String,
     /// The number of revisions that the source cluster created in two seconds, excluding lease expiries.
     pub writes: i64,
-    /// How many of `writes` were direct, which means that they bypassed this cluster.
+    /// The number of `writes` that clients sent straight to the source cluster, and not through this cluster.
     pub direct_writes: i64,
-    /// The last direct write that this member has seen since it started.
+    /// The last write that a client sent straight to the source cluster, if this member has seen one since it
+    /// started.
     pub last_direct_write: Option<DirectWrite>,
-    /// How long this member has seen no direct write. `None` if the source cluster was never written to
-    /// directly, or is not being followed.
+    /// The time for which this member has seen no client write straight to the source cluster. `None` if no
+    /// client ever did, or if the source cluster is not being replicated.
     pub quiet_ms: Option<u64>,
     /// The source cluster's revision at the cutover, once that has happened.
     pub taken_over_at: Option<i64>,
     /// True if the cutover can be undone, so that the source cluster serves clients again.
     pub can_give_back: bool,
-    /// Why the last cutover was aborted.
+    /// The reason why the last cutover was aborted.
     pub failure: String,
 }
 
-/// A write to the source cluster that bypassed the cluster that follows it.
+/// A write that a client sent straight to the source cluster of a migration, and not through the new cluster.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DirectWrite {
     /// The revision of the write.
     pub revision: i64,
-    /// How long ago this member copied the write.
+    /// The time since this member replicated the write from the source cluster.
     pub ago_ms: u64,
-    /// The folder of the first key that was written, or the key itself if it has no folder. Invalid UTF-8 is
-    /// replaced.
+    /// The folder (a prefix that ends with a slash) of the first key that was written, or the key itself if
+    /// it has no folder. Invalid UTF-8 is replaced.
     pub prefix: String,
 }

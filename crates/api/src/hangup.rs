@@ -16,7 +16,7 @@ impl HungUp {
 
     /// Returns when the client has hung up, or its connection has ended.
     pub async fn wait(mut self) {
-        // An error means that the connection has ended.
+        // An error means that the connection has ended, which counts as a hangup too.
         let _ended = self.0.wait_for(|is_over| *is_over).await;
     }
 }

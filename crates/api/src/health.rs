@@ -21,14 +21,15 @@ pub const PEER_TLS_REMEDY: &str = "Correct the peer certificates or the peer TLS
     `kvd --check-config` verifies a member's certificate, and every member needs its peer certificate and \
     CA before any peer URL becomes https. Members reload changed files. Avoid restarts that the fix does \
     not require, because only established connections work.";
-/// The first step after a quorum loss.
+/// The first remedy to suggest after a quorum loss.
 pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \
     still be serving clients on the other side of a partition.";
 /// The remedy for a backup that cannot be written or read.
 pub const CHECK_DESTINATION: &str = "`kvctl backup status` shows the last failure. Check the \
                                      credentials, free space and network access for the --backup-to \
                                      destination. If it is a missing directory, mount or create it.";
-/// Identifies a backup verification that failed for lack of memory, so that the destination is not blamed.
+/// The text that marks a backup verification as having failed for lack of memory, and not because of the
+/// destination.
 pub const VERIFICATION_EXCEEDS_MEMORY: &str =
     "a backup verification does not fit into --memory-limit";
 /// The remedy for a store that is too large.
@@ -37,27 +38,27 @@ pub const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store.
     up before you compact";
 
 impl Condition {
-    /// Creates a condition whose check passed.
+    /// Creates the result of a health check that passed.
     pub fn good(name: &str) -> Condition {
         Condition::new(name, State::Good, String::new(), String::new())
     }
 
-    /// Creates a good condition with a note, such as the time of the check.
-    pub fn noted(name: &str, note: impl Into<String>) -> Condition {
+    /// Creates the result of a health check that passed, with a note such as the time of the check.
+    pub fn good_with_note(name: &str, note: impl Into<String>) -> Condition {
         Condition::new(name, State::Good, note.into(), String::new())
     }
 
-    /// Creates a condition whose check failed.
+    /// Creates the result of a health check that failed.
     pub fn bad(name: &str, cause: impl Into<String>, remedy: impl Into<String>) -> Condition {
         Condition::new(name, State::Bad, cause.into(), remedy.into())
     }
 
-    /// Creates a condition that could not be checked.
+    /// Creates the result of a health check that could not be run.
     pub fn unknown(name: &str, cause: impl Into<String>) -> Condition {
         Condition::new(name, State::Unknown, cause.into(), String::new())
     }
 
-    /// Creates a bad condition if there is a `cause`, and otherwise a good one.
+    /// Creates the result of a health check: failed if there is a `cause`, and otherwise passed.
     pub fn checked(name: &str, cause: Option<String>, remedy: impl Into<String>) -> Condition {
         match cause {
             Some(cause) => Condition::bad(name, cause, remedy),
@@ -75,8 +76,8 @@ impl Condition {
         ]
     }
 
-    /// Returns the link to the condition's runbook. Only a member's conditions have one, not a cutover's
-    /// checks.
+    /// Returns the link to the condition's runbook. The link is valid only for health conditions, and not for
+    /// the checks before a migration's cutover, which also use this type.
     pub fn runbook(&self) -> String {
         format!("docs/runbooks.md#{}", self.name)
     }
@@ -92,7 +93,7 @@ impl Condition {
     }
 }
 
-/// A member's conditions, as `Operations/Conditions` and `/v1/conditions` report them.
+/// A member's health check results, as `Operations/Conditions` and `/v1/conditions` report them.
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[derive(Clone, Debug)]
 pub struct ConditionsReport {
@@ -178,7 +179,7 @@ fn quote_path(path: &Path) -> String {
 }
 
 /// Returns the advice to replace a member.
-pub fn replacement(member: &Member) -> String {
+pub fn replacement_advice(member: &Member) -> String {
     let command = replace_command(&member.name, member.id);
     format!("run {command}, which prints the flags to start the new member with")
 }

@@ -1,8 +1,8 @@
 //! The etcd v3 API as Rust types, and the errors that clients recognise.
 //!
 //! [`pb`] contains the code generated from `proto/`, under etcd's package names. [`wire`] contains
-//! hand-written messages that carry pairs and events without decoding them. [`error`] defines every error
-//! that etcd's clients recognise by its text, and [`call`] describes a call's client and deadline.
+//! hand-written messages that carry key-value pairs and events without decoding them. [`error`] defines every
+//! error that etcd's clients recognise by its text, and [`call`] describes a call's client and deadline.
 //!
 //! The other modules hold what the server and its tools share: [`folders`] groups keys at slashes, [`access`]
 //! describes permissions in words, [`member_status`] is what members report about themselves, [`health`]
@@ -38,8 +38,9 @@ pub mod wire;
 /// use it to decide which features are available.
 pub const ETCD_VERSION: &str = "3.7.4";
 
-/// The highest protocol level that this version supports. Each new command in the log, and each new message
-/// between members that older versions cannot ignore, raises it.
+/// The highest protocol level (version of the log format and the peer protocol) that this build supports.
+/// Each new command in the log, and each new message between members that older versions cannot ignore,
+/// raises it.
 ///
 /// | Level | Adds |
 /// |---|---|
@@ -52,7 +53,8 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// | 7 | stored tokens, and the commands `UseTokens` and `ExpireTokens` |
 pub const PROTOCOL_LEVEL: u32 = 7;
 
-/// The protocol level before [`PROTOCOL_LEVEL`] was last raised. A cluster exceeds it only by finalizing.
+/// The value that [`PROTOCOL_LEVEL`] had before it was last raised. An upgraded cluster stays at its old
+/// level until the upgrade is finalized, so that it can be rolled back.
 pub const ROLLBACK_LEVEL: u32 = 6;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.

@@ -14,14 +14,14 @@ pub struct PolledMember {
     pub member: Member,
     /// The member's status, or the reason why it did not respond.
     pub answer: Result<MemberStatus, String>,
-    /// True if it has no vote in Raft, although it may be listed as a voter.
+    /// True if the member has no vote in Raft, even though the member list may show it as a voter.
     pub lacks_vote: bool,
-    /// From when the request was sent until the response arrived, as times since 1970.
+    /// The period from sending the request to receiving the response, as times since 1970.
     pub asked: Range<Duration>,
 }
 
 impl PolledMember {
-    /// Returns the part that any user may see.
+    /// Returns the part of the status that any user may see.
     pub fn into_inspection(self) -> Inspection {
         let failure = self.answer.as_ref().err().cloned().unwrap_or_default();
         let answer = self.answer.unwrap_or_default();

@@ -5,13 +5,14 @@ use kvd_base::go;
 
 /// Maximum length of a quota's prefix, and of the user or address of a rate limit.
 pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;
-/// By default, a prefix quota limits its uncompacted revisions to this multiple of its byte limit.
+/// By default, a quota on a key prefix limits the size of the prefix's uncompacted revisions to this multiple
+/// of the quota's byte limit.
 const HISTORY_FACTOR: u64 = 4;
-/// Lower bound of a prefix quota's default limit on its uncompacted revisions, in bytes.
+/// The lowest default for a quota's limit on uncompacted revisions, in bytes.
 const HISTORY_BYTES_MIN: u64 = 1_000_000;
 
 impl Quota {
-    /// Derives the history limit from the byte limit, unless it is set.
+    /// If the limit on uncompacted revisions (`history_bytes`) is not set, derives it from the byte limit.
     pub fn fill_default_history(&mut self) {
         let default =
             self.bytes.map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN));
@@ -32,8 +33,8 @@ pub enum Resource {
 
 /// One limit of a quota, with its usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Level {
-    /// What is limited.
+pub struct LimitUsage {
+    /// The resource that is limited.
     pub resource: Resource,
     /// The current usage, in bytes or keys.
     pub used: u64,
@@ -41,20 +42,21 @@ pub struct Level {
     pub limit: u64,
 }
 
-impl Level {
-    /// Returns the usage in percent of the limit, rounded down. A limit of 0 is full.
+impl LimitUsage {
+    /// Returns the usage in percent of the limit, rounded down. Returns 100 if the limit is 0.
     pub fn percent(&self) -> u64 {
         self.used.saturating_mul(100).checked_div(self.limit).unwrap_or(100)
     }
 
-    /// Returns true if at least 90% of the limit is used. An unused limit of 0 forbids keys on purpose.
+    /// Returns true if at least 90% of the limit is used. Returns false if nothing is used, even with a limit
+    /// of 0, which an operator sets on purpose to forbid keys.
     pub fn is_nearly_full(&self) -> bool {
         self.used > 0 && self.percent() >= 90
     }
 }
 
 /// Writes `200 MB of 200 MB`, `7 of 10 keys` or `1.0 GB of 1.0 GB of history`.
-impl std::fmt::Display for Level {
+impl std::fmt::Display for LimitUsage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let used = go::size(self.used);
         let limit = go::size(self.limit);
@@ -72,13 +74,13 @@ impl QuotaUsage {
         self.quota.as_ref().map_or(&[], |quota| &quota.prefix)
     }
 
-    /// Returns true if the quota refuses nothing.
+    /// Returns true if the quota only logs and counts the writes that exceed it.
     pub fn is_warn_only(&self) -> bool {
         self.quota.as_ref().is_some_and(|quota| quota.warn_only)
     }
 
     /// Returns the limits that are set.
-    pub fn levels(&self) -> Vec<Level> {
+    pub fn levels(&self) -> Vec<LimitUsage> {
         self.quota
             .iter()
             .flat_map(|quota| {
@@ -89,7 +91,7 @@ impl QuotaUsage {
                 ]
             })
             .filter_map(|(resource, used, limit)| {
-                limit.map(|limit| Level { resource, used, limit })
+                limit.map(|limit| LimitUsage { resource, used, limit })
             })
             .collect()
     }
@@ -98,8 +100,8 @@ impl QuotaUsage {
 /// The words by which [`is_oversized_write`] recognises an [`oversized_write`].
 const OVERSIZED_WRITE: &str = "of history, but this write needs";
 
-/// Explains the refusal of a write of `bytes` that exceeds the history `limit` of `prefix` all by itself, so
-/// that no compaction can make room for it.
+/// Returns the error text for a single write of `bytes` that is larger than `limit`, the quota on the
+/// uncompacted revisions of `prefix`. No compaction can make room for such a write.
 pub fn oversized_write(prefix: &[u8], limit: u64, bytes: u64) -> String {
     format!(
         "{} allows {} {OVERSIZED_WRITE} {}; write less, or ask an administrator to raise --history-bytes",

@@ -1,18 +1,19 @@
 //! The reasons why a running member refuses all calls of a peer.
 //!
-//! A refusal proves that the refusing member is alive, so tools must not suggest recovering from its loss.
+//! A refusal proves that the refusing member is alive, so tools must not advise treating that member as lost.
 
-/// The reason why a member refuses a peer. It is identified by a fragment of the error message, also by older
-/// versions, so those fragments must not change.
+/// The reason why a member refuses a peer. Peers of every version recognise the reason by a fragment of the
+/// error message, so those fragments must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerRefusal {
-    /// The two members began with different data.
+    /// The two members began with different data, for example because they were restored from different
+    /// snapshots.
     OtherOrigin,
     /// The two members have different cluster IDs.
     OtherCluster,
     /// The call reached a different member from the one that it was meant for.
     OtherMember,
-    /// The caller does not support the cluster's protocol level.
+    /// The caller's version of kvd is too old for the protocol that the cluster uses.
     BelowLevel,
     /// The caller was removed from the cluster.
     Removed,
@@ -54,8 +55,8 @@ impl PeerRefusal {
         }
     }
 
-    /// Explains the refusal. Show this instead of the peer's message, in which versions up to 0.4.0 advise
-    /// restoring all members.
+    /// Explains the refusal. Show this text instead of the peer's own error message, which in versions up to
+    /// 0.4.0 advises restoring all members.
     pub fn reason(self) -> &'static str {
         match self {
             PeerRefusal::OtherOrigin => {

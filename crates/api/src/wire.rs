@@ -1,4 +1,4 @@
-//! Hand-written messages that carry pairs and events in the encoding in which they are stored.
+//! Hand-written messages that carry key-value pairs and events in the encoding in which they are stored.
 
 use bytes::Bytes;
 use prost::Message;
@@ -6,7 +6,7 @@ use prost::Message;
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::pb::mvccpb::{Event, KeyValue};
 
-/// etcd's `RangeResponse` with encoded pairs.
+/// etcd's `RangeResponse` with key-value pairs that stay protobuf-encoded.
 ///
 /// A repeated message field and a repeated `bytes` field have the same encoding, so the server sends the
 /// stored bytes without decoding and re-encoding any pair.
@@ -19,7 +19,7 @@ pub struct RangeResponse {
     /// Encoded [`KeyValue`]s.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub kvs: Vec<Bytes>,
-    /// True if the limit cut the result short.
+    /// True if the range has more keys than the request's limit allowed.
     #[prost(bool, tag = "3")]
     pub more: bool,
     /// Number of keys in the range. The limit does not affect it.

@@ -7,8 +7,8 @@ use kvd_base::escape::is_literal_in_shells;
 
 use crate::words::{Syntax, split};
 
-/// The completion script. It passes the raw line up to the cursor, because bash splits its own words at `:`
-/// and `=`.
+/// The bash completion script. It passes the program the unsplit line up to the cursor, because bash would
+/// also split words at `:` and `=`.
 pub(crate) const SCRIPT: &str = r#"_clap_complete_PROGRAM() {
     local suggestion
     COMPREPLY=()
@@ -24,7 +24,8 @@ complete -o nospace -o bashdefault -o nosort -F _clap_complete_PROGRAM PROGRAM 2
     complete -o nospace -o bashdefault -F _clap_complete_PROGRAM PROGRAM
 "#;
 
-/// The values of `COMP_TYPE` with which readline inserts the common prefix: Tab, `!` and `@`.
+/// The values of bash's `COMP_TYPE` for which readline inserts the suggestions' common prefix. They are the
+/// ASCII codes of Tab, `!` and `@`.
 const PREFIX_INSERTING_TYPES: [&str; 3] = ["9", "33", "64"];
 
 /// Returns the quoted completions for `replaced`, which is the end of `line`. `values` are the unquoted
@@ -35,9 +36,10 @@ pub(crate) fn replacements(
     comp_type: &str,
     values: &[&str],
 ) -> Vec<String> {
-    let kept = split(line.strip_suffix(replaced).unwrap_or(line), Syntax::Posix);
-    let quote = kept.open_quote;
-    // Readline drops the line's quote if the replacement begins with one, and adds none if it ends with one.
+    let unreplaced = split(line.strip_suffix(replaced).unwrap_or(line), Syntax::Posix);
+    let quote = unreplaced.open_quote;
+    // Put the suggestion between two `quote_mark`s. Readline treats a leading quote as a replacement for the
+    // one that the user typed, and adds no closing quote after a trailing one.
     let quote_mark: String = quote.into_iter().collect();
     let quote_suffix = |suffix: &str| match suffix.strip_prefix('~') {
         // The user typed `~/` for the home directory, so leave the tilde unescaped.
@@ -46,10 +48,11 @@ pub(crate) fn replacements(
         }
         _ => format!("{quote_mark}{}", escape(suffix, quote)),
     };
-    let suffixes = values.iter().filter_map(|value| value.strip_prefix(&kept.last));
+    let suffixes = values.iter().filter_map(|value| value.strip_prefix(&unreplaced.last));
     let mut texts: Vec<String> =
         suffixes.clone().map(|suffix| quote_suffix(suffix) + &quote_mark).collect();
-    // The common prefix of `a\ b` and `a\;b` ends inside an escape. Adding `a` as a suggestion shortens it.
+    // Readline inserts the suggestions' common prefix. For `a\ b` and `a\;b`, that would be `a\`, which is
+    // half an escape. Adding `a` as an extra suggestion shortens the common prefix to `a`.
     let prefix = quote_suffix(common_prefix(suffixes));
     if texts.len() > 1
         && PREFIX_INSERTING_TYPES.contains(&comp_type)

@@ -18,4 +18,4 @@ mod shells;
 mod words;
 mod zsh;
 
-pub use shells::{answer_if_asked, script};
+pub use shells::{complete_if_requested, script};

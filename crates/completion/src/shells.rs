@@ -42,7 +42,7 @@ pub fn script(shell: &str, program: &str) -> Option<Vec<u8>> {
 /// returns `None`.
 ///
 /// `command` receives the unquoted words up to the cursor, without the program's name.
-pub fn answer_if_asked(
+pub fn complete_if_requested(
     program: &str,
     command: impl FnOnce(&[OsString]) -> Command,
 ) -> Option<ExitCode> {
@@ -64,11 +64,11 @@ pub fn answer_if_asked(
         }
         _ => {
             let words = words_up_to_cursor(&shell, arguments);
-            // fish does not quote a leading tilde that it inserts.
+            // fish inserts a suggestion's leading `~` unquoted, and would then expand it to a home directory.
             let expands_tilde = shell == "fish" && words.last().is_some_and(String::is_empty);
             let mut suggestions = suggest(words, command);
             suggestions.retain(|suggestion| !(expands_tilde && suggestion.value.starts_with('~')));
-            // fish does not quote `%self` either, and would expand it to its process ID.
+            // fish inserts the suggestion `%self` unquoted, and would then expand it to fish's process ID.
             suggestions.retain(|suggestion| !(shell == "fish" && suggestion.value == "%self"));
             let lines: Vec<String> =
                 suggestions.iter().filter_map(|suggestion| suggestion.line(&shell)).collect();
@@ -114,7 +114,7 @@ fn suggest(words: Vec<String>, command: impl FnOnce(&[OsString]) -> Command) -> 
     let mut command = command(&words[1..]);
     let index = words.len() - 1;
     let directory = env::current_dir().ok();
-    // The engine fails if it has no suggestion.
+    // `clap_complete` returns an error if it has no suggestion, so treat an error as an empty list.
     let candidates = engine::complete(&mut command, words, index, directory.as_deref());
     candidates.iter().flatten().filter_map(Suggestion::new).collect()
 }
@@ -130,11 +130,12 @@ impl Suggestion {
         })
     }
 
-    /// Returns the line for `clap_complete`'s script, or `None` if the shell cannot insert the value.
+    /// Formats this suggestion as one output line for `shell`'s completion script. Returns `None` if that
+    /// shell cannot insert the value safely.
     fn line(&self, shell: &str) -> Option<String> {
         let Suggestion { value, help } = self;
         match shell {
-            // Users may have saved the script of an earlier release.
+            // Only a bash completion script that was saved from an earlier release reaches this arm.
             "bash" => Some(bash::escape(value, None)),
             "zsh" => {
                 let value = value.replace('\\', r"\\").replace(':', r"\:");

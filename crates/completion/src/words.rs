@@ -5,17 +5,17 @@
 pub(crate) struct Words {
     /// The words before the last one.
     pub(crate) finished: Vec<String>,
-    /// The word at the cursor. It is empty after a space.
+    /// The unfinished word at the cursor. Empty if the line ends with an unquoted space.
     pub(crate) last: String,
     pub(crate) open_quote: Option<char>,
 }
 
-/// The rules for a backslash inside single quotes.
+/// A shell's quoting rules. They differ only in the meaning of a backslash inside single quotes.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Syntax {
-    /// The backslash is an ordinary character.
+    /// bash and zsh: inside single quotes, a backslash is an ordinary character.
     Posix,
-    /// The backslash escapes a quote or another backslash.
+    /// fish: inside single quotes, a backslash escapes a single quote or another backslash.
     Fish,
 }
 

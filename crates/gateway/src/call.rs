@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http::HeaderMap;
 use http::request::Parts;
-use kvd_api::call::{PeerInfo, before};
+use kvd_api::call::{PeerInfo, with_deadline};
 use kvd_api::error::{WireError, internal};
 use kvd_base::tasks;
 use prost::Message;
@@ -124,7 +124,7 @@ pub(crate) async fn call(
     let peer = peer_of(head);
     audit::record_rpc_call();
     let call = rpcs.call(path, metadata::from_headers(&head.headers), peer, messages);
-    Ok(Replies { messages: before(deadline, call).await?, deadline })
+    Ok(Replies { messages: with_deadline(deadline, call).await?, deadline })
 }
 
 /// Calls a unary RPC on behalf of the client at `peer`.
@@ -157,6 +157,6 @@ impl Replies {
     ///
     /// Fails if the call fails or its deadline has passed.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
-        Ok(before(self.deadline, self.messages.next().map(Option::transpose)).await?)
+        Ok(with_deadline(self.deadline, self.messages.next().map(Option::transpose)).await?)
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use kvd_api::health::{
-    Condition, FREE_SPACE, TIE_REMEDY, member_name, no_space_remedy, replacement,
+    Condition, FREE_SPACE, TIE_REMEDY, member_name, no_space_remedy, replacement_advice,
 };
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
 use kvd_base::amounts::{counted, size};
@@ -218,7 +218,9 @@ impl Figures<'_> {
                 "alarms",
                 format!("the data of {name} differs from that of the others"),
                 match member {
-                    Some(member) => format!("Stop it, and replace it: {}.", replacement(member)),
+                    Some(member) => {
+                        format!("Stop it, and replace it: {}.", replacement_advice(member))
+                    }
                     None => "The alarm belongs to a member that is no longer in the cluster. Run \
                         `kvctl alarm disarm`."
                         .to_owned(),

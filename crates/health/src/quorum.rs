@@ -5,7 +5,7 @@
 //! others for a majority, none of them has a leader, and no peer refuses them.
 
 use kvd_api::error::NotServing;
-use kvd_api::health::{START_MISSING, replace_command, replacement};
+use kvd_api::health::{START_MISSING, replace_command, replacement_advice};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::escape::shell_word;
 
@@ -232,7 +232,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
                 "Start it again. If it is already running, check the network to {peer_urls}. If \
                 it exits, its log says why."
             ),
-            format!(" If its disk is lost, replace it: {}.", replacement(member)),
+            format!(" If its disk is lost, replace it: {}.", replacement_advice(member)),
         ),
         Presence::Unknown(reason) => (
             format!("member {name} at {urls} is not reachable from this machine: {reason}"),

@@ -2,7 +2,7 @@
 //!
 //! Either side may have the data that the operator wants, so every remedy keeps the data directories.
 
-use kvd_api::health::replacement;
+use kvd_api::health::replacement_advice;
 use kvd_api::refusal::PeerRefusal;
 
 use crate::{Finding, MemberView};
@@ -44,7 +44,7 @@ pub(crate) fn refusing_member(viewed: &MemberView, refusal: PeerRefusal) -> Find
         remedy: format!(
             "Check its --data-dir and its peer URL. If both are correct, replace it: {}. Keep its data \
              directory, because it may hold writes that the cluster lacks.",
-            replacement(&viewed.member)
+            replacement_advice(&viewed.member)
         ),
         runbook: Some(RUNBOOK.to_owned()),
     }

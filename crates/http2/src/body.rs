@@ -12,9 +12,10 @@ use thiserror::Error;
 
 use crate::flow::{FlowControl, ReadCounter};
 
-/// Maximum size of a chunk that the reader gets, in bytes. The rest stays unread, so a handler that pauses
-/// after the start of a message, for example to wait for memory, keeps its client blocked.
-const CHUNK_MAX: usize = 16 * 1024;
+/// Maximum size of a chunk that is passed to the body's reader, in bytes. The rest stays unread, so flow
+/// control keeps the client blocked while a handler pauses in the middle of a message, for example to wait
+/// for memory.
+const BODY_CHUNK_BYTES_MAX: usize = 16 * 1024;
 
 /// The stream or its connection ended before the request body was complete.
 #[derive(Clone, Copy, Debug, Error)]
@@ -40,7 +41,7 @@ impl Body {
         Body(Kind::Streaming(pipe))
     }
 
-    /// Returns the bytes of a complete body, or gives a streaming body back.
+    /// Returns the bytes of a complete body. A streaming body is returned unchanged, as the error.
     pub(crate) fn into_whole(mut self) -> Result<Bytes, Body> {
         match &mut self.0 {
             Kind::Whole(bytes) => Ok(std::mem::take(bytes)),
@@ -120,7 +121,7 @@ struct PipeState {
 }
 
 impl BodyPipe {
-    /// Creates a pipe that starts with the bytes that the connection has `buffered` for the fast path.
+    /// Creates a pipe that starts with `buffered`, the part of the body that has already arrived.
     pub(crate) fn new(flow: &FlowControl, buffered: &[u8], stream_waker: Waker) -> BodyPipe {
         let state = PipeState {
             data: BytesMut::from(buffered),
@@ -148,7 +149,8 @@ impl BodyPipe {
         self.end(BodyEnd::Complete(trailers));
     }
 
-    /// Makes the reader fail after the data that has arrived. Does nothing if the body is complete.
+    /// Makes the body's reader get an error once it has read the buffered data. Does nothing if the whole
+    /// body has arrived.
     pub(crate) fn abort(&self) {
         self.end(BodyEnd::Aborted);
     }
@@ -159,7 +161,7 @@ impl BodyPipe {
         wake(state.reader.take());
     }
 
-    /// See [`ReadCounter::take_batch`].
+    /// Takes the count of consumed bytes, if it is large enough for a WINDOW_UPDATE on this stream.
     pub(crate) fn take_batch(&self) -> Option<u32> {
         self.state.lock().counter.take_batch()
     }
@@ -184,8 +186,8 @@ impl BodyPipe {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let mut state = self.state.lock();
         if !state.data.is_empty() {
-            let data = if state.data.len() > CHUNK_MAX {
-                state.data.split_to(CHUNK_MAX).freeze()
+            let data = if state.data.len() > BODY_CHUNK_BYTES_MAX {
+                state.data.split_to(BODY_CHUNK_BYTES_MAX).freeze()
             } else {
                 std::mem::take(&mut state.data).freeze()
             };
@@ -218,7 +220,8 @@ impl BodyPipe {
         self.consume(&mut state, rest);
     }
 
-    /// Counts bytes as consumed, and wakes the connection if a window update is due.
+    /// Tells flow control that `bytes` were read or discarded, and wakes the connection if a window update is
+    /// due.
     fn consume(&self, state: &mut PipeState, bytes: usize) {
         if state.counter.consume(bytes) {
             self.stream_waker.wake_by_ref();

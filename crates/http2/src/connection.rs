@@ -11,24 +11,25 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::error::{Error, Reason};
-use crate::frame::{self, Frame, LONG_PAYLOAD_MAX, PREFACE};
+use crate::frame::{self, Frame, LARGE_PAYLOAD_MAX, PREFACE};
 use crate::handler::Handler;
 use crate::ping::{KeepaliveAction, Pinger};
 use crate::session::Session;
 use crate::settings::Options;
 
 /// Size of the read buffer, which all connections of a thread share.
-const READ_BUFFER_BYTES: usize = FRAMES_PER_READ * LONG_PAYLOAD_MAX;
+const READ_BUFFER_BYTES: usize = FRAMES_PER_READ * LARGE_PAYLOAD_MAX;
 const FRAMES_PER_READ: usize = 4;
-/// Maximum number of socket reads per round.
-const READS_MAX: usize = 4;
+/// Maximum number of socket reads before the connection polls its streams and writes its output.
+const SOCKET_READS_PER_ROUND_MAX: usize = 4;
 /// How long a closing connection waits for the client to accept the remaining output.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a closing connection then discards input. Closing a socket with unread bytes sends a TCP reset,
-/// and the client could lose what it has not read, including the GOAWAY that explains the error.
+/// How long a closing connection discards input after it has flushed its output. Closing a socket with unread
+/// bytes sends a TCP reset, and the client could lose what it has not read, including the GOAWAY that
+/// explains the error.
 const LINGER: Duration = Duration::from_secs(1);
-/// Number of rounds before the connection yields to the thread's other tasks.
-const ROUNDS_MAX: usize = 4;
+/// Number of read-poll-write rounds before the connection yields to the thread's other tasks.
+const ROUNDS_BEFORE_YIELD: usize = 4;
 
 thread_local! {
     static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BUFFER_BYTES].into());
@@ -49,7 +50,7 @@ pub struct Connection<S, H: Handler> {
 /// A connection that is closing. It flushes its output and ignores further frames.
 struct Closing {
     result: Result<(), Error>,
-    /// Expires after [`FLUSH_TIMEOUT`], or [`LINGER`] after the output was flushed.
+    /// Expires [`FLUSH_TIMEOUT`] after closing began. Once the output is flushed, it is reset to [`LINGER`].
     timeout: Pin<Box<Sleep>>,
     /// True once the output is flushed and the socket is shut down for writing.
     is_write_closed: bool,
@@ -84,7 +85,7 @@ where
     fn begin_close(&mut self, result: Result<(), Error>) {
         self.session.close_all();
         let timeout = match result {
-            Err(Error::Silent) => Duration::ZERO,
+            Err(Error::PingTimeout) => Duration::ZERO,
             _ => FLUSH_TIMEOUT,
         };
         self.closing =
@@ -108,7 +109,7 @@ where
             // Polling registers the waker for the new deadline.
             let _pending = closing.timeout.as_mut().poll(context);
         }
-        for _ in 0..READS_MAX {
+        for _ in 0..SOCKET_READS_PER_ROUND_MAX {
             let read = READ_BUFFER.with_borrow_mut(|buffer| {
                 let mut ignored = ReadBuf::new(buffer);
                 let read = Pin::new(&mut self.stream).poll_read(context, &mut ignored);
@@ -124,7 +125,7 @@ where
 
     /// Reads and handles the frames that have arrived. Returns true if the socket may have more.
     fn read(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
-        for _ in 0..READS_MAX {
+        for _ in 0..SOCKET_READS_PER_ROUND_MAX {
             if self.session.writer.output.is_full() {
                 return Ok(true);
             }
@@ -155,20 +156,23 @@ where
         let mut unfilled =
             ReadBuf::new(&mut buffer[partial_length..FRAMES_PER_READ * self.payload_max]);
         ready!(Pin::new(&mut self.stream).poll_read(context, &mut unfilled))?;
-        let count = unfilled.filled().len();
-        if count == 0 {
+        let read_bytes = unfilled.filled().len();
+        if read_bytes == 0 {
             return Poll::Ready(Ok(false));
         }
         if let Some(pinger) = &mut self.pinger {
             pinger.record_activity();
         }
-        // While the frame is incomplete, only append. Copying it back on every read would be quadratic.
-        if self.has_preface && partial_length + count < frame::total_length(&self.partial_frame) {
+        // While the frame is incomplete, only append. Copying the partial frame into the read buffer on every
+        // read would take quadratic time.
+        if self.has_preface
+            && partial_length + read_bytes < frame::total_length(&self.partial_frame)
+        {
             self.partial_frame.extend_from_slice(unfilled.filled());
             return Poll::Ready(Ok(true));
         }
         buffer[..partial_length].copy_from_slice(&self.partial_frame);
-        let mut bytes = &buffer[..partial_length + count];
+        let mut bytes = &buffer[..partial_length + read_bytes];
         if !self.has_preface {
             match bytes.strip_prefix(PREFACE) {
                 Some(rest) => bytes = rest,
@@ -202,7 +206,7 @@ where
                 let _pending = pinger.poll(context);
                 Ok(())
             }
-            Poll::Ready(KeepaliveAction::Close) => Err(Error::Silent),
+            Poll::Ready(KeepaliveAction::Close) => Err(Error::PingTimeout),
             Poll::Pending => Ok(()),
         }
     }
@@ -212,7 +216,7 @@ where
         let has_more = self.read(context)?;
         self.keep_alive(context)?;
         self.session.poll_streams()?;
-        self.session.poll_reclaim(context);
+        self.session.shed_if_memory_reclaimed(context);
         match self.session.writer.output.poll_send(&mut self.stream, context) {
             Poll::Ready(sent) => sent?,
             // Nothing can progress until the socket is writable, which wakes the task.
@@ -236,7 +240,7 @@ where
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let mut rounds = 0;
-        this.session.slice = Default::default();
+        this.session.time_slice = Default::default();
         while this.closing.is_none() {
             match this.run_round(context) {
                 Ok(false) if this.closing.is_none() => return Poll::Pending,
@@ -245,15 +249,17 @@ where
                     let (reason, why) = match &error {
                         Error::Protocol { reason, what } => (*reason, *what),
                         Error::Io(_) => return Poll::Ready(Err(error)),
-                        Error::Silent => (Reason::NoError, "the ping was not answered"),
+                        Error::PingTimeout => (Reason::NoError, "the ping was not answered"),
                     };
                     this.session.send_go_away(reason, why);
                     this.begin_close(Err(error));
                 }
             }
             rounds += 1;
-            if (rounds == ROUNDS_MAX || this.session.slice.is_over) && this.closing.is_none() {
-                // Unlike a plain wake, this lets the runtime poll the other sockets first.
+            if (rounds == ROUNDS_BEFORE_YIELD || this.session.time_slice.is_over)
+                && this.closing.is_none()
+            {
+                // Unlike `wake_by_ref`, `yield_now` lets the runtime poll the other sockets first.
                 let _pending = pin!(tokio::task::yield_now()).poll(context);
                 return Poll::Pending;
             }

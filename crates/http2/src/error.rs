@@ -8,7 +8,7 @@ use thiserror::Error;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Reason {
-    /// A graceful end.
+    /// The stream or connection ends without an error.
     NoError = 0,
     /// The peer violated the protocol.
     Protocol = 1,
@@ -46,7 +46,7 @@ pub enum Error {
     },
     /// The client did not answer a ping in time.
     #[error("the client did not answer a ping in time")]
-    Silent,
+    PingTimeout,
 }
 
 impl Error {

@@ -40,12 +40,14 @@ pub(crate) enum BlockedOn {
 
 /// The windows of one stream. Only [`FlowControl`] can read or change them.
 pub(crate) struct StreamWindows {
-    /// Bytes that the client may send. Throttling does not reduce this, because it is not enforced.
+    /// Bytes that the client may send on this stream. The smaller window that the server announces while it
+    /// throttles uploads is not enforced, so it is not reflected here.
     receive_window: i64,
     /// The send window minus [`FlowControl::initial_send_window`]. With the difference stored, a SETTINGS
     /// frame can resize all send windows without visiting the streams.
     send_window_offset: i64,
-    /// True once the stream has been given back the bytes that throttling withholds.
+    /// True once a WINDOW_UPDATE has given this stream its full receive window back, after the server shrank
+    /// all windows to throttle uploads.
     is_restored: bool,
 }
 
@@ -75,10 +77,10 @@ pub(crate) struct FlowControl {
     receive_window: i64,
     /// The receive window when nothing is unread and every update has been sent.
     receive_window_max: u32,
-    /// Bytes that were consumed since the connection's last window update. Shared with the request bodies,
-    /// which other tasks may read.
+    /// Request bytes that were read or discarded since the connection's last window update. Shared with the
+    /// request bodies, which other tasks may read.
     consumed: Arc<AtomicUsize>,
-    /// Bytes by which throttling has shrunk each stream's receive window, or 0.
+    /// Bytes by which the server has shrunk each stream's receive window to throttle uploads, or 0.
     withheld: u32,
 }
 
@@ -155,8 +157,9 @@ impl FlowControl {
         self.initial_send_window + stream.send_window_offset
     }
 
-    /// Charges a DATA frame, including its padding, to the connection's receive window. Each of its bytes
-    /// must later be consumed exactly once, here or through a [`ReadCounter`], or the window leaks.
+    /// Charges a DATA frame, including its padding, to the connection's receive window. Each byte must later
+    /// be reported exactly once to [`FlowControl::consume`] or a [`ReadCounter`]. Otherwise the window never
+    /// regains that byte.
     ///
     /// Fails if the client has exceeded the window.
     #[inline]
@@ -170,7 +173,7 @@ impl FlowControl {
     }
 
     /// Charges a DATA frame to a stream's receive window. The padding must fit, but is not charged, because
-    /// the caller returns it in a window update at once.
+    /// the caller immediately credits the padding back with a WINDOW_UPDATE.
     ///
     /// Fails if the client has exceeded the window.
     #[inline]
@@ -186,7 +189,8 @@ impl FlowControl {
         Ok(())
     }
 
-    /// Counts bytes that do not pass through a [`ReadCounter`] as consumed, for the connection only.
+    /// Marks `bytes` as ready to be credited back to the connection's receive window. Use it for bytes that
+    /// no [`ReadCounter`] counts, such as padding.
     #[inline]
     pub(crate) fn consume(&self, bytes: usize) {
         self.consumed.fetch_add(bytes, Ordering::Relaxed);
@@ -217,8 +221,9 @@ impl FlowControl {
     /// Returns the increment of the window update for a streaming request, if one is due. `batch` comes from
     /// [`ReadCounter::take_batch`].
     ///
-    /// While the connection is throttled, the update also restores the stream's full window, but not before
-    /// the handler `wants_more`. A request whose handler is waiting for memory thus stays in the client.
+    /// If the server has shrunk the windows to throttle uploads, the update also restores this stream's full
+    /// window, but only once the handler `wants_more` data. While a handler waits for memory, the client thus
+    /// cannot send the rest of the request.
     pub(crate) fn stream_update(
         &self,
         stream: &mut StreamWindows,
@@ -238,10 +243,11 @@ impl FlowControl {
         (increment > 0).then_some(increment)
     }
 
-    /// Returns the increment of the window update for a request that the connection buffers, if one is due.
+    /// Returns the increment of the window update for a unary request that is buffered until it is complete,
+    /// if one is due.
     ///
     /// Buffered bytes count as consumed on arrival, because nothing reads the message until it is complete.
-    /// `is_last` flushes a partial batch before the request switches to streaming.
+    /// With `is_last`, even a small update is due, because the request is about to switch to streaming.
     #[inline]
     pub(crate) fn buffered_stream_update(stream: &mut StreamWindows, is_last: bool) -> Option<u32> {
         let used = i64::from(STREAM_WINDOW) - stream.receive_window;
@@ -254,26 +260,28 @@ impl FlowControl {
         Some(used as u32)
     }
 
-    /// Records the `SETTINGS_INITIAL_WINDOW_SIZE` that the throttle announces to the client.
+    /// Records the `SETTINGS_INITIAL_WINDOW_SIZE` that the server announces when it starts or stops
+    /// throttling uploads.
     pub(crate) fn set_initial_receive_window(&mut self, window: u32) {
         self.withheld = STREAM_WINDOW - window;
     }
 
-    /// Returns the number of bytes that were received on all streams and are not consumed.
+    /// Returns the number of request bytes, on all streams, that have arrived but were neither read nor
+    /// discarded.
     #[inline]
     pub(crate) fn unread(&self) -> usize {
         let used = i64::from(self.receive_window_max) - self.receive_window;
         usize::try_from(used).unwrap_or(0).saturating_sub(self.consumed.load(Ordering::Relaxed))
     }
 
-    /// Returns what the connection's receive window would be if no update were delayed.
+    /// Returns the size that the connection's receive window would have if no update were delayed.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn undelayed_receive_window(&self) -> i64 {
         self.receive_window + self.consumed.load(Ordering::Relaxed) as i64
     }
 
-    /// Returns the counter for a streaming request, whose first `prepaid` bytes were consumed while the
-    /// connection buffered them.
+    /// Creates the read counter for a streaming request body. The counter skips the first `prepaid` bytes,
+    /// which flow control already counted when they arrived.
     pub(crate) fn read_counter(&self, prepaid: usize) -> ReadCounter {
         ReadCounter {
             prepaid,
@@ -288,9 +296,9 @@ impl FlowControl {
 /// read by another task.
 #[derive(Debug)]
 pub(crate) struct ReadCounter {
-    /// Bytes at the front of the body that must not be counted, because they were consumed on arrival.
+    /// Number of bytes at the start of the body to skip, because flow control counted them when they arrived.
     prepaid: usize,
-    /// Bytes that were consumed since the stream's last window update.
+    /// Bytes that were read or discarded since the stream's last window update.
     consumed: usize,
     connection_consumed: Arc<AtomicUsize>,
     connection_update_min: usize,
@@ -308,7 +316,8 @@ impl ReadCounter {
         self.has_batch() || total >= self.connection_update_min
     }
 
-    /// Takes the stream's consumed bytes, if there are enough for a window update.
+    /// Returns and resets the count of consumed bytes, if it is large enough for a WINDOW_UPDATE on this
+    /// stream.
     pub(crate) fn take_batch(&mut self) -> Option<u32> {
         if !self.has_batch() {
             return None;

@@ -7,7 +7,7 @@ use http::{Request, Response};
 
 use crate::body::Body;
 use crate::frame::Frame;
-use crate::handler::{Handler, Quick};
+use crate::handler::{FastPathResponse, Handler};
 use crate::head::{HeadDecoder, HeaderBlock};
 use crate::session::Session;
 use crate::settings::Options;
@@ -17,7 +17,7 @@ struct Echo;
 
 impl Handler for Echo {
     type Route = ();
-    type Quick = Ready<Quick<Body>>;
+    type FastPathFuture = Ready<FastPathResponse<Body>>;
     type Reply = Ready<Response<Body>>;
     type Body = Body;
 
@@ -25,8 +25,8 @@ impl Handler for Echo {
         (head.uri().path() == "/").then_some(())
     }
 
-    fn quick(&self, (): &(), body: Bytes) -> Self::Quick {
-        ready(Quick::Message(body))
+    fn call_fast_path(&self, (): &(), body: Bytes) -> Self::FastPathFuture {
+        ready(FastPathResponse::Message(body))
     }
 
     fn call(&self, request: Request<Body>) -> Self::Reply {
@@ -42,9 +42,9 @@ pub fn frames(data: &[u8]) {
     };
     let mut options = Options { streams_max: 16, ..Options::default() };
     if mode & 0x80 != 0 {
-        // Tiny limits let short inputs trigger throttling and leave the fast path.
+        // With tiny limits, even short inputs trigger upload throttling and streamed request bodies.
         options.throttle = Some(0);
-        options.quick_bytes_max = 16;
+        options.fast_path_bytes_max = 16;
     }
     let mut session = Session::new(Echo, options);
     let full_window = session.flow().undelayed_receive_window();
@@ -64,8 +64,9 @@ pub fn frames(data: &[u8]) {
     assert_eq!(session.flow().undelayed_receive_window(), full_window, "the receive window leaked");
 }
 
-/// Checks that the head cache never changes a result. `data` holds header blocks, each prefixed with a length
-/// byte. Each block is decoded twice, so that the second time can hit the cache.
+/// Checks that header blocks decode to the same result with and without the cache of decoded requests. `data`
+/// holds header blocks, each prefixed with a length byte. Each block is decoded twice, so that the second
+/// time can hit the cache.
 pub fn headers(mut data: &[u8]) {
     let mut head_decoder = HeadDecoder::new(4096);
     let mut uncached = HeadDecoder::new(4096);
@@ -74,13 +75,13 @@ pub fn headers(mut data: &[u8]) {
         data = rest;
         for _ in 0..2 {
             uncached.clear_cache();
-            let read = head_decoder.read(block, &Echo);
-            let expected = uncached.read(block, &Echo);
-            let (Ok(read), Ok(expected)) = (&read, &expected) else {
-                assert_eq!(read.is_err(), expected.is_err());
+            let decoded = head_decoder.decode(block, &Echo);
+            let expected = uncached.decode(block, &Echo);
+            let (Ok(decoded), Ok(expected)) = (&decoded, &expected) else {
+                assert_eq!(decoded.is_err(), expected.is_err());
                 return;
             };
-            assert_eq!(describe(read), describe(expected));
+            assert_eq!(describe(decoded), describe(expected));
         }
     }
 }

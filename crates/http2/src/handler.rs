@@ -9,60 +9,63 @@ use http_body::Body as HttpBody;
 
 use crate::body::Body;
 
-/// The response to a fast-path call.
-pub enum Quick<B> {
+/// The response to a fast-path call: a unary gRPC call whose small request was buffered whole.
+pub enum FastPathResponse<B> {
     /// A length-prefixed gRPC message. The connection adds the headers and trailers of a successful call.
     Message(Bytes),
     /// Any other response, such as an error or a long or compressed message.
     Response(Response<B>),
 }
 
-/// A future that resolves when the process wants a connection's buffered bytes back.
+/// A future that resolves when the process is short of memory, and asks a connection to free its buffers.
 pub type Reclaim = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Answers the requests of one connection.
 ///
 /// Its futures are polled by the task of the connection, so none may block.
 pub trait Handler {
-    /// What the handler derives from a request head to serve it on the fast path. It is cached with the head.
+    /// Identifies the RPC that [`call_fast_path`](Handler::call_fast_path) runs. The connection caches it for
+    /// requests with identical headers.
     type Route;
-    /// The future that [`quick`](Handler::quick) returns.
-    type Quick: Future<Output = Quick<Self::Body>> + Unpin;
+    /// The future that [`call_fast_path`](Handler::call_fast_path) returns.
+    type FastPathFuture: Future<Output = FastPathResponse<Self::Body>> + Unpin;
     /// The future that [`call`](Handler::call) returns.
     type Reply: Future<Output = Response<Self::Body>> + Unpin;
     /// The body of a response.
     type Body: HttpBody<Data = Bytes> + Unpin;
 
-    /// Returns a route if the request is a unary call that may take the fast path. With `None`, the request
-    /// goes to [`call`](Handler::call).
+    /// Returns a route if the request is a unary call that [`call_fast_path`](Handler::call_fast_path) can
+    /// serve. With `None`, the request goes to [`call`](Handler::call).
     fn route(&self, head: &Request<()>) -> Option<Self::Route>;
 
-    /// Starts a fast-path call, whose whole body has arrived.
-    fn quick(&self, route: &Self::Route, body: Bytes) -> Self::Quick;
+    /// Starts a unary gRPC call whose small request `body` has arrived in full.
+    fn call_fast_path(&self, route: &Self::Route, body: Bytes) -> Self::FastPathFuture;
 
-    /// Starts any other request, including a unary call whose body is too large for the fast path.
+    /// Starts a request that [`call_fast_path`](Handler::call_fast_path) does not serve, such as a streaming
+    /// RPC, plain HTTP, or a unary call with a large body.
     fn call(&self, request: Request<Body>) -> Self::Reply;
 
-    /// Resolves when the process wants back the `bytes` that the connection buffers for a stalled client.
+    /// Returns a future that resolves when the connection must free the `bytes` that it buffers for a stalled
+    /// client.
     fn reclaimed(&self, _bytes: usize) -> Reclaim {
         Box::pin(std::future::pending())
     }
 
-    /// Returns true if memory is short, so that the connection throttles large requests. Called once per
-    /// round.
+    /// Returns true if memory is short, so that the connection throttles large requests. The connection calls
+    /// this each time before it polls its streams.
     fn lacks_memory(&self) -> bool {
         false
     }
 
-    /// Returns true if the connection may buffer `bytes` in total. `is_long` means that they belong to a few
-    /// large unary calls, which have a separate allowance.
-    fn may_hold(&mut self, _is_long: bool, _bytes: usize) -> bool {
+    /// Returns true if the connection may buffer `bytes` in total. `is_large` is true if the bytes belong to
+    /// a few large unary calls, which have a separate memory allowance.
+    fn may_buffer(&mut self, _is_large: bool, _bytes: usize) -> bool {
         true
     }
 
-    /// Gives up the allowances that [`may_hold`](Handler::may_hold) has granted.
+    /// Releases the memory that [`may_buffer`](Handler::may_buffer) has reserved.
     fn release(&mut self) {}
 
-    /// Records that a stream was shed for lack of memory.
-    fn note_shed(&self) {}
+    /// Records that the connection aborted a stream to free memory.
+    fn record_shed(&self) {}
 }

@@ -13,23 +13,24 @@ use crate::error::Error;
 use crate::handler::Handler;
 use crate::hpack::{Decoder, Field, Name};
 
-/// Number of heads that a connection caches. Above it, the oldest is evicted.
+/// Number of decoded request heads (method, URI and headers) that a connection caches. Above it, the oldest
+/// is evicted.
 const CACHED_HEADS_MAX: usize = 8;
 
-/// A decoded request head, shared by the requests that repeat its header block.
+/// The method, URI and headers of a request. Requests with an identical HPACK header block share one.
 pub(crate) struct RequestHead<R> {
     pub(crate) request: Request<()>,
-    /// The handler's route, if the call may take the fast path.
+    /// The result of [`Handler::route`]. It is `Some` for a unary gRPC call whose body may be buffered whole.
     pub(crate) route: Option<R>,
     pub(crate) content_length: Option<u64>,
     /// True if the request has `expect: 100-continue`.
     pub(crate) expects_continue: bool,
-    pub(crate) dialect: Dialect,
+    pub(crate) client_kind: ClientKind,
 }
 
 /// The kind of client, which determines how the server reports an error in the middle of a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum ClientKind {
     Http,
     Grpc,
     /// grpc-go ignores trailers that interrupt a message and reports `unexpected EOF`, but it does show the
@@ -37,17 +38,17 @@ pub(crate) enum Dialect {
     GrpcGo,
 }
 
-impl Dialect {
-    pub(crate) fn of(headers: &HeaderMap) -> Dialect {
+impl ClientKind {
+    pub(crate) fn of(headers: &HeaderMap) -> ClientKind {
         let content_type = headers.get(CONTENT_TYPE);
         if !content_type
             .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
         {
-            return Dialect::Http;
+            return ClientKind::Http;
         }
         match headers.get(USER_AGENT).map(HeaderValue::to_str) {
-            Some(Ok(agent)) if agent.contains("grpc-go/") => Dialect::GrpcGo,
-            _ => Dialect::Grpc,
+            Some(Ok(agent)) if agent.contains("grpc-go/") => ClientKind::GrpcGo,
+            _ => ClientKind::Grpc,
         }
     }
 }
@@ -63,7 +64,7 @@ pub(crate) enum HeaderBlock<R> {
     TooLarge,
 }
 
-/// A head, and the encoded block from which it was decoded.
+/// A decoded request head, and the HPACK header block from which it was decoded.
 struct CachedHead<R> {
     block: Box<[u8]>,
     head: Arc<RequestHead<R>>,
@@ -93,10 +94,10 @@ impl<R> HeadDecoder<R> {
         self.cache.clear();
     }
 
-    /// Decodes a header block, or returns its cached head.
+    /// Decodes a header block, or returns the cached result for an identical block.
     ///
     /// Fails like [`Decoder::decode`].
-    pub(crate) fn read<H>(&mut self, block: &[u8], handler: &H) -> Result<HeaderBlock<R>, Error>
+    pub(crate) fn decode<H>(&mut self, block: &[u8], handler: &H) -> Result<HeaderBlock<R>, Error>
     where
         H: Handler<Route = R>,
     {
@@ -131,10 +132,11 @@ impl<R> HeadDecoder<R> {
         let expected = request.headers().get(EXPECT);
         let expects_continue =
             expected.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-        // The fast path would deadlock: it waits for the body, and the client waits for 100 Continue.
+        // Without a route, the body is streamed. Buffering it would deadlock: the server would wait for the
+        // body, and the client for 100 Continue.
         let route = if expects_continue { None } else { handler.route(&request) };
         let head = Arc::new(RequestHead {
-            dialect: Dialect::of(request.headers()),
+            client_kind: ClientKind::of(request.headers()),
             request,
             route,
             content_length: length,
@@ -200,8 +202,8 @@ impl RequestBuilder {
         if let Some(authority) = self.authority {
             match Authority::try_from(authority.as_bytes()) {
                 Ok(authority) => uri.authority = Some(authority),
-                // gRPC's C core may send a list of addresses here, and old etcd clients a URL. Go's servers
-                // accept both.
+                // gRPC's C core may send a list of addresses as `:authority`, and old etcd clients a URL.
+                // Go's servers accept both.
                 Err(_) => {
                     self.headers.entry(HOST).or_insert(authority);
                 }

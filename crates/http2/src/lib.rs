@@ -13,7 +13,7 @@
 //! A request reaches the handler in one of two ways:
 //!
 //! - The *fast path* is for unary calls, which have one message in each direction. The connection buffers the
-//!   message and passes its bytes to [`Handler::quick`].
+//!   message and passes its bytes to [`Handler::call_fast_path`].
 //! - Every other request, including a unary call with a large message, reaches [`Handler::call`] as an
 //!   [`http::Request`] with a streaming [`Body`].
 //!
@@ -54,5 +54,5 @@ pub use body::{Body, BodyError};
 pub use connection::Connection;
 pub use error::{Error, Reason};
 pub use frame::PREFACE;
-pub use handler::{Handler, Quick, Reclaim};
+pub use handler::{FastPathResponse, Handler, Reclaim};
 pub use settings::Options;

@@ -10,16 +10,17 @@ use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 
 /// With this many bytes unsent, the connection stops reading frames and polling streams.
-const FULL_BYTES: usize = 64 * 1024;
+const OUTPUT_FULL_BYTES: usize = 64 * 1024;
 /// Payloads of at least this many bytes are queued by reference instead of being copied.
-const ZERO_COPY_MIN: usize = 4 * 1024;
+const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 /// Maximum number of slices in one vectored write.
-const SLICES_MAX: usize = 32;
-/// A drained buffer with a larger capacity is freed instead of being reused.
-const SPARE_CAPACITY_MAX: usize = 2 * FULL_BYTES;
+const WRITE_SLICES_MAX: usize = 32;
+/// Maximum capacity of an empty output buffer that is kept for reuse, in bytes.
+const SPARE_CAPACITY_MAX: usize = 2 * OUTPUT_FULL_BYTES;
 
 thread_local! {
-    /// The last buffer that drained on this thread. Connections borrow it, so idle ones hold no buffer.
+    /// An empty output buffer that this thread's connections reuse, so that idle connections need not keep
+    /// one each.
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -48,7 +49,7 @@ impl Output {
 
     /// Adds a payload, without a copy if it is large.
     pub(crate) fn payload(&mut self, payload: Bytes) {
-        if payload.len() < ZERO_COPY_MIN {
+        if payload.len() < ZERO_COPY_BYTES_MIN {
             return self.write(|out| out.extend_from_slice(&payload));
         }
         if self.sent < self.buffer.len() {
@@ -62,7 +63,7 @@ impl Output {
 
     /// Returns true if no more frames should be produced until the client has read some.
     pub(crate) fn is_full(&self) -> bool {
-        self.unsent_bytes >= FULL_BYTES
+        self.unsent_bytes >= OUTPUT_FULL_BYTES
     }
 
     /// Drops everything, as if the client had read it.
@@ -85,7 +86,7 @@ impl Output {
             let sent = if self.chunks.is_empty() {
                 ready!(Pin::new(&mut *stream).poll_write(context, rest))?
             } else {
-                let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+                let mut slices = [IoSlice::new(&[]); WRITE_SLICES_MAX];
                 let chunks = self.chunks.iter().map(Bytes::as_ref).chain([rest]);
                 let count = slices
                     .iter_mut()

@@ -15,7 +15,7 @@ pub(crate) struct Pinger {
     is_ping_outstanding: bool,
 }
 
-/// What the keepalive timer requires.
+/// The action that is due when the keepalive timer fires.
 pub(crate) enum KeepaliveAction {
     /// Send a ping.
     Ping,
@@ -46,13 +46,13 @@ impl Pinger {
             if self.is_ping_outstanding {
                 return Poll::Ready(KeepaliveAction::Close);
             }
-            let next = self.last_activity + self.interval;
-            if next <= Instant::now() {
+            let next_ping_at = self.last_activity + self.interval;
+            if next_ping_at <= Instant::now() {
                 self.is_ping_outstanding = true;
                 self.timer.as_mut().reset(Instant::now() + self.timeout);
                 return Poll::Ready(KeepaliveAction::Ping);
             }
-            self.timer.as_mut().reset(next);
+            self.timer.as_mut().reset(next_ping_at);
         }
         Poll::Pending
     }

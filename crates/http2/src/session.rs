@@ -31,15 +31,16 @@ use shedding::Footprint;
 use throttle::TimeSlice;
 
 /// Number of stream polls before the connection yields to the thread's other connections.
-const POLLS_MAX: usize = 256;
+const STREAM_POLLS_PER_ROUND_MAX: usize = 256;
 const STREAM_ID_MAX: u32 = 0x7fff_ffff;
-/// Payload of the ping that follows the first GOAWAY. Its acknowledgement proves that the client has seen it.
+/// Payload of the ping that follows the first GOAWAY. The ping's acknowledgement proves that the client has
+/// seen the GOAWAY.
 const SHUTDOWN_PING: [u8; 8] = *b"farewell";
 /// Maximum size of [`Session::reset_streams`]. Above it, the lowest ID is forgotten.
 const RESET_STREAMS_MAX: usize = 10_000;
 /// An encoded header block may be this many times `head_bytes_max` before the connection is closed. Without a
 /// limit, endless CONTINUATION frames would fill the memory.
-const HEADER_BLOCK_FACTOR: usize = 4;
+const HEADER_BLOCK_LIMIT_FACTOR: usize = 4;
 
 /// A header block that CONTINUATION frames have yet to complete.
 struct PartialHeaderBlock {
@@ -76,8 +77,9 @@ pub(crate) struct Session<H: Handler> {
     /// True if the client has changed `SETTINGS_INITIAL_WINDOW_SIZE` since the streams were last polled.
     has_new_initial_window: bool,
     flow: FlowControl,
-    pub(crate) slice: TimeSlice,
-    /// When throttling was last found necessary, or `None` if the connection is not throttled.
+    pub(crate) time_slice: TimeSlice,
+    /// When the server last found it necessary to shrink the client's upload windows, or `None` if they have
+    /// their full size.
     throttled_at: Option<Instant>,
     footprint: Footprint,
 }
@@ -100,7 +102,7 @@ impl<H: Handler> Session<H> {
             shutdown: Shutdown::NotStarted,
             has_new_initial_window: false,
             flow: FlowControl::new(options.unread_max),
-            slice: TimeSlice::default(),
+            time_slice: TimeSlice::default(),
             throttled_at: None,
             footprint: Footprint::default(),
             options,
@@ -147,7 +149,7 @@ impl<H: Handler> Session<H> {
             self.writer.window_update(0, increment);
         }
         self.throttle();
-        for _ in 0..POLLS_MAX {
+        for _ in 0..STREAM_POLLS_PER_ROUND_MAX {
             if self.writer.output.is_full() {
                 break;
             }
@@ -162,9 +164,10 @@ impl<H: Handler> Session<H> {
             let progress = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(Progress::Failed);
             let is_request_complete = stream.is_request_complete();
             let is_counted = stream.counted_bytes > 0 || stream.has_unsent_data();
-            let fits = !is_counted || self.recount(slot);
+            let fits = !is_counted || self.update_footprint(slot);
             match progress {
-                // `OutputFull` sheds nothing: it stops all streams, so the buffers cannot grow.
+                // Abort a stream that exceeds the memory budget, except on `OutputFull`: a full output buffer
+                // pauses all streams, so their memory cannot grow.
                 Progress::Pending | Progress::Blocked(_) if !fits => self.shed_stream(slot),
                 Progress::Pending | Progress::Blocked(BlockedOn::Stream) => {}
                 Progress::Blocked(BlockedOn::Connection) => self.streams.block_on_connection(slot),
@@ -174,7 +177,7 @@ impl<H: Handler> Session<H> {
                 Progress::Done => self.reset_and_close(slot, Reason::NoError),
                 Progress::Failed => self.reset_and_close(slot, Reason::Internal),
             }
-            if self.slice.ends_after_poll() {
+            if self.time_slice.record_poll() {
                 break;
             }
         }
@@ -283,24 +286,25 @@ impl<H: Handler> Session<H> {
         }
         match &mut stream.request {
             Request::Buffering(_, message) => {
-                // Consume at once, or partial messages could fill the connection's window and deadlock.
+                // Credit the bytes back to the connection's receive window at once. Otherwise incomplete
+                // messages could fill the window, and none could ever complete.
                 self.flow.consume(data.len());
                 message.extend_from_slice(data);
-                let is_long = message.len() > self.options.quick_bytes_max;
+                let is_large = message.len() > self.options.fast_path_bytes_max;
                 if let Some(increment) =
-                    FlowControl::buffered_stream_update(&mut stream.windows, is_long)
+                    FlowControl::buffered_stream_update(&mut stream.windows, is_large)
                 {
                     self.writer.window_update(frame.stream, increment);
                 }
-                if is_long {
+                if is_large {
                     self.switch_to_streaming(slot);
-                } else if !frame.has(flag::END_STREAM) && !self.recount(slot) {
+                } else if !frame.has(flag::END_STREAM) && !self.update_footprint(slot) {
                     self.shed_stream(slot);
                 }
             }
             Request::Streaming(pipe) => {
                 pipe.push(data);
-                let exceeds_throttled_window = pipe.unread() > self.options.quick_bytes_max + 1;
+                let exceeds_throttled_window = pipe.unread() > self.options.fast_path_bytes_max + 1;
                 if exceeds_throttled_window && !self.may_receive() {
                     self.shed_stream(slot);
                 }
@@ -326,9 +330,9 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    /// Returns the slot of a stream, or `None` if the stream is closed.
+    /// Returns a stream's index in the stream table, or `None` if the stream is closed.
     ///
-    /// Fails if the client has not reached this stream ID.
+    /// Fails if the ID is 0, or higher than any that the client has opened.
     fn find_slot(&self, stream: u32) -> Result<Option<u32>, Error> {
         if stream == 0 || stream > self.last_stream_id {
             return Err(Error::protocol("a frame for a stream that is not open"));
@@ -336,7 +340,8 @@ impl<H: Handler> Session<H> {
         Ok(self.streams.slot_of(stream))
     }
 
-    /// Takes a unary call off the fast path, because its message is too large to buffer.
+    /// Stops buffering a unary call's request, because it is too large, and streams it to the handler
+    /// instead.
     fn switch_to_streaming(&mut self, slot: u32) {
         let Some((stream, waker)) = self.streams.get(slot) else {
             return;
@@ -389,7 +394,7 @@ impl<H: Handler> Session<H> {
             return Err(Error::protocol("CONTINUATION without HEADERS"));
         };
         partial.block.extend_from_slice(frame.payload);
-        if partial.block.len() > HEADER_BLOCK_FACTOR * self.options.head_bytes_max as usize {
+        if partial.block.len() > HEADER_BLOCK_LIMIT_FACTOR * self.options.head_bytes_max as usize {
             let what = "the headers far exceed the size limit";
             return Err(Error::new(Reason::EnhanceYourCalm, what));
         }
@@ -410,7 +415,7 @@ impl<H: Handler> Session<H> {
         if stream.is_multiple_of(2) {
             return Err(Error::protocol("a client's stream IDs must be odd"));
         }
-        let block = self.head_decoder.read(block, &self.handler)?;
+        let block = self.head_decoder.decode(block, &self.handler)?;
         if let Some(slot) = self.streams.slot_of(stream) {
             let stream = self.streams.get(slot);
             let is_request_complete =
@@ -468,7 +473,7 @@ impl<H: Handler> Session<H> {
     fn open(&mut self, id: u32, head: Arc<RequestHead<H::Route>>, ends_stream: bool) {
         let (slot, waker) = self.streams.allocate_slot();
         let content_remaining = head.content_length;
-        let dialect = head.dialect;
+        let client_kind = head.client_kind;
         let is_unary = head.route.is_some();
         let expects_continue = head.expects_continue && !ends_stream;
         let (request, reply) = if ends_stream {
@@ -482,7 +487,7 @@ impl<H: Handler> Session<H> {
         };
         let stream = Stream {
             id,
-            dialect,
+            client_kind,
             is_unary,
             request,
             content_remaining,

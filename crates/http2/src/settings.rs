@@ -25,8 +25,9 @@ pub struct Options {
     pub head_bytes_max: u32,
     /// The connection's receive window: how many request bytes may be unread on all streams together.
     pub unread_max: u32,
-    /// Maximum size of a message that is buffered for [`Handler::quick`](crate::Handler::quick), in bytes.
-    pub quick_bytes_max: usize,
+    /// Maximum size of a unary request that is buffered whole for
+    /// [`call_fast_path`](crate::Handler::call_fast_path), in bytes. A larger one is streamed.
+    pub fast_path_bytes_max: usize,
     /// How long the client may be idle before it is pinged. `None` disables pings.
     pub ping_interval: Option<Duration>,
     /// How long the client may stay silent after a ping before the connection is closed.
@@ -36,7 +37,7 @@ pub struct Options {
     pub throttle: Option<usize>,
     /// True if the client may send frames of 64 KiB instead of 16 KiB. This helps clients that use the `h2`
     /// crate, which makes a system call per frame.
-    pub has_long_frames: bool,
+    pub allows_large_frames: bool,
 }
 
 impl Default for Options {
@@ -45,11 +46,11 @@ impl Default for Options {
             streams_max: u32::MAX,
             head_bytes_max: 16 * 1024,
             unread_max: 1 << 20,
-            quick_bytes_max: 1 << 20,
+            fast_path_bytes_max: 1 << 20,
             ping_interval: None,
             ping_timeout: Duration::from_secs(20),
             throttle: None,
-            has_long_frames: false,
+            allows_large_frames: false,
         }
     }
 }
@@ -57,7 +58,7 @@ impl Default for Options {
 impl Options {
     /// Returns the maximum payload of a client's frame.
     pub(crate) fn payload_max(&self) -> usize {
-        if self.has_long_frames { frame::LONG_PAYLOAD_MAX } else { frame::PAYLOAD_MAX }
+        if self.allows_large_frames { frame::LARGE_PAYLOAD_MAX } else { frame::PAYLOAD_MAX }
     }
 
     /// Writes the server's preface: SETTINGS, and a WINDOW_UPDATE that opens the connection's receive window.
@@ -66,7 +67,7 @@ impl Options {
             (id::INITIAL_WINDOW_SIZE, STREAM_WINDOW),
             (id::MAX_HEADER_LIST_SIZE, self.head_bytes_max),
         ];
-        if self.has_long_frames {
+        if self.allows_large_frames {
             settings.push((id::MAX_FRAME_SIZE, self.payload_max() as u32));
         }
         if self.streams_max < u32::MAX {

@@ -13,8 +13,8 @@ use http_body::Body as HttpBody;
 use crate::body::{Body, BodyPipe};
 use crate::error::Reason;
 use crate::flow::{BlockedOn, FlowControl, StreamWindows};
-use crate::handler::{Handler, Quick};
-use crate::head::{Dialect, RequestHead};
+use crate::handler::{FastPathResponse, Handler};
+use crate::head::{ClientKind, RequestHead};
 use crate::writer::FrameWriter;
 
 /// The gRPC status Unavailable, with which the server ends a stream to reclaim its resources.
@@ -22,7 +22,7 @@ pub(crate) const UNAVAILABLE: &str = "14";
 
 /// The receiving half of a stream.
 pub(crate) enum Request<R> {
-    /// A fast-path message that the connection buffers until it is complete.
+    /// A small unary request, which the connection buffers until it is complete.
     Buffering(Arc<RequestHead<R>>, Vec<u8>),
     /// A body that the handler reads as it arrives.
     Streaming(Arc<BodyPipe>),
@@ -32,12 +32,12 @@ pub(crate) enum Request<R> {
 
 /// The sending half of a stream.
 pub(crate) enum Reply<H: Handler> {
-    /// The handler cannot start until the fast-path message is complete.
+    /// The handler starts only after the whole unary request has been buffered.
     AwaitingMessage,
     /// The next poll starts the handler.
     Ready(Arc<RequestHead<H::Route>>, Body),
-    /// Waiting for [`Handler::quick`].
-    Quick(H::Quick),
+    /// Waiting for [`Handler::call_fast_path`].
+    FastPath(H::FastPathFuture),
     /// Waiting for [`Handler::call`] to return the response headers.
     Call(H::Reply, Method),
     /// The headers were sent, and the body is being sent.
@@ -46,21 +46,22 @@ pub(crate) enum Reply<H: Handler> {
 
 /// A response whose headers were sent.
 pub(crate) struct Sending<B> {
-    /// The source of further chunks. `None` on the fast path, where the whole message starts in `unsent`.
+    /// The source of further chunks. `None` if the response is a single message, which was put into `unsent`
+    /// whole.
     body: Option<B>,
     /// The part of the current chunk that has not been written to the output.
     unsent: Bytes,
-    /// What follows `unsent`, or `None` if the body may have more chunks.
-    end: Option<ResponseEnd>,
+    /// The end of the response, which follows `unsent`. `None` if the body may have more chunks.
+    end: Option<FinalFrame>,
 }
 
-/// How a response ends.
-enum ResponseEnd {
-    /// With END_STREAM on the last DATA frame.
+/// The last frame of a response, which carries END_STREAM.
+enum FinalFrame {
+    /// The last DATA frame ends the stream, without trailers.
     Data,
-    /// With these trailers.
+    /// A HEADERS frame with these trailers ends the stream.
     Trailers(HeaderMap),
-    /// With the trailer `grpc-status: 0`.
+    /// A HEADERS frame with only the trailer `grpc-status: 0` ends the stream.
     GrpcOk,
 }
 
@@ -81,8 +82,8 @@ pub(crate) enum Progress {
 /// An open stream.
 pub(crate) struct Stream<H: Handler> {
     pub(crate) id: u32,
-    pub(crate) dialect: Dialect,
-    /// True if the call has one message in each direction, even if it has left the fast path.
+    pub(crate) client_kind: ClientKind,
+    /// True if the call has one message in each direction, whether its request is buffered or streamed.
     pub(crate) is_unary: bool,
     pub(crate) request: Request<H::Route>,
     /// Body bytes that are still to come, if the request has a `content-length`.
@@ -90,7 +91,8 @@ pub(crate) struct Stream<H: Handler> {
     /// True while the client waits for 100 Continue before it sends the body.
     pub(crate) expects_continue: bool,
     pub(crate) windows: StreamWindows,
-    /// The [buffered bytes](Stream::buffered_bytes) that are included in the connection's footprint.
+    /// This stream's share of the [buffered bytes](Stream::buffered_bytes) that the connection counts towards
+    /// the memory budget.
     pub(crate) counted_bytes: usize,
     pub(crate) reply: Reply<H>,
 }
@@ -113,23 +115,23 @@ impl<H: Handler> Stream<H> {
             match std::mem::replace(&mut self.reply, Reply::AwaitingMessage) {
                 Reply::AwaitingMessage => return Progress::Pending,
                 Reply::Ready(head, body) => self.reply = start_handler(handler, head, body),
-                Reply::Quick(mut quick) => match Pin::new(&mut quick).poll(context) {
-                    Poll::Ready(Quick::Message(message)) => {
+                Reply::FastPath(mut future) => match Pin::new(&mut future).poll(context) {
+                    Poll::Ready(FastPathResponse::Message(message)) => {
                         writer.grpc_headers(self.id);
                         self.reply = Reply::Sending(Sending {
                             body: None,
                             unsent: message,
-                            end: Some(ResponseEnd::GrpcOk),
+                            end: Some(FinalFrame::GrpcOk),
                         });
                     }
-                    Poll::Ready(Quick::Response(response)) => {
+                    Poll::Ready(FastPathResponse::Response(response)) => {
                         match self.send_headers(response, &Method::POST, writer) {
                             Some(sending) => self.reply = Reply::Sending(sending),
                             None => return Progress::Done,
                         }
                     }
                     Poll::Pending => {
-                        self.reply = Reply::Quick(quick);
+                        self.reply = Reply::FastPath(future);
                         return Progress::Pending;
                     }
                 },
@@ -152,7 +154,7 @@ impl<H: Handler> Stream<H> {
         }
     }
 
-    /// Sends a window update for a streaming request if one is due. [`crate::flow`] explains the delay.
+    /// Sends a window update for a streaming request if one is due. Updates are batched: see [`crate::flow`].
     fn send_window_update(&mut self, writer: &mut FrameWriter, flow: &FlowControl) {
         let Request::Streaming(pipe) = &self.request else {
             return;
@@ -182,7 +184,7 @@ impl<H: Handler> Stream<H> {
         writer: &mut FrameWriter,
     ) -> Option<Sending<H::Body>> {
         let (mut parts, body) = response.into_parts();
-        if Dialect::of(&parts.headers) == Dialect::Http {
+        if ClientKind::of(&parts.headers) == ClientKind::Http {
             add_default_headers(&mut parts.headers, body.size_hint().exact(), method);
         }
         let ends_stream = body.is_end_stream();
@@ -209,7 +211,7 @@ impl<H: Handler> Stream<H> {
                 let length = sending.unsent.len().min(capacity).min(writer.frame_max());
                 let chunk = sending.unsent.split_to(length);
                 let is_last =
-                    sending.unsent.is_empty() && matches!(sending.end, Some(ResponseEnd::Data));
+                    sending.unsent.is_empty() && matches!(sending.end, Some(FinalFrame::Data));
                 flow.record_sent(&mut self.windows, length);
                 writer.data(self.id, chunk, is_last);
                 if is_last {
@@ -217,18 +219,18 @@ impl<H: Handler> Stream<H> {
                 }
             }
             match &sending.end {
-                Some(ResponseEnd::Data) => writer.data(self.id, Bytes::new(), true),
-                Some(ResponseEnd::Trailers(trailers))
+                Some(FinalFrame::Data) => writer.data(self.id, Bytes::new(), true),
+                Some(FinalFrame::Trailers(trailers))
                     if self.is_unary
                         && self.needs_reset()
                         && trailers.get("grpc-status").is_some_and(|it| it == UNAVAILABLE) =>
                 {
                     writer.reset(self.id, Reason::EnhanceYourCalm);
                 }
-                Some(ResponseEnd::Trailers(trailers)) => {
+                Some(FinalFrame::Trailers(trailers)) => {
                     writer.headers(self.id, None, trailers, true)
                 }
-                Some(ResponseEnd::GrpcOk) => writer.grpc_trailers(self.id),
+                Some(FinalFrame::GrpcOk) => writer.grpc_trailers(self.id),
                 None => match sending.poll_chunk(context) {
                     Poll::Ready(true) => continue,
                     Poll::Ready(false) => return Progress::Failed,
@@ -244,10 +246,11 @@ impl<H: Handler> Stream<H> {
     ///
     /// This excludes watches, whose requests never complete: a Go watcher would not resume after a reset.
     pub(crate) fn needs_reset(&self) -> bool {
-        self.dialect == Dialect::GrpcGo && self.is_request_complete()
+        self.client_kind == ClientKind::GrpcGo && self.is_request_complete()
     }
 
-    /// Returns true for a unary call, unless it is sending a fast-path response, which is always small.
+    /// Returns true for a unary call, unless it is sending a [`FastPathResponse::Message`], which is always
+    /// small.
     pub(crate) fn is_large_unary_call(&self) -> bool {
         self.is_unary && !matches!(&self.reply, Reply::Sending(sending) if sending.body.is_none())
     }
@@ -257,8 +260,8 @@ impl<H: Handler> Stream<H> {
         matches!(&self.reply, Reply::Sending(sending) if !sending.unsent.is_empty())
     }
 
-    /// Returns the size of what only the client's progress can free: unsent response data, or a partial
-    /// message.
+    /// Returns the number of buffered bytes that stay in memory until the client makes progress: unsent
+    /// response data, or a partial request message.
     pub(crate) fn buffered_bytes(&self) -> usize {
         match (&self.request, &self.reply) {
             (_, Reply::Sending(sending)) => sending.unsent.len(),
@@ -305,7 +308,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Sending<B> {
             Poll::Ready(Some(Ok(frame))) => frame,
             Poll::Ready(Some(Err(_))) => return Poll::Ready(false),
             Poll::Ready(None) => {
-                self.end = Some(ResponseEnd::Data);
+                self.end = Some(FinalFrame::Data);
                 return Poll::Ready(true);
             }
             Poll::Pending => return Poll::Pending,
@@ -313,22 +316,25 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Sending<B> {
         match frame.into_data() {
             Ok(data) => {
                 self.unsent = data;
-                self.end = body.is_end_stream().then_some(ResponseEnd::Data);
+                self.end = body.is_end_stream().then_some(FinalFrame::Data);
             }
-            Err(frame) => self.end = frame.into_trailers().ok().map(ResponseEnd::Trailers),
+            Err(frame) => self.end = frame.into_trailers().ok().map(FinalFrame::Trailers),
         }
         Poll::Ready(true)
     }
 }
 
-/// Passes a request to the handler, on the fast path if it has a route and its body is complete.
+/// Passes a request to [`Handler::call_fast_path`] if it has a route and its body is complete, and otherwise
+/// to [`Handler::call`].
 fn start_handler<H: Handler>(
     handler: &H,
     head: Arc<RequestHead<H::Route>>,
     body: Body,
 ) -> Reply<H> {
     let body = match (&head.route, body.into_whole()) {
-        (Some(route), Ok(message)) => return Reply::Quick(handler.quick(route, message)),
+        (Some(route), Ok(message)) => {
+            return Reply::FastPath(handler.call_fast_path(route, message));
+        }
         (None, Ok(message)) => Body::whole(message),
         (_, Err(body)) => body,
     };

@@ -9,7 +9,7 @@ use crate::handler::Handler;
 use crate::stream::Stream;
 use crate::wake::{SlotWaker, WakeQueue};
 
-/// A connection with more slots than this frees them all when its last stream closes.
+/// When a connection's last stream closes, its stream table is freed if it has more than this many slots.
 const IDLE_SLOTS_MAX: usize = 64;
 
 /// A cheap multiplicative hash for stream IDs, which are usually consecutive odd numbers.
@@ -173,7 +173,7 @@ impl<H: Handler> Streams<H> {
         self.woken = woken;
     }
 
-    /// Returns the next slot to poll. Its stream may have closed since it was queued.
+    /// Returns the index of the next stream to poll. That stream may have closed since it was queued.
     pub(crate) fn next(&mut self) -> Option<u32> {
         let index = self.queue.pop_front()?;
         if let Some(slot) = self.slots.get_mut(index as usize) {

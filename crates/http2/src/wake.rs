@@ -6,7 +6,7 @@ use std::task::{Wake, Waker};
 
 use parking_lot::Mutex;
 
-/// The slots that were woken since the connection last checked.
+/// The streams that were woken since the connection last checked, as indexes into its stream table.
 #[derive(Debug)]
 pub(crate) struct WakeQueue {
     state: Mutex<WakeList>,
@@ -43,8 +43,8 @@ impl WakeQueue {
         slots.append(&mut state.slots);
     }
 
-    /// Arranges for `task` to be woken along with the next stream. Returns false if a stream is already
-    /// woken.
+    /// Arranges for `task` to be woken when any stream is woken. Returns false if a woken stream is already
+    /// waiting.
     pub(crate) fn try_sleep(&self, task: &Waker) -> bool {
         let mut state = self.state.lock();
         if !state.task.will_wake(task) {
@@ -55,7 +55,8 @@ impl WakeQueue {
     }
 }
 
-/// The waker of one slot. It adds the slot to the [`WakeQueue`] at most once between two polls.
+/// The waker of one slot in a connection's stream table. It adds the slot to the [`WakeQueue`] at most once
+/// between two polls.
 #[derive(Debug)]
 pub(crate) struct SlotWaker {
     slot: u32,

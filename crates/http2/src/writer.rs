@@ -40,7 +40,7 @@ impl FrameWriter {
 
     /// Applies the client's `SETTINGS_HEADER_TABLE_SIZE`.
     pub(crate) fn limit_header_table(&mut self, size: u32) {
-        self.encoder.limit(size as usize);
+        self.encoder.limit_table_size(size as usize);
     }
 
     /// Writes a frame, copying its payload.

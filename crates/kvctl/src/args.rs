@@ -9,16 +9,16 @@
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
 //! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`
 //! - `surplus`: refuses words that a command would ignore
-//! - `help`: usage texts; `habits`: words of other tools; `suggest`: suggestions for shells
+//! - `help`: usage texts; `equivalents`: hints for other tools' commands; `suggest`: shell completion
 
 mod auth;
 mod certs;
 mod cluster;
 mod common;
 mod environment;
+mod equivalents;
 mod extensions;
 mod globals;
-mod habits;
 pub(crate) mod help;
 mod kv;
 mod limits;
@@ -39,20 +39,20 @@ pub(crate) use cluster::{
     EndpointCommand, FollowCommand, HashKvArgs, MemberAddArgs, MemberCommand, MemberListArgs,
     MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs, UpgradeCommand,
 };
-pub(crate) use common::{revision, time_to_live};
-pub(crate) use environment::{Environment, variable};
+pub(crate) use common::{parse_revision, parse_time_to_live};
+pub(crate) use environment::{Environment, variable_for_flag};
 pub(crate) use extensions::{
     BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
     HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
-pub(crate) use globals::{Discovery, Files, Globals};
+pub(crate) use globals::{Discovery, Globals, TlsFiles};
 pub(crate) use kv::{
-    CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LineOp, LockArgs, PutArgs, TxnArgs,
-    WatchArgs,
+    CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LockArgs, PutArgs, TxnArgs,
+    TxnLineOp, WatchArgs,
 };
-pub(crate) use limits::{LimitCommand, Limited, QuotaCommand};
-pub(crate) use parse::{Parsed, line_op, parse, watch_line};
-pub(crate) use suggest::{Sources, suggesting};
+pub(crate) use limits::{LimitCommand, LimitedClient, QuotaCommand};
+pub(crate) use parse::{ParsedCommandLine, parse, parse_txn_line, parse_watch_line};
+pub(crate) use suggest::{NameLookups, command_with_completers};
 pub(crate) use tools::{
     CheckCommand, DatascaleArgs, GoBackArgs, MirrorArgs, MirrorCommand, PerfArgs,
 };

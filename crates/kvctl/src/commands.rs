@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::args::{AlarmCommand, AutopilotCommand, CheckCommand, Command, Globals, help};
 use crate::failure::{Failure, Outcome};
-use crate::print::{Escaping, Streams};
+use crate::print::{EscapingWriter, Streams};
 
 mod auth;
 mod certs;
@@ -24,6 +24,7 @@ mod doctor;
 mod etcd_mirror;
 mod keys;
 mod limits;
+mod outage;
 mod output;
 mod past;
 mod playground;
@@ -31,7 +32,6 @@ mod profile;
 mod progress;
 pub(crate) mod prompt;
 mod session;
-mod silence;
 mod snapshot;
 mod top;
 mod transfer;
@@ -46,14 +46,15 @@ use transfer::{export, import};
 /// Runs a command. If it fails because of the endpoints, adds a diagnosis to the error.
 pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outcome {
     if !command.asks_each_endpoint() {
-        runtime(1)?.block_on(diagnosis::one_cluster(globals))?;
+        build_runtime(1)?.block_on(diagnosis::check_single_cluster(globals))?;
     }
-    // These commands write colour codes, so they escape each key and value themselves.
+    // `diff` and `history` print ANSI colour codes, which `EscapingWriter` would escape. They bypass it, and
+    // escape control characters in keys and values themselves.
     let has_colours =
         matches!(command, Command::Diff(_) | Command::History(_)) && globals.write_out != "json";
-    let outcome = if command.is_own() && !has_colours {
-        let out = &mut Escaping(to.out);
-        let err = &mut Escaping(to.err);
+    let outcome = if command.is_kvctl_only() && !has_colours {
+        let out = &mut EscapingWriter(to.out);
+        let err = &mut EscapingWriter(to.err);
         dispatch(globals, command, &mut Streams { out, err })
     } else {
         dispatch(globals, command, to)
@@ -64,12 +65,11 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
                 failure = past::from_backup::with_backup_hint(failure);
             }
             let why = match failure.diagnosis {
-                Some(diagnosis) => {
-                    runtime(1)?.block_on(diagnosis::explain(globals, command, diagnosis))
-                }
+                Some(diagnosis) => build_runtime(1)?
+                    .block_on(diagnosis::explain_failure(globals, command, diagnosis)),
                 None => String::new(),
             };
-            Err(failure.explained(&why))
+            Err(failure.with_explanation(&why))
         }
         done => done,
     }
@@ -98,10 +98,10 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Check(CheckCommand::Datascale(args)) => {
             Box::pin(datascale::run(globals, args, to))
         }
-        Command::Version(_) => return version(to),
+        Command::Version(_) => return print_version(to),
         Command::Completion(words) => return completion::completion(&words.words, to),
         Command::Options(_) | Command::Help(_) => {
-            to.out.write_all(help::options().as_bytes())?;
+            to.out.write_all(help::global_options_help().as_bytes())?;
             return Ok(());
         }
         Command::Defrag(args) => Box::pin(maintenance::defrag(globals, args, to)),
@@ -139,17 +139,17 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::User(command) => Box::pin(auth::user(globals, command, to)),
         Command::Role(command) => Box::pin(auth::role(globals, command, to)),
     };
-    runtime(threads)?.block_on(outcome)
+    build_runtime(threads)?.block_on(outcome)
 }
 
-fn version(to: &mut Streams<'_>) -> Outcome {
+fn print_version(to: &mut Streams<'_>) -> Outcome {
     let (api_version, _) = ETCD_VERSION.rsplit_once('.').unwrap_or((ETCD_VERSION, ""));
     writeln!(to.out, "kvctl version: {}", env!("CARGO_PKG_VERSION"))?;
     writeln!(to.out, "API version: {api_version}")?;
     Ok(())
 }
 
-fn runtime(threads: usize) -> Result<Runtime, Failure> {
+fn build_runtime(threads: usize) -> Result<Runtime, Failure> {
     let mut builder = match threads {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -160,7 +160,7 @@ fn runtime(threads: usize) -> Result<Runtime, Failure> {
         .map_err(|err| Failure::error(format!("cannot start the async runtime: {err}")))
 }
 
-/// Reads `--consistency`: `l` is false, `s` is true.
+/// Parses `--consistency`. Returns true for `s` (serializable), and false for `l` (linearizable).
 fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "l" => Ok(false),

@@ -11,21 +11,22 @@ use kvd_base::escape;
 use kvd_client::{Attempt, Code, Error};
 
 pub(crate) const SUCCESS: u8 = 0;
-/// The request failed, or the command line cannot be understood.
+/// Exit code: the request failed, or the command line cannot be parsed.
 pub(crate) const ERROR: u8 = 1;
-/// No client could be made from the endpoints and limits.
+/// The client could not be created, for example because an endpoint or a size limit is invalid.
 pub(crate) const BAD_CONNECTION: u8 = 2;
-/// Standard input cannot be understood.
+/// Exit code: standard input or an input file is invalid.
 pub(crate) const INVALID_INPUT: u8 = 3;
-/// A valid flag has a value that is not supported.
+/// Exit code: a flag has an unsupported value.
 pub(crate) const BAD_FEATURE: u8 = 4;
-/// The server or a limit ended the command half-way: a watch, or a snapshot.
+/// A watch or a snapshot was interrupted by the server or by a time limit.
 pub(crate) const INTERRUPTED: u8 = 5;
 /// Output could not be written.
 pub(crate) const IO: u8 = 6;
-/// `lock --no-wait` found the lock held. Only in kvctl: `EX_TEMPFAIL` of `sysexits.h`.
+/// Exit code: `lock --no-wait` found the lock held. This is `EX_TEMPFAIL` from `sysexits.h`, which etcdctl
+/// does not use.
 pub(crate) const LOCKED: u8 = 75;
-/// The arguments are wrong in number or contradict each other.
+/// The number of arguments is wrong, or they contradict each other.
 pub(crate) const BAD_ARGS: u8 = 128;
 
 /// The result of a command or a printer.
@@ -35,26 +36,27 @@ pub(crate) type Outcome = Result<(), Failure>;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: u8,
-    /// Printed after `Error: `. Empty if stderr has the message already.
+    /// The text that follows `Error: `. Empty if the error has already been printed.
     pub(crate) message: String,
-    /// Printed as it is below the message: details, usage, advice.
+    /// Details, usage or advice, which are printed verbatim with the message.
     pub(crate) details: String,
-    /// The question that may explain the failure.
+    /// The kind of follow-up check that may explain the failure.
     pub(crate) diagnosis: Option<Diagnosis>,
-    /// True if the command names a time before the oldest revision.
+    /// True if the command failed because it asked for a time before the oldest uncompacted revision.
     pub(crate) is_before_history: bool,
 }
 
-/// A question to the endpoints after a failure.
+/// A kind of failure whose cause kvctl tries to find with further requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Diagnosis {
-    /// No server answered. Does a member wait for the others?
-    Unreached,
-    /// A server could not answer. Does it have a leader?
-    Silent,
-    /// A server does not know the request. Is this the port for members?
-    Unknown,
-    /// The user lacks a permission. What may they access?
+    /// No server could be reached. kvctl checks whether a starting member is waiting for a quorum.
+    Unreachable,
+    /// The request timed out, or the member has no leader. kvctl checks which members are reachable.
+    Timeout,
+    /// The server does not implement the RPC. kvctl checks whether the user has given a member's peer URL
+    /// instead of its client URL.
+    Unimplemented,
+    /// The user lacks a permission. kvctl looks up the permissions that the user has.
     Denied,
 }
 
@@ -85,7 +87,7 @@ impl Failure {
         Self::new(INVALID_INPUT, message)
     }
 
-    /// Ends the command with an exit code and no message.
+    /// Creates a failure with an exit code and no message.
     pub(crate) fn silent(code: u8) -> Self {
         Self::new(code, "")
     }
@@ -95,7 +97,8 @@ impl Failure {
         self
     }
 
-    /// Asks for an explanation of the user's permissions if `is_denied`.
+    /// If `is_denied`, marks the failure as a denied permission, so that the user's permissions are printed
+    /// with it.
     pub(crate) fn denied_if(mut self, is_denied: bool) -> Self {
         if is_denied {
             self.diagnosis = Some(Diagnosis::Denied);
@@ -103,26 +106,27 @@ impl Failure {
         self
     }
 
-    /// Adds a line of details.
-    pub(crate) fn with_more(mut self, line: &str) -> Self {
+    /// Appends `line`, which must include its newline, to the details.
+    pub(crate) fn append_details(mut self, line: &str) -> Self {
         self.details.push_str(line);
         self
     }
 
-    /// Adds the reason, if it is known, in place of the question for it.
-    pub(crate) fn explained(mut self, why: &str) -> Self {
-        if !why.is_empty() && self.details.ends_with(QUESTION) {
-            let rest = self.details.len() - QUESTION.len();
+    /// Appends the explanation `why` to the details. If `why` is not empty, first removes the generic
+    /// [`UNREACHABLE_ADVICE`] from their end.
+    pub(crate) fn with_explanation(mut self, why: &str) -> Self {
+        if !why.is_empty() && self.details.ends_with(UNREACHABLE_ADVICE) {
+            let rest = self.details.len() - UNREACHABLE_ADVICE.len();
             self.details.truncate(rest);
         }
-        self.with_more(why)
+        self.append_details(why)
     }
 
-    /// Puts `what` was tried before the text of a request's error.
-    pub(crate) fn because(what: &str, error: &Error) -> Self {
-        let mut failure =
-            Self::error(format!("{what}: {}", text(error))).with_details(advice(error));
-        failure.diagnosis = diagnosis(error);
+    /// Creates a failure with the message `what: error`, where `what` describes the failed action.
+    pub(crate) fn with_context(what: &str, error: &Error) -> Self {
+        let mut failure = Self::error(format!("{what}: {}", etcdctl_error_text(error)))
+            .with_details(advice(error));
+        failure.diagnosis = diagnosis_for_error(error);
         failure
     }
 
@@ -133,7 +137,7 @@ impl Failure {
             report = format!("Error: {}\n", self.message);
         }
         if self.diagnosis == Some(Diagnosis::Denied) {
-            // Scripts recognise a refusal by the last line, as with etcdctl.
+            // Print the details first, because scripts expect the error on the last line, as with etcdctl.
             report.insert_str(0, &self.details);
         } else {
             report.push_str(&self.details);
@@ -143,9 +147,9 @@ impl Failure {
 }
 
 /// Returns an error in etcdctl's words, which scripts look for.
-pub(crate) fn text(error: &Error) -> String {
+pub(crate) fn etcdctl_error_text(error: &Error) -> String {
     match error {
-        Error::Login(error) => text(error),
+        Error::Login(error) => etcdctl_error_text(error),
         Error::NoConnection { .. } => Error::DeadlineExceeded.to_string(),
         Error::ConnectionLost { .. } => {
             format!("rpc error: code = Unavailable desc = {error}")
@@ -154,10 +158,10 @@ pub(crate) fn text(error: &Error) -> String {
     }
 }
 
-/// Returns the cause of an error in few words.
-pub(crate) fn reason(error: &Error) -> String {
+/// Returns a short description of an error's cause.
+pub(crate) fn describe_cause(error: &Error) -> String {
     match error {
-        Error::Login(error) => reason(error),
+        Error::Login(error) => describe_cause(error),
         Error::NoConnection { tried, .. } => {
             tried.first().map_or_else(|| error.to_string(), |attempt| attempt.reason.clone())
         }
@@ -165,16 +169,15 @@ pub(crate) fn reason(error: &Error) -> String {
     }
 }
 
-/// Reports whether the user or the password is wrong. etcdctl logs in before it asks any endpoint,
-/// so this is one failure, and not one for each endpoint.
+/// Returns true if the login failed because the user name or password is wrong.
 pub(crate) fn is_refused_login(error: &Error) -> bool {
     matches!(error, Error::Login(_)) && error.wire() == Some(WireError::AuthFailed)
 }
 
-fn diagnosis(error: &Error) -> Option<Diagnosis> {
+fn diagnosis_for_error(error: &Error) -> Option<Diagnosis> {
     match (error, error.wire()) {
-        (Error::Login(error), _) => diagnosis(error),
-        (Error::NoConnection { .. }, _) => Some(Diagnosis::Unreached),
+        (Error::Login(error), _) => diagnosis_for_error(error),
+        (Error::NoConnection { .. }, _) => Some(Diagnosis::Unreachable),
         (Error::DeadlineExceeded, _)
         | (
             _,
@@ -184,19 +187,19 @@ fn diagnosis(error: &Error) -> Option<Diagnosis> {
                 | WireError::TimeoutDueToLeaderFail
                 | WireError::TimeoutDueToConnectionLost,
             ),
-        ) => Some(Diagnosis::Silent),
+        ) => Some(Diagnosis::Timeout),
         (_, Some(WireError::PermissionDenied)) => Some(Diagnosis::Denied),
-        _ if error.code() == Some(Code::Unimplemented) => Some(Diagnosis::Unknown),
+        _ if error.code() == Some(Code::Unimplemented) => Some(Diagnosis::Unimplemented),
         _ => None,
     }
 }
 
 /// The advice if no endpoint could be reached.
-const QUESTION: &str = "Is a server running there? Specify another with --endpoints or KVCTL_ENDPOINTS, \
+const UNREACHABLE_ADVICE: &str = "Is a server running there? Specify another with --endpoints or KVCTL_ENDPOINTS, \
                         or wait longer with --command-timeout.\n";
 
-/// Lists the endpoints that were tried, with the reasons, and suggests what to do. Empty for errors
-/// of other kinds.
+/// Returns advice for an error, or an empty string if there is none. For a connection failure, it lists each
+/// endpoint that was tried, with the reason.
 pub(crate) fn advice(error: &Error) -> String {
     let (waited, tried) = match error {
         Error::NoConnection { waited, tried } => (waited, tried),
@@ -227,56 +230,61 @@ pub(crate) fn advice(error: &Error) -> String {
                 delete keys. Only a compaction frees history.\n".to_owned();
         }
         _ if error.wire() == Some(WireError::NoSpace) => {
-            return format!("{}\n{WHICH_LIMIT}\n", no_space_remedy());
+            return format!("{}\n{NO_SPACE_CAUSES}\n", no_space_remedy());
         }
-        // tonic drops the status that follows a partial message.
-        _ if error.to_string().contains("Unexpected EOF decoding") => return CUT_OFF.to_owned(),
-        _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
+        // The server aborted in the middle of a message. tonic then reports only this decoding error, not the
+        // server's gRPC status.
+        _ if error.to_string().contains("Unexpected EOF decoding") => {
+            return TRUNCATED_ADVICE.to_owned();
+        }
+        _ => return error.wire().and_then(remedy_for_error).unwrap_or_default().to_owned(),
     };
     let mut advice = format!("no endpoint could be reached within {:.1}s:\n", waited.as_secs_f64());
-    for at in tried {
-        advice.push_str(&format!("  {}: {}\n", at.endpoint, at.reason));
+    for attempt in tried {
+        advice.push_str(&format!("  {}: {}\n", attempt.endpoint, attempt.reason));
     }
-    advice + question(tried)
+    advice + unreachable_advice(tried)
 }
 
-/// Like [`advice`], for a command that asks each endpoint separately, so that others may have answered.
+/// Like [`advice`], for a command that contacts each endpoint separately. The text refers to one endpoint,
+/// because the others may have responded.
 pub(crate) fn advice_for_endpoint(error: &Error) -> String {
     match error {
         Error::NoConnection { waited, tried } => {
             let seconds = waited.as_secs_f64();
-            let lines = tried.iter().map(|at| {
+            let lines = tried.iter().map(|attempt| {
                 format!(
                     "{} could not be reached within {seconds:.1}s: {}\n",
-                    at.endpoint, at.reason
+                    attempt.endpoint, attempt.reason
                 )
             });
-            lines.collect::<String>() + question(tried)
+            lines.collect::<String>() + unreachable_advice(tried)
         }
         Error::Login(error) => advice_for_endpoint(error),
         _ => advice(error),
     }
 }
 
-fn question(tried: &[Attempt]) -> &'static str {
-    // Only a server fails a handshake.
-    if tried.iter().any(|at| is_about_tls(&at.reason)) { "" } else { QUESTION }
+fn unreachable_advice(tried: &[Attempt]) -> &'static str {
+    // A failed TLS handshake proves that a server is running, so do not ask whether one is.
+    if tried.iter().any(|attempt| is_about_tls(&attempt.reason)) { "" } else { UNREACHABLE_ADVICE }
 }
 
 fn is_about_tls(reason: &str) -> bool {
     reason.contains("TLS") || reason.contains("certificate")
 }
 
-/// The error of a full store, a full disk and a full memory is the same.
-const WHICH_LIMIT: &str = "The same error appears when a member runs out of disk space or memory. In that \
+/// Further advice for `database space exceeded`, which a member also returns when it runs out of disk space
+/// or memory.
+const NO_SPACE_CAUSES: &str = "The same error appears when a member runs out of disk space or memory. In that \
     case, give it more instead. `kvctl doctor` shows which limit was reached.";
 
-/// Advice for a response that ends in the middle.
-const CUT_OFF: &str = "The member aborted the response; its log has the reason. A member drops slow \
+/// Advice for a truncated response.
+const TRUNCATED_ADVICE: &str = "The member aborted the response; its log has the reason. A member drops slow \
     readers when it is low on memory or space. Try again, or list in pages with --limit.\n";
 
-/// Returns what to do about a response that does not say so itself.
-fn remedy(error: WireError) -> Option<&'static str> {
+/// Returns the remedy for an error whose text does not include one.
+fn remedy_for_error(error: WireError) -> Option<&'static str> {
     Some(match error {
         WireError::UserNameIsEmpty => {
             "Authentication is required: pass --user NAME, or set KVCTL_USER.\n"
@@ -308,8 +316,9 @@ impl From<Error> for Failure {
             Error::Tls { .. } => BAD_ARGS,
             _ => ERROR,
         };
-        let mut failure = Failure::new(code, text(&error)).with_details(advice(&error));
-        failure.diagnosis = diagnosis(&error);
+        let mut failure =
+            Failure::new(code, etcdctl_error_text(&error)).with_details(advice(&error));
+        failure.diagnosis = diagnosis_for_error(&error);
         failure
     }
 }
@@ -317,7 +326,7 @@ impl From<Error> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            // The reader has seen enough: `kvctl get | head -1`.
+            // The reader closed the pipe, as in `kvctl get | head -1`, which is not an error.
             io::ErrorKind::BrokenPipe => Failure::silent(SUCCESS),
             _ => Failure::new(IO, format!("output could not be written: {error}")),
         }

@@ -1,9 +1,9 @@
-//! `kvctl`, the command line of kvd and etcd: commands, flags, output and exit codes of etcdctl.
+//! `kvctl`, the command-line client for kvd and etcd. Its commands, flags, output and exit codes match
+//! etcdctl's.
 //!
-//! `args` reads the words and the environment, `commands` makes the request with `kvd_client`,
-//! `print` writes the response in the chosen format, and this file turns the outcome into an exit
-//! code. Data goes to stdout, messages go to stderr. A reader that closes the pipe early is no
-//! error.
+//! `args` parses the command line and the environment, `commands` sends the requests with `kvd_client`,
+//! `print` writes the response in the chosen format, and this file turns the outcome into an exit code. Data
+//! goes to stdout, and messages go to stderr. It is not an error if the reader closes the pipe early.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod args;
@@ -18,7 +18,7 @@ use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 
-use args::{Environment, Parsed};
+use args::{Environment, ParsedCommandLine};
 use failure::{Failure, Outcome};
 use print::Streams;
 
@@ -31,14 +31,14 @@ fn main() -> ExitCode {
     let mut out = BufWriter::new(io::stdout().lock());
     let mut err = io::stderr();
     let mut streams = Streams { out: &mut out, err: &mut err };
-    if v2::is_wanted() {
+    if v2::is_api_v2_selected() {
         return ExitCode::from(v2::main(&words, &mut streams));
     }
     let outcome = run(&words, &environment, &mut streams).and(out.flush().map_err(Failure::from));
     match outcome {
         Ok(()) => ExitCode::from(failure::SUCCESS),
         Err(failure) => {
-            // If stderr is gone as well, there is nothing left to report to.
+            // A failed write to standard error cannot be reported anywhere.
             let _ = err.write_all(failure.report().as_bytes());
             ExitCode::from(failure.code)
         }
@@ -52,10 +52,10 @@ fn run(words: &[OsString], environment: &Environment, to: &mut Streams<'_>) -> O
         writeln!(to.err, "{warning}")?;
     }
     match parsed? {
-        Parsed::Help(text) => {
+        ParsedCommandLine::Help(text) => {
             to.out.write_all(text.as_bytes())?;
             Ok(())
         }
-        Parsed::Run(globals, command) => commands::run(&globals, &command, to),
+        ParsedCommandLine::Run(globals, command) => commands::run(&globals, &command, to),
     }
 }

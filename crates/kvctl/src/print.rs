@@ -30,7 +30,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use escaping::Escaping;
+pub(crate) use escaping::EscapingWriter;
 
 /// The output streams: data goes to `out`, and messages go to `err`.
 pub(crate) struct Streams<'s> {
@@ -61,7 +61,7 @@ pub(crate) struct EndpointHashKv {
 
 /// A watch response, which may also report that the watch was cancelled.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct WatchOutput {
     pub(crate) header: ResponseHeader,
     pub(crate) events: Vec<Event>,
     pub(crate) compact_revision: i64,
@@ -71,7 +71,7 @@ pub(crate) struct Watched {
 
 /// A response that only confirms success.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct Confirmation {
     /// The text that the simple format prints.
     line: String,
     header: Option<ResponseHeader>,
@@ -81,18 +81,18 @@ pub(crate) struct Done {
     has_fields: bool,
 }
 
-impl Done {
+impl Confirmation {
     pub(crate) fn new(line: impl Into<String>, header: Option<ResponseHeader>) -> Self {
-        Done { line: line.into(), header, version: String::new(), has_fields: true }
+        Confirmation { line: line.into(), header, version: String::new(), has_fields: true }
     }
 
     pub(crate) fn without_fields(line: String, header: Option<ResponseHeader>) -> Self {
-        Done { has_fields: false, ..Done::new(line, header) }
+        Confirmation { has_fields: false, ..Confirmation::new(line, header) }
     }
 }
 
 pub(crate) trait Printer {
-    /// Returns the format's name, for the message that refuses it.
+    /// Returns the format's name, as in `--write-out`.
     fn name(&self) -> &'static str;
 
     /// Omits the keys from later output. Returns false if the format does not support that.
@@ -100,31 +100,31 @@ pub(crate) trait Printer {
         false
     }
 
-    fn put(&self, _to: &mut Streams<'_>, _answer: &PutResponse) -> Outcome {
+    fn put(&self, _to: &mut Streams<'_>, _response: &PutResponse) -> Outcome {
         self.refuse()
     }
 
-    fn get(&self, _to: &mut Streams<'_>, _answer: &RangeResponse) -> Outcome {
+    fn get(&self, _to: &mut Streams<'_>, _response: &RangeResponse) -> Outcome {
         self.refuse()
     }
 
-    fn del(&self, _to: &mut Streams<'_>, _answer: &DeleteRangeResponse) -> Outcome {
+    fn del(&self, _to: &mut Streams<'_>, _response: &DeleteRangeResponse) -> Outcome {
         self.refuse()
     }
 
-    fn txn(&self, _to: &mut Streams<'_>, _answer: &TxnResponse) -> Outcome {
+    fn txn(&self, _to: &mut Streams<'_>, _response: &TxnResponse) -> Outcome {
         self.refuse()
     }
 
-    fn watch(&self, _to: &mut Streams<'_>, _response: &Watched) -> Outcome {
+    fn watch(&self, _to: &mut Streams<'_>, _response: &WatchOutput) -> Outcome {
         self.refuse()
     }
 
-    fn alarm(&self, _to: &mut Streams<'_>, _answer: &AlarmResponse) -> Outcome {
+    fn alarm(&self, _to: &mut Streams<'_>, _response: &AlarmResponse) -> Outcome {
         self.refuse()
     }
 
-    fn lease_grant(&self, _to: &mut Streams<'_>, _answer: &LeaseGrantResponse) -> Outcome {
+    fn lease_grant(&self, _to: &mut Streams<'_>, _response: &LeaseGrantResponse) -> Outcome {
         self.refuse()
     }
 
@@ -132,52 +132,56 @@ pub(crate) trait Printer {
         &self,
         _to: &mut Streams<'_>,
         _id: i64,
-        _answer: &LeaseRevokeResponse,
+        _response: &LeaseRevokeResponse,
     ) -> Outcome {
         self.refuse()
     }
 
-    fn lease_keep_alive(&self, _to: &mut Streams<'_>, _answer: &LeaseKeepAliveResponse) -> Outcome {
+    fn lease_keep_alive(
+        &self,
+        _to: &mut Streams<'_>,
+        _response: &LeaseKeepAliveResponse,
+    ) -> Outcome {
         self.refuse()
     }
 
-    /// `keys` is true if the request asked for the lease's keys.
+    /// Prints the response to `lease timetolive`. `keys` is true if the request asked for the attached keys.
     fn lease_time_to_live(
         &self,
         _to: &mut Streams<'_>,
-        _answer: &LeaseTimeToLiveResponse,
+        _response: &LeaseTimeToLiveResponse,
         _keys: bool,
     ) -> Outcome {
         self.refuse()
     }
 
-    fn leases(&self, _to: &mut Streams<'_>, _answer: &LeaseLeasesResponse) -> Outcome {
+    fn leases(&self, _to: &mut Streams<'_>, _response: &LeaseLeasesResponse) -> Outcome {
         self.refuse()
     }
 
-    fn done(&self, _to: &mut Streams<'_>, _done: &Done) -> Outcome {
+    fn done(&self, _to: &mut Streams<'_>, _done: &Confirmation) -> Outcome {
         self.refuse()
     }
 
-    fn member_add(&self, _to: &mut Streams<'_>, _answer: &MemberAddResponse) -> Outcome {
+    fn member_add(&self, _to: &mut Streams<'_>, _response: &MemberAddResponse) -> Outcome {
         self.refuse()
     }
 
-    /// `line` is the text that the simple format prints.
+    /// Prints the response to a membership change. The `simple` format prints only `line`.
     fn member_change(
         &self,
         _to: &mut Streams<'_>,
         _line: &str,
-        _answer: &MemberListResponse,
+        _response: &MemberListResponse,
     ) -> Outcome {
         self.refuse()
     }
 
-    fn member_list(&self, _to: &mut Streams<'_>, _answer: &MemberListResponse) -> Outcome {
+    fn member_list(&self, _to: &mut Streams<'_>, _response: &MemberListResponse) -> Outcome {
         self.refuse()
     }
 
-    fn auth_status(&self, _to: &mut Streams<'_>, _answer: &AuthStatusResponse) -> Outcome {
+    fn auth_status(&self, _to: &mut Streams<'_>, _response: &AuthStatusResponse) -> Outcome {
         self.refuse()
     }
 
@@ -185,7 +189,7 @@ pub(crate) trait Printer {
         self.refuse()
     }
 
-    fn user_list(&self, _to: &mut Streams<'_>, _answer: &AuthUserListResponse) -> Outcome {
+    fn user_list(&self, _to: &mut Streams<'_>, _response: &AuthUserListResponse) -> Outcome {
         self.refuse()
     }
 
@@ -193,7 +197,7 @@ pub(crate) trait Printer {
         self.refuse()
     }
 
-    fn role_list(&self, _to: &mut Streams<'_>, _answer: &AuthRoleListResponse) -> Outcome {
+    fn role_list(&self, _to: &mut Streams<'_>, _response: &AuthRoleListResponse) -> Outcome {
         self.refuse()
     }
 
@@ -235,7 +239,7 @@ pub(crate) fn printer(format: &str, hex: bool) -> Result<Box<dyn Printer>, Failu
 }
 
 /// Converts `kvd_client`'s get response back to the wire message, which the printers expect.
-pub(crate) fn ranged(response: GetResponse) -> RangeResponse {
+pub(crate) fn to_range_response(response: GetResponse) -> RangeResponse {
     RangeResponse {
         header: response.header,
         kvs: response.kvs.iter().map(|kv| kv.encode_to_vec().into()).collect(),

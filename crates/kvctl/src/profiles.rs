@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
-/// The values of a profile, by the names of their flags.
+/// The flags of a profile, as a map from flag name to value.
 pub(crate) type Profile = BTreeMap<String, String>;
 
 /// All profiles of a user.
@@ -31,7 +31,7 @@ pub(crate) struct Profiles {
 impl Profiles {
     /// Reads the user's file. Returns no profiles if there is none.
     pub(crate) fn load() -> Result<Profiles, Failure> {
-        match path() {
+        match profiles_path() {
             Some(path) => Self::read(&path),
             None => Ok(Profiles::default()),
         }
@@ -54,7 +54,7 @@ impl Profiles {
 
     /// Replaces the user's file.
     pub(crate) fn save(&self) -> Result<(), Failure> {
-        let path = path().ok_or_else(|| {
+        let path = profiles_path().ok_or_else(|| {
             Failure::error("cannot find the configuration directory: set HOME or XDG_CONFIG_HOME")
         })?;
         self.write(&path)
@@ -90,12 +90,12 @@ pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Resu
         None if profile.is_empty() => "is empty: add \"endpoints\"".to_owned(),
         None => return Ok(()),
     };
-    let file = path().unwrap_or_default();
+    let file = profiles_path().unwrap_or_default();
     Err(Failure::error(format!("{}: profile {name:?} {why}", file.display())))
 }
 
 /// Returns the path of the profiles file, or `None` if there is no home directory.
-fn path() -> Option<PathBuf> {
+fn profiles_path() -> Option<PathBuf> {
     let settings = read_folder_variable("XDG_CONFIG_HOME")
         .or_else(|| Some(read_folder_variable("HOME")?.join(".config")))?;
     Some(settings.join("kvd/profiles.json"))

@@ -24,11 +24,11 @@ use std::ffi::OsString;
 use kvd_api::ETCD_VERSION;
 
 use crate::print::Streams;
-use args::{Parsed, Words};
+use args::{CommandLine, ParseOutcome};
 use failure::{Failure, Outcome};
 
 /// Reports whether the environment asks for API 2. `KVCTL_API` wins over `ETCDCTL_API`.
-pub(crate) fn is_wanted() -> bool {
+pub(crate) fn is_api_v2_selected() -> bool {
     let api = ["KVCTL_API", "ETCDCTL_API"].into_iter().find_map(std::env::var_os);
     api.is_some_and(|api| api == "2")
 }
@@ -53,7 +53,7 @@ pub(crate) fn main(words: &[OsString], to: &mut Streams<'_>) -> u8 {
             Err(_) => failure::BAD_ARGS,
         },
         Err(failure) => {
-            // If stderr is gone as well, there is nothing left to report to.
+            // A failed write to standard error cannot be reported anywhere.
             let _ = to.err.write_all(failure.text.as_bytes());
             failure.code
         }
@@ -62,16 +62,16 @@ pub(crate) fn main(words: &[OsString], to: &mut Streams<'_>) -> u8 {
 
 fn run(words: &[String], environment: &BTreeMap<String, String>, to: &mut Streams<'_>) -> Outcome {
     let words = match args::parse(words, environment)? {
-        Parsed::Run(words) => words,
-        Parsed::Version => {
+        ParseOutcome::Run(words) => words,
+        ParseOutcome::Version => {
             write!(to.out, "kvctl version: {ETCD_VERSION}\nAPI version: 2\n")?;
             return Ok(());
         }
-        Parsed::Help(text) => {
+        ParseOutcome::Help(text) => {
             to.out.write_all(text.as_bytes())?;
             return Ok(());
         }
-        Parsed::Misused { usage, message } => {
+        ParseOutcome::UsageError { usage, message } => {
             to.out.write_all(usage.as_bytes())?;
             return Err(Failure::new(failure::BAD_ARGS, format!("{message}\n")));
         }
@@ -80,7 +80,7 @@ fn run(words: &[String], environment: &BTreeMap<String, String>, to: &mut Stream
     runtime.block_on(command(&words, to))
 }
 
-async fn command(words: &Words, to: &mut Streams<'_>) -> Outcome {
+async fn command(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     match words.command {
         "cluster-health" => health::cluster_health(words, to).await,
         "member list" => members::list(words, to).await,

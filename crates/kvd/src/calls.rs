@@ -9,17 +9,17 @@ use kvd_gateway::{MemoryReservation, Messages, Rpcs, Stage};
 use kvd_member::admission::budget::Purpose;
 use kvd_member::admission::reclaim::Resource;
 use kvd_member::admission::refusal::Overload;
-use kvd_net::opening::Opening;
-use kvd_net::serve::{ShortCall, ShortCalls};
+use kvd_net::opening::StartupGate;
+use kvd_net::serve::{FastPathCall, FastPathRouter};
 use kvd_server::serve::ClientPort;
 use tonic::Status;
 
 /// Lets connections pass the messages of short calls to `port`.
-pub fn short(port: &ClientPort) -> ShortCalls {
+pub fn short(port: &ClientPort) -> FastPathRouter {
     let port = port.clone();
     Arc::new(move |head: &Request<()>| {
         let calls = port.unary(head)?;
-        Some(Box::new(move |peer: &PeerInfo, body| calls.call(peer, body)) as ShortCall)
+        Some(Box::new(move |peer: &PeerInfo, body| calls.call(peer, body)) as FastPathCall)
     })
 }
 
@@ -28,7 +28,7 @@ pub struct ThroughGateway {
     /// The services.
     pub port: ClientPort,
     /// The start of the member.
-    pub opening: Arc<Opening>,
+    pub startup_gate: Arc<StartupGate>,
 }
 
 impl Rpcs for ThroughGateway {
@@ -76,10 +76,10 @@ impl Rpcs for ThroughGateway {
         messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>> {
         let peer = PeerInfo { gateway: true, ..peer };
-        let opening = Arc::clone(&self.opening);
+        let startup_gate = Arc::clone(&self.startup_gate);
         let call = self.port.pass(path, &metadata, peer, messages);
         Box::pin(async move {
-            opening.opened().await;
+            startup_gate.opened().await;
             call.await
         })
     }

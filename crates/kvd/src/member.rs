@@ -23,7 +23,7 @@ use kvd_member::admission::passwords::PasswordCheck;
 use kvd_member::cluster::members;
 use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::RangeOptions;
-use kvd_net::opening::Opening;
+use kvd_net::opening::StartupGate;
 use kvd_server::features::Features;
 use kvd_server::features::autopilot::Autopilot;
 use kvd_server::features::v2::{V2Keys, Watch, WatchParams};
@@ -32,7 +32,7 @@ use kvd_setup::flags::secrets;
 use kvd_state::apply::{self, STORAGE_VERSION};
 use kvd_state::auth::{Credentials, ROOT_USER, Rule};
 use kvd_state::rate_limits::{self, Cost, Sender};
-use kvd_telemetry::audit::{About, Pending};
+use kvd_telemetry::audit::{Pending, RequestSummary};
 
 /// The key that etcd's probes read. It need not exist.
 const PROBED_KEY: &[u8] = b"a";
@@ -47,20 +47,20 @@ pub struct ServedMember {
     member: Arc<MemberContext>,
     autopilot: Arc<Autopilot>,
     v2: V2Keys,
-    opening: Arc<Opening>,
+    startup_gate: Arc<StartupGate>,
 }
 
 impl ServedMember {
     /// Answers for the member of `features`. `opening`: the progress of its start.
-    pub fn new(features: &Features, opening: Arc<Opening>) -> ServedMember {
+    pub fn new(features: &Features, startup_gate: Arc<StartupGate>) -> ServedMember {
         let member = Arc::clone(&features.member);
         let v2 = V2Keys::new(Arc::clone(&member));
-        ServedMember { member, autopilot: Arc::clone(&features.autopilot), v2, opening }
+        ServedMember { member, autopilot: Arc::clone(&features.autopilot), v2, startup_gate }
     }
 
     /// Comes before each request for keys of API version 2.
     async fn admit_v2(&self) -> Result<(), MemberError> {
-        self.opening.opened().await;
+        self.startup_gate.opened().await;
         self.v2.admit().map_err(client_error)
     }
 
@@ -106,7 +106,7 @@ impl Member for ServedMember {
             }
             self.member.check_can_serve().await.map_err(MemberError::new)?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
-            self.opening.ready().await;
+            self.startup_gate.ready().await;
             self.read()
         })
     }
@@ -120,11 +120,11 @@ impl Member for ServedMember {
     }
 
     fn count_health(&self, healthy: bool) {
-        self.member.metrics.health(healthy);
+        self.member.metrics.count_health_response(healthy);
     }
 
     fn count_check(&self, probe: Probe, check: Check, ok: bool) {
-        self.member.metrics.health_check(probe.name(), check.name(), ok);
+        self.member.metrics.count_health_check(probe.name(), check.name(), ok);
     }
 
     fn members(&self) -> Vec<etcdserverpb::Member> {
@@ -210,7 +210,7 @@ impl Member for ServedMember {
     }
 
     fn requires_login(&self) -> bool {
-        self.auth_enabled() || self.opening.awaits_root(&self.member)
+        self.auth_enabled() || self.startup_gate.is_root_setup_pending(&self.member)
     }
 
     fn is_certified_user(&self, peer: &PeerInfo) -> bool {
@@ -274,7 +274,7 @@ impl Member for ServedMember {
     }
 
     fn opened(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.opening.opened())
+        Box::pin(self.startup_gate.opened())
     }
 
     fn is_audited(&self) -> bool {
@@ -289,16 +289,16 @@ impl Member for ServedMember {
         line.backdate(call.began);
         let credentials = Credentials::new(Credentials::token(&call.metadata), None);
         let caller = member.auth.identify(&credentials, member.raft.applied_index());
-        line.called_by(if call.is_root {
+        line.set_user(if call.is_root {
             Some(ROOT_USER.into())
         } else {
             caller.ok().flatten().map(|caller| caller.user)
         });
         if let Some((op, key)) = call.op {
-            line.note(About::of_key(op, &key));
+            line.set_summary(RequestSummary::of_key(op, &key));
         }
         if let Some((status, code)) = call.outcome {
-            line.answered_by_http(status.as_u16(), code);
+            line.set_http_status(status.as_u16(), code);
         }
     }
 

@@ -21,7 +21,7 @@ use std::{io, thread};
 use futures_util::FutureExt;
 use kvd_base::escape;
 use kvd_member::replica::context::MemberContext;
-use kvd_net::opening::Opening;
+use kvd_net::opening::StartupGate;
 use tracing::{error, warn};
 
 /// Total time that a start may wait for other machines before systemd is told that it is over.
@@ -85,9 +85,13 @@ impl Notifier {
     }
 
     /// Keeps reporting the activity of a running member.
-    pub(crate) async fn track(&self, member: &MemberContext, opening: &Opening) -> Infallible {
+    pub(crate) async fn track(
+        &self,
+        member: &MemberContext,
+        startup_gate: &StartupGate,
+    ) -> Infallible {
         while self.thread.is_some() {
-            self.report(activity_of(member, opening));
+            self.report(activity_of(member, startup_gate));
             tokio::time::sleep(INTERVAL).await;
         }
         std::future::pending().await
@@ -103,13 +107,13 @@ impl Drop for Notifier {
     }
 }
 
-fn activity_of(member: &MemberContext, opening: &Opening) -> Activity {
+fn activity_of(member: &MemberContext, startup_gate: &StartupGate) -> Activity {
     if let Some(percent) = member.node.received_percent() {
         return Activity::Working(format!("receiving the store from the leader: {percent}%"));
     }
     let status = member.status();
     let voters = status.voters.len();
-    let is_ready = opening.ready().now_or_never().is_some();
+    let is_ready = startup_gate.ready().now_or_never().is_some();
     let text = match (status.doubt, status.leader) {
         (Some(doubt), _) => format!("waiting for other members: {doubt}"),
         (None, Some(_)) if is_ready => match member.upstream.check_users_known() {

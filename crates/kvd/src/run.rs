@@ -9,10 +9,10 @@ use kvd_base::urls::texts;
 use kvd_gateway::V2;
 use kvd_member::cluster::damage::repair;
 use kvd_member::limits as member_limits;
-use kvd_net::opening::Opening;
+use kvd_net::opening::StartupGate;
 use kvd_net::serve::announcement::ClientListener;
 use kvd_net::serve::{
-    self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
+    self, Listener, ListenerTls, Options, Protocols, ServerHandle, Services, Workers, limits,
 };
 use kvd_server::features::autopilot;
 use kvd_server::peers::peer_routes;
@@ -98,7 +98,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
             connections,
             metrics,
             security,
-            opening: Arc::new(Opening::new(settings.root_password.clone())),
+            startup_gate: Arc::new(StartupGate::new(settings.root_password.clone())),
             tracer: OnceLock::new(),
             notifier: Notifier::start().context("starting threads")?,
         }
@@ -119,7 +119,7 @@ struct Run<'a> {
     connections: limits::Connections,
     metrics: Arc<Metrics>,
     security: Security,
-    opening: Arc<Opening>,
+    startup_gate: Arc<StartupGate>,
     tracer: OnceLock<Option<Tracer>>,
     notifier: Notifier,
 }
@@ -169,11 +169,11 @@ impl Run<'_> {
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
         let early = tokio::select! {
-            () = self.opening.prepare(server.member(), server.ready()) => None,
+            () = self.startup_gate.prepare(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),
             ending = start::wait_for_early_exclusion(&server, &self.security) => Some(ending),
-            never = self.opening.open_without_leader(server.member()) => match never {},
-            never = self.notifier.track(server.member(), &self.opening) => match never {},
+            never = self.startup_gate.open_without_leader(server.member()) => match never {},
+            never = self.notifier.track(server.member(), &self.startup_gate) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
                 return outcome(None, stop(server, clients, peers, Shutdown::Minimal).await);
@@ -190,7 +190,7 @@ impl Run<'_> {
                 None
             }
             ending = server.ended() => Some(ending),
-            never = self.notifier.track(server.member(), &self.opening) => match never {},
+            never = self.notifier.track(server.member(), &self.startup_gate) => match never {},
         };
         self.notifier.report(Activity::Working("stopping".into()));
         let shutdown = match ending {
@@ -201,7 +201,7 @@ impl Run<'_> {
     }
 
     fn announce_ready(&self, client_listeners: &[ClientListener]) {
-        self.opening.set_ready();
+        self.startup_gate.set_ready();
         client_listeners.iter().for_each(ClientListener::emit);
         info!("ready to serve client requests");
         self.print_addresses();
@@ -244,7 +244,7 @@ impl Run<'_> {
         }
     }
 
-    fn options(&self, server: &Server, protocols: Protocols, tls: Secure) -> Options {
+    fn options(&self, server: &Server, protocols: Protocols, tls: ListenerTls) -> Options {
         Options {
             protocols,
             tls: Some(tls),
@@ -256,7 +256,11 @@ impl Run<'_> {
         }
     }
 
-    fn serve_peers(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
+    fn serve_peers(
+        &self,
+        server: &Server,
+        listeners: Vec<Listener>,
+    ) -> anyhow::Result<ServerHandle> {
         let member = self.served_member(server);
         let autopilot = Arc::new(MemberPeer::new(Arc::clone(&server.features().autopilot)));
         let services = Services {
@@ -287,7 +291,7 @@ impl Run<'_> {
         server: &Server,
         listeners: Vec<Listener>,
         protocols: Protocols,
-    ) -> anyhow::Result<Serving> {
+    ) -> anyhow::Result<ServerHandle> {
         let traces = self.settings.monitoring.traces.as_ref();
         let tracer = self.tracer.get_or_init(|| traces.map(Tracer::start));
         let grpc = ClientPort::new(server.features(), tracer.clone())?;
@@ -314,7 +318,7 @@ impl Run<'_> {
                 &self.connections,
                 server.member().config.memory_limit,
             ),
-            opening: takes_grpc.then(|| Arc::clone(&self.opening)),
+            startup_gate: takes_grpc.then(|| Arc::clone(&self.startup_gate)),
             ..self.options(server, protocols, self.security.for_clients())
         };
         serve::start_clients(listeners, &services, options, &self.workers, &self.connections)
@@ -344,19 +348,26 @@ impl Run<'_> {
     }
 
     fn served_member(&self, server: &Server) -> Arc<ServedMember> {
-        Arc::new(ServedMember::new(server.features(), Arc::clone(&self.opening)))
+        Arc::new(ServedMember::new(server.features(), Arc::clone(&self.startup_gate)))
     }
 
     fn through_gateway(&self, port: &ClientPort) -> Arc<ThroughGateway> {
-        Arc::new(ThroughGateway { port: port.clone(), opening: Arc::clone(&self.opening) })
+        Arc::new(ThroughGateway {
+            port: port.clone(),
+            startup_gate: Arc::clone(&self.startup_gate),
+        })
     }
 
-    fn serve_metrics(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
+    fn serve_metrics(
+        &self,
+        server: &Server,
+        listeners: Vec<Listener>,
+    ) -> anyhow::Result<ServerHandle> {
         let member = self.served_member(server);
         let grpc = ClientPort::new(server.features(), None)?;
         let rpcs = self.through_gateway(&grpc);
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
-        let services = Services::alike(http);
+        let services = Services::single(http);
         let options = self.options(server, Protocols::HttpOnly, self.security.for_metrics());
         serve::start_routers(
             listeners,
@@ -382,8 +393,8 @@ enum Shutdown {
 /// finishes open requests, stops consensus and the store, and closes the peer port.
 async fn stop(
     server: Server,
-    mut clients: Vec<Serving>,
-    peers: Serving,
+    mut clients: Vec<ServerHandle>,
+    peers: ServerHandle,
     shutdown: Shutdown,
 ) -> anyhow::Result<()> {
     for serving in &mut clients {

@@ -21,7 +21,7 @@ pub fn run() -> ExitCode {
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     // A store keeps all its segments open.
     let open_files_limit = kvd_os::raise_open_files_limit();
-    if let Some(code) = kvd_completion::answer_if_asked("kvutl", |_| Cli::command()) {
+    if let Some(code) = kvd_completion::complete_if_requested("kvutl", |_| Cli::command()) {
         return code;
     }
     let mut words = Vec::from_iter(std::env::args_os());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvd_api::error::{WireError, passed_on};
+use kvd_api::error::{WireError, with_code};
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_client::{Builder, Client, GetOptions};
 use kvd_member::limits;
@@ -172,7 +172,7 @@ pub(crate) fn to_client_error(error: kvd_client::Error) -> Error {
     }
     match error {
         kvd_client::Error::Etcd { code, message } => {
-            Error::Peer(Box::new(passed_on(code, message)))
+            Error::Peer(Box::new(with_code(code, message)))
         }
         kvd_client::Error::NoConnection { .. } => WireError::NoLeader.into(),
         // The request may have taken effect.

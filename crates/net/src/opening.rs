@@ -17,21 +17,23 @@ use tokio::sync::SetOnce;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// How long a starting member waits for a leader before it opens without one.
+/// How long a starting member waits for a leader before it serves serializable reads and status requests
+/// without one.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 
-/// Tracks whether a starting member is open and whether it is ready. A ready member is always open.
+/// Tracks whether a starting member is *open* (accepts client requests, even without a leader) and whether it
+/// is *ready* (has finished starting). A ready member is always open.
 #[derive(Debug, Default)]
-pub struct Opening {
+pub struct StartupGate {
     open: SetOnce<()>,
     ready: SetOnce<()>,
     root_password: Option<Secret>,
 }
 
-impl Opening {
+impl StartupGate {
     /// With `root_password`, a new cluster enables authentication before it serves clients.
-    pub fn new(root_password: Option<Secret>) -> Opening {
-        Opening { root_password, ..Opening::default() }
+    pub fn new(root_password: Option<Secret>) -> StartupGate {
+        StartupGate { root_password, ..StartupGate::default() }
     }
 
     /// Returns once `member` may serve clients. `ready` is polled only after the root user is set up.
@@ -44,37 +46,37 @@ impl Opening {
         root_user::warn_if_open(&member.auth, &member.upstream);
     }
 
-    /// Reports whether `member` may be about to enable auth.
-    pub fn awaits_root(&self, member: &MemberContext) -> bool {
+    /// Returns true if `member` may still have to create the root user and enable authentication.
+    pub fn is_root_setup_pending(&self, member: &MemberContext) -> bool {
         self.root_password.is_some() && root_user::is_pending(member)
     }
 
-    /// Marks the member as ready, and opens it.
+    /// Marks the member as fully started, and lets it serve client requests.
     pub fn set_ready(&self) {
-        // Both may be set already, which is fine.
-        let _again = self.open.set(());
-        let _again = self.ready.set(());
+        // An error means that the value is already set, which is harmless.
+        let _already_set = self.open.set(());
+        let _already_set = self.ready.set(());
     }
 
-    /// Reports whether requests are served.
+    /// Returns true if the member serves client requests.
     pub fn is_open(&self) -> bool {
         self.open.initialized()
     }
 
-    /// Returns once requests are served.
+    /// Waits until the member serves client requests.
     pub async fn opened(&self) {
         self.open.wait().await;
     }
 
-    /// Returns once the member is ready.
+    /// Waits until the member has finished starting.
     pub async fn ready(&self) {
         self.ready.wait().await;
     }
 
-    /// Opens the member if it finds no leader for [`LEADER_WAIT`]. Never returns.
+    /// Lets the member serve clients if it finds no leader for [`LEADER_WAIT`]. Never returns.
     ///
-    /// A member without data stays closed, because its reads would return nothing. A member that must first
-    /// enable authentication also stays closed.
+    /// This does not apply to a member without data, whose reads would return nothing, or to a member that
+    /// must first enable authentication.
     pub async fn open_without_leader(&self, member: &MemberContext) -> Infallible {
         let mut status = member.node.status();
         while !self.is_open() && member.store.applied().is_some() {
@@ -83,12 +85,13 @@ impl Opening {
                 break;
             }
             let election = status.wait_for(|now| now.leader.is_some());
-            if timeout(LEADER_WAIT, election).await.is_err() && !self.awaits_root(member) {
+            if timeout(LEADER_WAIT, election).await.is_err() && !self.is_root_setup_pending(member)
+            {
                 warn!(
                     "no leader for {LEADER_WAIT:?}: serving only serializable reads and status; check \
                      that a majority of the members is running and reachable"
                 );
-                let _again = self.open.set(());
+                let _already_set = self.open.set(());
             }
         }
         std::future::pending().await

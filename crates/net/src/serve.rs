@@ -7,7 +7,7 @@
 //!                                                   └▶ …
 //! ```
 //!
-//! Under low load, connections run on the consensus thread, which also orders and applies their requests.
+//! Under low load, connections run on the consensus thread, which also runs Raft and applies their requests.
 //! They migrate to worker threads when the load rises ([`Workers`]).
 //!
 //! A connection's first bytes identify its protocol: TLS, HTTP/2 with prior knowledge (as gRPC clients use),
@@ -19,7 +19,8 @@
 //! [`Options`] sets the timeouts and the limits on headers and streams.
 //!
 //! At shutdown, new connections are refused. Open connections *drain*: they finish their requests and tell
-//! the client with `GOAWAY` or `connection: close`. Those that remain at the deadline are *cut*.
+//! the client with `GOAWAY` or `connection: close`. Those that remain at the deadline are *cut*: closed at
+//! once.
 
 pub mod announcement;
 mod body;
@@ -40,8 +41,10 @@ mod stop;
 mod workers;
 
 pub use body::{ReplyBody, RequestBody};
-pub use connection::{Options, Secure};
+pub use connection::{ListenerTls, Options};
 pub use listener::{BindError, Listener, address_of};
-pub use server::{Serving, start, start_clients, start_routers};
-pub use services::{Answering, GrpcService, Protocols, Serve, Services, ShortCall, ShortCalls};
+pub use server::{ServerHandle, start, start_clients, start_routers};
+pub use services::{
+    FastPathCall, FastPathCallFuture, FastPathRouter, GrpcService, Protocols, Serve, Services,
+};
 pub use workers::Workers;

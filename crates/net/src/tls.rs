@@ -42,11 +42,11 @@ mod watch;
 
 pub use accept::{Accepted, Client, Rejected};
 pub use auto::self_signed;
-pub use dialer::{Find, PeerAddress, PeerDialer};
+pub use dialer::{PeerAddress, PeerDialer, PeerFinder};
 pub use error::Error;
 pub use live::{Port, ReloadableTls};
 pub use options::Options;
 pub use protocol::Protocol;
-pub use registry::Closing;
+pub use registry::CloseSignals;
 pub use report::TlsReporter;
 pub use watch::Watch;

@@ -111,7 +111,7 @@ async fn assemble(
     let store = writer.store();
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?, store.applied()).await?;
     let (identity, bootstrap) = identify(&config, &store)?;
-    metrics.identify(identity.member_id);
+    metrics.set_member_id(identity.member_id);
     let stop_repairing = repair_records_at_start(&config, &identity, &store);
     defragment_at_start(&config, &store).await?;
     let waiters = Arc::new(Waiters::default());

@@ -13,13 +13,13 @@ pub(crate) fn warn_if_refused(settings: &Settings, peer: &ReloadableTls) {
     // before it changes its URLs.
     for url in &settings.advertise_peer_urls {
         if let Some((host, _)) = url.host_and_port()
-            && let Some(error) = peer.fault_as_server(host)
+            && let Some(error) = peer.server_certificate_error(host)
         {
             warn!(%url, error, "peers would refuse this member's certificate when they connect with TLS: \
                 check --peer-cert-file");
         }
     }
-    if let Some(error) = peer.fault_as_client() {
+    if let Some(error) = peer.client_certificate_error() {
         warn!(
             error,
             "peers would refuse this member's certificate when it connects with TLS: check \

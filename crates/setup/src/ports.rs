@@ -7,8 +7,8 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use kvd_base::urls::Url;
 use kvd_member::replica::context::MemberContext;
-use kvd_net::serve::{Listener, Secure, address_of};
-use kvd_net::tls::{self, Find, PeerDialer, Port, ReloadableTls, TlsReporter, Watch};
+use kvd_net::serve::{Listener, ListenerTls, address_of};
+use kvd_net::tls::{self, PeerDialer, PeerFinder, Port, ReloadableTls, TlsReporter, Watch};
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
 use tracing::info;
@@ -140,7 +140,7 @@ fn try_clone(listeners: &[Listener]) -> io::Result<Vec<Listener>> {
 pub struct Security {
     client: Arc<ReloadableTls>,
     peer: Arc<ReloadableTls>,
-    finder: Option<Arc<dyn Find>>,
+    finder: Option<Arc<dyn PeerFinder>>,
     reporter: Arc<TlsReporter>,
     _certificate_watch: Option<Watch>,
 }
@@ -197,7 +197,7 @@ impl Security {
     /// Starts testing TLS connections to the peers, and adds the results to the member's health conditions.
     pub fn report_to(&self, member: &MemberContext) {
         member.reporters.add(&self.reporter);
-        self.peer_dialer().keep_testing();
+        self.peer_dialer().spawn_probes();
     }
 
     /// Returns the dialer for other members.
@@ -208,26 +208,26 @@ impl Security {
     /// Returns the dialer for peer connections as its concrete type, which can connect to a socket address as
     /// well as a URL.
     pub fn peer_dialer(&self) -> PeerDialer {
-        PeerDialer::new(Arc::clone(&self.peer)).finding(self.finder.clone())
+        PeerDialer::new(Arc::clone(&self.peer)).with_finder(self.finder.clone())
     }
 
     /// TLS for `--listen-client-urls` and `--listen-client-http-urls`.
-    pub fn for_clients(&self) -> Secure {
-        Secure { live: Arc::clone(&self.client), check_client_san: false }
+    pub fn for_clients(&self) -> ListenerTls {
+        ListenerTls { port_tls: Arc::clone(&self.client), check_client_san: false }
     }
 
     /// TLS for `--listen-metrics-urls`. As in etcd, a client's certificate must list its address as a SAN.
-    pub fn for_metrics(&self) -> Secure {
-        Secure {
+    pub fn for_metrics(&self) -> ListenerTls {
+        ListenerTls {
             check_client_san: !self.client.options().skip_client_san_verification,
             ..self.for_clients()
         }
     }
 
     /// TLS for `--listen-peer-urls`.
-    pub fn for_peers(&self) -> Secure {
-        Secure {
-            live: Arc::clone(&self.peer),
+    pub fn for_peers(&self) -> ListenerTls {
+        ListenerTls {
+            port_tls: Arc::clone(&self.peer),
             check_client_san: !self.peer.options().skip_client_san_verification,
         }
     }

@@ -84,7 +84,7 @@ async fn is_contacted_by_peer(ports: &Ports<'_>, duration: Duration) -> anyhow::
     };
     let peer_server = serve::start_routers(
         ports.listeners.try_clone()?.peer,
-        &Services::alike(axum::Router::new().fallback(refuse).with_state(sender)),
+        &Services::single(axum::Router::new().fallback(refuse).with_state(sender)),
         options.for_peers(),
         ports.workers,
         &limits::peer_connections(),

@@ -13,7 +13,7 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 
-use kvd_api::error::passed_on;
+use kvd_api::error::with_code;
 use kvd_base::settings_file;
 use kvd_gateway::Waiting;
 use kvd_member::cluster::damage::repair;
@@ -45,7 +45,7 @@ impl Waiting for RepairStatus {
     }
 
     fn refusal(&self) -> tonic::Status {
-        passed_on(tonic::Code::Unavailable, self.reason())
+        with_code(tonic::Code::Unavailable, self.reason())
     }
 }
 

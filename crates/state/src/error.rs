@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use kvd_api::error::{WireError, internal, passed_on, unknown};
+use kvd_api::error::{WireError, internal, unknown, with_code};
 use kvd_base::ids::MemberId;
 use kvd_raft::ProposeFailure;
 use tonic::{Code, Status};
@@ -119,12 +119,12 @@ impl From<Error> for Status {
             Error::Proposal(failure) => propose_wire(failure),
             Error::Unknown(text) => return unknown(text),
             Error::Peer(status) => return *status,
-            Error::Refused(reason) => return passed_on(Code::FailedPrecondition, reason),
+            Error::Refused(reason) => return with_code(Code::FailedPrecondition, reason),
             Error::OverQuota { .. } => {
-                return passed_on(Code::ResourceExhausted, error.to_string());
+                return with_code(Code::ResourceExhausted, error.to_string());
             }
-            Error::Invalid(_) => return passed_on(Code::InvalidArgument, error.to_string()),
-            Error::Unavailable(reason) => return passed_on(Code::Unavailable, reason.to_owned()),
+            Error::Invalid(_) => return with_code(Code::InvalidArgument, error.to_string()),
+            Error::Unavailable(reason) => return with_code(Code::Unavailable, reason.to_owned()),
             other @ (Error::Start(_)
             | Error::Io { .. }
             | Error::Backup(_)
@@ -150,7 +150,7 @@ fn store_status(error: &kvd_mvcc::Error) -> Status {
         kvd_mvcc::Error::Compacted { .. } => WireError::Compacted.into(),
         kvd_mvcc::Error::FutureRevision { .. } => WireError::FutureRevision.into(),
         // Unavailable makes clients retry the read on another member.
-        kvd_mvcc::Error::Corrupt { .. } => passed_on(
+        kvd_mvcc::Error::Corrupt { .. } => with_code(
             Code::Unavailable,
             "kvd: the store of this member is damaged; use another member".to_owned(),
         ),

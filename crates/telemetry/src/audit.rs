@@ -38,8 +38,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use entry::{About, Describe, Op};
-pub use needs::Need;
+pub use entry::{Describe, Op, RequestSummary};
+pub use needs::RequiredAccess;
 pub use pending::Pending;
 
 use sink::Sink;

@@ -22,15 +22,17 @@ use kvd_api::folders::folder;
 use parking_lot::Mutex;
 
 const WINDOW: Duration = Duration::from_secs(5);
-/// Counting stops if no report is requested for this long.
+/// Counting stops if nobody requests a report of the busiest clients for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of names of each kind in a window. With the longest names, two windows take 4 MB.
+/// Maximum number of key prefixes, of users and of addresses that one time window tracks. At worst, the two
+/// windows take 4 MB.
 const NAMES_MAX: usize = 2000;
-/// Longer names are truncated.
+/// Key prefixes and user names longer than this many bytes are truncated.
 const NAME_BYTES_MAX: usize = 128;
 /// Number of path segments in a prefix: `/registry/pods/` has two.
 const PREFIX_DEPTH: usize = 2;
-/// A report lists this many names with the most bytes, and this many more with the most calls.
+/// Number of prefixes, users or addresses that a report selects by bytes. It adds as many again by number of
+/// calls.
 const REPORTED_NAMES: usize = 20;
 
 /// The load that one prefix, user or address has caused.
@@ -46,7 +48,7 @@ pub struct Load {
     pub bytes: u64,
     /// Number of calls that failed.
     pub errors: u64,
-    /// Number of calls whose time was measured. Streams, locks and campaigns are left out.
+    /// Number of calls whose time was measured. Streams, and Lock and Campaign calls, are left out.
     pub timed: u64,
     /// The total duration of the timed calls.
     pub microseconds: u64,
@@ -86,7 +88,7 @@ impl LoadByName {
         self.0.insert(name.into(), load);
     }
 
-    /// Returns the names with the most calls or the most bytes, busiest first.
+    /// Returns the prefixes, users or addresses with the most calls or the most bytes, busiest first.
     fn busiest(self) -> Vec<(Vec<u8>, Load)> {
         let mut all: Vec<_> = self.0.into_iter().collect();
         all.sort_by_key(|(_, load)| Reverse(load.bytes));
@@ -149,10 +151,10 @@ impl Windows {
     }
 }
 
-/// The busiest names of the last few seconds.
+/// The busiest key prefixes, users and addresses of the last few seconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The time that the counts cover.
+    /// The length of the period that the counts cover.
     pub covered: Duration,
     /// Key prefixes.
     pub prefixes: Vec<(Vec<u8>, Load)>,
@@ -249,7 +251,7 @@ pub struct Client {
     pub address: Option<IpAddr>,
 }
 
-/// A call that is counted when it is answered.
+/// A call in progress. Its load is added to the statistics of the busiest clients when it is answered.
 #[derive(Debug)]
 pub struct TrackedRequest {
     busiest: Arc<Busiest>,
@@ -282,7 +284,7 @@ impl TrackedRequest {
         }
     }
 
-    /// Counts `bytes` of response. The first invocation also counts the call and its request.
+    /// Adds `bytes` of response to the load. The first call of this method also counts the request itself.
     pub fn answered(&mut self, bytes: u64) {
         let mut load = std::mem::take(&mut self.load);
         load.bytes += bytes;

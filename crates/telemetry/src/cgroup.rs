@@ -1,13 +1,13 @@
-//! Reads the memory limits of this process's cgroups, and what its container is charged for.
+//! Reads the memory limits of this process's cgroups, and how much memory counts towards them.
 //!
 //! Source: Linux `cgroups(7)`, versions 1 and 2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The names that one version of cgroups uses: files for the limits, and fields of `memory.stat` for the
-/// rest.
-struct Names {
+/// The file and field names of one cgroup version. `limits` lists files, and the others list fields of
+/// `memory.stat`.
+struct VersionFileNames {
     limits: &'static [&'static str],
     processes: &'static [&'static str],
     sockets: &'static [&'static str],
@@ -15,15 +15,15 @@ struct Names {
     kernel: &'static [&'static str],
 }
 
-const VERSION_1: Names = Names {
+const VERSION_1: VersionFileNames = VersionFileNames {
     limits: &["memory.limit_in_bytes"],
     processes: &["total_rss"],
-    // Sockets are not charged, and kernel memory is not divided by whether it can be reclaimed.
+    // Version 1 does not charge socket buffers, and does not report unreclaimable kernel memory separately.
     sockets: &[],
     files: &["total_shmem"],
     kernel: &[],
 };
-const VERSION_2: Names = Names {
+const VERSION_2: VersionFileNames = VersionFileNames {
     limits: &["memory.max", "memory.high"],
     processes: &["anon"],
     sockets: &["sock"],
@@ -60,19 +60,19 @@ impl Charges {
 pub struct Cgroups(Vec<Hierarchy>);
 
 struct Hierarchy {
-    names: &'static Names,
+    names: &'static VersionFileNames,
     /// The process's own cgroup, followed by its ancestors.
     folders: Vec<PathBuf>,
 }
 
 impl Cgroups {
-    /// Finds no cgroups on a system that lacks them.
+    /// Returns this process's cgroups. The list is empty on a system without cgroups.
     pub fn of_this_process() -> Cgroups {
         let list = kvd_os::procfs().and_then(|it| fs::read_to_string(it.join("self/cgroup")).ok());
         Cgroups::parse(&list.unwrap_or_default(), Path::new("/sys/fs/cgroup"))
     }
 
-    /// `list` is the text of `/proc/self/cgroup`, and `root` is the mount point.
+    /// Parses `list`, the text of `/proc/self/cgroup`. `root` is the mount point of the cgroup file system.
     fn parse(list: &str, root: &Path) -> Cgroups {
         Cgroups(list.lines().filter_map(|line| Hierarchy::parse(line, root)).collect())
     }
@@ -86,15 +86,15 @@ impl Cgroups {
         limits.min().unwrap_or(u64::MAX)
     }
 
-    /// Returns the charges of the process's own cgroup, or `None` if it has no limit or cannot be read.
-    /// Ancestors are ignored, because they are mostly charged for other containers.
+    /// Returns the memory usage of the process's own cgroup, or `None` if it has no limit or cannot be read.
+    /// Parent cgroups are ignored, because most of their usage belongs to other containers.
     pub fn charges(&self) -> Option<Charges> {
         self.0.iter().find_map(Hierarchy::charges)
     }
 }
 
 impl Hierarchy {
-    /// Returns `None` if the line is about other controllers.
+    /// Parses a line of `/proc/self/cgroup`. Returns `None` if it does not describe the memory controller.
     fn parse(line: &str, root: &Path) -> Option<Hierarchy> {
         let mut fields = line.splitn(3, ':').skip(1);
         let (mount, names) = match fields.next()? {
@@ -104,7 +104,8 @@ impl Hierarchy {
             }
             _ => return None,
         };
-        // Inside a container, the listed path may exist only on the host. The container is then at the root.
+        // Inside a container, the listed path may exist only on the host. The container's own cgroup is then
+        // mounted at the root.
         let groups = Path::new(fields.next()?.trim_start_matches('/')).ancestors();
         let folders = groups.map(|group| mount.join(group)).filter(|folder| folder.is_dir());
         Some(Hierarchy { names, folders: folders.collect() })
@@ -121,16 +122,16 @@ impl Hierarchy {
         let statistics = fs::read_to_string(folder.join("memory.stat")).ok()?;
         Some(Charges {
             limit,
-            processes: sum(&statistics, self.names.processes),
-            sockets: sum(&statistics, self.names.sockets),
-            files: sum(&statistics, self.names.files),
-            kernel: sum(&statistics, self.names.kernel),
+            processes: sum_stat_fields(&statistics, self.names.processes),
+            sockets: sum_stat_fields(&statistics, self.names.sockets),
+            files: sum_stat_fields(&statistics, self.names.files),
+            kernel: sum_stat_fields(&statistics, self.names.kernel),
         })
     }
 }
 
 /// Adds up the lines of `memory.stat` that have one of `names`.
-fn sum(statistics: &str, names: &[&str]) -> u64 {
+fn sum_stat_fields(statistics: &str, names: &[&str]) -> u64 {
     let fields = statistics.lines().filter_map(|line| line.split_once(' '));
     fields.filter(|(name, _)| names.contains(name)).flat_map(|(_, it)| it.parse::<u64>()).sum()
 }

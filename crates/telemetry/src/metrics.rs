@@ -5,7 +5,7 @@
 //! [`process`] reads the operating system's statistics.
 //!
 //! Updating a plain metric costs one atomic addition. Labelled metrics on hot paths are looked up once and
-//! cached, for example in [`Outcomes`].
+//! cached, for example in [`OutcomeHistograms`].
 //!
 //! Some gauges have names that end in `_total`, because etcd's dashboards query those names. Metrics for
 //! components that kvd lacks are omitted: etcd's v2 store, its proxy and the Go runtime.
@@ -34,16 +34,16 @@ use kvd_mvcc::CompactionStep;
 use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
-pub use conditions::RecentTimes;
+pub use conditions::RecentLatencies;
 pub use grpc::{Method, OpenCall};
 pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, recent_private_bytes};
-pub use slow::Slow;
+pub use slow::SlowLog;
 pub use table::REFUSALS;
 pub use table::Table;
 
 use process::ProcessMetrics;
-use table::clamped;
+use table::to_gauge_value;
 
 /// Duration above which a unary request is slow. Source: etcd `embed/config.go`,
 /// `DefaultWarningUnaryRequestDuration`.
@@ -58,7 +58,7 @@ const API_VERSIONS_MAX: usize = 64;
 /// Client API versions longer than this many bytes count as `unknown`.
 const API_VERSION_BYTES_MAX: usize = 32;
 
-/// How detailed the metrics are (`--metrics`).
+/// The level of detail of the metrics (`--metrics`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Level {
     /// Counts RPCs.
@@ -74,8 +74,8 @@ pub struct Metrics {
     registry: Registry,
     rpcs: grpc::Methods,
     process: ProcessMetrics,
-    peers: RwLock<HashMap<MemberId, Arc<Peer>>>,
-    api_versions: RwLock<HashMap<String, ApiVersion>>,
+    peers: RwLock<HashMap<MemberId, Arc<PeerMetrics>>>,
+    api_versions: RwLock<HashMap<String, ApiVersionCounters>>,
     local_id: OnceLock<String>,
     history: Mutex<history::History>,
     /// The durations of reads.
@@ -83,15 +83,16 @@ pub struct Metrics {
     /// The counters of `/v2/stats`.
     pub v2: v2::Counters,
     /// Warns of slow unary requests (`--warning-unary-request-duration`).
-    pub slow_request: Arc<Slow>,
+    pub slow_request: Arc<SlowLog>,
     /// Warns of commands that are slow to apply (`--warning-apply-duration`).
-    pub slow_apply: Slow,
-    /// The store's revision when a quota on history last refused a write, or 0. It is not exported. The
-    /// compactor runs more often until it has passed this revision.
+    pub slow_apply: SlowLog,
+    /// The store's revision when a write was last refused because a prefix had too many uncompacted revisions
+    /// for its quota, or 0. It is not exported as a metric. Compaction runs more often until it has passed
+    /// this revision.
     pub history_full_at: AtomicI64,
 }
 
-/// Gives access to the plain metrics.
+/// Lets callers reach the counters, gauges and histograms of [`Table`] as fields of `Metrics`.
 impl std::ops::Deref for Metrics {
     type Target = Table;
 
@@ -103,28 +104,28 @@ impl std::ops::Deref for Metrics {
 /// The durations of reads. Writes are measured where they are proposed and applied.
 pub struct ReadDurations {
     /// The time that a range spends in the store.
-    pub range: Outcomes,
+    pub range: OutcomeHistograms,
     /// The total time of a range request.
-    pub range_request: Outcomes,
+    pub range_request: OutcomeHistograms,
     /// The total time of a read-only transaction.
-    pub read_only_txn_request: Outcomes,
+    pub read_only_txn_request: OutcomeHistograms,
 }
 
 /// The metrics of one peer.
-struct Peer {
+struct PeerMetrics {
     sent_bytes: IntCounter,
     received_bytes: IntCounter,
     round_trip: Histogram,
 }
 
 /// The request counters for one client API version.
-struct ApiVersion {
+struct ApiVersionCounters {
     unary: IntCounter,
     stream: IntCounter,
 }
 
-impl ApiVersion {
-    fn of(&self, is_stream: bool) -> IntCounter {
+impl ApiVersionCounters {
+    fn for_call_type(&self, is_stream: bool) -> IntCounter {
         if is_stream { &self.stream } else { &self.unary }.clone()
     }
 }
@@ -141,14 +142,17 @@ impl Metrics {
         let nonce = RandomState::new().hash_one(()) >> 11;
         table.process_nonce.set(nonce.cast_signed());
         table.debugging_mvcc_compact_revision.set(-1);
-        let slow_request = Arc::new(Slow::new(SLOW_REQUEST));
+        let slow_request = Arc::new(SlowLog::new(SLOW_REQUEST));
         let extensive = level == Level::Extensive;
         let reads = ReadDurations {
-            range: Outcomes::new(&table.range_duration, Vec::new()),
-            range_request: Outcomes::new(&table.request_duration, vec!["Range"]),
-            read_only_txn_request: Outcomes::new(&table.request_duration, vec!["ReadonlyTxn"]),
+            range: OutcomeHistograms::new(&table.range_duration, Vec::new()),
+            range_request: OutcomeHistograms::new(&table.request_duration, vec!["Range"]),
+            read_only_txn_request: OutcomeHistograms::new(
+                &table.request_duration,
+                vec!["ReadonlyTxn"],
+            ),
         };
-        let rpcs = grpc::methods(&registry, extensive, Arc::clone(&slow_request));
+        let rpcs = grpc::register_methods(&registry, extensive, Arc::clone(&slow_request));
         let process = ProcessMetrics::register(&registry);
         Metrics {
             table,
@@ -162,16 +166,16 @@ impl Metrics {
             reads,
             v2: v2::Counters::default(),
             slow_request,
-            slow_apply: Slow::new(SLOW_APPLY),
+            slow_apply: SlowLog::new(SLOW_APPLY),
             history_full_at: AtomicI64::new(0),
         }
     }
 
     /// Warns if the command `name` at a log index was slow to apply.
-    pub fn applied(&self, name: &str, log_index: LogIndex, took: Duration) {
-        if self.slow_apply.is(took) {
+    pub fn warn_if_slow_apply(&self, name: &str, log_index: LogIndex, took: Duration) {
+        if self.slow_apply.is_slow(took) {
             self.table.slow_apply.inc();
-            self.slow_apply.apply(name, log_index, took);
+            self.slow_apply.warn_of_slow_apply(name, log_index, took);
         }
     }
 
@@ -184,11 +188,11 @@ impl Metrics {
     pub fn render(&self) -> String {
         self.process.refresh();
         let families = {
-            let _replacing = conditions::REPLACING.lock();
+            let _replacing = conditions::CONDITION_GAUGES_LOCK.lock();
             self.registry.gather()
         };
         let mut text = String::new();
-        // Encoding fails only for an invalid row in the table, which a test rules out.
+        // Encoding fails only for an invalid metric definition in `table.rs`, which a test rules out.
         if let Err(error) = TextEncoder::new().encode_utf8(&families, &mut text) {
             tracing::error!(
                 %error,
@@ -211,18 +215,18 @@ impl Metrics {
         let is_stream = self.rpcs.get(path).is_some_and(|rpc| rpc.is_stream());
         let versions = self.api_versions.read();
         if let Some(counters) = versions.get(version) {
-            return counters.of(is_stream);
+            return counters.for_call_type(is_stream);
         }
         let has_valid_length = (1..=API_VERSION_BYTES_MAX).contains(&version.len());
         let has_room = versions.len() < API_VERSIONS_MAX;
         drop(versions);
         let version = if has_valid_length && has_room { version } else { "unknown" };
         let requests = &self.table.client_requests;
-        let counters = ApiVersion {
+        let counters = ApiVersionCounters {
             unary: requests.with_label_values(&["unary", version]),
             stream: requests.with_label_values(&["stream", version]),
         };
-        let counter = counters.of(is_stream);
+        let counter = counters.for_call_type(is_stream);
         self.api_versions.write().insert(version.to_owned(), counters);
         counter
     }
@@ -238,8 +242,9 @@ impl Metrics {
         self.table.proposals_failed.inc();
     }
 
-    /// Records this member's ID, and returns it as a label. Connections to peers are counted only afterwards.
-    pub fn identify(&self, member_id: MemberId) -> &String {
+    /// Records this member's ID, and returns it as a label. The peer connection metrics need this label, so
+    /// they are not updated before this call.
+    pub fn set_member_id(&self, member_id: MemberId) -> &String {
         self.local_id.get_or_init(|| {
             let id = format!("{member_id:x}");
             self.table.server_id.with_label_values(&[&id]).set(1);
@@ -248,22 +253,22 @@ impl Metrics {
     }
 
     /// Updates the metrics that reflect this member's Raft status.
-    pub fn raft_status(&self, status: &kvd_raft::Status, member_id: MemberId) {
-        let local = self.identify(member_id);
+    pub fn set_raft_status(&self, status: &kvd_raft::Status, member_id: MemberId) {
+        let local = self.set_member_id(member_id);
         self.table.has_leader.set(i64::from(status.leader.is_some()));
         self.table.is_leader.set(i64::from(status.leader == Some(member_id)));
         self.table.is_learner.set(i64::from(status.learners.contains(&member_id)));
         self.table.wal_in_doubt.set(i64::from(status.doubt.is_some()));
-        self.table.wal_findings.set(clamped(status.log_findings.len() as u64));
-        self.table.proposals_committed.set(clamped(status.commit_index.0));
-        self.table.proposals_applied.set(clamped(status.applied_index.0));
+        self.table.wal_findings.set(to_gauge_value(status.log_findings.len() as u64));
+        self.table.proposals_committed.set(to_gauge_value(status.commit_index.0));
+        self.table.proposals_applied.set(to_gauge_value(status.applied_index.0));
         for peer in status.voters.iter().chain(&status.learners) {
             let peer = format!("{peer:x}");
             self.table.known_peers.with_label_values(&[local, &peer]).set(1);
         }
     }
 
-    fn set_active(&self, peer: MemberId, active: i64) {
+    fn set_peer_active(&self, peer: MemberId, active: i64) {
         if let Some(local) = self.local_id.get() {
             self.table.active_peers.with_label_values(&[local, &format!("{peer:x}")]).set(active);
         }
@@ -288,7 +293,7 @@ impl Metrics {
     }
 
     /// Counts one run of a health check: `probe` is `livez` or `readyz`.
-    pub fn health_check(&self, probe: &str, check: &str, ok: bool) {
+    pub fn count_health_check(&self, probe: &str, check: &str, ok: bool) {
         self.table.healthcheck.with_label_values(&[probe, check]).set(i64::from(ok));
         let status = if ok { "success" } else { "error" };
         self.table.healthchecks.with_label_values(&[probe, check, status]).inc();
@@ -326,28 +331,28 @@ impl Metrics {
     }
 
     /// Counts one response of `/health`.
-    pub fn health(&self, healthy: bool) {
+    pub fn count_health_response(&self, healthy: bool) {
         if healthy { &self.table.health_success } else { &self.table.health_failures }.inc();
     }
 
     /// Returns the histograms for applying `op`, which is etcd's name for a command. The caller should cache
     /// them.
-    pub fn apply_outcomes(&self, op: &'static str) -> Outcomes {
-        Outcomes::new(&self.table.apply_duration, vec!["v3", op])
+    pub fn apply_duration_histograms(&self, op: &'static str) -> OutcomeHistograms {
+        OutcomeHistograms::new(&self.table.apply_duration, vec!["v3", op])
     }
 
     /// Returns the histograms for requests of `kind`, which is etcd's name for a command. The caller should
     /// cache them.
-    pub fn request_outcomes(&self, kind: &'static str) -> Outcomes {
-        Outcomes::new(&self.table.request_duration, vec![kind])
+    pub fn request_duration_histograms(&self, kind: &'static str) -> OutcomeHistograms {
+        OutcomeHistograms::new(&self.table.request_duration, vec![kind])
     }
 
-    fn peer(&self, id: MemberId) -> Arc<Peer> {
+    fn peer(&self, id: MemberId) -> Arc<PeerMetrics> {
         if let Some(peer) = self.peers.read().get(&id) {
             return Arc::clone(peer);
         }
         let name = format!("{id:x}");
-        let peer = Arc::new(Peer {
+        let peer = Arc::new(PeerMetrics {
             sent_bytes: self.table.peer_sent_bytes.with_label_values(&[&name]),
             received_bytes: self.table.peer_received_bytes.with_label_values(&[&name]),
             round_trip: self.table.peer_round_trip.with_label_values(&[&name]),
@@ -369,8 +374,8 @@ impl Drop for PendingProposal<'_> {
     }
 }
 
-/// Measures a duration for metrics only. It is the one clock that code which applies log entries may use,
-/// because no result can depend on it.
+/// Measures a duration for metrics only. Code that applies log entries must be deterministic, so it may use
+/// no other clock.
 pub struct Stopwatch(Instant);
 
 impl Stopwatch {
@@ -388,7 +393,7 @@ impl Stopwatch {
 /// A pair of duration histograms for one kind of work: one for successes and one for failures.
 ///
 /// As in etcd, each of the two appears in the output after its first observation.
-pub struct Outcomes {
+pub struct OutcomeHistograms {
     durations: HistogramVec,
     /// The label values that precede the last label, `success`.
     labels: Vec<&'static str>,
@@ -396,10 +401,10 @@ pub struct Outcomes {
     failure: OnceLock<Histogram>,
 }
 
-impl Outcomes {
-    fn new(durations: &HistogramVec, labels: Vec<&'static str>) -> Outcomes {
+impl OutcomeHistograms {
+    fn new(durations: &HistogramVec, labels: Vec<&'static str>) -> OutcomeHistograms {
         let durations = durations.clone();
-        Outcomes { durations, labels, success: OnceLock::new(), failure: OnceLock::new() }
+        OutcomeHistograms { durations, labels, success: OnceLock::new(), failure: OnceLock::new() }
     }
 
     /// Records one duration.

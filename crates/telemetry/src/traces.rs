@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 /// Maximum number of spans that wait for export, as in OpenTelemetry's SDKs.
-const QUEUE_MAX: usize = 2_048;
+const QUEUED_SPANS_MAX: usize = 2_048;
 /// The denominator of the sampling rate.
 const MILLION: u64 = 1_000_000;
 
@@ -46,7 +46,7 @@ pub struct Settings {
     pub headers: HeaderMap,
     /// Additional resource attributes, as names and values.
     pub attributes: Vec<(String, String)>,
-    /// How many calls per million are sampled, among those without a `traceparent`.
+    /// The sampling rate for calls without a `traceparent`, per million calls.
     pub per_million: u64,
 }
 
@@ -71,7 +71,7 @@ tokio::task_local! {
 impl Tracer {
     /// Makes a tracer, and starts a task on this runtime that sends its spans to the collector.
     pub fn start(settings: &Settings) -> Tracer {
-        let (finished, queue) = mpsc::channel(QUEUE_MAX);
+        let (finished, queue) = mpsc::channel(QUEUED_SPANS_MAX);
         tokio::spawn(export::run(settings.clone(), queue));
         Tracer { per_million: settings.per_million, finished }
     }
@@ -111,7 +111,8 @@ fn parse_traceparent(value: &[u8]) -> Option<(SpanIds, bool)> {
 
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    // If this fails, the IDs are zero and the collector refuses the span, which does not affect the request.
+    // If the random generator fails, the span's IDs are zero and the collector refuses the span, which does
+    // not affect the request.
     let _failed = rand::fill(&mut bytes);
     bytes
 }
@@ -161,16 +162,16 @@ impl Span {
         }
     }
 
-    /// Runs `part` with this span as the parent of the spans that begin inside it.
-    pub fn around<F: Future>(&self, part: F) -> impl Future<Output = F::Output> + use<F> {
-        CURRENT.scope((self.tracer.clone(), self.ids), part)
+    /// Runs `future` with this span as the parent of the spans that begin inside it.
+    pub fn in_scope<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope((self.tracer.clone(), self.ids), future)
     }
 }
 
 impl Drop for Span {
     fn drop(&mut self) {
         self.record.end_time_unix_nano = unix_nanos();
-        // A full queue drops the span.
+        // If the queue is full, the span is dropped.
         let _full = self.tracer.finished.try_send(std::mem::take(&mut self.record));
     }
 }
@@ -216,7 +217,7 @@ mod tests {
         let parent =
             HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
         let mut call = tracer.call("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
-        call.around(async { drop(span("inside")) }).await;
+        call.in_scope(async { drop(span("inside")) }).await;
         call.answered(Code::Internal);
         drop(call);
         let inside = queue.recv().await.expect("a span");

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use kvd_api::call::{PIECES_MARK, before};
+use kvd_api::call::{PIECES_MARK, with_deadline};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::wire::RangeResponse;
@@ -84,7 +84,7 @@ async fn wait_for_change(
     let revision = current_revision(session, query).await?;
     if revision != after {
         let catch_up_deadline = Instant::now() + session.member.request_timeout();
-        if before(Some(catch_up_deadline), has_event_up_to(&mut watcher, revision).map(Ok))
+        if with_deadline(Some(catch_up_deadline), has_event_up_to(&mut watcher, revision).map(Ok))
             .await??
         {
             return Ok(Outcome::Changed);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use http::HeaderValue;
-use kvd_api::error::{WireError, passed_on};
+use kvd_api::error::{WireError, with_code};
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
@@ -75,7 +75,7 @@ pub(super) fn decode(reply: Bytes) -> Result<WatchResponse> {
         return Err(WireError::Compacted.into());
     }
     if response.canceled {
-        return Err(passed_on(Code::Unavailable, &response.cancel_reason).into());
+        return Err(with_code(Code::Unavailable, &response.cancel_reason).into());
     }
     Ok(response)
 }

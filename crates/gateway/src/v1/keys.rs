@@ -20,10 +20,10 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{HeaderValue, Method, header};
 use kvd_api::access::KeyRange;
-use kvd_api::call::before;
+use kvd_api::call::with_deadline;
 use kvd_api::folders::Folders;
 use kvd_api::pb::kvdpb::CountFoldersRequest;
-use kvd_api::unread::keeping;
+use kvd_api::unread::attach_guard;
 use prost::Message;
 use serde_json::json;
 use tokio::time::Instant;
@@ -45,7 +45,7 @@ pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Resu
     // Limit only the wait for the member to start serving, which never ends if it cannot join a cluster. The
     // count itself has no time limit.
     let deadline = Instant::now() + v1.member.request_timeout();
-    before(Some(deadline), v1.member.opened().map(Ok)).await?;
+    with_deadline(Some(deadline), v1.member.opened().map(Ok)).await?;
     let requested = [KeyRange::prefix(request.prefix.clone())];
     let mut replies =
         v1.call_for_keys(&head, COUNT_FOLDERS_RPC, &request, None, &requested).await?;
@@ -84,7 +84,7 @@ fn write_json(reply: Bytes) -> Result<Bytes> {
     if let Some(next) = page.next {
         body["next"] = json!(STANDARD.encode(next));
     }
-    Ok(keeping(format!("{body}\n"), reply))
+    Ok(attach_guard(format!("{body}\n"), reply))
 }
 
 fn parse_query(query: &str) -> Result<CountFoldersRequest> {

@@ -6,7 +6,7 @@ use axum::extract::{Query, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{Method, header};
 use kvd_api::pb::kvdpb::{Report, ViewRequest};
-use kvd_api::unread::keeping;
+use kvd_api::unread::attach_guard;
 use prost::Message;
 use serde::Deserialize;
 
@@ -42,7 +42,7 @@ pub(crate) async fn view(
     let reply = replies.next().await?.unwrap_or_default();
     let text = transcoder
         .convert(reply, |reply| {
-            Report::decode(reply.clone()).map(|report| keeping(report.text, reply))
+            Report::decode(reply.clone()).map(|report| attach_guard(report.text, reply))
         })
         .await?
         .map_err(|error| Error::BadReply(error.to_string()))?;

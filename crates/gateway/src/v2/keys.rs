@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Limited};
 use kvd_api::call::PeerInfo;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply};
-use kvd_api::unread::keeping;
+use kvd_api::unread::attach_guard;
 use prost::Message;
 use tonic::Status;
 
@@ -274,7 +274,7 @@ async fn large_event_response(
         reservation = reserve_now(&*rpcs, peer, &event, bytes + escape_overhead)?;
     }
     let text = run_long(&*rpcs, peer, bytes, move || {
-        keeping(json::event(&event, omits_nodes), reservation)
+        attach_guard(json::event(&event, omits_nodes), reservation)
     })
     .await?;
     let length = HeaderValue::from(text.len());

@@ -17,7 +17,7 @@ use futures_util::stream::{self, StreamExt};
 use http::{HeaderName, HeaderValue, header};
 use http_body_util::BodyExt;
 use kvd_api::error::unknown;
-use kvd_api::unread::{UPLOAD_STEPS, keeping};
+use kvd_api::unread::{UPLOAD_STEPS, attach_guard};
 use prost_reflect::MessageDescriptor;
 use tokio::time::timeout;
 use tonic::Status;
@@ -126,7 +126,7 @@ impl JsonRequestReader {
         self.upload_step = None;
         // Copy the remainder, so that it does not keep the large allocation alive.
         self.buffer = BytesMut::from(&self.buffer[..]);
-        keeping(object_bytes, reservation)
+        attach_guard(object_bytes, reservation)
     }
 
     /// Adds the next piece of the body to the buffer. Returns false at its end.

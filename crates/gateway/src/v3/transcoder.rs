@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::header;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::internal;
-use kvd_api::unread::keeping;
+use kvd_api::unread::attach_guard;
 use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -61,7 +61,7 @@ impl Transcoder {
             let length = text.len();
             let decode = move || -> Result<Bytes> {
                 let _reservation_guard = reservation;
-                Ok(keeping(json::decode(&input, &text)?, text))
+                Ok(attach_guard(json::decode(&input, &text)?, text))
             };
             run_long(&*self.rpcs, &self.peer, length as u64, decode).await??
         };
@@ -90,7 +90,7 @@ impl Transcoder {
             text.extend_from_slice(before.as_bytes());
             json::long::encode(&output, message.clone(), &mut text)?;
             text.extend_from_slice(after.as_bytes());
-            Ok(keeping(text, message))
+            Ok(attach_guard(text, message))
         })
         .await?
     }

@@ -20,7 +20,7 @@ impl Decoder {
 
     /// Decodes a block and passes each field to `on_field`.
     ///
-    /// Fails if the block is malformed, after which the tables of both sides may differ.
+    /// Fails if the block is malformed, after which the client's and the server's HPACK tables may differ.
     pub(crate) fn decode(
         &mut self,
         block: &[u8],

@@ -28,9 +28,9 @@ impl Default for Encoder {
 }
 
 impl Encoder {
-    /// Shrinks the dynamic table to the client's limit. It never grows again, which at worst costs a few
-    /// bytes per response.
-    pub(crate) fn limit(&mut self, size: usize) {
+    /// Shrinks the dynamic table to the client's limit. The table never grows again, which at worst costs a
+    /// few bytes per response.
+    pub(crate) fn limit_table_size(&mut self, size: usize) {
         if size < self.size {
             self.size = size;
             self.needs_size_update = true;

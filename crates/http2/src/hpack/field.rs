@@ -53,7 +53,7 @@ impl Field {
         }
     }
 
-    /// Returns the name and its length, for a literal field that refers to this one's name.
+    /// Returns the name and its length, for a literal field that reuses this field's name.
     pub(super) fn name(&self) -> (Name, usize) {
         (self.name.clone(), self.name_bytes)
     }

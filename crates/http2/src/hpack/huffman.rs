@@ -50,16 +50,16 @@ struct DecodingTable {
 static TABLE: LazyLock<DecodingTable> = LazyLock::new(|| {
     let mut table = DecodingTable { short: [(0, 0); 1 << LOOKUP_BITS], long: Vec::new() };
     let mut next = 0_u64;
-    let mut last = 0;
+    let mut previous_length = 0;
     for (length, symbols) in SYMBOLS_BY_LENGTH {
-        next <<= length - last;
-        last = length;
+        next <<= length - previous_length;
+        previous_length = length;
         if length > LOOKUP_BITS {
             table.long.push(CodesOfLength { length, first: next, symbols });
         } else {
-            let spread = 1 << (LOOKUP_BITS - length);
-            let entries = table.short.iter_mut().skip(next as usize * spread);
-            let repeated = symbols.iter().flat_map(|it| std::iter::repeat_n(*it, spread));
+            let entries_per_code = 1 << (LOOKUP_BITS - length);
+            let entries = table.short.iter_mut().skip(next as usize * entries_per_code);
+            let repeated = symbols.iter().flat_map(|it| std::iter::repeat_n(*it, entries_per_code));
             for (entry, symbol) in entries.zip(repeated) {
                 *entry = (symbol, length);
             }
@@ -70,43 +70,43 @@ static TABLE: LazyLock<DecodingTable> = LazyLock::new(|| {
 });
 
 /// Decodes a string. Returns `None` if it is malformed.
-pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn decode(mut encoded: &[u8]) -> Option<Vec<u8>> {
     let table = &*TABLE;
-    let mut text = Vec::with_capacity(coded.len() * 8 / 5 + 1);
-    // The lowest `count` bits of `bits` are to be decoded.
+    let mut text = Vec::with_capacity(encoded.len() * 8 / 5 + 1);
+    // The lowest `bit_count` bits of `bits` are to be decoded.
     let mut bits = 0_u64;
-    let mut count = 0_u32;
+    let mut bit_count = 0_u32;
     loop {
-        while count <= 56
-            && let Some((byte, rest)) = coded.split_first()
+        while bit_count <= 56
+            && let Some((byte, rest)) = encoded.split_first()
         {
             bits = bits << 8 | u64::from(*byte);
-            count += 8;
-            coded = rest;
+            bit_count += 8;
+            encoded = rest;
         }
-        let next = match count.checked_sub(LOOKUP_BITS) {
+        let next = match bit_count.checked_sub(LOOKUP_BITS) {
             Some(rest) => bits >> rest,
             // Fewer than 8 bits remain, so pad them with ones.
-            None => !(!bits << (LOOKUP_BITS - count)),
+            None => !(!bits << (LOOKUP_BITS - bit_count)),
         };
         let (symbol, length) = table.short[(next & 0xff) as usize];
-        if length > 0 && length <= count {
+        if length > 0 && length <= bit_count {
             text.push(symbol);
-            count -= length;
+            bit_count -= length;
             continue;
         }
-        if count < LOOKUP_BITS {
-            let ones = (1 << count) - 1;
+        if bit_count < LOOKUP_BITS {
+            let ones = (1 << bit_count) - 1;
             return (bits & ones == ones).then_some(text);
         }
         let decoded = table.long.iter().find_map(|codes| {
-            let rest = count.checked_sub(codes.length)?;
+            let rest = bit_count.checked_sub(codes.length)?;
             let next = bits >> rest & ((1 << codes.length) - 1);
             let index = next.checked_sub(codes.first)?;
             Some((*codes.symbols.get(index as usize)?, rest))
         });
         let (symbol, rest) = decoded?;
         text.push(symbol);
-        count = rest;
+        bit_count = rest;
     }
 }

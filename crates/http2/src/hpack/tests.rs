@@ -108,7 +108,7 @@ fn writes_what_it_reads() {
     for table in [4096, 100, 0] {
         let mut encoder = Encoder::default();
         let mut decoder = Decoder::default();
-        encoder.limit(table);
+        encoder.limit_table_size(table);
         let mut lengths = Vec::new();
         for _ in 0..3 {
             let mut block = Vec::new();

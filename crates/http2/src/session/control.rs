@@ -34,7 +34,7 @@ impl<H: Handler> Session<H> {
     }
 
     /// Queues the streams that a new initial window size may have unblocked. It visits every stream, so it
-    /// runs once per round rather than once per setting.
+    /// runs once before the streams are polled, not for each SETTINGS frame.
     ///
     /// Fails if the new size makes a stream's send window too large.
     pub(super) fn apply_initial_window(&mut self) -> Result<(), Error> {

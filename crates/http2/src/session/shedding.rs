@@ -1,6 +1,6 @@
-//! Keeps a connection's buffers within the memory budget of the process, by shedding streams.
+//! Keeps a connection's buffers within the memory budget of the process, by *shedding* (aborting) streams.
 //!
-//! Before it buffers more, the connection [asks the handler](Handler::may_hold), and ends the stream that
+//! Before it buffers more, the connection [asks the handler](Handler::may_buffer), and ends the stream that
 //! does not fit. While memory is short, the process can also [reclaim](Handler::reclaimed) unsent responses
 //! and partial messages.
 
@@ -11,12 +11,13 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use super::Session;
 use crate::error::Reason;
 use crate::handler::{Handler, Reclaim};
-use crate::head::Dialect;
+use crate::head::ClientKind;
 use crate::stream::{Reply, UNAVAILABLE};
 
 /// Number of streams that a connection may open even when memory is short.
 const GUARANTEED_STREAMS: usize = 16;
-/// Streams that buffer at most this many bytes are not counted, because shedding them would free too little.
+/// A stream that buffers at most this many bytes does not count towards the memory budget, because aborting
+/// it would free too little.
 const UNCOUNTED_BYTES_MAX: usize = 4096;
 
 /// The memory that a connection holds.
@@ -24,19 +25,20 @@ const UNCOUNTED_BYTES_MAX: usize = 4096;
 pub(super) struct Footprint {
     /// Total size of unsent responses and partial messages: the sum of the streams' `counted_bytes`.
     pub(super) buffered: usize,
-    /// Request bytes that the handlers had not read at the end of the last round.
+    /// Request bytes that the handlers had not read when the streams were last polled.
     backlog: usize,
-    /// True once a stream was shed while more than [`GUARANTEED_STREAMS`] were open. The surviving streams
-    /// must not then qualify for the separate allowance of a few large calls.
+    /// True once a stream was aborted for lack of memory while more than [`GUARANTEED_STREAMS`] were open.
+    /// From then on, the connection may not use the memory that is set aside for large unary calls.
     was_shed_with_many_streams: bool,
-    /// Resolves when the process wants the buffered bytes back. It restarts whenever the client makes
+    /// Resolves when the process needs the buffered memory. It is recreated whenever the client makes
     /// progress, so only a stalled client loses streams.
     reclaim: Option<Reclaim>,
 }
 
 impl<H: Handler> Session<H> {
-    /// Updates the footprint with what a stream now buffers. Returns false if it has grown beyond the budget.
-    pub(super) fn recount(&mut self, slot: u32) -> bool {
+    /// Updates the connection's total of buffered bytes for the stream in `slot`. Returns false if that
+    /// stream has grown and the total exceeds the memory budget.
+    pub(super) fn update_footprint(&mut self, slot: u32) -> bool {
         let Some((stream, _)) = self.streams.get(slot) else {
             return true;
         };
@@ -45,38 +47,40 @@ impl<H: Handler> Session<H> {
         stream.counted_bytes = buffered.unwrap_or(0);
         self.footprint.buffered = self.footprint.buffered - before + stream.counted_bytes;
         self.footprint.reclaim = None;
-        let is_long = stream.is_large_unary_call();
-        stream.counted_bytes <= before || self.may_hold(is_long, self.footprint.buffered)
+        let is_large = stream.is_large_unary_call();
+        stream.counted_bytes <= before || self.may_buffer(is_large, self.footprint.buffered)
     }
 
-    fn may_hold(&mut self, is_long: bool, bytes: usize) -> bool {
-        let is_long = is_long
+    fn may_buffer(&mut self, is_large: bool, bytes: usize) -> bool {
+        let is_large = is_large
             && self.streams.len() <= GUARANTEED_STREAMS
             && !self.footprint.was_shed_with_many_streams;
-        bytes <= self.options.quick_bytes_max || self.handler.may_hold(is_long, bytes)
+        bytes <= self.options.fast_path_bytes_max || self.handler.may_buffer(is_large, bytes)
     }
 
-    /// Returns true if the unread request data fits the budget. A connection with few streams whose handlers
-    /// keep up always fits, however much one read from the socket delivers.
+    /// Returns true if the unread request data fits the budget. That is always true while the connection has
+    /// few streams and their handlers read promptly, even if one socket read has just delivered a lot of
+    /// data.
     pub(super) fn may_receive(&mut self) -> bool {
         let keeps_up = self.streams.len() <= GUARANTEED_STREAMS
-            && self.footprint.backlog <= GUARANTEED_STREAMS * self.options.quick_bytes_max;
-        keeps_up || self.may_hold(true, self.flow.unread())
+            && self.footprint.backlog <= GUARANTEED_STREAMS * self.options.fast_path_bytes_max;
+        keeps_up || self.may_buffer(true, self.flow.unread())
     }
 
-    /// Returns true if the open streams fit the budget, at an estimated `quick_bytes_max / 2` bytes each.
+    /// Returns true if the open streams fit the budget, at an estimated `fast_path_bytes_max / 2` bytes each.
     pub(super) fn may_open(&mut self) -> bool {
         let streams = self.streams.len();
         if streams == GUARANTEED_STREAMS + 1 {
-            // The connection no longer qualifies for the allowance of a few large calls, so give that up.
+            // Only a connection with few streams may use the memory that is set aside for large unary calls,
+            // so release this connection's reservations.
             self.handler.release();
         }
         streams <= GUARANTEED_STREAMS
-            || self.may_hold(false, streams * self.options.quick_bytes_max / 2)
+            || self.may_buffer(false, streams * self.options.fast_path_bytes_max / 2)
     }
 
-    /// Sheds the streams that buffer data for a stalled client, if the process wants their memory back.
-    pub(crate) fn poll_reclaim(&mut self, context: &mut Context<'_>) {
+    /// Aborts the streams that buffer data for a stalled client, if the process needs their memory.
+    pub(crate) fn shed_if_memory_reclaimed(&mut self, context: &mut Context<'_>) {
         let buffered = self.footprint.buffered;
         self.footprint.backlog = self.flow.unread();
         if buffered + self.footprint.backlog == 0 && self.streams.len() <= GUARANTEED_STREAMS {
@@ -95,19 +99,19 @@ impl<H: Handler> Session<H> {
         for slot in Vec::from_iter(holders.map(|(slot, _)| slot)) {
             self.shed_stream(slot);
         }
-        // The next round releases the connection's part of the budget.
+        // Poll again, so that the next call of this function releases the connection's memory reservations.
         context.waker().wake_by_ref();
     }
 
     /// Ends a stream to free its memory. A gRPC call gets the status Unavailable, so that watchers resume.
     pub(super) fn shed_stream(&mut self, slot: u32) {
-        self.handler.note_shed();
+        self.handler.record_shed();
         self.footprint.was_shed_with_many_streams |= self.streams.len() > GUARANTEED_STREAMS;
         let Some((stream, _)) = self.streams.get(slot) else {
             return;
         };
         let has_sent_headers = matches!(stream.reply, Reply::Sending(_));
-        if stream.dialect == Dialect::Http || has_sent_headers && stream.needs_reset() {
+        if stream.client_kind == ClientKind::Http || has_sent_headers && stream.needs_reset() {
             return self.reset_and_close(slot, Reason::EnhanceYourCalm);
         }
         let message =

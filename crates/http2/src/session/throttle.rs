@@ -2,8 +2,8 @@
 //!
 //! A stream's receive window is normally 1 MiB, so that a large message needs no extra round trip. When too
 //! much request data is unread, or memory is short, the server shrinks the window of every stream to just
-//! over `quick_bytes_max`. Small calls are unaffected, and a stream gets its full window back as soon as its
-//! handler waits for more data.
+//! over `fast_path_bytes_max`. Small calls are unaffected, and a stream gets its full window back as soon as
+//! its handler waits for more data.
 //!
 //! The server enforces only the full window, because the client may have sent data before it saw the smaller
 //! one. A client that ignores the smaller window may [lose streams](super::shedding).
@@ -28,14 +28,14 @@ const POLLS_PER_CLOCK_CHECK: u32 = 4;
 #[derive(Default)]
 pub(crate) struct TimeSlice {
     polls: u32,
-    /// `None` until the second poll, so that a single call never reads the clock.
+    /// `None` until the second poll, so that serving a single request never reads the clock.
     end: Option<Instant>,
     pub(crate) is_over: bool,
 }
 
 impl TimeSlice {
     /// Counts one poll of a stream. Returns true if the time slice is used up.
-    pub(super) fn ends_after_poll(&mut self) -> bool {
+    pub(super) fn record_poll(&mut self) -> bool {
         self.polls = self.polls.wrapping_add(1);
         if self.polls % POLLS_PER_CLOCK_CHECK != 2 {
             return false;
@@ -47,7 +47,8 @@ impl TimeSlice {
 }
 
 impl<H: Handler> Session<H> {
-    /// Starts throttling if memory is short or too much request data is unread, and stops once all is read.
+    /// Shrinks the streams' receive windows if memory is short or too much request data is unread. Restores
+    /// them once memory is available and all data is read.
     pub(super) fn throttle(&mut self) {
         let Some(unread_max) = self.options.throttle else {
             return;
@@ -55,8 +56,9 @@ impl<H: Handler> Session<H> {
         let lacks_memory = self.handler.lacks_memory();
         match self.throttled_at {
             None if lacks_memory || self.flow.unread() > unread_max => {
-                // The extra byte lets a large message leave the fast path and reach its handler.
-                let throttled_window = u32::try_from(self.options.quick_bytes_max + 1);
+                // A request is buffered until it ends or exceeds `fast_path_bytes_max`. The window must be
+                // one byte larger than that, or a large request would stall before its handler starts.
+                let throttled_window = u32::try_from(self.options.fast_path_bytes_max + 1);
                 self.announce_initial_window(
                     throttled_window.unwrap_or(u32::MAX).min(STREAM_WINDOW),
                 );
@@ -65,7 +67,7 @@ impl<H: Handler> Session<H> {
             }
             Some(at) if !lacks_memory && at.elapsed() >= THROTTLE_DURATION_MIN => {
                 if self.flow.unread() > 0
-                    || self.streams.all().any(|(_, stream)| Self::is_unrestored(stream))
+                    || self.streams.all().any(|(_, stream)| Self::has_throttled_window(stream))
                 {
                     self.throttled_at = Some(Instant::now());
                 } else {
@@ -76,8 +78,8 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    /// Returns true for a streaming request that is still limited to the throttled window.
-    fn is_unrestored(stream: &Stream<H>) -> bool {
+    /// Returns true for a streaming request whose receive window was shrunk and has not been restored.
+    fn has_throttled_window(stream: &Stream<H>) -> bool {
         matches!(stream.request, Request::Streaming(_)) && !stream.windows.is_restored()
     }
 

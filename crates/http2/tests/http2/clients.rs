@@ -251,7 +251,7 @@ fn long_frames_arrive_whole_in_any_parts() {
     block_on(async {
         for pipe in [1_001, 20_000, 1 << 20] {
             let (near, far) = duplex(pipe);
-            let options = Options { has_long_frames: true, ..Options::default() };
+            let options = Options { allows_large_frames: true, ..Options::default() };
             tokio::spawn(Connection::new(far, Echo, options));
             let (client, connection) = h2::client::handshake(near).await.unwrap();
             tokio::spawn(connection);

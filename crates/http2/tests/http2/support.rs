@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Frame;
-use kvd_http2::{Body, BodyError, Connection, Handler, Options, PREFACE, Quick};
+use kvd_http2::{Body, BodyError, Connection, FastPathResponse, Handler, Options, PREFACE};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 
 /// A timeout that no test reaches, even on a slow machine.
@@ -48,7 +48,7 @@ impl http_body::Body for EchoBody {
 
 impl Handler for Echo {
     type Route = ();
-    type Quick = Pin<Box<dyn Future<Output = Quick<EchoBody>> + Send>>;
+    type FastPathFuture = Pin<Box<dyn Future<Output = FastPathResponse<EchoBody>> + Send>>;
     type Reply = Pin<Box<dyn Future<Output = Response<EchoBody>> + Send>>;
     type Body = EchoBody;
 
@@ -56,10 +56,10 @@ impl Handler for Echo {
         (head.uri().path() == "/quick").then_some(())
     }
 
-    fn quick(&self, (): &(), body: Bytes) -> Self::Quick {
+    fn call_fast_path(&self, (): &(), body: Bytes) -> Self::FastPathFuture {
         Box::pin(async move {
             tokio::task::yield_now().await;
-            Quick::Message(body)
+            FastPathResponse::Message(body)
         })
     }
 

@@ -4,9 +4,9 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-use super::common::Ignored;
+use super::common::PlainArgs;
 
-const APPLY_LONG: &str =
+const APPLY_LONG_HELP: &str =
     "Makes users, roles, quotas and rate limits match a YAML file, and prints the \
     changes.\nA listed user or role gets exactly what the file says. For example:
 
@@ -38,14 +38,14 @@ pub(crate) struct AuthApplyArgs {
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AuthCommand {
     /// Makes users, roles, quotas and rate limits match a file
-    #[command(long_about = APPLY_LONG)]
+    #[command(long_about = APPLY_LONG_HELP)]
     Apply(AuthApplyArgs),
     /// Disables authentication
-    Disable(Ignored),
+    Disable(PlainArgs),
     /// Enables authentication
-    Enable(Ignored),
+    Enable(PlainArgs),
     /// Returns authentication status
-    Status(Ignored),
+    Status(PlainArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -54,19 +54,19 @@ pub(crate) enum UserCommand {
     Add(UserAddArgs),
     /// Deletes a user
     #[command(override_usage = "delete <user name>")]
-    Delete(Ignored),
+    Delete(PlainArgs),
     /// Gets detailed information of a user
     Get(UserGetArgs),
     /// Grants a role to a user
     #[command(override_usage = "grant-role <user name> <role name>")]
-    GrantRole(Ignored),
+    GrantRole(PlainArgs),
     /// Lists all users
-    List(Ignored),
+    List(PlainArgs),
     /// Changes password of user
     Passwd(UserPasswdArgs),
     /// Revokes a role from a user
     #[command(override_usage = "revoke-role <user name> <role name>")]
-    RevokeRole(Ignored),
+    RevokeRole(PlainArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -109,17 +109,17 @@ pub(crate) struct UserPasswdArgs {
 pub(crate) enum RoleCommand {
     /// Adds a new role
     #[command(override_usage = "add <role name>")]
-    Add(Ignored),
+    Add(PlainArgs),
     /// Deletes a role
     #[command(override_usage = "delete <role name>")]
-    Delete(Ignored),
+    Delete(PlainArgs),
     /// Gets detailed information of a role
     #[command(override_usage = "get <role name>")]
-    Get(Ignored),
+    Get(PlainArgs),
     /// Grants a key to a role
     GrantPermission(GrantPermissionArgs),
     /// Lists all roles
-    List(Ignored),
+    List(PlainArgs),
     /// Revokes a key from a role
     RevokePermission(RevokePermissionArgs),
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::common::decimal;
+use super::common::parse_decimal;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CertsCommand {
@@ -28,7 +28,7 @@ pub(crate) struct CertsArgs {
     #[arg(long, value_name = "string", default_value = "certs")]
     pub(crate) dir: PathBuf,
     /// Certificate validity in days. The CA certificate is valid for ten years
-    #[arg(long, value_name = "int", default_value = "365", value_parser = decimal)]
+    #[arg(long, value_name = "int", default_value = "365", value_parser = parse_decimal)]
     pub(crate) days: i64,
 }
 

@@ -5,59 +5,59 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 
-use super::common::{Ignored, revision};
+use super::common::{PlainArgs, parse_revision};
 use crate::go_text::duration;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AlarmCommand {
     /// Lists all alarms
-    List(Ignored),
+    List(PlainArgs),
     /// Disarms all alarms
-    Disarm(Ignored),
+    Disarm(PlainArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AutopilotCommand {
     /// Prints the state of each member, and autopilot's next action with its reason
-    Status(Ignored),
+    Status(PlainArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum UpgradeCommand {
     /// Prints whether the last kvd upgrade can be rolled back, and for how long
-    Status(Ignored),
+    Status(PlainArgs),
     /// Finalizes the upgrade, after which you cannot roll back to a release with a lower protocol level
-    Finalize(Ignored),
+    Finalize(PlainArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum BackupCommand {
     /// Prints the health of the continuous backup and the range that can be restored
-    Status(Ignored),
+    Status(PlainArgs),
     /// Uploads a full backup, and waits until it can be restored
-    Now(Ignored),
+    Now(PlainArgs),
     /// Reads the whole backup, compares it with the member's data, and waits for the result
-    Verify(Ignored),
+    Verify(PlainArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum FollowCommand {
     /// Prints the progress of replication from the source cluster, and whether a cutover is possible
-    Status(Ignored),
+    Status(PlainArgs),
     /// Checks every precondition of the cutover without changing anything
     #[command(override_usage = "check [options]")]
-    Check(QuietArgs),
+    Check(QuietPeriodArgs),
     /// Performs the cutover: fences the source cluster and moves writes to this cluster
     #[command(override_usage = "take-over [options]")]
     TakeOver(TakeOverArgs),
     /// Rolls back the cutover, provided that no data has changed on this cluster since
-    GiveBack(Ignored),
+    GiveBack(PlainArgs),
     /// Ends the migration: this cluster no longer keeps the source cluster fenced
-    Finish(Ignored),
+    Finish(PlainArgs),
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct QuietArgs {
+pub(crate) struct QuietPeriodArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// Wait until no client has used the source cluster directly for this long
@@ -68,7 +68,7 @@ pub(crate) struct QuietArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TakeOverArgs {
     #[command(flatten)]
-    pub(crate) quiet: QuietArgs,
+    pub(crate) quiet: QuietPeriodArgs,
     /// Skip the data comparison and the check for clients that use the source cluster directly
     #[arg(long)]
     pub(crate) force: bool,
@@ -90,14 +90,14 @@ pub(crate) struct EndpointArgs {
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum EndpointCommand {
     /// Checks the healthiness of endpoints specified in `--endpoints` flag
-    Health(Ignored),
+    Health(PlainArgs),
     /// Prints out the status of endpoints specified in `--endpoints` flag
     #[command(long_about = "When --write-out is set to simple, this command prints out \
         comma-separated status lists for each endpoint.\n\
         The items in the lists are endpoint, ID, version, storage version, db size, in use, \
         percentage not in use, quota, is leader, is learner, raft term, raft index, raft applied \
         index, errors, downgrade target version, downgrade enabled.\n")]
-    Status(Ignored),
+    Status(PlainArgs),
     /// Prints the KV history hash for each endpoint in --endpoints
     Hashkv(HashKvArgs),
 }
@@ -107,7 +107,7 @@ pub(crate) struct HashKvArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// maximum revision to hash (default: latest revision)
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
 }
@@ -126,10 +126,10 @@ pub(crate) enum MemberCommand {
         override_usage = "promote <memberID|name>",
         long_about = "Promotes a non-voting learner member to a voting one in the cluster.\n"
     )]
-    Promote(Ignored),
+    Promote(PlainArgs),
     /// Removes a member from the cluster
     #[command(override_usage = "remove <memberID|name>")]
-    Remove(Ignored),
+    Remove(PlainArgs),
     /// Removes and re-adds a member whose data is lost or damaged, and prints the flags to start it with
     Replace(MemberReplaceArgs),
     /// Updates a member in the cluster
@@ -199,20 +199,20 @@ pub(crate) struct DefragArgs {
 pub(crate) enum SnapshotCommand {
     /// Saves a snapshot of one member to the given file
     #[command(override_usage = "save <filename>")]
-    Save(Ignored),
+    Save(PlainArgs),
     /// Gets backend snapshot status of a given file
     #[command(override_usage = "status <filename>")]
-    Status(Ignored),
+    Status(PlainArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum DowngradeCommand {
     /// Validate downgrade capability before starting downgrade
     #[command(override_usage = "validate <TARGET_VERSION>")]
-    Validate(Ignored),
+    Validate(PlainArgs),
     /// Start a downgrade action to cluster
     #[command(override_usage = "enable <TARGET_VERSION>")]
-    Enable(Ignored),
+    Enable(PlainArgs),
     /// Cancel the ongoing downgrade action to cluster
-    Cancel(Ignored),
+    Cancel(PlainArgs),
 }

@@ -12,17 +12,17 @@ use std::ffi::OsString;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-use super::matches::{message, read};
+use super::matches::{parse_words, pflag_error_message};
 use super::tools::EtcdArgs;
 use crate::failure::Failure;
 
-const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
+const VARIABLE_PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 
-/// Variables of `watch`, without their prefix.
+/// The environment variables that `kvctl watch` reads, without the `KVCTL_` or `ETCDCTL_` prefix.
 const WATCH_KEY: &str = "WATCH_KEY";
 const WATCH_RANGE_END: &str = "WATCH_RANGE_END";
-/// Variables of `mirror`, without their prefix. Other commands accept them, because operators load the
-/// mirror's environment file into their shell.
+/// The environment variables with the etcd login for `kvctl mirror`, without the `KVCTL_` prefix. Other
+/// commands do not warn about them, because operators often have them set in their shell.
 const DEST_USER: &str = "DEST_USER";
 const DEST_PASSWORD: &str = "DEST_PASSWORD";
 
@@ -34,34 +34,35 @@ pub(crate) struct Environment {
 
 impl Environment {
     pub(crate) fn new(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
-        let ours = variables.into_iter().filter_map(|(name, value)| {
+        let prefixed = variables.into_iter().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then_some((name, value))
+            VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then_some((name, value))
         });
-        Environment { variables: ours.collect() }
+        Environment { variables: prefixed.collect() }
     }
 
     /// Returns the key that `watch` uses if none is given.
     pub(super) fn watch_key(&self) -> Option<OsString> {
-        self.first(WATCH_KEY)
+        self.lookup(WATCH_KEY)
     }
 
     /// Returns the end of the range that starts at [`Environment::watch_key`].
     pub(super) fn watch_range_end(&self) -> Option<OsString> {
-        self.first(WATCH_RANGE_END)
+        self.lookup(WATCH_RANGE_END)
     }
 
-    /// Adds etcd's user and password to the arguments of `mirror`, unless the command line has them.
+    /// Fills in the login for the destination etcd of `kvctl mirror` from the environment. A user or password
+    /// on the command line takes precedence.
     pub(super) fn add_etcd_login(&self, args: &mut EtcdArgs) {
-        let text = |name| self.first(name).map(|value| value.to_string_lossy().into_owned());
+        let text = |name| self.lookup(name).map(|value| value.to_string_lossy().into_owned());
         args.dest_user = args.dest_user.take().or_else(|| text(DEST_USER));
         if !args.dest_user.as_ref().is_some_and(|user| user.contains(':')) {
             args.dest_password = text(DEST_PASSWORD);
         }
     }
 
-    fn first(&self, name: &str) -> Option<OsString> {
-        PREFIXES
+    fn lookup(&self, name: &str) -> Option<OsString> {
+        VARIABLE_PREFIXES
             .iter()
             .filter_map(|prefix| self.variables.get(&format!("{prefix}{name}")))
             .find(|value| !value.is_empty())
@@ -76,20 +77,20 @@ impl Environment {
         warn: &mut dyn FnMut(String),
     ) -> Result<Vec<OsString>, Failure> {
         let mut recognized = vec!["ETCDCTL_API".to_owned(), "KVCTL_API".to_owned()];
-        let own_names: &[&str] = match matches.subcommand_name() {
+        let command_variables: &[&str] = match matches.subcommand_name() {
             Some("watch") => &[WATCH_KEY, WATCH_RANGE_END],
             _ => &[],
         };
         recognized.extend(
-            own_names
+            command_variables
                 .iter()
                 .chain(&[DEST_USER, DEST_PASSWORD])
-                .flat_map(|name| PREFIXES.map(|prefix| format!("{prefix}{name}"))),
+                .flat_map(|name| VARIABLE_PREFIXES.map(|prefix| format!("{prefix}{name}"))),
         );
         let mut flags = Vec::new();
         for arg in root.get_arguments().filter(|arg| arg.is_global_set()) {
             let Some(name) = arg.get_long() else { continue };
-            let variables = PREFIXES.map(|prefix| variable(prefix, name));
+            let variables = VARIABLE_PREFIXES.map(|prefix| variable_for_flag(prefix, name));
             recognized.extend(variables.iter().cloned());
             if is_set(matches, arg.get_id().as_str()) {
                 continue;
@@ -103,10 +104,10 @@ impl Environment {
             };
             let mut flag = OsString::from(format!("--{name}="));
             flag.push(value);
-            if let Err(err) = read(root, std::slice::from_ref(&flag)) {
-                let complaint = message(&err).unwrap_or_default();
+            if let Err(err) = parse_words(root, std::slice::from_ref(&flag)) {
+                let error_text = pflag_error_message(&err).unwrap_or_default();
                 let why =
-                    complaint.split_once(" flag: ").map_or(complaint.as_str(), |(_, why)| why);
+                    error_text.split_once(" flag: ").map_or(error_text.as_str(), |(_, why)| why);
                 return Err(Failure::error(format!(
                     "invalid value {:?} for {variable}: {why}",
                     value.to_string_lossy()
@@ -122,13 +123,13 @@ impl Environment {
 }
 
 /// Returns a flag's environment variable, such as `KVCTL_WRITE_OUT` for `write-out`.
-pub(crate) fn variable(prefix: &str, flag: &str) -> String {
+pub(crate) fn variable_for_flag(prefix: &str, flag: &str) -> String {
     format!("{prefix}{}", flag.to_uppercase().replace('-', "_"))
 }
 
 /// Reports whether a flag is on the command line, before or after the command's name.
 pub(super) fn is_set(matches: &ArgMatches, id: &str) -> bool {
-    let here = matches.try_contains_id(id).is_ok()
+    let is_set_here = matches.try_contains_id(id).is_ok()
         && matches.value_source(id) == Some(ValueSource::CommandLine);
-    here || matches.subcommand().is_some_and(|(_, below)| is_set(below, id))
+    is_set_here || matches.subcommand().is_some_and(|(_, sub_matches)| is_set(sub_matches, id))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kvd_viewer::{Schema, Viewer};
 
-use super::common::{Ignored, decimal, revision};
+use super::common::{PlainArgs, parse_decimal, parse_revision};
 use crate::failure::Failure;
 use crate::go_text::duration;
 use crate::profiles::Profile;
@@ -24,7 +24,7 @@ pub(crate) struct HistoryArgs {
     #[arg(long)]
     pub(crate) deleted: bool,
     /// Maximum number of changes, newest first; 0 for all
-    #[arg(long, value_name = "int", default_value = "0", value_parser = decimal)]
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_decimal)]
     pub(crate) limit: i64,
     #[command(flatten)]
     pub(crate) backup: BackupSource,
@@ -32,7 +32,7 @@ pub(crate) struct HistoryArgs {
     pub(crate) view: ViewArgs,
 }
 
-// The flags about objects of Kubernetes.
+// The flags that control how Kubernetes objects are displayed.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct ViewArgs {
     /// Protobuf descriptor set for Kubernetes objects whose fields are not built in
@@ -61,7 +61,8 @@ impl ViewArgs {
     }
 }
 
-// The flags that name a backup. A doc comment would replace the help of the commands that have them.
+// The flags that select a backup. This is not a doc comment, because clap would use that as the help text of
+// the commands that include these flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct BackupSource {
     /// Read past revisions from a continuous backup (kvd --backup-to): s3://BUCKET/PATH or another URL
@@ -110,7 +111,7 @@ pub(crate) struct RevertArgs {
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) to: String,
     /// Undo only the changes made in this revision, keeping all later changes
-    #[arg(long, value_name = "int", value_parser = revision)]
+    #[arg(long, value_name = "int", value_parser = parse_revision)]
     pub(crate) undo: Option<i64>,
     /// Restore deleted keys only, leaving all other keys unchanged
     #[arg(long)]
@@ -155,7 +156,7 @@ pub(crate) struct TreeArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// Number of levels to show
-    #[arg(long, value_name = "int", default_value = "1", value_parser = decimal)]
+    #[arg(long, value_name = "int", default_value = "1", value_parser = parse_decimal)]
     pub(crate) depth: i64,
     #[arg(
         long,
@@ -211,7 +212,7 @@ pub(crate) struct ExportArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// The revision to export; 0 for the current revision
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision)]
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision)]
     pub(crate) rev: i64,
 }
 
@@ -224,18 +225,18 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     pub(crate) overwrite: bool,
     /// Encoding of keys and values, text or base64, if it cannot be detected from the input
-    #[arg(long, value_name = "string", value_parser = encoding)]
+    #[arg(long, value_name = "string", value_parser = parse_encoding)]
     pub(crate) encoding: Option<Encoding>,
 }
 
-/// How keys and values are encoded in JSON strings.
+/// The encoding of keys and values in JSON strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Text,
     Base64,
 }
 
-fn encoding(name: &str) -> Result<Encoding, String> {
+fn parse_encoding(name: &str) -> Result<Encoding, String> {
     match name {
         "text" => Ok(Encoding::Text),
         "base64" => Ok(Encoding::Base64),
@@ -249,7 +250,7 @@ pub(crate) struct PlaygroundArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// Number of members
-    #[arg(long, value_name = "int", default_value = "3", value_parser = decimal)]
+    #[arg(long, value_name = "int", default_value = "3", value_parser = parse_decimal)]
     pub(crate) members: i64,
     /// Encrypt all connections, with generated certificates
     #[arg(long)]
@@ -263,19 +264,19 @@ pub(crate) enum ProfileCommand {
     Add(ProfileAddArgs),
     /// Selects the profile for later commands; omit the name to use no profile
     #[command(override_usage = "use [name]")]
-    Use(Ignored),
+    Use(PlainArgs),
     /// Lists the profiles, marking the selected one with an asterisk
-    List(Ignored),
+    List(PlainArgs),
     /// Removes a profile
     #[command(override_usage = "remove <name>")]
-    Remove(Ignored),
+    Remove(PlainArgs),
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ProfileAddArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// The global flags of the command line.
+    /// The global flags that were given on the command line, which `profile add` saves.
     #[arg(skip)]
     pub(crate) flags: Profile,
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use kvd_client::TlsOptions;
 
-use super::common::byte_count;
+use super::common::parse_byte_count;
 use crate::failure::Failure;
 use crate::go_text::duration;
 
-/// Names, defaults and texts are etcdctl's; `kvctl options` prints them.
+/// The flags that every command accepts. Their names, defaults and help texts match etcdctl's.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Globals {
     /// gRPC endpoints
@@ -40,7 +40,7 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "5s",
           value_parser = duration::parse)]
     pub(crate) command_timeout: Duration,
-    /// True if `command_timeout` was given.
+    /// True if the user set `--command-timeout` explicitly.
     #[arg(skip)]
     pub(super) is_command_timeout_given: bool,
     /// keepalive time for client connections
@@ -53,11 +53,11 @@ pub(crate) struct Globals {
     pub(crate) keepalive_timeout: Duration,
     /// client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)
     #[arg(long, global = true, hide = true, value_name = "int", default_value = "0",
-          value_parser = byte_count, allow_hyphen_values = true)]
+          value_parser = parse_byte_count, allow_hyphen_values = true)]
     pub(crate) max_request_bytes: i64,
     /// client-side response receive limit in bytes (if 0, it defaults to "math.MaxInt32")
     #[arg(long, global = true, hide = true, value_name = "int", default_value = "0",
-          value_parser = byte_count, allow_hyphen_values = true)]
+          value_parser = parse_byte_count, allow_hyphen_values = true)]
     pub(crate) max_recv_bytes: i64,
     /// disable transport security for client connections
     #[arg(long, global = true, hide = true, default_value = "true")]
@@ -97,7 +97,7 @@ pub(crate) struct Globals {
     /// profile to read global flags from (see `kvctl profile`)
     #[arg(long, global = true, hide = true, value_name = "string")]
     profile: Option<String>,
-    /// The name of the profile whose flags are used, given or not.
+    /// The name of the profile in use, whether `--profile` or `kvctl profile use` selected it.
     #[arg(skip)]
     pub(super) used_profile: Option<String>,
     /// domain name to query for SRV records describing cluster endpoints
@@ -134,7 +134,7 @@ impl Globals {
             .collect()
     }
 
-    /// Returns `name` or `name:password`, or `None` if the flag is empty.
+    /// Returns the value of `--user`, which is `name` or `name:password`, or `None` if it is unset or empty.
     pub(crate) fn user(&self) -> Option<&str> {
         non_empty(&self.user)
     }
@@ -147,7 +147,8 @@ impl Globals {
         non_empty(&self.auth_jwt_token)
     }
 
-    /// Returns the time limit if one was given, for commands that have no limit by default.
+    /// Returns `--command-timeout` if the user set it explicitly. Slow commands use this to ignore the
+    /// default.
     pub(crate) fn given_command_timeout(&self) -> Option<Duration> {
         self.is_command_timeout_given.then_some(self.command_timeout)
     }
@@ -169,13 +170,14 @@ impl Globals {
                 return Err(Failure::bad_args(message));
             }
         }
-        let files = Files {
+        let files = TlsFiles {
             cert: non_empty(&self.cert),
             key: non_empty(&self.key),
             cacert: non_empty(&self.cacert),
         };
         let mut tls = files.options(self.insecure_transport)?;
-        // DNS chose the endpoints, so their certificates must contain the domain that the user specified.
+        // The endpoints come from DNS, which could be spoofed, so require the `--discovery-srv` domain in the
+        // servers' certificates.
         let domain = self.discovery().filter(|discovery| !discovery.is_insecure);
         if let Some(discovery) = domain {
             tls = Some(tls.unwrap_or_default().server_name(discovery.domain));
@@ -199,14 +201,15 @@ pub(crate) struct Discovery<'g> {
 
 /// The TLS files, from the global flags or from `make-mirror`'s destination flags.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Files<'f> {
+pub(crate) struct TlsFiles<'f> {
     pub(crate) cert: Option<&'f str>,
     pub(crate) key: Option<&'f str>,
     pub(crate) cacert: Option<&'f str>,
 }
 
-impl Files<'_> {
-    /// Returns `None` if there are no files and `is_insecure` is true.
+impl TlsFiles<'_> {
+    /// Builds the TLS options from these files. Returns `None`, for plain text, if there are no files and
+    /// `is_insecure` is true.
     pub(crate) fn options(self, is_insecure: bool) -> Result<Option<TlsOptions>, Failure> {
         let mut options = TlsOptions::new();
         match (self.cert, self.key) {

@@ -24,9 +24,10 @@ Examples:
 ";
 
 /// Names of commands are padded to at least this width.
-const NAMES_WIDTH: usize = 11;
+const COMMAND_NAME_WIDTH_MIN: usize = 11;
 
-/// Commands that etcdctl does not have. If an abbreviation also matches an etcdctl command, that one wins.
+/// Commands that etcdctl does not have. If an abbreviation matches both one of these and an etcdctl command,
+/// it selects the etcdctl command.
 const EVERYDAY_COMMANDS: &[&str] = &[
     "certs",
     "cp",
@@ -47,8 +48,8 @@ const EVERYDAY_COMMANDS: &[&str] = &[
     "tree",
 ];
 
-/// The top-level commands under etcdctl's headings.
-const GROUPS: [(&str, &[&str]); 6] = [
+/// The headings in `kvctl --help`, each with the commands that are listed under it.
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "watch"]),
     (
         "Cluster maintenance commands",
@@ -74,7 +75,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// Returns the chain of commands that the words select, from the root to the subcommand.
-pub(super) fn path<'c>(root: &'c Command, words: &[OsString]) -> Vec<&'c Command> {
+pub(super) fn command_path<'c>(root: &'c Command, words: &[OsString]) -> Vec<&'c Command> {
     move_commands_first(root, words).0
 }
 
@@ -90,7 +91,7 @@ pub(super) fn move_commands_first<'c>(
     let mut rest = words.to_vec();
     while let Some(at) = first_positional(&path, &rest) {
         let name = rest[at].to_str().unwrap_or_default();
-        let Some(command) = find(path[path.len() - 1], name) else {
+        let Some(command) = find_subcommand(path[path.len() - 1], name) else {
             break;
         };
         path.push(command);
@@ -118,14 +119,16 @@ fn first_positional(path: &[&Command], words: &[OsString]) -> Option<usize> {
 }
 
 /// Finds the subcommand with this name, or the only one that begins with it.
-fn find<'c>(command: &'c Command, word: &str) -> Option<&'c Command> {
-    if let Some(exact) = command.get_subcommands().find(|one| one.get_name() == word) {
+fn find_subcommand<'c>(command: &'c Command, word: &str) -> Option<&'c Command> {
+    if let Some(exact) = command.get_subcommands().find(|subcommand| subcommand.get_name() == word)
+    {
         return Some(exact);
     }
-    let candidates = command.get_subcommands().filter(|one| one.get_name().starts_with(word));
-    let (ours, etcdctls): (Vec<_>, Vec<_>) =
-        candidates.partition(|one| is_kvctl_only(one.get_name()));
-    match (&etcdctls[..], &ours[..]) {
+    let candidates =
+        command.get_subcommands().filter(|subcommand| subcommand.get_name().starts_with(word));
+    let (kvctl_only, from_etcdctl): (Vec<_>, Vec<_>) =
+        candidates.partition(|subcommand| is_kvctl_only(subcommand.get_name()));
+    match (&from_etcdctl[..], &kvctl_only[..]) {
         ([only], _) | ([], [only]) => Some(only),
         _ => None,
     }
@@ -151,13 +154,13 @@ fn takes_next_word(path: &[&Command], word: &str) -> bool {
 }
 
 /// Returns the command's full name, such as `kvctl member list`.
-pub(super) fn names(path: &[&Command]) -> String {
+pub(super) fn full_command_name(path: &[&Command]) -> String {
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
     names.join(" ")
 }
 
 /// Returns the text of `--help`.
-pub(super) fn of(path: &[&Command]) -> String {
+pub(super) fn help_text(path: &[&Command]) -> String {
     let command = path[path.len() - 1];
     let about = command
         .get_long_about()
@@ -167,8 +170,9 @@ pub(super) fn of(path: &[&Command]) -> String {
     let examples = if path.len() == 1 { EXAMPLES } else { "" };
     let text = format!("{}\n\n{}{examples}{OPTIONS_HINT}", about.trim_end(), usage(path));
     match command.get_name() {
-        // The man page consists of the help of all commands, and must have the global flags.
-        "options" => format!("{text}\n{}", options()),
+        // The man page is assembled from the help of all commands, so this command's help must list the
+        // global flags.
+        "options" => format!("{text}\n{}", global_options_help()),
         _ => text,
     }
 }
@@ -179,38 +183,44 @@ pub(super) fn usage(path: &[&Command]) -> String {
     let mut text = format!("Usage:\n  {}\n", usage_line(path));
     let is_root = path.len() == 1;
     if is_root {
-        for (title, names) in GROUPS {
+        for (title, names) in COMMAND_GROUPS {
             text.push_str(&format!("\n{title}\n"));
             for name in names {
-                text.push_str(&command_row(find(command, name), NAMES_WIDTH));
+                text.push_str(&command_row(find_subcommand(command, name), COMMAND_NAME_WIDTH_MIN));
             }
         }
     } else if command.has_subcommands() {
         text.push_str("\nAvailable Commands:\n");
         let mut subcommands: Vec<&Command> = command.get_subcommands().collect();
-        subcommands.sort_by_key(|one| one.get_name());
-        let width =
-            subcommands.iter().map(|one| one.get_name().len()).max().unwrap_or(0).max(NAMES_WIDTH);
-        for one in subcommands {
-            text.push_str(&command_row(Some(one), width));
+        subcommands.sort_by_key(|subcommand| subcommand.get_name());
+        let width = subcommands
+            .iter()
+            .map(|subcommand| subcommand.get_name().len())
+            .max()
+            .unwrap_or(0)
+            .max(COMMAND_NAME_WIDTH_MIN);
+        for subcommand in subcommands {
+            text.push_str(&command_row(Some(subcommand), width));
         }
     }
     if !is_root {
         let help = format!("help for {}", command.get_name());
         let arguments =
             command.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set());
-        let mut flags: Vec<Flag> = arguments.map(Flag::of).collect();
+        let mut flags: Vec<Flag> = arguments.map(Flag::from_arg).collect();
         flags.push(Flag { short: Some('h'), long: "help".into(), kind: "", usage: help });
         text.push_str(&format!("\nFlags:\n{}", format_flags(flags)));
         let parents = path[..path.len() - 1].iter().flat_map(|parent| parent.get_arguments());
-        let inherited: Vec<Flag> =
-            parents.filter(|arg| arg.is_global_set() && !arg.is_hide_set()).map(Flag::of).collect();
+        let inherited: Vec<Flag> = parents
+            .filter(|arg| arg.is_global_set() && !arg.is_hide_set())
+            .map(Flag::from_arg)
+            .collect();
         if !inherited.is_empty() {
             text.push_str(&format!("\nGlobal Flags:\n{}", format_flags(inherited)));
         }
     }
     if command.has_subcommands() {
-        let names = names(path);
+        let names = full_command_name(path);
         text.push_str(&format!(
             "\nUse \"{names} [command] --help\" for more information about a command.\n"
         ));
@@ -221,16 +231,16 @@ pub(super) fn usage(path: &[&Command]) -> String {
 /// Returns the usage of the command `name`, for commands that validate their own arguments.
 pub(crate) fn usage_of(name: &str) -> String {
     let root = super::command();
-    let path = path(&root, &[OsString::from(name)]);
+    let path = command_path(&root, &[OsString::from(name)]);
     format!("{}\n", usage(&path))
 }
 
 /// Suggests commands for a mistyped one.
-pub(super) fn similar(command: &Command, word: &str) -> String {
+pub(super) fn suggest_similar_commands(command: &Command, word: &str) -> String {
     let names: Vec<String> = command
         .get_subcommands()
-        .filter(|one| is_similar(word, one.get_name()))
-        .map(|one| format!("\t{}\n", one.get_name()))
+        .filter(|subcommand| is_similar(word, subcommand.get_name()))
+        .map(|subcommand| format!("\t{}\n", subcommand.get_name()))
         .collect();
     if names.is_empty() {
         return String::new();
@@ -244,7 +254,7 @@ fn is_similar(word: &str, name: &str) -> bool {
 }
 
 /// Suggests a correction for a mistyped flag of the last command in `path`.
-pub(super) fn similar_flag(path: &[&Command], flag: &str) -> Option<String> {
+pub(super) fn suggest_similar_flag(path: &[&Command], flag: &str) -> Option<String> {
     let word = flag.strip_prefix("--")?.split('=').next()?;
     let names =
         path.iter().flat_map(|command| command.get_arguments()).filter_map(|arg| arg.get_long());
@@ -256,22 +266,28 @@ pub(super) fn similar_flag(path: &[&Command], flag: &str) -> Option<String> {
 }
 
 /// Suggests a second dash if the unknown short `flag` is the start of a word such as `-prefix`.
-pub(super) fn missing_dash(path: &[&Command], flag: &str, words: &[OsString]) -> Option<String> {
+pub(super) fn hint_for_missing_dash(
+    path: &[&Command],
+    flag: &str,
+    words: &[OsString],
+) -> Option<String> {
     let word = words.iter().filter_map(|word| word.to_str()).find(|word| word.starts_with(flag))?;
-    similar_flag(path, &format!("-{word}")).filter(|_| !flag.starts_with("--"))
+    suggest_similar_flag(path, &format!("-{word}")).filter(|_| !flag.starts_with("--"))
 }
 
-/// Returns a hint on passing a value that starts with a minus sign. Only `put` gets one.
-pub(super) fn as_value(path: &[&Command], word: &str) -> Option<String> {
+/// Returns a hint that `--` must precede a value that starts with `-`. Returns `None` unless the command is
+/// `put`.
+pub(super) fn hint_for_dash_value(path: &[&Command], word: &str) -> Option<String> {
     let command = path.last()?.get_name();
     (command == "put")
         .then(|| format!("To use it as a value, put -- before it: put KEY -- {word}\n\n"))
 }
 
 /// Returns the text of `kvctl options`.
-pub(crate) fn options() -> String {
+pub(crate) fn global_options_help() -> String {
     let root = super::command();
-    let globals = root.get_arguments().filter(|arg| arg.is_global_set()).map(Flag::of).collect();
+    let globals =
+        root.get_arguments().filter(|arg| arg.is_global_set()).map(Flag::from_arg).collect();
     format!("The following options can be passed to any command:\n\n{}", format_flags(globals))
 }
 
@@ -286,17 +302,17 @@ fn command_row(command: Option<&Command>, width: usize) -> String {
 fn usage_line(path: &[&Command]) -> String {
     let command = path[path.len() - 1];
     if command.has_subcommands() {
-        return format!("{} [command]", names(path));
+        return format!("{} [command]", full_command_name(path));
     }
     let rendered = command.clone().render_usage().to_string();
     let usage = rendered.strip_prefix("Usage: ").unwrap_or(&rendered);
-    // Without a custom usage text, show only the name, because clap's default adds nothing.
+    // If the command has no custom usage text, show only its name instead of clap's generic usage.
     let usage = if usage.starts_with(command.get_name()) && has_own_usage(command) {
         usage
     } else {
         command.get_name()
     };
-    let line = format!("{} {usage}", names(&path[..path.len() - 1]));
+    let line = format!("{} {usage}", full_command_name(&path[..path.len() - 1]));
     if command.get_name() == "completion" { line } else { format!("{line} [flags]") }
 }
 
@@ -313,7 +329,7 @@ struct Flag {
 }
 
 impl Flag {
-    fn of(arg: &Arg) -> Flag {
+    fn from_arg(arg: &Arg) -> Flag {
         let mut usage = arg.get_help().map(ToString::to_string).unwrap_or_default();
         let kind = type_name(arg);
         let default = arg.get_default_values().first().and_then(|value| value.to_str());

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::common::{Ignored, decimal, revision, time_to_live};
+use super::common::{PlainArgs, parse_decimal, parse_revision, parse_time_to_live};
 use super::extensions::{BackupSource, ViewArgs};
 
 #[derive(Args, Clone, Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) sort_by: String,
     /// Maximum number of results
-    #[arg(long, value_name = "int", default_value = "0", value_parser = decimal,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_decimal,
           allow_hyphen_values = true)]
     pub(crate) limit: i64,
     /// Get keys with matching prefix
@@ -32,7 +32,7 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     pub(crate) from_key: bool,
     /// Specify the kv revision
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
     #[arg(
@@ -53,19 +53,19 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     pub(crate) print_value_only: bool,
     /// Minimum create revision
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) min_create_rev: i64,
     /// Maximum create revision
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) max_create_rev: i64,
     /// Minimum modification revision
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) min_mod_rev: i64,
     /// Maximum modification revision
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) max_mod_rev: i64,
     /// Use the RangeStream RPC
@@ -89,7 +89,7 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "string", default_value = "0", allow_hyphen_values = true)]
     pub(crate) lease: String,
     /// attach the key to a new lease with this time to live: seconds, or a duration such as 10m
-    #[arg(long, value_name = "duration", value_parser = time_to_live)]
+    #[arg(long, value_name = "duration", value_parser = parse_time_to_live)]
     pub(crate) ttl: Option<i64>,
     /// return the previous key-value pair before modification
     #[arg(long = "prev-kv")]
@@ -156,7 +156,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     pub(crate) prefix: bool,
     /// Revision to start watching
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
     /// get the previous key-value pair before the event happens
@@ -170,10 +170,10 @@ pub(crate) struct WatchArgs {
     /// get periodic watch progress notification from server
     #[arg(long)]
     pub(crate) progress_notify: bool,
-    /// True if the words had a `--`.
+    /// True if the command line contains `--`.
     #[arg(skip)]
     pub(crate) is_separated: bool,
-    /// The value of `ETCDCTL_WATCH_KEY`, which stands for the key.
+    /// The value of `ETCDCTL_WATCH_KEY`, which replaces the key argument.
     #[arg(skip)]
     pub(crate) env_key: Option<OsString>,
     /// The value of `ETCDCTL_WATCH_RANGE_END`.
@@ -181,22 +181,22 @@ pub(crate) struct WatchArgs {
     pub(crate) env_range_end: Option<OsString>,
 }
 
-/// One line of a transaction's request lists.
+/// One `put`, `get` or `del` line that `kvctl txn` reads from standard input.
 #[derive(Parser, Debug)]
 #[command(no_binary_name = true, disable_help_subcommand = true, infer_subcommands = true)]
-pub(crate) struct Line {
+pub(crate) struct TxnLine {
     #[command(subcommand)]
-    pub(crate) op: LineOp,
+    pub(crate) op: TxnLineOp,
 }
 
 #[derive(Subcommand, Debug)]
-pub(crate) enum LineOp {
+pub(crate) enum TxnLineOp {
     Put(PutArgs),
     Get(Box<GetArgs>),
     Del(DelArgs),
 }
 
-/// One line of an interactive watch.
+/// One `watch` line that `kvctl watch --interactive` reads from standard input.
 #[derive(Parser, Debug)]
 #[command(no_binary_name = true)]
 pub(crate) struct WatchLine {
@@ -208,16 +208,16 @@ pub(crate) struct WatchLine {
 pub(crate) enum LeaseCommand {
     /// Creates leases
     #[command(override_usage = "grant <ttl>")]
-    Grant(Ignored),
+    Grant(PlainArgs),
     /// Keeps leases alive (renew)
     #[command(override_usage = "keep-alive [options] <leaseID>")]
     KeepAlive(LeaseKeepAliveArgs),
     /// List all active leases
     #[command(override_usage = "list")]
-    List(Ignored),
+    List(PlainArgs),
     /// Revokes leases
     #[command(override_usage = "revoke <leaseID>")]
-    Revoke(Ignored),
+    Revoke(PlainArgs),
     /// Get lease information
     #[command(override_usage = "timetolive <leaseID> [options]")]
     Timetolive(LeaseTimeToLiveArgs),
@@ -247,7 +247,7 @@ pub(crate) struct LockArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// Time after which the lock is lost if it cannot be renewed: seconds, or a duration such as 10s or 2m
-    #[arg(long, value_name = "duration", default_value = "10", value_parser = session_ttl,
+    #[arg(long, value_name = "duration", default_value = "10", value_parser = parse_lock_ttl,
           allow_hyphen_values = true)]
     pub(crate) ttl: i64,
     /// Do not wait if the lock is held: exit with code 75 instead
@@ -256,8 +256,8 @@ pub(crate) struct LockArgs {
 }
 
 /// Parses a duration, or a plain number of seconds as etcdctl does.
-fn session_ttl(text: &str) -> Result<i64, String> {
-    decimal(text).or_else(|_| time_to_live(text))
+fn parse_lock_ttl(text: &str) -> Result<i64, String> {
+    parse_decimal(text).or_else(|_| parse_time_to_live(text))
 }
 
 #[derive(Args, Clone, Debug)]

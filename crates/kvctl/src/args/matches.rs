@@ -6,14 +6,17 @@ use std::ffi::{OsStr, OsString};
 use clap::ArgMatches;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-pub(super) fn read(root: &clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+pub(super) fn parse_words(
+    root: &clap::Command,
+    words: &[OsString],
+) -> Result<ArgMatches, clap::Error> {
     let program = OsStr::new("kvctl").to_owned();
     root.clone().try_get_matches_from(std::iter::once(program).chain(words.iter().cloned()))
 }
 
 /// Returns pflag's message for a command line that clap refused, or `None` if it asks for help.
-pub(super) fn message(err: &clap::Error) -> Option<String> {
-    let flag = context(err, ContextKind::InvalidArg);
+pub(super) fn pflag_error_message(err: &clap::Error) -> Option<String> {
+    let flag = error_context(err, ContextKind::InvalidArg);
     // clap includes the value's type in a flag's name: `--limit <int>`, `-w, --write-out <string>`.
     let option = flag
         .as_deref()
@@ -22,7 +25,7 @@ pub(super) fn message(err: &clap::Error) -> Option<String> {
         .find(|word| word.starts_with("--"))
         .unwrap_or(flag.as_deref().unwrap_or_default());
     let name = option.split(['=', '[']).next().unwrap_or(option);
-    let value = context(err, ContextKind::InvalidValue).unwrap_or_default();
+    let value = error_context(err, ContextKind::InvalidValue).unwrap_or_default();
     Some(match err.kind() {
         ErrorKind::DisplayHelp => return None,
         ErrorKind::UnknownArgument => match flag.as_deref() {
@@ -40,7 +43,7 @@ pub(super) fn message(err: &clap::Error) -> Option<String> {
             format!("invalid argument {value} for \"{name}\" flag: {why}")
         }
         ErrorKind::InvalidSubcommand => {
-            let word = context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
+            let word = error_context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
             format!("unknown command {}", kvd_base::go::quote::quote(word.as_bytes()))
         }
         _ => {
@@ -51,7 +54,7 @@ pub(super) fn message(err: &clap::Error) -> Option<String> {
     })
 }
 
-pub(super) fn context(err: &clap::Error, kind: ContextKind) -> Option<String> {
+pub(super) fn error_context(err: &clap::Error, kind: ContextKind) -> Option<String> {
     match err.get(kind)? {
         ContextValue::String(text) => Some(text.clone()),
         _ => None,

@@ -6,17 +6,17 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, FromArgMatches};
 
 use super::environment::{Environment, is_set};
-use super::kv::{Line, LineOp, WatchLine};
-use super::matches::{context, message, read};
-use super::tree::{CommandLine, command, line_command, watch_line_command};
+use super::kv::{TxnLine, TxnLineOp, WatchLine};
+use super::matches::{error_context, parse_words, pflag_error_message};
+use super::tree::{CommandLine, command, txn_line_command, watch_line_command};
 use super::{Command, Globals, GoBackArgs, MirrorCommand, ProfileCommand, WatchArgs};
-use super::{habits, help, limits, surplus};
+use super::{equivalents, help, limits, surplus};
 use crate::failure::Failure;
 use crate::profiles::{self, Profile, Profiles};
 
 /// A successfully parsed command line.
 #[derive(Debug)]
-pub(crate) enum Parsed {
+pub(crate) enum ParsedCommandLine {
     Run(Box<Globals>, Box<Command>),
     /// Print this text to standard output.
     Help(String),
@@ -28,51 +28,54 @@ pub(crate) fn parse(
     words: &[OsString],
     environment: &Environment,
     warn: &mut dyn FnMut(String),
-) -> Result<Parsed, Failure> {
+) -> Result<ParsedCommandLine, Failure> {
     let root = command();
     let version = [OsString::from("version")];
     let words = if words == ["--version"] { &version } else { words };
-    let words = &limits::rename_user(words, help::move_commands_first(&root, words).1)[..];
-    let matches = match read(&root, words) {
+    let words = &limits::rename_user_flag(words, help::move_commands_first(&root, words).1)[..];
+    let matches = match parse_words(&root, words) {
         Ok(matches) => matches,
         Err(err) if err.kind() == ErrorKind::DisplayHelp => {
-            return Ok(Parsed::Help(help::of(&help::path(&root, words))));
+            return Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, words))));
         }
         Err(err) if lacks_subcommand(&err) => {
-            return Ok(Parsed::Help(help::of(&help::path(&root, words))));
+            return Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, words))));
         }
-        Err(err) => return Err(failure(&err, &root, words)),
+        Err(err) => return Err(usage_failure(&err, &root, words)),
     };
     let line = from_matches(&matches)?;
     let Some(command) = line.command else {
-        return Ok(Parsed::Help(help::of(&[&root])));
+        return Ok(ParsedCommandLine::Help(help::help_text(&[&root])));
     };
-    surplus::refuse(&command)?;
+    surplus::refuse_extra_args(&command)?;
     match command {
-        Command::Help(topic) => Ok(Parsed::Help(help::of(&help::path(&root, &topic.words)))),
+        Command::Help(topic) => {
+            Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, &topic.words))))
+        }
         Command::Endpoint(ref endpoint) if endpoint.command.is_none() => {
-            Ok(Parsed::Help(help::of(&help::path(&root, words))))
+            Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, words))))
         }
         Command::Version(_) | Command::Completion(_) | Command::Options(_) | Command::Certs(_) => {
-            Ok(Parsed::Run(Box::new(line.globals), Box::new(command)))
+            Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
         }
         Command::Profile(mut profile) => {
             if let ProfileCommand::Add(add) = &mut profile {
                 add.flags = given_globals(&root, &matches);
             }
             let command = Command::Profile(profile);
-            Ok(Parsed::Run(Box::new(line.globals), Box::new(command)))
+            Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
         }
         _ => {
             let mut all = environment.flags(&root, &matches, warn)?;
             all.extend(words.to_vec());
-            let matches = read(&root, &all).map_err(|err| failure(&err, &root, words))?;
+            let matches =
+                parse_words(&root, &all).map_err(|err| usage_failure(&err, &root, words))?;
             let mut line = from_matches(&matches)?;
             let (profile, mut with_profile) = profile_flags(&root, &line.globals, &matches)?;
             if !with_profile.is_empty() {
                 with_profile.extend(all);
-                let matches = read(&root, &with_profile);
-                line = from_matches(&matches.map_err(|err| failure(&err, &root, words))?)?;
+                let matches = parse_words(&root, &with_profile);
+                line = from_matches(&matches.map_err(|err| usage_failure(&err, &root, words))?)?;
                 line.globals.used_profile = profile;
             }
             let mut command = line.command.unwrap_or(command);
@@ -87,7 +90,7 @@ pub(crate) fn parse(
             {
                 environment.add_etcd_login(etcd);
             }
-            Ok(Parsed::Run(Box::new(line.globals), Box::new(command)))
+            Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
         }
     }
 }
@@ -129,32 +132,32 @@ pub(super) fn profile_flags(
     Ok((name.map(str::to_owned), flags.collect()))
 }
 
-/// Reads one line of a transaction's request lists.
-pub(crate) fn line_op(args: Vec<Vec<u8>>) -> Result<LineOp, String> {
+/// Parses one `put`, `get` or `del` line of the input of `kvctl txn`.
+pub(crate) fn parse_txn_line(args: Vec<Vec<u8>>) -> Result<TxnLineOp, String> {
     use std::os::unix::ffi::OsStringExt as _;
     let words: Vec<OsString> = args.into_iter().map(OsString::from_vec).collect();
-    let matches = line_command().try_get_matches_from(words).map_err(|err| {
-        message(&err).unwrap_or_else(|| {
+    let matches = txn_line_command().try_get_matches_from(words).map_err(|err| {
+        pflag_error_message(&err).unwrap_or_else(|| {
             "help is not available for requests that are \
             read from standard input"
                 .to_owned()
         })
     })?;
-    let line = Line::from_arg_matches(&matches).map_err(|err| err.to_string())?;
-    surplus::refuse_in_line(&line.op).map_err(|failure| failure.message)?;
+    let line = TxnLine::from_arg_matches(&matches).map_err(|err| err.to_string())?;
+    surplus::check_txn_line_args(&line.op).map_err(|failure| failure.message)?;
     Ok(line.op)
 }
 
 /// Reads one line of an interactive watch, which begins with the word `watch`.
-pub(crate) fn watch_line(args: Vec<Vec<u8>>) -> Result<WatchArgs, String> {
+pub(crate) fn parse_watch_line(args: Vec<Vec<u8>>) -> Result<WatchArgs, String> {
     use std::os::unix::ffi::OsStringExt as _;
     let words: Vec<OsString> = args.into_iter().skip(1).map(OsString::from_vec).collect();
     let is_separated = words.iter().any(|word| word == "--");
-    let matches = watch_line_command()
-        .try_get_matches_from(words)
-        .map_err(|err| message(&err).unwrap_or_else(|| "pflag: help requested".to_owned()))?;
+    let matches = watch_line_command().try_get_matches_from(words).map_err(|err| {
+        pflag_error_message(&err).unwrap_or_else(|| "pflag: help requested".to_owned())
+    })?;
     let line = WatchLine::from_arg_matches(&matches).map_err(|err| err.to_string())?;
-    surplus::watch(&line.watch).map_err(|failure| failure.message)?;
+    surplus::check_watch_args(&line.watch).map_err(|failure| failure.message)?;
     Ok(WatchArgs { is_separated, ..line.watch })
 }
 
@@ -165,10 +168,10 @@ fn from_matches(matches: &ArgMatches) -> Result<CommandLine, Failure> {
     Ok(line)
 }
 
-/// Turns clap's error into cobra's: the message, then the usage of the command.
-fn failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failure {
-    let path = help::path(root, words);
-    let Some(mut text) = message(err) else {
+/// Converts a clap error to a failure in etcdctl's format: the message, followed by the command's usage.
+fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failure {
+    let path = help::command_path(root, words);
+    let Some(mut text) = pflag_error_message(err) else {
         return Failure::error(err.to_string());
     };
     // clap reports a flag's long form, but pflag reports the form that the user typed.
@@ -177,20 +180,22 @@ fn failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failu
         text = format!("flag needs an argument: '{letter}' in {last}");
     }
     if err.kind() == ErrorKind::InvalidSubcommand {
-        let parents = help::names(&path);
-        let word = context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
-        let similar = help::similar(path[path.len() - 1], &word);
-        let habit = if path.len() == 1 { habits::command(&word) } else { None };
-        let similar = habits::moved_to_kvutl(words).or(habit).unwrap_or(similar);
+        let parents = help::full_command_name(&path);
+        let word = error_context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
+        let similar = help::suggest_similar_commands(path[path.len() - 1], &word);
+        let equivalent = if path.len() == 1 { equivalents::hint_for_command(&word) } else { None };
+        let similar = equivalents::hint_for_restore(words).or(equivalent).unwrap_or(similar);
         let details = format!("{similar}Run '{parents} --help' for usage.\n");
         return Failure::error(format!("{text} for \"{parents}\"")).with_details(details);
     }
-    let hint = match context(err, ContextKind::InvalidArg) {
-        Some(flag) if err.kind() == ErrorKind::UnknownArgument => habits::moved_to_kvutl(words)
-            .or_else(|| help::missing_dash(&path, &flag, words))
-            .or_else(|| habits::flag(&flag))
-            .or_else(|| help::similar_flag(&path, &flag))
-            .or_else(|| help::as_value(&path, &flag)),
+    let hint = match error_context(err, ContextKind::InvalidArg) {
+        Some(flag) if err.kind() == ErrorKind::UnknownArgument => {
+            equivalents::hint_for_restore(words)
+                .or_else(|| help::hint_for_missing_dash(&path, &flag, words))
+                .or_else(|| equivalents::hint_for_flag(&flag))
+                .or_else(|| help::suggest_similar_flag(&path, &flag))
+                .or_else(|| help::hint_for_dash_value(&path, &flag))
+        }
         _ => None,
     };
     let usage = help::usage(&path);
@@ -204,7 +209,7 @@ fn short_flag(word: &str) -> Option<char> {
     letters.next().is_none().then_some(letter)
 }
 
-/// Reports whether a command group, such as `member`, was given without a subcommand. kvctl then lists them.
+/// Returns true if a command group, such as `member`, was given without a subcommand.
 fn lacks_subcommand(err: &clap::Error) -> bool {
     matches!(
         err.kind(),

@@ -9,25 +9,25 @@ use clap::{Arg, Command, FromArgMatches as _, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 
 use super::environment::Environment;
-use super::matches::read;
+use super::matches::parse_words;
 use super::parse::profile_flags;
 use super::{Globals, command};
 
 /// Asks the server for the names that start with a prefix. Returns each with a description.
-pub(crate) type Source = fn(&Globals, &str) -> Vec<(String, String)>;
+pub(crate) type NameLookup = fn(&Globals, &str) -> Vec<(String, String)>;
 
 /// The lookup function for each kind of name that the server knows.
 #[derive(Clone, Copy)]
-pub(crate) struct Sources {
-    pub(crate) keys: Source,
-    pub(crate) members: Source,
-    pub(crate) leases: Source,
-    pub(crate) users: Source,
-    pub(crate) roles: Source,
+pub(crate) struct NameLookups {
+    pub(crate) keys: NameLookup,
+    pub(crate) members: NameLookup,
+    pub(crate) leases: NameLookup,
+    pub(crate) users: NameLookup,
+    pub(crate) roles: NameLookup,
 }
 
 /// The suggested values of flags, by clap's argument ID.
-const FIXED_VALUES: [(&str, &[&str]); 10] = [
+const FLAG_VALUE_SUGGESTIONS: [(&str, &[&str]); 10] = [
     ("write_out", &["simple", "table", "json", "fields", "protobuf"]),
     ("consistency", &["l", "s"]),
     ("order", &["ASCEND", "DESCEND"]),
@@ -90,24 +90,24 @@ enum ArgumentKind {
 }
 
 /// Returns the clap definition with completers attached. `typed` contains the words up to the cursor.
-pub(crate) fn suggesting(sources: Sources, typed: &[OsString]) -> Command {
+pub(crate) fn command_with_completers(sources: NameLookups, typed: &[OsString]) -> Command {
     add_completers(command(), "", sources, typed)
 }
 
 fn add_completers(
     command: Command,
     full_name: &str,
-    sources: Sources,
+    sources: NameLookups,
     typed: &[OsString],
 ) -> Command {
-    let word = ARGUMENT_KINDS
+    let kind = ARGUMENT_KINDS
         .iter()
         .find(|(name, _)| *name == full_name)
-        .map_or(ArgumentKind::Nothing, |(_, word)| *word);
+        .map_or(ArgumentKind::Nothing, |(_, kind)| *kind);
     command
         .mut_args(|arg| {
             if arg.is_positional() {
-                complete_argument(arg, word, sources, typed)
+                complete_argument(arg, kind, sources, typed)
             } else {
                 complete_flag(arg)
             }
@@ -123,20 +123,25 @@ fn complete_flag(arg: Arg) -> Arg {
     if FILE_FLAGS.contains(&&id[..]) {
         return arg.value_hint(ValueHint::FilePath);
     }
-    match FIXED_VALUES.iter().find(|(name, _)| *name == id) {
+    match FLAG_VALUE_SUGGESTIONS.iter().find(|(name, _)| *name == id) {
         Some((_, values)) => arg.add(fixed_values(values)),
         None => arg,
     }
 }
 
-fn complete_argument(arg: Arg, word: ArgumentKind, sources: Sources, typed: &[OsString]) -> Arg {
+fn complete_argument(
+    arg: Arg,
+    kind: ArgumentKind,
+    sources: NameLookups,
+    typed: &[OsString],
+) -> Arg {
     let arg = arg.hide(false);
-    match word {
-        ArgumentKind::Key => arg.add(from_server(sources.keys, typed.to_vec())),
-        ArgumentKind::Member => arg.add(from_server(sources.members, typed.to_vec())),
-        ArgumentKind::Lease => arg.add(from_server(sources.leases, typed.to_vec())),
-        ArgumentKind::User => arg.add(from_server(sources.users, typed.to_vec())),
-        ArgumentKind::Role => arg.add(from_server(sources.roles, typed.to_vec())),
+    match kind {
+        ArgumentKind::Key => arg.add(server_completer(sources.keys, typed.to_vec())),
+        ArgumentKind::Member => arg.add(server_completer(sources.members, typed.to_vec())),
+        ArgumentKind::Lease => arg.add(server_completer(sources.leases, typed.to_vec())),
+        ArgumentKind::User => arg.add(server_completer(sources.users, typed.to_vec())),
+        ArgumentKind::Role => arg.add(server_completer(sources.roles, typed.to_vec())),
         ArgumentKind::File => arg.value_hint(ValueHint::AnyPath),
         ArgumentKind::Shell => arg.add(fixed_values(&["bash", "zsh", "fish", "powershell"])),
         ArgumentKind::Nothing => arg,
@@ -147,9 +152,9 @@ fn fixed_values(values: &'static [&'static str]) -> ArgValueCandidates {
     ArgValueCandidates::new(|| values.iter().map(CompletionCandidate::new).collect())
 }
 
-fn from_server(source: Source, typed: Vec<OsString>) -> ArgValueCompleter {
+fn server_completer(source: NameLookup, typed: Vec<OsString>) -> ArgValueCompleter {
     ArgValueCompleter::new(move |current: &OsStr| {
-        let (Some(prefix), Some(globals)) = (current.to_str(), globals(&typed)) else {
+        let (Some(prefix), Some(globals)) = (current.to_str(), parse_typed_globals(&typed)) else {
             return Vec::new();
         };
         source(&globals, prefix)
@@ -163,15 +168,15 @@ fn from_server(source: Source, typed: Vec<OsString>) -> ArgValueCompleter {
 }
 
 /// Returns the global flags of the unfinished command line, the environment and the profile.
-fn globals(words: &[OsString]) -> Option<Globals> {
+fn parse_typed_globals(words: &[OsString]) -> Option<Globals> {
     let root = command().ignore_errors(true);
-    let line = read(&root, words).ok()?;
+    let line = parse_words(&root, words).ok()?;
     let environment = Environment::new(std::env::vars_os());
     let mut all = environment.flags(&root, &line, &mut |_| {}).ok()?;
     all.extend_from_slice(words);
-    let matches = read(&root, &all).ok()?;
+    let matches = parse_words(&root, &all).ok()?;
     let globals = Globals::from_arg_matches(&matches).ok()?;
     let (_, mut with_profile) = profile_flags(&root, &globals, &matches).ok()?;
     with_profile.extend(all);
-    Globals::from_arg_matches(&read(&root, &with_profile).ok()?).ok()
+    Globals::from_arg_matches(&parse_words(&root, &with_profile).ok()?).ok()
 }

@@ -2,7 +2,7 @@
 //!
 //! Commands that are not listed here check their own argument count, with etcdctl's messages.
 //!
-//! Differs from etcd: etcdctl ignores such words, and stores `hello`.
+//! Differs from etcd: etcdctl ignores surplus arguments, so that example would store only `hello`.
 
 use std::ffi::OsString;
 
@@ -12,32 +12,32 @@ use super::cluster::{
     AutopilotCommand, BackupCommand, DowngradeCommand, EndpointCommand, FollowCommand,
     MemberCommand, UpgradeCommand,
 };
-use super::kv::{DelArgs, GetArgs, LeaseCommand, LineOp, PutArgs, WatchArgs};
+use super::kv::{DelArgs, GetArgs, LeaseCommand, PutArgs, TxnLineOp, WatchArgs};
 use super::tools::CheckCommand;
 use super::{Command, LimitCommand, QuotaCommand, RoleCommand};
 use crate::failure::{Failure, Outcome};
 
-const CLIENT: &str = "specify the client with --user or --address";
-const ENDPOINTS: &str = "specify servers with --endpoints";
-const NOTHING: &str = "this command takes no arguments";
-const RANGE: &str = "expected only a key and a range end; quote a key with spaces";
-const VALUE: &str = "quote a value with spaces";
+const CLIENT_ADVICE: &str = "specify the client with --user or --address";
+const ENDPOINTS_ADVICE: &str = "specify servers with --endpoints";
+const NO_ARGS_ADVICE: &str = "this command takes no arguments";
+const RANGE_ADVICE: &str = "expected only a key and a range end; quote a key with spaces";
+const VALUE_ADVICE: &str = "quote a value with spaces";
 
 /// Fails if `command` has more arguments than it uses.
-pub(super) fn refuse(command: &Command) -> Outcome {
+pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
     match command {
-        Command::Get(args) => get(args),
-        Command::Put(args) => put(args),
-        Command::Watch(args) => watch(args),
+        Command::Get(args) => check_get_args(args),
+        Command::Put(args) => check_put_args(args),
+        Command::Watch(args) => check_watch_args(args),
         Command::Endpoint(args) => match &args.command {
             Some(EndpointCommand::Health(args) | EndpointCommand::Status(args)) => {
-                after(0, &args.words, ENDPOINTS)
+                allow_at_most(0, &args.words, ENDPOINTS_ADVICE)
             }
-            Some(EndpointCommand::Hashkv(args)) => after(0, &args.words, ENDPOINTS),
+            Some(EndpointCommand::Hashkv(args)) => allow_at_most(0, &args.words, ENDPOINTS_ADVICE),
             None => Ok(()),
         },
-        Command::Defrag(args) => after(0, &args.words, ENDPOINTS),
-        Command::Member(MemberCommand::List(args)) => after(0, &args.words, NOTHING),
+        Command::Defrag(args) => allow_at_most(0, &args.words, ENDPOINTS_ADVICE),
+        Command::Member(MemberCommand::List(args)) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
         Command::Lease(LeaseCommand::List(args))
         | Command::Downgrade(DowngradeCommand::Cancel(args))
         | Command::Upgrade(UpgradeCommand::Status(args) | UpgradeCommand::Finalize(args))
@@ -53,47 +53,59 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         | Command::Quota(QuotaCommand::List(args))
         | Command::Limit(LimitCommand::List(args))
         | Command::Version(args)
-        | Command::Options(args) => after(0, &args.words, NOTHING),
-        Command::Doctor(args) => after(0, &args.words, NOTHING),
-        Command::Follow(FollowCommand::Check(args)) => after(0, &args.words, NOTHING),
-        Command::Follow(FollowCommand::TakeOver(args)) => after(0, &args.quiet.words, NOTHING),
-        Command::Check(CheckCommand::Perf(args)) => after(0, &args.words, NOTHING),
-        Command::Check(CheckCommand::Datascale(args)) => after(0, &args.words, NOTHING),
-        Command::Limit(LimitCommand::Set(args)) => after(0, &args.limited.words, CLIENT),
-        Command::Limit(LimitCommand::Delete(args)) => after(0, &args.words, CLIENT),
-        Command::Top(args) => after(0, &args.words, NOTHING),
-        Command::Playground(args) => after(0, &args.words, NOTHING),
-        Command::Role(RoleCommand::GrantPermission(args)) => after(4, &args.words, RANGE),
-        Command::Role(RoleCommand::RevokePermission(args)) => after(3, &args.words, RANGE),
+        | Command::Options(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Doctor(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Follow(FollowCommand::Check(args)) => {
+            allow_at_most(0, &args.words, NO_ARGS_ADVICE)
+        }
+        Command::Follow(FollowCommand::TakeOver(args)) => {
+            allow_at_most(0, &args.quiet.words, NO_ARGS_ADVICE)
+        }
+        Command::Check(CheckCommand::Perf(args)) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Check(CheckCommand::Datascale(args)) => {
+            allow_at_most(0, &args.words, NO_ARGS_ADVICE)
+        }
+        Command::Limit(LimitCommand::Set(args)) => {
+            allow_at_most(0, &args.limited.words, CLIENT_ADVICE)
+        }
+        Command::Limit(LimitCommand::Delete(args)) => allow_at_most(0, &args.words, CLIENT_ADVICE),
+        Command::Top(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Playground(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Role(RoleCommand::GrantPermission(args)) => {
+            allow_at_most(4, &args.words, RANGE_ADVICE)
+        }
+        Command::Role(RoleCommand::RevokePermission(args)) => {
+            allow_at_most(3, &args.words, RANGE_ADVICE)
+        }
         _ => Ok(()),
     }
 }
 
-/// Refuses surplus words in a line of a transaction.
-pub(super) fn refuse_in_line(op: &LineOp) -> Outcome {
+/// Fails if a `put` or `get` line in the input of `kvctl txn` has too many arguments.
+pub(super) fn check_txn_line_args(op: &TxnLineOp) -> Outcome {
     match op {
-        LineOp::Put(args) => put(args),
-        LineOp::Get(args) => get(args),
-        LineOp::Del(DelArgs { .. }) => Ok(()),
+        TxnLineOp::Put(args) => check_put_args(args),
+        TxnLineOp::Get(args) => check_get_args(args),
+        TxnLineOp::Del(DelArgs { .. }) => Ok(()),
     }
 }
 
-fn get(args: &GetArgs) -> Outcome {
-    after(2, &args.keys, RANGE)
+fn check_get_args(args: &GetArgs) -> Outcome {
+    allow_at_most(2, &args.keys, RANGE_ADVICE)
 }
 
-fn put(args: &PutArgs) -> Outcome {
-    after(2, &args.words, VALUE)
+fn check_put_args(args: &PutArgs) -> Outcome {
+    allow_at_most(2, &args.words, VALUE_ADVICE)
 }
 
-/// Refuses surplus words of a watch.
-pub(super) fn watch(args: &WatchArgs) -> Outcome {
-    after(2, &args.keys, "to run a command, put -- before it")
+/// Fails if `watch` has more arguments than a key and a range end.
+pub(super) fn check_watch_args(args: &WatchArgs) -> Outcome {
+    allow_at_most(2, &args.keys, "to run a command, put -- before it")
 }
 
-/// Fails with `advice` if there are more than `taken` words.
-fn after(taken: usize, words: &[OsString], advice: &str) -> Outcome {
-    let Some(word) = words.get(taken) else {
+/// Fails with `advice` if there are more than `words_max` words.
+fn allow_at_most(words_max: usize, words: &[OsString], advice: &str) -> Outcome {
+    let Some(word) = words.get(words_max) else {
         return Ok(());
     };
     let word = quote(word.as_encoded_bytes());

@@ -5,7 +5,10 @@ use std::time::Duration;
 use super::*;
 use crate::failure::Failure;
 
-fn parsed(words: &[&str], variables: &[(&str, &str)]) -> (Result<Parsed, Failure>, Vec<String>) {
+fn parsed(
+    words: &[&str],
+    variables: &[(&str, &str)],
+) -> (Result<ParsedCommandLine, Failure>, Vec<String>) {
     let words: Vec<_> = words.iter().map(Into::into).collect();
     let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
     let mut warnings = Vec::new();
@@ -16,14 +19,14 @@ fn parsed(words: &[&str], variables: &[(&str, &str)]) -> (Result<Parsed, Failure
 
 fn run(words: &[&str]) -> (Globals, Command) {
     match parsed(words, &[]).0.expect("parsed") {
-        Parsed::Run(globals, command) => (*globals, *command),
-        Parsed::Help(text) => panic!("help: {text}"),
+        ParsedCommandLine::Run(globals, command) => (*globals, *command),
+        ParsedCommandLine::Help(text) => panic!("help: {text}"),
     }
 }
 
 fn help(words: &[&str]) -> String {
     match parsed(words, &[]).0.expect("parsed") {
-        Parsed::Help(text) => text,
+        ParsedCommandLine::Help(text) => text,
         other => panic!("{other:?}"),
     }
 }
@@ -125,7 +128,7 @@ fn the_environment_sets_global_flags_and_ours_wins() {
     let variables =
         [("ETCDCTL_ENDPOINTS", "a:1"), ("KVCTL_ENDPOINTS", "b:2"), ("ETCDCTL_HEX", "true")];
     let (parsed, warnings) = parsed(&["get", "a"], &variables);
-    let Ok(Parsed::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
+    let Ok(ParsedCommandLine::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
     assert_eq!(globals.endpoints(), ["b:2"]);
     assert!(globals.hex);
     assert_eq!(warnings, Vec::<String>::new());
@@ -135,7 +138,7 @@ fn the_environment_sets_global_flags_and_ours_wins() {
 fn every_flag_wins_over_its_variable_without_a_word() {
     for words in [&["--endpoints", "a:1", "get", "a"][..], &["get", "a", "--endpoints=a:1"]] {
         let (parsed, warnings) = parsed(words, &[("ETCDCTL_ENDPOINTS", "b:2")]);
-        let Ok(Parsed::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
+        let Ok(ParsedCommandLine::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
         assert_eq!(globals.endpoints(), ["a:1"]);
         assert_eq!(warnings, Vec::<String>::new());
     }
@@ -147,7 +150,7 @@ fn every_flag_wins_over_its_variable_without_a_word() {
         }
         let default = flag.get_default_values().first();
         let value = default.map_or("x".into(), |default| default.to_string_lossy());
-        let variable = environment::variable("KVCTL_", name);
+        let variable = environment::variable_for_flag("KVCTL_", name);
         let word = format!("--{name}={value}");
         let (parsed, warnings) = parsed(&["alarm", "list", &word], &[(&variable, "y")]);
         parsed.unwrap_or_else(|failure| panic!("{name}: {failure:?}"));
@@ -187,7 +190,7 @@ fn words_that_a_command_would_ignore_are_refused() {
         run(words);
     }
     let line = ["put", "a", "hello", "world"].map(|word| word.as_bytes().to_vec());
-    line_op(line.into()).expect_err("refused in a transaction, too");
+    parse_txn_line(line.into()).expect_err("refused in a transaction, too");
 }
 
 #[test]
@@ -303,7 +306,7 @@ fn help_has_cobras_layout() {
     assert!(root.contains("\nKey-value commands\n  compaction  Compacts"), "{root}");
     let health = help(&["endpoint", "health", "--help"]);
     assert!(health.contains("Global Flags:\n      --cluster   use all endpoints"), "{health}");
-    let options = super::help::options();
+    let options = super::help::global_options_help();
     assert!(help(&["options", "--help"]).ends_with(&options));
     assert!(
         options.contains(

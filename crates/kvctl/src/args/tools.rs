@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, Subcommand};
 use kvd_base::go::number;
 
-use super::common::revision;
+use super::common::parse_revision;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CheckCommand {
@@ -57,14 +57,14 @@ pub(crate) struct MirrorArgs {
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) prefix: OsString,
     /// Specify the kv revision to start to mirror
-    #[arg(long, value_name = "int", default_value = "0", value_parser = revision,
+    #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
     #[arg(
         long,
         value_name = "uint",
         default_value = "128",
-        value_parser = unsigned,
+        value_parser = parse_unsigned,
         help = "Maximum number of operations permitted in a transaction during syncing updates."
     )]
     pub(crate) max_txn_ops: u64,
@@ -86,7 +86,7 @@ pub(crate) struct MirrorArgs {
     /// Disable transport security for client connections
     #[arg(long, default_value = "true")]
     pub(crate) dest_insecure_transport: bool,
-    // No doc comment, because rustdoc would take the brackets for a link.
+    // The help text is an attribute, because rustdoc would read `[:password]` in a doc comment as a link.
     #[arg(
         long,
         value_name = "string",
@@ -127,7 +127,7 @@ pub(crate) struct EtcdArgs {
     /// KVCTL_DEST_USER and KVCTL_DEST_PASSWORD
     #[arg(long, value_name = "string")]
     pub(crate) dest_user: Option<String>,
-    /// Comes only from the environment, which other users cannot read.
+    /// The password for etcd. It is read only from the environment, which other users cannot see.
     #[arg(skip)]
     pub(crate) dest_password: Option<String>,
 }
@@ -141,7 +141,7 @@ pub(crate) struct GoBackArgs {
     pub(crate) ignore_passwords: bool,
 }
 
-fn unsigned(text: &str) -> Result<u64, String> {
+fn parse_unsigned(text: &str) -> Result<u64, String> {
     number::parse_uint(text, 10)
 }
 

@@ -1,4 +1,4 @@
-//! All commands. Most texts are etcdctl's.
+//! The clap definition of all top-level commands. Most help texts are copied from etcdctl.
 
 use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use kvd_base::go::number;
@@ -10,16 +10,16 @@ use super::cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
     FollowCommand, MemberCommand, SnapshotCommand, UpgradeCommand,
 };
-use super::common::Ignored;
+use super::common::PlainArgs;
 use super::extensions::{
     CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
     PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
 use super::kv::{
-    CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, Line, LockArgs, PutArgs, TxnArgs,
+    CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LockArgs, PutArgs, TxnArgs, TxnLine,
     WatchArgs, WatchLine,
 };
-use super::limits::{LIMIT_LONG, LimitCommand, QUOTA_LONG, QuotaCommand};
+use super::limits::{LIMIT_LONG_HELP, LimitCommand, QUOTA_LONG_HELP, QuotaCommand};
 use super::tools::{CheckCommand, MirrorArgs, MirrorCommand};
 
 #[derive(Parser, Debug)]
@@ -44,15 +44,15 @@ pub(crate) enum Command {
     /// Gets the key or a range of keys
     Get(GetArgs),
     /// Puts the given key into the store
-    #[command(long_about = PUT_LONG)]
+    #[command(long_about = PUT_LONG_HELP)]
     Put(PutArgs),
     /// Removes the specified key or range of keys [key, range_end)
     Del(DelArgs),
     /// Txn processes all the requests in one transaction
-    #[command(long_about = TXN_LONG)]
+    #[command(long_about = TXN_LONG_HELP)]
     Txn(TxnArgs),
     /// Compacts the event history in kvd
-    #[command(long_about = COMPACTION_LONG)]
+    #[command(long_about = COMPACTION_LONG_HELP)]
     Compaction(CompactionArgs),
     /// Lists and clears the alarms that block writes
     #[command(subcommand)]
@@ -66,33 +66,33 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Check(CheckCommand),
     /// Prints the version of kvctl
-    Version(Ignored),
+    Version(PlainArgs),
     /// Generate completion script
-    #[command(long_about = COMPLETION_LONG,
+    #[command(long_about = COMPLETION_LONG_HELP,
               override_usage = "completion [bash|zsh|fish|powershell]")]
-    Completion(Ignored),
+    Completion(PlainArgs),
     /// Show the global command-line flags
-    Options(Ignored),
+    Options(PlainArgs),
     /// Help about any command
     #[command(override_usage = "help [command]")]
-    Help(Ignored),
+    Help(PlainArgs),
     /// Defragments the storage of the members at the given endpoints
     Defrag(DefragArgs),
     /// Transfers leadership to another member
     #[command(override_usage = "move-leader <transferee-member-id|name>")]
-    MoveLeader(Ignored),
+    MoveLeader(PlainArgs),
     /// Watches events stream on keys or prefixes
     Watch(WatchArgs),
     /// Grants, renews and revokes leases, which make keys expire
     #[command(subcommand)]
     Lease(LeaseCommand),
     /// Saves a snapshot of a member's data
-    #[command(subcommand, long_about = SNAPSHOT_LONG)]
+    #[command(subcommand, long_about = SNAPSHOT_LONG_HELP)]
     Snapshot(SnapshotCommand),
     /// Copies keys and their changes to another cluster
     MakeMirror(Box<MirrorArgs>),
     /// Acquires a named lock
-    #[command(long_about = LOCK_LONG)]
+    #[command(long_about = LOCK_LONG_HELP)]
     Lock(LockArgs),
     /// Observes and participates in leader election
     Elect(ElectArgs),
@@ -118,67 +118,68 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Controls a live migration or a standby, and its cutover
-    #[command(subcommand, long_about = FOLLOW_LONG)]
+    #[command(subcommand, long_about = FOLLOW_LONG_HELP)]
     Follow(FollowCommand),
     /// Keeps an etcd in step with kvd, and goes back to it
-    #[command(subcommand, long_about = MIRROR_LONG)]
+    #[command(subcommand, long_about = MIRROR_LONG_HELP)]
     Mirror(MirrorCommand),
     /// Manages storage quotas for key prefixes
-    #[command(subcommand, long_about = QUOTA_LONG)]
+    #[command(subcommand, long_about = QUOTA_LONG_HELP)]
     Quota(QuotaCommand),
     /// Manages client rate limits
-    #[command(subcommand, long_about = LIMIT_LONG)]
+    #[command(subcommand, long_about = LIMIT_LONG_HELP)]
     Limit(LimitCommand),
     /// Shows every change to a key since the last compaction
-    #[command(long_about = HISTORY_LONG)]
+    #[command(long_about = HISTORY_LONG_HELP)]
     History(HistoryArgs),
     /// Shows the keys that differ between two revisions
-    #[command(long_about = DIFF_LONG)]
+    #[command(long_about = DIFF_LONG_HELP)]
     Diff(DiffArgs),
     /// Reverts keys to their values at an earlier revision
-    #[command(long_about = REVERT_LONG)]
+    #[command(long_about = REVERT_LONG_HELP)]
     Revert(RevertArgs),
     /// Searches key names and values for a string
-    #[command(long_about = FIND_LONG)]
+    #[command(long_about = FIND_LONG_HELP)]
     Find(FindArgs),
     /// Copies a key or a folder
-    #[command(long_about = COPY_LONG, override_usage = "cp [options] <from> <to>")]
+    #[command(long_about = COPY_LONG_HELP, override_usage = "cp [options] <from> <to>")]
     Cp(CopyArgs),
     /// Moves a key or a folder
-    #[command(long_about = COPY_LONG, override_usage = "mv [options] <from> <to>")]
+    #[command(long_about = COPY_LONG_HELP, override_usage = "mv [options] <from> <to>")]
     Mv(CopyArgs),
     /// Shows the keys as folders, with counts and sizes
-    #[command(long_about = TREE_LONG)]
+    #[command(long_about = TREE_LONG_HELP)]
     Tree(TreeArgs),
     /// Edits a value in your editor
-    #[command(long_about = EDIT_LONG)]
+    #[command(long_about = EDIT_LONG_HELP)]
     Edit(EditArgs),
     /// Prints keys and values as JSON lines
-    #[command(long_about = EXPORT_LONG)]
+    #[command(long_about = EXPORT_LONG_HELP)]
     Export(ExportArgs),
     /// Imports the JSON lines written by `kvctl export`
-    #[command(long_about = IMPORT_LONG)]
+    #[command(long_about = IMPORT_LONG_HELP)]
     Import(ImportArgs),
     /// Diagnoses cluster problems and suggests fixes
-    #[command(long_about = DOCTOR_LONG)]
+    #[command(long_about = DOCTOR_LONG_HELP)]
     Doctor(DoctorArgs),
     /// Shows live cluster activity by member, prefix, client and user
-    #[command(long_about = TOP_LONG)]
+    #[command(long_about = TOP_LONG_HELP)]
     Top(TopArgs),
     /// Runs a temporary local cluster until you press Ctrl-C
-    #[command(long_about = PLAYGROUND_LONG)]
+    #[command(long_about = PLAYGROUND_LONG_HELP)]
     Playground(PlaygroundArgs),
     /// Manages saved connection settings
-    #[command(subcommand, long_about = PROFILE_LONG)]
+    #[command(subcommand, long_about = PROFILE_LONG_HELP)]
     Profile(ProfileCommand),
     /// Creates and renews TLS certificates
-    #[command(subcommand, long_about = CERTS_LONG)]
+    #[command(subcommand, long_about = CERTS_LONG_HELP)]
     Certs(CertsCommand),
 }
 
 impl Command {
-    /// Returns true for the commands that etcdctl does not have, whose output is escaped.
-    pub(crate) fn is_own(&self) -> bool {
+    /// Returns true for the commands that etcdctl does not have. kvctl escapes control characters in their
+    /// output.
+    pub(crate) fn is_kvctl_only(&self) -> bool {
         matches!(
             self,
             Command::Autopilot(_)
@@ -226,17 +227,17 @@ impl Command {
     }
 }
 
-const LOCK_LONG: &str = "Acquires a named lock and holds it until kvctl is interrupted or the given \
+const LOCK_LONG_HELP: &str = "Acquires a named lock and holds it until kvctl is interrupted or the given \
     command exits.\n\n\
     The command gets the lock's key in ETCD_LOCK_KEY and its fencing token in KVD_FENCING_TOKEN.\n\
     SIGTERM is passed on to the command and its descendants, and the lock is held until they end.\n\
     If the lock is lost, the command gets SIGTERM, then SIGKILL after 10 s, and kvctl fails.";
 
-const SNAPSHOT_LONG: &str = "Saves a snapshot of a member's data\n\n\
+const SNAPSHOT_LONG_HELP: &str = "Saves a snapshot of a member's data\n\n\
     Restoring a snapshot requires kvutl, which works offline:\n\n\
     $ kvutl snapshot restore FILE --data-dir=DIR\n";
 
-const PUT_LONG: &str = "\nPuts the given key into the store.\n\n\
+const PUT_LONG_HELP: &str = "\nPuts the given key into the store.\n\n\
     When <value> begins with '-', <value> is interpreted as a flag.\n\
     Insert '--' for workaround:\n\n\
     $ put <key> -- <value>\n$ put -- <key> <value>\n\n\
@@ -244,7 +245,7 @@ const PUT_LONG: &str = "\nPuts the given key into the store.\n\n\
     this command tries to read the value from standard input.\n\n\
     For example,\n$ cat file | put <key>\nwill store the content of the file to <key>.\n";
 
-const TXN_LONG: &str = "Txn reads multiple requests from standard input and applies them as a \
+const TXN_LONG_HELP: &str = "Txn reads multiple requests from standard input and applies them as a \
     single atomic transaction.\n\n\
     A transaction consists of three components, each ended by an empty line:\n\
     1) a list of conditions,\n\
@@ -256,83 +257,83 @@ const TXN_LONG: &str = "Txn reads multiple requests from standard input and appl
     put key2 \"some extra key\"\n---\n\n\
     Conditions: ver, create, mod, val or lease (\"key\"), then =, !=, > or <, then a quoted value.";
 
-const COMPACTION_LONG: &str = "Compacts the event history in kvd\n\n\
+const COMPACTION_LONG_HELP: &str = "Compacts the event history in kvd\n\n\
     The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.";
 
-const FOLLOW_LONG: &str = "Controls a live migration or a standby (kvd --follow), and its cutover.\n\n\
+const FOLLOW_LONG_HELP: &str = "Controls a live migration or a standby (kvd --follow), and its cutover.\n\n\
     $ kvctl follow status\n$ kvctl follow check\n$ kvctl follow take-over\n";
 
-const MIRROR_LONG: &str = "Replicates kvd to an etcd cluster with the same revisions, so that you can \
+const MIRROR_LONG_HELP: &str = "Replicates kvd to an etcd cluster with the same revisions, so that you can \
     switch back to etcd. Restore etcd from a snapshot of kvd first. --endpoints specifies kvd, and the \
     argument specifies etcd.\n\n\
     $ kvctl mirror run etcd-1:2379,etcd-2:2379,etcd-3:2379\n\
     $ kvctl mirror go-back etcd-1:2379,etcd-2:2379,etcd-3:2379\n";
 
-const HISTORY_LONG: &str = "Shows every change to a key since the last compaction, newest first.\n\n\
+const HISTORY_LONG_HELP: &str = "Shows every change to a key since the last compaction, newest first.\n\n\
     $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n";
 
-const DIFF_LONG: &str = "Shows the keys under a prefix that differ between two revisions.\n\n\
+const DIFF_LONG_HELP: &str = "Shows the keys under a prefix that differ between two revisions.\n\n\
     $ kvctl diff app/ --from=10m\n$ kvctl diff --from=120 --to=140 --keys-only\n";
 
-const REVERT_LONG: &str = "Reverts the keys under a prefix to their values at an earlier revision.\n\
+const REVERT_LONG_HELP: &str = "Reverts the keys under a prefix to their values at an earlier revision.\n\
     Shows the changes and asks for confirmation. Fails if another client changes a key in the meantime.\n\
     Keys with a lease are skipped.\n\n\
     $ kvctl revert app/ --to=10m\n\
     $ kvctl revert app/ --to=7d --only-deleted --from-backup=s3://backups/prod\n";
 
-const FIND_LONG: &str = "Searches key names and values for a string, ignoring case, and shows the \
+const FIND_LONG_HELP: &str = "Searches key names and values for a string, ignoring case, and shows the \
     first matching line.\n\n\
     $ kvctl find 10.0.0.7\n\
     $ kvctl find color app/ --keys-only\n";
 
-const COPY_LONG: &str = "A name that ends with / is a folder. Up to 126 keys are handled in a single \
+const COPY_LONG_HELP: &str = "A name that ends with / is a folder. Up to 126 keys are handled in a single \
     transaction. Keys keep their leases.\n\n\
     $ kvctl cp app/config app/config.old\n\
     $ kvctl mv app/ apps/blue/\n";
 
-const TREE_LONG: &str = "Shows the keys as folders, with the number of keys in each.\n\n\
+const TREE_LONG_HELP: &str = "Shows the keys as folders, with the number of keys in each.\n\n\
     $ kvctl tree\n$ kvctl tree /registry/ --depth=2\n$ kvctl tree --by=size\n";
 
-const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and saves it unless another client \
+const EDIT_LONG_HELP: &str = "Opens a value in $VISUAL, $EDITOR or vi, and saves it unless another client \
     has changed the key. Asks for confirmation if your edit makes JSON or YAML invalid.\n\n\
     $ kvctl edit app/config\n";
 
-const EXPORT_LONG: &str = "Prints the keys under a prefix as JSON, one per line, with their leases.\n\n\
+const EXPORT_LONG_HELP: &str = "Prints the keys under a prefix as JSON, one per line, with their leases.\n\n\
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";
 
-const IMPORT_LONG: &str = "Imports the output of `kvctl export`, `etcdctl get -w json` or `consul kv \
+const IMPORT_LONG_HELP: &str = "Imports the output of `kvctl export`, `etcdctl get -w json` or `consul kv \
     export`, from a file or standard input. Skips keys that already have the same value, and asks \
     before overwriting other keys. An interrupted import can safely be run again.\n\n\
     $ kvctl import app.jsonl\n";
 
-const DOCTOR_LONG: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
+const DOCTOR_LONG_HELP: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
     timers, certificates, versions and load. Prints \
     each problem with a suggested fix. The exit status is 0 if there are no problems.\n\n\
     $ kvctl doctor\n$ kvctl doctor --fix\n$ kvctl doctor --production\n";
 
-const TOP_LONG: &str = "Shows members, calls, and the busiest prefixes, clients and users. Rates are \
+const TOP_LONG_HELP: &str = "Shows members, calls, and the busiest prefixes, clients and users. Rates are \
     per second. The rankings require the root role and are not available from etcd. Press q to \
     quit.\n\n\
     $ kvctl top\n\
     $ kvctl top --once -w json | jq .prefixes\n";
 
-const PLAYGROUND_LONG: &str = "Starts a local cluster on free ports, with its data in a temporary \
+const PLAYGROUND_LONG_HELP: &str = "Starts a local cluster on free ports, with its data in a temporary \
     directory. Ctrl-C stops the cluster and deletes the data.\n\n\
     $ kvctl playground --members=5\n\
     $ kvctl playground --tls\n";
 
-const PROFILE_LONG: &str = "Saves endpoints, certificates and users as a named profile for later commands.\n\
+const PROFILE_LONG_HELP: &str = "Saves endpoints, certificates and users as a named profile for later commands.\n\
     Flags and environment variables override the profile.\n\n\
     $ kvctl profile add prod --endpoints=10.0.0.1:2379,10.0.0.2:2379 --cacert=ca.crt\n\
     $ kvctl profile use prod\n$ kvctl --profile=test get app/color\n";
 
-const CERTS_LONG: &str = "Creates and renews certificates in a directory. The first command also \
+const CERTS_LONG_HELP: &str = "Creates and renews certificates in a directory. The first command also \
     creates a CA.\n\n\
     $ kvctl certs member m0 10.0.0.1 m0.example.com\n\
     $ kvctl certs user root\n\
     $ kvctl certs renew\n";
 
-const COMPLETION_LONG: &str = "To load completions:\n\n\
+const COMPLETION_LONG_HELP: &str = "To load completions:\n\n\
     Bash:\n\n  $ source <(kvctl completion bash)\n\n\
     Zsh:\n\n  $ kvctl completion zsh > \"${fpath[1]}/_kvctl\"\n\n\
     fish:\n\n  $ kvctl completion fish | source\n\n\
@@ -343,12 +344,12 @@ pub(crate) fn command() -> clap::Command {
     like_cobra(CommandLine::command())
 }
 
-/// As [`command`], for a line of a transaction.
-pub(super) fn line_command() -> clap::Command {
-    like_cobra(Line::command())
+/// Returns the clap definition of a `put`, `get` or `del` line in the input of `kvctl txn`.
+pub(super) fn txn_line_command() -> clap::Command {
+    like_cobra(TxnLine::command())
 }
 
-/// As [`command`], for a line of an interactive watch.
+/// Returns the clap definition of a `watch` line in the input of `kvctl watch --interactive`.
 pub(super) fn watch_line_command() -> clap::Command {
     like_cobra(WatchLine::command())
 }

@@ -19,19 +19,19 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 use authority::{Authority, CA, DAY, Subject};
 
-const DAYS_MAX: u32 = 3650;
+const VALIDITY_DAYS_MAX: u32 = 3650;
 /// Hosts that every member's certificate includes, for local clients and forwarded ports.
-const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 pub(crate) fn run(command: &CertsCommand, to: &mut Streams<'_>) -> Outcome {
     match command {
-        CertsCommand::Member(args) => member(&args.certs, &args.common_name, to),
-        CertsCommand::User(args) => user(args, to),
-        CertsCommand::Renew(args) => renew(args, to),
+        CertsCommand::Member(args) => issue_member_certificate(&args.certs, &args.common_name, to),
+        CertsCommand::User(args) => issue_user_certificate(args, to),
+        CertsCommand::Renew(args) => renew_certificates(args, to),
     }
 }
 
-fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome {
+fn issue_member_certificate(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome {
     let words = words(args);
     let Some((name, hosts @ [_, ..])) = words.split_first() else {
         return Err(Failure::bad_args(
@@ -42,9 +42,9 @@ fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome 
     let hosts = hosts.iter().flat_map(|hosts| hosts.split(','));
     let subject = Subject {
         common_name: common_name.to_owned(),
-        hosts: hosts.map(host).collect::<Result<_, _>>()?,
+        hosts: hosts.map(parse_host).collect::<Result<_, _>>()?,
     };
-    let [cert, key, ca] = issue(args, name, subject, to)?;
+    let [cert, key, ca] = issue_certificate(args, name, subject, to)?;
     // A JSON string is also a valid YAML string.
     let [cert, key, ca, common_name] = [&cert, &key, &ca, common_name].map(serde_json::Value::from);
     let port = format!(
@@ -59,7 +59,7 @@ fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome 
     Ok(())
 }
 
-fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
+fn issue_user_certificate(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     let [name] = &words(args)[..] else {
         return Err(Failure::bad_args("certs user requires one name, such as root"));
     };
@@ -69,12 +69,12 @@ fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
         )));
     }
     let subject = Subject { common_name: name.clone(), hosts: BTreeSet::new() };
-    let [cert, key, ca] = issue(args, name, subject, to)?.map(shell_word);
+    let [cert, key, ca] = issue_certificate(args, name, subject, to)?.map(shell_word);
     writeln!(to.out, "export KVCTL_CACERT={ca} KVCTL_CERT={cert} KVCTL_KEY={key}")?;
     Ok(())
 }
 
-fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
+fn renew_certificates(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     let validity = validity(args)?;
     let mut names = words(args);
     let mut authority = Authority::open(&args.dir)?;
@@ -99,7 +99,7 @@ fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
 
 /// Issues a certificate, creating the CA first if necessary. Returns the paths of the certificate, its key
 /// and the CA.
-fn issue(
+fn issue_certificate(
     args: &CertsArgs,
     name: &str,
     mut subject: Subject,
@@ -141,7 +141,8 @@ fn issue(
     Ok(files)
 }
 
-/// Adds the loopback hosts that the CA may sign. One forbidden host would make the whole certificate invalid.
+/// Adds the loopback hosts that the CA's name constraints allow. A single forbidden host would make the whole
+/// certificate invalid.
 fn add_loopback(subject: &mut Subject, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
     for host in &subject.hosts {
         if !authority.may_sign(host)? {
@@ -151,7 +152,7 @@ fn add_loopback(subject: &mut Subject, authority: &Authority, to: &mut Streams<'
             )));
         }
     }
-    for host in LOOPBACK {
+    for host in LOOPBACK_HOSTS {
         if authority.may_sign(host)? {
             subject.hosts.insert(host.to_owned());
         } else {
@@ -179,8 +180,8 @@ fn words(args: &CertsArgs) -> Vec<String> {
 
 fn validity(args: &CertsArgs) -> Result<Duration, Failure> {
     match u32::try_from(args.days) {
-        Ok(days @ 1..=DAYS_MAX) => Ok(DAY * days),
-        _ => Err(Failure::bad_args(format!("--days must be from 1 to {DAYS_MAX}"))),
+        Ok(days @ 1..=VALIDITY_DAYS_MAX) => Ok(DAY * days),
+        _ => Err(Failure::bad_args(format!("--days must be from 1 to {VALIDITY_DAYS_MAX}"))),
     }
 }
 
@@ -204,7 +205,7 @@ fn is_allowed_in_name(letter: char) -> bool {
 }
 
 /// Checks an IP address, or a DNS name that may begin with `*.`.
-fn host(text: &str) -> Result<String, Failure> {
+fn parse_host(text: &str) -> Result<String, Failure> {
     if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(address.to_string());
     }

@@ -25,20 +25,20 @@ const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 /// Time limit for deleting the check's keys, and again for compacting them.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which keys are handed to the clients. Timers are too imprecise for a shorter one.
-const TICK: Duration = Duration::from_millis(2);
+/// Interval at which new keys are queued for the clients to put. Timers are too imprecise for a shorter one.
+const KEY_DISPATCH_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A workload that the cluster must sustain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Load {
+struct Workload {
     /// Puts per second.
     rate: u64,
     clients: usize,
     duration: Duration,
 }
 
-impl Load {
-    fn named(name: &str) -> Result<Load, Failure> {
+impl Workload {
+    fn named(name: &str) -> Result<Workload, Failure> {
         let (rate, clients) = match name {
             "s" | "small" => (150, 50),
             "m" | "medium" => (1_000, 200),
@@ -46,12 +46,12 @@ impl Load {
             "xl" | "xLarge" => (15_000, 1_000),
             _ => return Err(Failure::bad_feature(format!("unknown load option {name}"))),
         };
-        Ok(Load { rate, clients, duration: Duration::from_secs(60) })
+        Ok(Workload { rate, clients, duration: Duration::from_secs(60) })
     }
 }
 
 pub(crate) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_>) -> Outcome {
-    let load = Load::named(&args.load)?;
+    let load = Workload::named(&args.load)?;
     let session = Session::open(globals, to).await?;
     let first = session.client.clone();
     let options = GetOptions::new().prefix().limit(1);
@@ -65,99 +65,114 @@ pub(crate) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_
     }
     let mut clients = vec![first.clone()];
     while clients.len() < load.clients {
-        clients.push(session.another(globals, session.endpoints())?);
+        clients.push(session.new_client(globals, session.endpoints())?);
     }
-    let figures = run(clients, load, &args.prefix).await;
+    let measurements = run_workload(clients, load, &args.prefix).await;
     clean_up(&first, args, to).await?;
-    verdict(&figures, load, to)
+    print_verdict(&measurements, load, to)
 }
 
 /// The results of the puts.
 #[derive(Debug, Default)]
-struct Figures {
-    seconds: Vec<f64>,
+struct Measurements {
+    latencies: Vec<f64>,
     errors: BTreeMap<String, usize>,
-    total: f64,
+    elapsed_seconds: f64,
 }
 
-impl Figures {
+impl Measurements {
     fn rate(&self) -> f64 {
-        if self.total > 0.0 { self.seconds.len() as f64 / self.total } else { 0.0 }
+        if self.elapsed_seconds > 0.0 {
+            self.latencies.len() as f64 / self.elapsed_seconds
+        } else {
+            0.0
+        }
     }
 
     fn slowest(&self) -> f64 {
-        self.seconds.iter().copied().fold(0.0, f64::max)
+        self.latencies.iter().copied().fold(0.0, f64::max)
     }
 
     fn deviation(&self) -> f64 {
-        let count = self.seconds.len().max(1) as f64;
-        let mean = self.seconds.iter().sum::<f64>() / count;
-        let squares: f64 = self.seconds.iter().map(|one| (one - mean).powi(2)).sum();
+        let count = self.latencies.len().max(1) as f64;
+        let mean = self.latencies.iter().sum::<f64>() / count;
+        let squares: f64 = self.latencies.iter().map(|one| (one - mean).powi(2)).sum();
         (squares / count).sqrt()
     }
 }
 
 /// Runs the workload until its time is up or the user interrupts it.
-async fn run(clients: Vec<Client>, load: Load, prefix: &str) -> Figures {
+async fn run_workload(clients: Vec<Client>, load: Workload, prefix: &str) -> Measurements {
     let (keys, queue) = mpsc::channel::<Vec<u8>>(clients.len());
     let queue = Arc::new(Mutex::new(queue));
     let started = Instant::now();
     let mut workers = JoinSet::new();
     for client in clients {
-        workers.spawn(work(client, Arc::clone(&queue)));
+        workers.spawn(put_queued_keys(client, Arc::clone(&queue)));
     }
     let bar = ProgressBar::new(load.duration.as_secs()).with_style(bar_style());
-    pace(keys, load, prefix, &bar).await;
+    produce_keys(keys, load, prefix, &bar).await;
     bar.finish();
     if !bar.is_hidden() {
-        // The bar leaves the cursor at its end, so the verdict needs a new line.
+        // The progress bar does not end its line, so add a newline before the results are printed.
         eprintln!();
     }
-    let mut figures = Figures::default();
+    let mut measurements = Measurements::default();
     while let Some(worker) = workers.join_next().await {
         match worker {
             Ok(one) => {
-                figures.seconds.extend(one.seconds);
+                measurements.latencies.extend(one.latencies);
                 for (error, count) in one.errors {
-                    *figures.errors.entry(error).or_default() += count;
+                    *measurements.errors.entry(error).or_default() += count;
                 }
             }
-            Err(err) => *figures.errors.entry(err.to_string()).or_default() += 1,
+            Err(err) => *measurements.errors.entry(err.to_string()).or_default() += 1,
         }
     }
-    figures.total = started.elapsed().as_secs_f64();
-    figures
+    measurements.elapsed_seconds = started.elapsed().as_secs_f64();
+    measurements
 }
 
 pub(crate) fn bar_style() -> ProgressStyle {
-    // An invalid template would affect only the appearance.
+    // Fall back to the default style if the template is invalid, because only the appearance is affected.
     ProgressStyle::with_template("{pos} / {len} [{bar:40}] {percent}% {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
 /// Puts each key from the queue, until the queue is closed and empty.
-async fn work(client: Client, queue: Arc<Mutex<mpsc::Receiver<Vec<u8>>>>) -> Figures {
-    let mut figures = Figures::default();
+async fn put_queued_keys(
+    client: Client,
+    queue: Arc<Mutex<mpsc::Receiver<Vec<u8>>>>,
+) -> Measurements {
+    let mut measurements = Measurements::default();
     let value = vec![0; VALUE_BYTES];
     loop {
         let next = queue.lock().await.recv().await;
-        let Some(key) = next else { return figures };
+        let Some(key) = next else { return measurements };
         let started = Instant::now();
         match client.put(key, value.clone(), PutOptions::new()).await {
-            Ok(_) => figures.seconds.push(started.elapsed().as_secs_f64()),
-            Err(err) => *figures.errors.entry(failure::text(&err)).or_default() += 1,
+            Ok(_) => measurements.latencies.push(started.elapsed().as_secs_f64()),
+            Err(err) => {
+                *measurements.errors.entry(failure::etcdctl_error_text(&err)).or_default() += 1
+            }
         }
     }
 }
 
-/// Hands out keys at the workload's rate. If the cluster falls behind, the missed keys are skipped.
-async fn pace(keys: mpsc::Sender<Vec<u8>>, load: Load, prefix: &str, bar: &ProgressBar) {
+/// Queues random keys for the clients at the workload's rate. If the cluster falls behind, there is no burst
+/// to catch up.
+async fn produce_keys(
+    keys: mpsc::Sender<Vec<u8>>,
+    load: Workload,
+    prefix: &str,
+    bar: &ProgressBar,
+) {
     let started = Instant::now();
     let end = started + load.duration;
-    let mut ticks = interval(TICK);
+    let mut ticks = interval(KEY_DISPATCH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
-    let mut bucket = TokenBucket::new(load.rate, 10 * TICK);
+    let mut bucket = TokenBucket::new(load.rate, 10 * KEY_DISPATCH_INTERVAL);
     loop {
         tokio::select! {
             _ = &mut interrupted => return,
@@ -193,7 +208,7 @@ async fn clean_up(client: &Client, args: &PerfArgs, to: &mut Streams<'_>) -> Out
     let deleted = match client.delete(args.prefix.clone(), DeleteOptions::new().prefix()).await {
         Ok(deleted) => deleted,
         Err(err) => {
-            let why = failure::text(&err);
+            let why = failure::etcdctl_error_text(&err);
             writeln!(to.out, "FAIL: Cleanup failed during key deletion: ERROR({why})")?;
             return Ok(());
         }
@@ -227,15 +242,15 @@ pub(crate) async fn defragment(client: &Client, to: &mut Streams<'_>) -> Outcome
     Ok(())
 }
 
-fn verdict(figures: &Figures, load: Load, to: &mut Streams<'_>) -> Outcome {
-    let mut passed = figures.errors.is_empty();
+fn print_verdict(measurements: &Measurements, load: Workload, to: &mut Streams<'_>) -> Outcome {
+    let mut passed = measurements.errors.is_empty();
     if !passed {
         writeln!(to.out, "FAIL: too many errors")?;
-        for (error, count) in &figures.errors {
+        for (error, count) in &measurements.errors {
             writeln!(to.out, "FAIL: ERROR({error}) -> {count}")?;
         }
     }
-    let rate = figures.rate();
+    let rate = measurements.rate();
     let rounded_rate = rate as u64 + 1;
     if rate / load.rate as f64 <= 0.9 {
         writeln!(to.out, "FAIL: Throughput too low: {rounded_rate} writes/s")?;
@@ -243,14 +258,14 @@ fn verdict(figures: &Figures, load: Load, to: &mut Streams<'_>) -> Outcome {
     } else {
         writeln!(to.out, "PASS: Throughput is {rounded_rate} writes/s")?;
     }
-    let slowest = figures.slowest();
+    let slowest = measurements.slowest();
     if slowest > 0.5 {
         writeln!(to.out, "Slowest request took too long: {slowest:.6}s")?;
         passed = false;
     } else {
         writeln!(to.out, "PASS: Slowest request took {slowest:.6}s")?;
     }
-    let deviation = figures.deviation();
+    let deviation = measurements.deviation();
     if deviation > 0.1 {
         writeln!(to.out, "Stddev too high: {deviation:.6}s")?;
         passed = false;

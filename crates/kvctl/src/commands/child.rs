@@ -24,7 +24,7 @@ pub(crate) struct ChildError {
 }
 
 /// Makes a command that shares stdout and stderr with kvctl.
-pub(crate) fn command(words: &[OsString]) -> Command {
+pub(crate) fn build_command(words: &[OsString]) -> Command {
     let (program, args) = match words {
         [program, args @ ..] => (program.clone(), args),
         [] => (OsString::new(), &[][..]),
@@ -44,7 +44,7 @@ pub(crate) fn check_status(
     status: io::Result<ExitStatus>,
     words: &[OsString],
 ) -> Result<(), ChildError> {
-    let status = status.map_err(|err| not_started(&err, words))?;
+    let status = status.map_err(|err| spawn_error(&err, words))?;
     if status.success() {
         return Ok(());
     }
@@ -61,7 +61,7 @@ pub(crate) fn check_status(
     })
 }
 
-fn not_started(err: &io::Error, words: &[OsString]) -> ChildError {
+fn spawn_error(err: &io::Error, words: &[OsString]) -> ChildError {
     use std::os::unix::ffi::OsStrExt as _;
     let name = words.first().map(|word| word.as_bytes()).unwrap_or_default();
     let text = match err.kind() {
@@ -100,14 +100,14 @@ pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
-        Ok(Signals(vec![listen(Signal::INT)?, listen(Signal::TERM)?]))
+        Ok(Signals(vec![listen_for_signal(Signal::INT)?, listen_for_signal(Signal::TERM)?]))
     }
 
-    /// Also catches `signal`, unless it was ignored when kvctl started, as under `nohup`. Catching it would
-    /// keep child processes from inheriting that setting.
+    /// Also catches `signal`, unless it was ignored when kvctl started, as under `nohup`. If kvctl caught
+    /// such a signal, its child processes would no longer ignore it.
     pub(crate) fn catch_unless_ignored(&mut self, signal: Signal) -> Result<(), Failure> {
         if !is_ignored(signal) {
-            self.0.push(listen(signal)?);
+            self.0.push(listen_for_signal(signal)?);
         }
         Ok(())
     }
@@ -133,7 +133,7 @@ fn is_ignored(signal: Signal) -> bool {
     shell.is_ok_and(|output| output.status.success())
 }
 
-fn listen(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {
+fn listen_for_signal(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {
     let listener = unix::signal(SignalKind::from_raw(signal.as_raw()))
         .map_err(|err| Failure::error(format!("cannot install signal handlers: {err}")))?;
     Ok((signal, listener))

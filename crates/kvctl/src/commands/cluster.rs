@@ -8,7 +8,7 @@ pub(crate) mod maintenance;
 pub(crate) mod member;
 pub(crate) mod metrics;
 pub(crate) mod migration;
-pub(crate) mod receiving;
 pub(crate) mod replace;
 pub(crate) mod roster;
+pub(crate) mod snapshot_progress;
 pub(crate) mod upgrade;

@@ -7,23 +7,23 @@ use std::time::Duration;
 
 use kvd_client::{Client, GetOptions, Result};
 
-use super::runtime;
-use super::session::without_questions;
-use crate::args::{Globals, Sources, help, suggesting};
+use super::build_runtime;
+use super::session::non_interactive_client;
+use crate::args::{Globals, NameLookups, command_with_completers, help};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time limit for looking up suggestions on the server, so that the Tab key stays responsive.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of keys that are read for suggestions.
-const KEYS_MAX: i64 = 1_000;
+const SUGGESTED_KEYS_MAX: i64 = 1_000;
 
-const SOURCES: Sources = Sources {
-    keys,
-    members: |globals, _| ask(globals, members),
-    leases: |globals, _| ask(globals, leases),
-    users,
-    roles,
+const NAME_LOOKUPS: NameLookups = NameLookups {
+    keys: complete_keys,
+    members: |globals, _| query_server(globals, list_members),
+    leases: |globals, _| query_server(globals, list_leases),
+    users: complete_users,
+    roles: complete_roles,
 };
 
 pub(crate) fn completion(words: &[OsString], to: &mut Streams<'_>) -> Outcome {
@@ -42,20 +42,23 @@ fn usage() -> String {
     help::usage_of("completion")
 }
 
-/// Answers a shell that asks for suggestions, and returns the exit code. Returns `None` if no shell asks.
+/// If a completion script started kvctl, prints the suggestions and returns the exit code. Otherwise returns
+/// `None`.
 pub(crate) fn suggest_if_asked() -> Option<ExitCode> {
-    kvd_completion::answer_if_asked("kvctl", |words| suggesting(SOURCES, words))
+    kvd_completion::complete_if_requested("kvctl", |words| {
+        command_with_completers(NAME_LOOKUPS, words)
+    })
 }
 
-type Names = Vec<(String, String)>;
+type DescribedNames = Vec<(String, String)>;
 
 /// Runs a lookup on the server. Returns no names if it fails or times out.
-fn ask<F>(globals: &Globals, names: impl FnOnce(Client) -> F) -> Names
+fn query_server<F>(globals: &Globals, names: impl FnOnce(Client) -> F) -> DescribedNames
 where
-    F: Future<Output = Result<Names>>,
+    F: Future<Output = Result<DescribedNames>>,
 {
-    let client = without_questions(globals, LOOKUP_TIMEOUT);
-    let (Some(client), Ok(runtime)) = (client, runtime(1)) else {
+    let client = non_interactive_client(globals, LOOKUP_TIMEOUT);
+    let (Some(client), Ok(runtime)) = (client, build_runtime(1)) else {
         return Vec::new();
     };
     let response =
@@ -65,9 +68,9 @@ where
 }
 
 /// Returns the keys that start with `prefix`, cut after the next slash as in file name completion.
-fn keys(globals: &Globals, prefix: &str) -> Names {
-    ask(globals, |client| async move {
-        let options = GetOptions::new().prefix().keys_only().limit(KEYS_MAX);
+fn complete_keys(globals: &Globals, prefix: &str) -> DescribedNames {
+    query_server(globals, |client| async move {
+        let options = GetOptions::new().prefix().keys_only().limit(SUGGESTED_KEYS_MAX);
         let page = client.get(prefix, options.serializable()).await?;
         let mut names = BTreeMap::new();
         for kv in page.kvs {
@@ -86,16 +89,20 @@ fn keys(globals: &Globals, prefix: &str) -> Names {
     })
 }
 
-fn users(globals: &Globals, prefix: &str) -> Names {
-    ask(globals, |client| async move { Ok(matching(client.user_list().await?.users, prefix)) })
+fn complete_users(globals: &Globals, prefix: &str) -> DescribedNames {
+    query_server(globals, |client| async move {
+        Ok(filter_by_prefix(client.user_list().await?.users, prefix))
+    })
 }
 
-fn roles(globals: &Globals, prefix: &str) -> Names {
-    ask(globals, |client| async move { Ok(matching(client.role_list().await?.roles, prefix)) })
+fn complete_roles(globals: &Globals, prefix: &str) -> DescribedNames {
+    query_server(globals, |client| async move {
+        Ok(filter_by_prefix(client.role_list().await?.roles, prefix))
+    })
 }
 
 /// Returns the names that begin with `prefix` and would not be read as flags.
-fn matching(names: Vec<String>, prefix: &str) -> Names {
+fn filter_by_prefix(names: Vec<String>, prefix: &str) -> DescribedNames {
     names
         .into_iter()
         .filter(|name| name.starts_with(prefix) && !name.starts_with('-'))
@@ -103,12 +110,12 @@ fn matching(names: Vec<String>, prefix: &str) -> Names {
         .collect()
 }
 
-async fn members(client: Client) -> Result<Names> {
+async fn list_members(client: Client) -> Result<DescribedNames> {
     let members = client.member_list(false).await?.members;
     Ok(members.into_iter().map(|member| (format!("{:x}", member.id), member.name)).collect())
 }
 
-async fn leases(client: Client) -> Result<Names> {
+async fn list_leases(client: Client) -> Result<DescribedNames> {
     let leases = client.leases().await?.leases;
     Ok(leases.into_iter().map(|lease| (format!("{:x}", lease.id), String::new())).collect())
 }

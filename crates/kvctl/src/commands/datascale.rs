@@ -22,16 +22,16 @@ use crate::print::Streams;
 
 const KEY_BYTES: usize = 512;
 const VALUE_BYTES: usize = 512;
-const MEMORY: &str = "process_resident_memory_bytes";
+const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 
 #[derive(Clone, Copy, Debug)]
-struct Scale {
+struct Workload {
     keys: u64,
     clients: usize,
 }
 
-impl Scale {
-    fn named(name: &str) -> Result<Scale, Failure> {
+impl Workload {
+    fn named(name: &str) -> Result<Workload, Failure> {
         let (keys, clients) = match name {
             "s" | "small" => (10_000, 50),
             "m" | "medium" => (100_000, 200),
@@ -39,12 +39,12 @@ impl Scale {
             "xl" | "xLarge" => (3_000_000, 1_000),
             _ => return Err(Failure::bad_feature(format!("unknown load option {name}"))),
         };
-        Ok(Scale { keys, clients })
+        Ok(Workload { keys, clients })
     }
 }
 
 pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Streams<'_>) -> Outcome {
-    let scale = Scale::named(&args.load)?;
+    let scale = Workload::named(&args.load)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let options = GetOptions::new().prefix().limit(1);
@@ -57,7 +57,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
         return Err(Failure::invalid_input(message));
     }
     let endpoint = client.endpoints().next().unwrap_or_default().to_owned();
-    let before = memory(client, &endpoint, "before", to).await?;
+    let before = resident_memory(client, &endpoint, "before", to).await?;
     writeln!(
         to.out,
         "Start data scale check for work load [{} key-value pairs, {} bytes per key-value, {} \
@@ -69,10 +69,10 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     to.out.flush()?;
     let mut clients = vec![client.clone()];
     while clients.len() < scale.clients {
-        clients.push(session.another(globals, session.endpoints())?);
+        clients.push(session.new_client(globals, session.endpoints())?);
     }
     let errors = put_all(clients, scale.keys, &args.prefix).await;
-    let after = memory(client, &endpoint, "after", to).await?;
+    let after = resident_memory(client, &endpoint, "after", to).await?;
     let deleted = client.delete(args.prefix.clone(), DeleteOptions::new().prefix()).await?;
     if args.auto_compact {
         let revision = deleted.header.map_or(0, |header| header.revision);
@@ -107,7 +107,7 @@ async fn put_all(clients: Vec<Client>, keys: u64, prefix: &str) -> BTreeMap<Stri
             while next.fetch_add(1, Ordering::Relaxed) < keys {
                 let key = random_key(&prefix, KEY_BYTES);
                 if let Err(err) = client.put(key, value.clone(), PutOptions::new()).await {
-                    *errors.entry(failure::text(&err)).or_default() += 1;
+                    *errors.entry(failure::etcdctl_error_text(&err)).or_default() += 1;
                 }
                 bar.inc(1);
             }
@@ -132,33 +132,33 @@ async fn put_all(clients: Vec<Client>, keys: u64, prefix: &str) -> BTreeMap<Stri
     all
 }
 
-/// Reads the member's resident memory in bytes. `when` describes the moment in the error message.
-async fn memory(
+/// Reads the member's resident memory in bytes. `when` is `before` or `after`, for the error message.
+async fn resident_memory(
     client: &Client,
     endpoint: &str,
     when: &str,
     to: &mut Streams<'_>,
 ) -> Result<f64, Failure> {
     let read = match client.metrics(endpoint).await {
-        Ok(text) => value_of(&text),
-        Err(err) => Err(format!("fetch error: {}", failure::text(&err))),
+        Ok(text) => parse_memory(&text),
+        Err(err) => Err(format!("fetch error: {}", failure::etcdctl_error_text(&err))),
     };
     match read {
         Ok(bytes) if bytes > 0.0 => return Ok(bytes),
         Ok(_) => {}
         Err(why) => writeln!(to.out, "{why}")?,
     }
-    writeln!(to.out, "FAIL: Could not read {MEMORY} {when} the put operations.")?;
+    writeln!(to.out, "FAIL: Could not read {MEMORY_METRIC} {when} the put operations.")?;
     Err(Failure::silent(failure::ERROR))
 }
 
-fn value_of(metrics: &str) -> Result<f64, String> {
+fn parse_memory(metrics: &str) -> Result<f64, String> {
     let value = metrics
         .lines()
-        .find_map(|line| line.strip_prefix(MEMORY))
+        .find_map(|line| line.strip_prefix(MEMORY_METRIC))
         .map(str::trim)
         .filter(|value| !value.is_empty())
-        .ok_or_else(|| format!("could not find: {MEMORY}"))?;
+        .ok_or_else(|| format!("could not find: {MEMORY_METRIC}"))?;
     value.parse().map_err(|err| format!("parse error: {err}"))
 }
 
@@ -170,7 +170,7 @@ mod tests {
     fn memory_is_found_among_the_metrics() {
         let text = "# HELP process_resident_memory_bytes Resident.\n\
                     process_resident_memory_bytes 2.5e+07\nother 1\n";
-        assert_eq!(value_of(text), Ok(2.5e7));
-        assert!(value_of("other 1\n").is_err());
+        assert_eq!(parse_memory(text), Ok(2.5e7));
+        assert!(parse_memory("other 1\n").is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Checks the endpoints around a command: beforehand, that they belong to one cluster, and after a failure,
-//! why none of them served it.
+//! Checks the endpoints. Before a command, it verifies that they belong to one cluster. After a failure, it
+//! finds out why none of them served the request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::auth::denial;
 use super::cluster::roster::{self, Contact};
-use super::session::anonymous;
+use super::session::anonymous_client;
 use crate::args::{Command, Globals};
 use crate::commands::cluster::metrics::Metrics;
 use crate::failure::{Diagnosis, Failure, Outcome};
@@ -28,12 +28,12 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Refuses endpoints that belong to different clusters, because the command could reach any of them.
 /// Endpoints that do not respond in time are not compared.
-pub(crate) async fn one_cluster(globals: &Globals) -> Outcome {
+pub(crate) async fn check_single_cluster(globals: &Globals) -> Outcome {
     let endpoints = globals.endpoints();
     if endpoints.len() < 2 || globals.discovery().is_some() {
         return Ok(());
     }
-    let Some(client) = anonymous(globals, CLUSTER_CHECK_TIMEOUT) else {
+    let Some(client) = anonymous_client(globals, CLUSTER_CHECK_TIMEOUT) else {
         return Ok(()); // the command itself reports the reason
     };
     let mut clusters: BTreeMap<u64, Vec<String>> = BTreeMap::new();
@@ -54,27 +54,32 @@ pub(crate) async fn one_cluster(globals: &Globals) -> Outcome {
 
 /// Explains a failure from the state of the endpoints or the user's permissions. Returns an empty string if
 /// it finds no cause.
-pub(crate) async fn explain(globals: &Globals, command: &Command, diagnosis: Diagnosis) -> String {
-    let Some(client) = anonymous(globals, DIAGNOSIS_TIMEOUT) else {
+pub(crate) async fn explain_failure(
+    globals: &Globals,
+    command: &Command,
+    diagnosis: Diagnosis,
+) -> String {
+    let Some(client) = anonymous_client(globals, DIAGNOSIS_TIMEOUT) else {
         return String::new();
     };
     let endpoints: Vec<String> = client.endpoints().map(str::to_owned).collect();
     match diagnosis {
-        Diagnosis::Denied => denial::explain(globals, command).await,
-        Diagnosis::Silent => explain_timeout(&client, endpoints).await,
-        Diagnosis::Unreached => {
+        Diagnosis::Denied => denial::explain_denial(globals, command).await,
+        Diagnosis::Timeout => explain_timeout(&client, endpoints).await,
+        Diagnosis::Unreachable => {
             let findings =
                 endpoints.iter().map(|endpoint| explain_starting_member(&client, endpoint));
             tasks::join_all(findings).await.concat()
         }
-        Diagnosis::Unknown => {
+        Diagnosis::Unimplemented => {
             let findings = endpoints.iter().map(|endpoint| explain_peer_port(&client, endpoint));
             tasks::join_all(findings).await.concat()
         }
     }
 }
 
-/// Recognises a starting member, which serves metrics but waits for a leader before it serves clients.
+/// Returns an explanation if `endpoint` is a starting member that is still waiting for a leader, or else an
+/// empty string. Such a member serves metrics, but no client requests.
 async fn explain_starting_member(client: &Client, endpoint: &str) -> String {
     match client.metrics(endpoint).await.map(Metrics) {
         Ok(metrics) if metrics.lacks_leader() => {
@@ -84,7 +89,8 @@ async fn explain_starting_member(client: &Client, endpoint: &str) -> String {
     }
 }
 
-/// Recognises a peer port by its `/members` route, which the client port lacks.
+/// Returns a hint with the client URLs if `endpoint` is a peer port, or else an empty string. Only a peer
+/// port serves `/members`.
 async fn explain_peer_port(client: &Client, endpoint: &str) -> String {
     #[derive(serde::Deserialize)]
     struct Member {
@@ -114,7 +120,7 @@ async fn explain_timeout(client: &Client, endpoints: Vec<String>) -> String {
         return String::new();
     }
     // If authentication is on, this anonymous client cannot list the members.
-    let Ok(members) = roster::contacts(client).await else {
+    let Ok(members) = roster::contact_members(client).await else {
         return format!("{endpoint} answers but has no leader: see `kvctl doctor`\n");
     };
     let missing: Vec<String> = members.iter().filter_map(describe_absence).collect();
@@ -134,7 +140,8 @@ fn describe_absence(contact: &Contact) -> Option<String> {
     let reason = match &contact.presence {
         Presence::Answers(_) | Presence::Connected => return None,
         Presence::Unstarted if contact.member.name.is_empty() => "it was never started".to_owned(),
-        // A restored member does not know which of the others have run.
+        // The member has a name, so it may have been started: after a snapshot restore, the member list does
+        // not show that.
         Presence::Unstarted => "it does not answer".to_owned(),
         Presence::Rejects(refusal) => {
             format!("it is running, but refuses this member: {}", refusal.reason())
@@ -146,7 +153,8 @@ fn describe_absence(contact: &Contact) -> Option<String> {
     Some(format!("  {}: {reason}\n", contact.name()))
 }
 
-/// Recognises a leaderless member by its metrics. Reading them requires no login, which would need a quorum.
+/// Returns an explanation if the metrics of `endpoint` show that it has no leader, or else an empty string.
+/// Metrics are used because logging in is impossible without a quorum.
 async fn explain_leaderless_member(client: &Client, endpoint: &str) -> String {
     let Ok(metrics) = client.metrics(endpoint).await.map(Metrics) else {
         return String::new();

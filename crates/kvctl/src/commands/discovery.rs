@@ -9,12 +9,12 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Looks up the endpoints of the domain, those with TLS first.
-pub(crate) async fn endpoints(
-    of: Discovery<'_>,
+pub(crate) async fn discover_endpoints(
+    discovery: Discovery<'_>,
     to: &mut Streams<'_>,
 ) -> Result<Vec<String>, Failure> {
-    let mut endpoints = kvd_client::discover(of.domain, of.name).await?;
-    if !of.is_insecure {
+    let mut endpoints = kvd_client::discover(discovery.domain, discovery.name).await?;
+    if !discovery.is_insecure {
         drop_insecure(&mut endpoints, to)?;
     }
     Ok(endpoints)

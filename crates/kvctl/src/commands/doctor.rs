@@ -33,8 +33,8 @@ use self::wrap::{terminal_width, wrap};
 use crate::args::{DoctorArgs, Globals};
 use crate::commands::Session;
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::receiving::Receiving;
 use crate::commands::cluster::roster::{self, Contact};
+use crate::commands::cluster::snapshot_progress::SnapshotProgress;
 use crate::commands::output::wants_json;
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
@@ -42,7 +42,7 @@ use crate::print::Streams;
 /// Pause before the cluster is examined again.
 const REEXAMINE_PAUSE: Duration = Duration::from_millis(250);
 /// How long the members' load is measured.
-const LOAD_SAMPLE: Duration = Duration::from_secs(1);
+const LOAD_SAMPLE_DURATION: Duration = Duration::from_secs(1);
 
 /// Everything that doctor has learned about one member.
 struct MemberReport {
@@ -67,19 +67,19 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     let mut session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(roster::REQUEST_TIMEOUT);
     let endpoints = Endpoints::query(&session.client.with_timeout(patience)).await?;
-    if let Some(finding) = endpoints.separate_clusters() {
+    if let Some(finding) = endpoints.find_separate_clusters() {
         // Stop here: further findings and repairs would mix up the clusters.
         print_findings(&[finding], json, to)?;
         return Err(Failure::silent(failure::ERROR));
     }
     if let Some(serving) = endpoints.serving_subset() {
-        session.client = session.another(globals, serving)?;
+        session.client = session.new_client(globals, serving)?;
     }
     let client = session.client.with_timeout(patience);
     let mut examination = match examine_until_settled(&client).await {
         Ok(examination) => examination,
         Err(failure) => {
-            let findings = waiting::of_endpoints(&client, &failure).await;
+            let findings = waiting::diagnose_endpoints(&client, &failure).await;
             print_findings(&findings, json, to)?;
             return Err(if findings.is_empty() {
                 failure
@@ -88,13 +88,13 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
             });
         }
     };
-    if args.fix && fix::fix(globals, &session, &examination, args.yes, to).await? {
+    if args.fix && fix::apply_remedies(globals, &session, &examination, args.yes, to).await? {
         examination = examine_until_settled(&client).await?;
     }
-    let unreachable = endpoints.unreachable(&examination.contacts);
+    let unreachable = endpoints.find_unreachable(&examination.contacts);
     examination.findings.extend(unreachable);
     if args.production {
-        production::check(&client, &mut examination).await;
+        production::run_checklist(&client, &mut examination).await;
     }
     if args.all {
         list_conditions(&examination.reports, json, to)?;
@@ -113,7 +113,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     Err(Failure::silent(failure::ERROR))
 }
 
-/// Writes a note to standard error, wrapped if that is a terminal.
+/// Writes a message to standard error. On a terminal, the message is wrapped to the terminal's width.
 fn notify(to: &mut Streams<'_>, note: &str) -> Outcome {
     super::output::notify(to, &wrap(note, "", terminal_width(io::stderr())))
 }
@@ -135,15 +135,16 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
     Ok(())
 }
 
-/// Examines the cluster. Retries for a while if a member has just started, because it may not have checked
-/// its backup or been reached by the others.
+/// Examines the cluster, and repeats that for a while if a member has just started. Such a member briefly
+/// looks unhealthy, until it has checked its backup and its peers have connected to it.
 async fn examine_until_settled(client: &Client) -> Result<Examination, Failure> {
     let began = Instant::now();
     loop {
-        let examination = examine(client).await?;
-        let is_listing = (examination.reports.iter()).any(|it| copies::is_listing(&it.metrics));
+        let examination = examine_cluster(client).await?;
+        let is_scanning =
+            (examination.reports.iter()).any(|it| copies::is_scanning_backup(&it.metrics));
         let patience =
-            if !examination.has_quorum && is_listing { BACKUP_WAIT } else { examination.patience };
+            if !examination.has_quorum && is_scanning { BACKUP_WAIT } else { examination.patience };
         if began.elapsed() >= patience {
             return Ok(examination);
         }
@@ -154,7 +155,8 @@ async fn examine_until_settled(client: &Client) -> Result<Examination, Failure> 
 /// Returns the conditions that the members could not check.
 fn unchecked_conditions(reports: &[MemberReport]) -> impl Iterator<Item = &Condition> {
     reports.iter().flat_map(|MemberReport { view, .. }| {
-        // Only the leader copies a source cluster.
+        // During a migration, only the leader copies from the source cluster. An unknown `migration`
+        // condition is therefore normal on the other members.
         let is_leader = view.presence.status().is_some_and(|it| it.leader == view.member.id);
         view.conditions()
             .iter()
@@ -162,16 +164,16 @@ fn unchecked_conditions(reports: &[MemberReport]) -> impl Iterator<Item = &Condi
     })
 }
 
-async fn examine(client: &Client) -> Result<Examination, Failure> {
+async fn examine_cluster(client: &Client) -> Result<Examination, Failure> {
     let is_read_confirmed = client.member_list(true).await.is_ok();
     let began = unix_time();
-    let contacts = roster::contacts(client).await?;
+    let contacts = roster::contact_members(client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let requests = contacts.iter().map(|it| build_report(client, it, &members, began));
     let (mut reports, load, (quotas, limit_notes, rate_limits)) = tokio::join!(
         tasks::join_all(requests),
         measure_load(client, &contacts),
-        limits::examine(client)
+        limits::examine_limits(client)
     );
     let members = reports.iter().map(|it| it.view.clone()).collect();
     reports.retain(|it| it.view.serving_status().is_some());
@@ -181,17 +183,19 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let mut view = ClusterView { members, has_quorum, recovery: None, quotas, rate_limits, load };
     if !has_quorum {
         let url = copies::backup_url(client).await;
-        view.recovery = Some(copies::remedy(&survivors(&contacts, &reports), url.as_deref()));
+        view.recovery =
+            Some(copies::quorum_loss_remedy(&list_survivors(&contacts, &reports), url.as_deref()));
     }
     let Judgement { mut findings, notes: load_notes, patience } = judge(&view);
-    findings.extend(readiness::find_unready(client, &contacts, &view).await);
-    let name_notes = names::find_unresolved(&contacts).await;
+    findings.extend(readiness::find_unready_members(client, &contacts, &view).await);
+    let name_notes = names::find_unresolved_hosts(&contacts).await;
     let notes =
-        [notes(&contacts, &reports, &findings), name_notes, load_notes, limit_notes].concat();
+        [examination_notes(&contacts, &reports, &findings), name_notes, load_notes, limit_notes]
+            .concat();
     Ok(Examination { contacts, reports, has_quorum, findings, notes, patience })
 }
 
-fn survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivor> {
+fn list_survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivor> {
     let running = contacts.iter().filter(|it| it.is_running());
     running
         .map(|contact| {
@@ -206,8 +210,8 @@ fn survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivor> {
 }
 
 /// Returns a member's progress if it is receiving a snapshot.
-fn receiving(contact: &Contact) -> Option<Receiving> {
-    Some(Receiving {
+fn snapshot_progress_of(contact: &Contact) -> Option<SnapshotProgress> {
+    Some(SnapshotProgress {
         id: contact.member.id,
         percent: contact.inspection.as_ref()?.received_percent?,
     })
@@ -218,14 +222,14 @@ fn unix_time() -> Duration {
 }
 
 async fn measure_load(client: &Client, contacts: &[Contact]) -> Load {
-    // The first request makes the members start counting.
-    roster::load(client, contacts).await;
-    tokio::time::sleep(LOAD_SAMPLE).await;
-    roster::load(client, contacts).await
+    // Members start measuring their load at the first request for it, so discard the first result.
+    roster::fetch_cluster_load(client, contacts).await;
+    tokio::time::sleep(LOAD_SAMPLE_DURATION).await;
+    roster::fetch_cluster_load(client, contacts).await
 }
 
-/// Builds the report of a member that was first contacted at `began`. Its metrics fill in what etcd and older
-/// versions of kvd do not report.
+/// Builds a member's report. `began` is the Unix time at which the member was first contacted. Details that
+/// etcd and older kvd versions do not report directly are taken from the member's metrics.
 async fn build_report(
     client: &Client,
     contact: &Contact,
@@ -237,10 +241,11 @@ async fn build_report(
     let mut inspection = contact.inspection.clone().unwrap_or_default();
     inspection.lacks_vote = contact.lacks_vote;
     if let Some(status) = contact.status() {
-        inspection.conditions = conditions::of(client, contact, members, status, &metrics).await;
+        inspection.conditions =
+            conditions::member_conditions(client, contact, members, status, &metrics).await;
     }
     if inspection.kvd_version.is_empty()
-        && let Some((version, _)) = metrics.each("kvd_build_info", "version").next()
+        && let Some((version, _)) = metrics.samples_with_label("kvd_build_info", "version").next()
     {
         inspection.kvd_version = version;
     }
@@ -259,13 +264,17 @@ async fn build_report(
 }
 
 /// Returns notes on how the members were reached, and on what could not be checked.
-fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -> Vec<String> {
+fn examination_notes(
+    contacts: &[Contact],
+    reports: &[MemberReport],
+    findings: &[Finding],
+) -> Vec<String> {
     let mut notes = Vec::new();
     for contact in contacts {
         let name = contact.name();
         let urls = contact.member.client_ur_ls.join(", ");
         let unreachable = format!("{name} is running, but {urls} is not reachable from here");
-        notes.extend(match (&contact.presence, receiving(contact)) {
+        notes.extend(match (&contact.presence, snapshot_progress_of(contact)) {
             (_, Some(receiving)) => Some(receiving.to_string()),
             (Presence::Connected, _) => Some(format!("{unreachable}: it was not checked")),
             (Presence::Answers(_), _) if contact.url.is_none() && !urls.is_empty() => {
@@ -290,7 +299,7 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
     notes
 }
 
-/// Prints each condition of each member.
+/// Prints the result of every health check (*condition*) of every member.
 fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -> Outcome {
     let width = terminal_width(io::stdout());
     for MemberReport { view, .. } in members {

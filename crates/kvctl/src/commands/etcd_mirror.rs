@@ -1,4 +1,6 @@
-//! mirror run, mirror go-back: keeps an etcd in step with kvd, and hands the clients over to it.
+//! `mirror run` continuously copies kvd's writes to an etcd cluster. `mirror go-back` performs the
+//! *handover*: it *fences* kvd (makes it read-only with an alarm), and tells the operator to move the clients
+//! to etcd.
 //!
 //! ```text
 //!   kvd ── watch ──▶ mirror run ── one transaction per revision, leases, compactions ──▶ etcd
@@ -6,8 +8,8 @@
 //!    └──── fences ──── mirror go-back ──── waits until both have the same revisions ──────┘
 //! ```
 //!
-//! Only `mirror run` writes keys to etcd, so the two commands never race. Neither keeps local state: the
-//! position of the mirror is etcd's revision, and the progress of a handover is in kvd's alarms.
+//! Only `mirror run` writes keys to etcd, so the two commands never race. Neither keeps local state: etcd's
+//! revision shows how far the copying has got, and kvd's alarms record the stage of a handover.
 //!
 //! - `cluster`: one of the two clusters, and the errors of requests to it
 //! - `history`: reads and compares revisions; `replay`: writes one revision to etcd

@@ -1,6 +1,6 @@
 //! Output and prompts that are shared by the commands which etcdctl does not have.
 //!
-//! Data goes to standard output, as text or with `--write-out=json` as one JSON object a line. Questions
+//! Data goes to standard output, as text or with `--write-out=json` as one JSON object per line. Questions
 //! and summaries go to standard error.
 
 use std::io::{BufRead as _, IsTerminal as _};
@@ -19,7 +19,8 @@ use crate::print::Streams;
 
 /// Values are truncated to this many characters in a line of text.
 const VALUE_CHARACTERS_MAX: usize = 60;
-/// The limit for keys is higher, because keys often differ only at the end.
+/// Keys are truncated to this many characters. This is more than for values, because keys often differ only
+/// at the end.
 const KEY_CHARACTERS_MAX: usize = 256;
 
 /// Returns true for `--write-out=json`, and false for `simple`.
@@ -33,7 +34,7 @@ pub(crate) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
     }
 }
 
-/// Returns a hint if a missing key is the name of a folder without its trailing slash.
+/// Returns a hint to add a trailing slash if there are keys under `key/`, or else an empty string.
 pub(crate) async fn folder_hint(client: &Client, key: &[u8]) -> String {
     let folder = [key, b"/"].concat();
     let options = GetOptions::new().prefix().count_only();
@@ -46,11 +47,12 @@ pub(crate) async fn folder_hint(client: &Client, key: &[u8]) -> String {
     }
 }
 
-/// Returns a warning if the key or prefix of a permission or quota looks like a pattern.
+/// Returns a warning if the key or prefix of a permission or quota contains `*`, which is not a wildcard.
 pub(crate) fn star_warning(key: &[u8]) -> Option<String> {
     let before_star = &key[..key.iter().position(|byte| *byte == b'*')?];
     let remedy = match before_star {
-        // The text before an inner star would be a wider prefix than the user intends.
+        // For a star in the middle, suggest no prefix: the text before the star would match more keys than
+        // the user intends.
         _ if key[before_star.len()..].iter().any(|byte| *byte != b'*') => {
             "there are no wildcards".to_owned()
         }
@@ -80,12 +82,12 @@ pub(crate) fn key_text(key: &[u8]) -> String {
 
 /// Returns true if [`excerpt`] shows all of a value.
 pub(crate) fn is_short(bytes: &[u8]) -> bool {
-    cut_at(bytes, VALUE_CHARACTERS_MAX) == bytes.len()
+    prefix_byte_len(bytes, VALUE_CHARACTERS_MAX) == bytes.len()
 }
 
 /// Returns the byte length of the first `characters` characters. An invalid UTF-8 byte counts as one
 /// character.
-fn cut_at(bytes: &[u8], characters: usize) -> usize {
+fn prefix_byte_len(bytes: &[u8], characters: usize) -> usize {
     bytes
         .utf8_chunks()
         .flat_map(|chunk| {
@@ -96,7 +98,7 @@ fn cut_at(bytes: &[u8], characters: usize) -> usize {
 }
 
 pub(crate) fn excerpt_of(bytes: &[u8], characters: usize) -> String {
-    let cut = &bytes[..cut_at(bytes, characters)];
+    let cut = &bytes[..prefix_byte_len(bytes, characters)];
     let mut line = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains(is_special) => text[..cut.len()].to_owned(),
         _ => quote(cut),
@@ -119,7 +121,7 @@ pub(crate) fn notify_of_keys(
     notify(to, &name_keys(keys, what))
 }
 
-/// Returns `5 keys WHAT: a, b, c, …`.
+/// Returns a summary such as `5 keys deleted: a, b, c, …`, where `what` is `deleted`.
 pub(crate) fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
     const LISTED_KEYS: usize = 3;
     let names: Vec<String> =

@@ -1,4 +1,4 @@
-//! The commands that read or bring back earlier revisions.
+//! The commands that read or restore earlier revisions.
 
 pub(crate) mod changes;
 pub(crate) mod from_backup;

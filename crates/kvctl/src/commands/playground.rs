@@ -21,7 +21,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two checks for a certificate, or for a member that has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MEMBERS_MAX: i64 = 9;
-/// The port that clients use without a flag.
+/// The port that kvctl connects to without `--endpoints`.
 const DEFAULT_PORT: u16 = 2379;
 
 /// The running members and their names. Dropping this stops them.
@@ -61,7 +61,8 @@ impl Members {
     ) -> Outcome {
         while !self.0.is_empty() {
             tokio::select! {
-                // Ctrl-C also reaches the members.
+                // Check signals first. Ctrl-C also stops the members, whose exits should not be reported
+                // then.
                 biased;
                 _ = signals.next() => return Ok(()),
                 exit = self.next_exit(folder) => notify(to, &exit?)?,
@@ -77,7 +78,7 @@ impl Drop for Members {
     fn drop(&mut self) {
         for (_, child) in &mut self.0 {
             if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-                // This fails if the member has ended.
+                // An error means that the member has already exited.
                 let _ = kill_process(pid, Signal::TERM);
             }
         }
@@ -93,7 +94,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     }
     let folder = tempfile::Builder::new().prefix("kvd-playground-").tempdir()?;
     let mut signals = Signals::new()?;
-    let ports = ports(2 * args.members.unsigned_abs() as usize)?;
+    let ports = find_free_ports(2 * args.members.unsigned_abs() as usize)?;
     let scheme = if args.tls { "https" } else { "http" };
     let urls = Vec::from_iter(ports.iter().map(|port| format!("{scheme}://127.0.0.1:{port}")));
     let (clients, peers) = urls.split_at(urls.len() / 2);
@@ -102,15 +103,15 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     let mut members = Members(Vec::new());
     for (number, (client, peer)) in clients.iter().zip(peers).enumerate() {
         let name = format!("m{number}");
-        let child = start(folder.path(), &name, client, peer, &cluster.join(","), args.tls)?;
+        let child = start_member(folder.path(), &name, client, peer, &cluster.join(","), args.tls)?;
         members.0.push((name, child));
     }
-    let authorities = args.tls.then(|| folder.path().join("ca.crt"));
+    let ca_file = args.tls.then(|| folder.path().join("ca.crt"));
     let ready = async {
         let mut client = Client::builder(clients).request_timeout(STARTUP_TIMEOUT);
-        if let Some(authorities) = &authorities {
-            trust(folder.path(), clients.len(), authorities).await?;
-            client = client.tls(TlsOptions::new().ca(authorities));
+        if let Some(ca_file) = &ca_file {
+            write_ca_file(folder.path(), clients.len(), ca_file).await?;
+            client = client.tls(TlsOptions::new().ca(ca_file));
         }
         client.build()?.get("ready", GetOptions::new()).await?;
         Ok::<_, Failure>(())
@@ -123,8 +124,8 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     let count = counted(clients.len() as u64, "member");
     writeln!(to.err, "{count} of kvd, with logs and data in {}:\n", folder.path().display())?;
     writeln!(to.out, "export KVCTL_ENDPOINTS={}", clients.join(","))?;
-    if let Some(authorities) = authorities {
-        let file = kvd_base::escape::shell_word(authorities.as_os_str().as_encoded_bytes());
+    if let Some(ca_file) = ca_file {
+        let file = kvd_base::escape::shell_word(ca_file.as_os_str().as_encoded_bytes());
         writeln!(to.out, "export KVCTL_CACERT={file}")?;
     }
     notify(to, &format!("\n{}.", members.processes()))?;
@@ -135,8 +136,8 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
 }
 
 /// Waits until every member has generated its certificate, and concatenates them into the CA file
-/// `authorities`.
-async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), Failure> {
+/// `ca_file`.
+async fn write_ca_file(folder: &Path, members: usize, ca_file: &Path) -> Result<(), Failure> {
     let mut all = Vec::new();
     for number in 0..members {
         let certificate = folder.join(format!("m{number}/fixtures/client/cert.pem"));
@@ -156,14 +157,15 @@ async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), 
         })?;
         all.extend(pem);
     }
-    Ok(std::fs::write(authorities, all)?)
+    Ok(std::fs::write(ca_file, all)?)
 }
 
 /// Returns free ports, starting with the default port if it is free. Another program may take one before it
 /// is used.
-fn ports(count: usize) -> Result<Vec<u16>, Failure> {
+fn find_free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     let address = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT));
-    // On macOS, the bind succeeds even if another program listens on that port of all addresses.
+    // On macOS, the bind succeeds even if another program listens on the wildcard address, so also try to
+    // connect.
     let is_free = TcpListener::bind(address).is_ok() && TcpStream::connect(address).is_err();
     let default = is_free.then(|| TcpListener::bind(address)).into_iter().flatten().map(Ok);
     let others = std::iter::repeat_with(|| TcpListener::bind("127.0.0.1:0"));
@@ -173,7 +175,7 @@ fn ports(count: usize) -> Result<Vec<u16>, Failure> {
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-fn start(
+fn start_member(
     folder: &Path,
     name: &str,
     client: &str,
@@ -182,7 +184,7 @@ fn start(
     tls: bool,
 ) -> Result<Child, Failure> {
     let log = File::create(folder.join(format!("{name}.log")))?;
-    let program = program();
+    let program = find_kvd_program();
     Command::new(&program)
         .args(["--name", name, "--initial-cluster", cluster])
         .args(["--listen-client-urls", client, "--advertise-client-urls", client])
@@ -201,7 +203,7 @@ fn start(
 }
 
 /// Returns the `kvd` in kvctl's directory, or else the one in `PATH`.
-fn program() -> PathBuf {
+fn find_kvd_program() -> PathBuf {
     std::env::current_exe()
         .ok()
         .and_then(|kvctl| Some(kvctl.parent()?.join("kvd")))

@@ -11,7 +11,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
     let mut profiles = Profiles::load()?;
     match command {
         ProfileCommand::Add(args) => {
-            let name = only(&args.words)?;
+            let name = single_arg(&args.words)?;
             if args.flags.is_empty() {
                 let message = "profile add saves the global flags on its command line, such as \
                     --endpoints, --cacert and --user: specify at least one";
@@ -23,7 +23,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
         ProfileCommand::Use(words) => {
             profiles.current = match &words.words[..] {
                 [] => None,
-                words => Some(only(words)?),
+                words => Some(single_arg(words)?),
             };
             profiles.find(None)?;
         }
@@ -36,7 +36,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
             return Ok(());
         }
         ProfileCommand::Remove(words) => {
-            let name = only(&words.words)?;
+            let name = single_arg(&words.words)?;
             profiles.find(Some(&name))?;
             profiles.profiles.remove(&name);
             profiles.current.take_if(|current| *current == name);
@@ -45,7 +45,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
     profiles.save()
 }
 
-fn only(words: &[OsString]) -> Result<String, Failure> {
+fn single_arg(words: &[OsString]) -> Result<String, Failure> {
     match words {
         [name] if !name.is_empty() => Ok(name.to_string_lossy().into_owned()),
         _ => Err(Failure::bad_args("expected one profile name")),

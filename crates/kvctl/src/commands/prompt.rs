@@ -9,12 +9,13 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// The exit code that a shell reports after an interrupt.
-const INTERRUPTED: u8 = 130;
+const INTERRUPTED_EXIT_CODE: u8 = 130;
 
-/// Asks for a password. An interrupt restores the terminal.
-pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
-    // Disable echo before the prompt, or the password of a program that answers at once would be displayed.
-    let echo_guard = EchoGuard::new().map_err(|err| failed(&err))?;
+/// Asks for a password with the terminal's echo off. Echo is turned on again even after Ctrl-C.
+pub(crate) async fn ask_password(prompt: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
+    // Disable echo before printing the prompt. A script may type the password as soon as it sees the prompt,
+    // and the terminal would display it.
+    let echo_guard = EchoGuard::new().map_err(|err| terminal_error(&err))?;
     to.out.write_all(prompt.as_bytes())?;
     to.out.flush()?;
     let (sender, line) = oneshot::channel();
@@ -22,14 +23,14 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
     std::thread::spawn(move || {
         let mut line = String::new();
         let read = io::stdin().lock().read_line(&mut line);
-        // After an interrupt nothing receives the line.
+        // Sending fails only after an interrupt, when the line is no longer needed.
         drop(sender.send(read.map(|_| line)));
     });
     let read = tokio::select! {
         read = line => read,
         _ = tokio::signal::ctrl_c() => {
             drop(echo_guard);
-            return Err(Failure::silent(INTERRUPTED));
+            return Err(Failure::silent(INTERRUPTED_EXIT_CODE));
         }
     };
     drop(echo_guard);
@@ -37,7 +38,7 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
     to.out.flush()?;
     let line = match read {
         Ok(Ok(line)) => line,
-        Ok(Err(err)) => return Err(failed(&err)),
+        Ok(Err(err)) => return Err(terminal_error(&err)),
         Err(_) => return Err(Failure::error("cannot read from the terminal")),
     };
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
@@ -46,12 +47,12 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
 /// Asks twice for a new password, which must not be empty.
 pub(crate) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
     let first =
-        password(&format!("Password of {name}: "), to).await.map_err(explain_prompt_failure)?;
+        ask_password(&format!("Password of {name}: "), to).await.map_err(explain_prompt_failure)?;
     if first.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
     let prompt = format!("Type password of {name} again for confirmation: ");
-    let second = password(&prompt, to).await.map_err(explain_prompt_failure)?;
+    let second = ask_password(&prompt, to).await.map_err(explain_prompt_failure)?;
     if first != second {
         return Err(Failure::bad_args("given passwords are different"));
     }
@@ -61,7 +62,7 @@ pub(crate) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<Str
 fn explain_prompt_failure(failure: Failure) -> Failure {
     let message = format!("failed to ask password: {}", failure.message);
     match failure.code {
-        INTERRUPTED => failure,
+        INTERRUPTED_EXIT_CODE => failure,
         _ => Failure::bad_args(message),
     }
 }
@@ -74,7 +75,7 @@ pub(crate) fn password_from_stdin() -> String {
     line.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
-fn failed(err: &io::Error) -> Failure {
+fn terminal_error(err: &io::Error) -> Failure {
     Failure::error(format!("cannot read from the terminal: {err}"))
 }
 
@@ -92,7 +93,7 @@ impl EchoGuard {
         let before = tcgetattr(&stdin)?;
         let mut silent = before.clone();
         silent.local_modes.remove(LocalModes::ECHO);
-        // `Now` keeps the input that was typed before the prompt.
+        // Use `OptionalActions::Now`, because `Flush` would discard input that was typed before the prompt.
         tcsetattr(&stdin, OptionalActions::Now, &silent)?;
         Ok(EchoGuard { before: Some(before) })
     }
@@ -114,23 +115,23 @@ impl Drop for EchoGuard {
 }
 
 /// Splits `name:password`.
-pub(crate) fn split(user: &str) -> (&str, Option<&str>) {
+pub(crate) fn split_user_and_password(user: &str) -> (&str, Option<&str>) {
     match user.split_once(':') {
         Some((name, password)) => (name, Some(password)),
         None => (user, None),
     }
 }
 
-/// Returns exactly `N` arguments, or fails with the message `otherwise`.
-pub(crate) fn count<const N: usize>(
+/// Returns exactly `N` arguments, or fails with the message `usage_error`.
+pub(crate) fn exact_args<const N: usize>(
     words: &[std::ffi::OsString],
-    otherwise: &str,
+    usage_error: &str,
 ) -> Result<[String; N], Failure> {
     let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    words.try_into().map_err(|_| Failure::bad_args(otherwise))
+    words.try_into().map_err(|_| Failure::bad_args(usage_error))
 }
 
-/// Fails with the message `otherwise` if there are any arguments.
-pub(crate) fn none(words: &[std::ffi::OsString], otherwise: &str) -> Outcome {
-    count::<0>(words, otherwise).map(drop)
+/// Fails with the message `usage_error` if there are any arguments.
+pub(crate) fn no_args(words: &[std::ffi::OsString], usage_error: &str) -> Outcome {
+    exact_args::<0>(words, usage_error).map(drop)
 }

@@ -11,11 +11,12 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::de::DeserializeOwned;
 
 use super::{discovery, prompt};
-use crate::args::{Files, Globals, MirrorArgs, command, variable};
+use crate::args::{Globals, MirrorArgs, TlsFiles, command, variable_for_flag};
 use crate::failure::Failure;
 use crate::print::{Printer, Streams, printer};
 
-/// The endpoints and the identity of the command's session, which may have come from DNS and from a prompt.
+/// The endpoints and login of the first session. They are kept so that diagnosing a failure need not repeat
+/// the DNS lookup or the password prompt.
 static LOGIN: OnceLock<(Vec<String>, Identity)> = OnceLock::new();
 
 pub(crate) struct Session {
@@ -29,12 +30,12 @@ impl Session {
     pub(crate) async fn open(globals: &Globals, to: &mut Streams<'_>) -> Result<Self, Failure> {
         let tls = globals.tls()?;
         if globals.debug {
-            debug(globals, to)?;
+            print_debug_settings(globals, to)?;
         }
-        let identity = Identity::of(globals, to).await?;
+        let identity = Identity::from_globals(globals, to).await?;
         let printer = printer(&globals.write_out, globals.hex)?;
         let mut endpoints = match globals.discovery() {
-            Some(discovery) => discovery::endpoints(discovery, to).await?,
+            Some(discovery) => discovery::discover_endpoints(discovery, to).await?,
             None => Vec::new(),
         };
         if endpoints.is_empty() {
@@ -45,7 +46,7 @@ impl Session {
         Ok(Session { client, printer, identity, tls })
     }
 
-    /// Makes a client like the one of the command's session, for questions after the command has failed.
+    /// Creates a client with the endpoints and identity of the command's session, to diagnose a failure.
     /// Returns `None` if the command opened no session.
     pub(crate) fn reopen(globals: &Globals) -> Option<(Client, &'static Identity)> {
         let (endpoints, identity) = LOGIN.get()?;
@@ -56,15 +57,15 @@ impl Session {
         self.client.endpoints().map(str::to_owned).collect()
     }
 
-    /// Returns a client for requests that may take long. Their only limit is a given `--command-timeout`,
-    /// but connecting keeps its usual limit.
+    /// Returns a client for long-running requests, which time out only if the user set `--command-timeout`.
+    /// Connecting keeps its usual time limit.
     pub(crate) fn without_default_timeout(&self, globals: &Globals) -> Client {
         let limit = globals.given_command_timeout();
-        self.client.with_timeout(limit.unwrap_or(NO_LIMIT))
+        self.client.with_timeout(limit.unwrap_or(UNLIMITED_TIMEOUT))
     }
 
     /// Creates a client that shares no connections with any other.
-    pub(crate) fn another(
+    pub(crate) fn new_client(
         &self,
         globals: &Globals,
         endpoints: Vec<String>,
@@ -73,7 +74,7 @@ impl Session {
     }
 
     /// Makes a client for another cluster. The user and the TLS options default to those of this session.
-    pub(crate) fn another_cluster(
+    pub(crate) fn client_for_cluster(
         &self,
         globals: &Globals,
         endpoints: Vec<String>,
@@ -95,7 +96,7 @@ pub(crate) enum Identity {
 
 impl Identity {
     /// Reads `--user`, `--password` and `--auth-jwt-token`. Asks for a missing password.
-    async fn of(globals: &Globals, to: &mut Streams<'_>) -> Result<Self, Failure> {
+    async fn from_globals(globals: &Globals, to: &mut Streams<'_>) -> Result<Self, Failure> {
         if let Some(token) = globals.auth_jwt_token() {
             return Ok(Identity::Token(token.to_owned()));
         }
@@ -116,12 +117,16 @@ impl Identity {
         if let Some(identity) = Self::with_password(user, password) {
             return Ok(identity);
         }
-        Ok(Identity::User { name: user.to_owned(), password: prompt::password(prompt, to).await? })
+        Ok(Identity::User {
+            name: user.to_owned(),
+            password: prompt::ask_password(prompt, to).await?,
+        })
     }
 
-    /// Returns the user if the password is known. See [`Identity::user`].
+    /// Builds an identity from `user` and `password`, or from `name:password` in `user`. Returns `None` if
+    /// neither provides a password.
     fn with_password(user: &str, password: Option<&str>) -> Option<Self> {
-        let (name, password) = match (password, prompt::split(user)) {
+        let (name, password) = match (password, prompt::split_user_and_password(user)) {
             (Some(password), _) => (user, password),
             (None, (name, password)) => (name, password?),
         };
@@ -129,7 +134,8 @@ impl Identity {
     }
 }
 
-/// Returns the common name in `--cert`. The session has already reported a file that is unusable.
+/// Returns the common name of the certificate in `--cert`. Returns `None` if the file is unusable, which
+/// opening the session has already reported.
 pub(crate) fn common_name(globals: &Globals) -> Option<String> {
     let certificate = CertificateDer::from_pem_file(globals.cert.as_ref()?).ok()?;
     Certificate::read(&certificate).ok()?.common_name
@@ -139,29 +145,33 @@ pub(crate) fn common_name(globals: &Globals) -> Option<String> {
 /// started just before the command time to listen.
 const REFUSED_RETRY_TIMEOUT: Duration = Duration::from_millis(750);
 /// A timeout that is effectively infinite.
-const NO_LIMIT: Duration = Duration::from_secs(24 * 3600);
+const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Creates a client for auxiliary requests, which gives up after `patience` and never prompts. Returns `None`
-/// if the flags are invalid or the password is missing.
-pub(crate) fn without_questions(globals: &Globals, patience: Duration) -> Option<Client> {
+/// Creates a client for auxiliary requests, which gives up after `time_limit` and never prompts. Returns
+/// `None` if the flags are invalid or the password is missing.
+pub(crate) fn non_interactive_client(globals: &Globals, time_limit: Duration) -> Option<Client> {
     let identity = match (globals.auth_jwt_token(), globals.user()) {
         (Some(token), _) => Identity::Token(token.to_owned()),
         (None, None) => Identity::Anonymous,
         (None, Some(user)) => Identity::with_password(user, globals.password())?,
     };
-    quick(globals, patience, &identity)
+    client_with_time_limit(globals, time_limit, &identity)
 }
 
-/// Makes a client that is not logged in and gives up after `patience`. Returns `None` if the flags are
-/// wrong.
-pub(crate) fn anonymous(globals: &Globals, patience: Duration) -> Option<Client> {
-    quick(globals, patience, &Identity::Anonymous)
+/// Creates an unauthenticated client that gives up after `time_limit`. Returns `None` if the flags are
+/// invalid.
+pub(crate) fn anonymous_client(globals: &Globals, time_limit: Duration) -> Option<Client> {
+    client_with_time_limit(globals, time_limit, &Identity::Anonymous)
 }
 
-fn quick(globals: &Globals, patience: Duration, identity: &Identity) -> Option<Client> {
+fn client_with_time_limit(
+    globals: &Globals,
+    time_limit: Duration,
+    identity: &Identity,
+) -> Option<Client> {
     let mut globals = globals.clone();
-    globals.command_timeout = patience;
-    globals.dial_timeout = patience;
+    globals.command_timeout = time_limit;
+    globals.dial_timeout = time_limit;
     client(&globals, globals.endpoints(), identity, globals.tls().ok()?).ok()
 }
 
@@ -174,7 +184,7 @@ pub(crate) fn client(
 ) -> Result<Client, Failure> {
     // As in etcdctl, 0 means no limit for dialling, so only the command's limit counts.
     let dial_timeout = if globals.dial_timeout.is_zero() {
-        globals.command_timeout.max(NO_LIMIT)
+        globals.command_timeout.max(UNLIMITED_TIMEOUT)
     } else {
         globals.dial_timeout
     };
@@ -186,10 +196,10 @@ pub(crate) fn client(
     if globals.given_command_timeout().is_none() {
         builder = builder.refused_max(REFUSED_RETRY_TIMEOUT);
     }
-    if let Some(bytes) = limit(globals.max_request_bytes) {
+    if let Some(bytes) = size_limit_from_flag(globals.max_request_bytes) {
         builder = builder.send_bytes_max(bytes);
     }
-    if let Some(bytes) = limit(globals.max_recv_bytes) {
+    if let Some(bytes) = size_limit_from_flag(globals.max_recv_bytes) {
         builder = builder.receive_bytes_max(bytes);
     }
     if let Some(tls) = tls {
@@ -204,7 +214,7 @@ pub(crate) fn client(
 }
 
 /// Makes the client for make-mirror's destination.
-pub(crate) async fn destination(
+pub(crate) async fn mirror_destination_client(
     globals: &Globals,
     args: &MirrorArgs,
     endpoint: String,
@@ -218,7 +228,7 @@ pub(crate) async fn destination(
     fn non_empty(flag: &str) -> Option<&str> {
         Some(flag).filter(|value| !value.is_empty())
     }
-    let files = Files {
+    let files = TlsFiles {
         cert: non_empty(&args.dest_cert),
         key: non_empty(&args.dest_key),
         cacert: non_empty(&args.dest_cacert),
@@ -227,19 +237,20 @@ pub(crate) async fn destination(
     client(globals, vec![endpoint], &identity, tls)
 }
 
-/// Reads the JSON of a member's report.
+/// Parses a JSON status report that a server has returned.
 pub(crate) fn read_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_json::from_str(text)
         .map_err(|error| Failure::error(format!("cannot parse the server's response: {error}")))
 }
 
-/// Converts a size flag. A value of 0 or less selects the default, `None`.
-fn limit(bytes: i64) -> Option<usize> {
+/// Converts `--max-request-bytes` or `--max-recv-bytes` to a limit. Returns `None` for 0 or less, which
+/// selects the default.
+fn size_limit_from_flag(bytes: i64) -> Option<usize> {
     usize::try_from(bytes).ok().filter(|bytes| *bytes > 0)
 }
 
-/// Prints the settings for `--debug`, as the variables that would set them.
-fn debug(globals: &Globals, to: &mut Streams<'_>) -> Result<(), Failure> {
+/// For `--debug`, prints the global flags in environment variable form, such as `KVCTL_HEX=false`.
+fn print_debug_settings(globals: &Globals, to: &mut Streams<'_>) -> Result<(), Failure> {
     let root = command();
     let mut names: Vec<&str> = root
         .get_arguments()
@@ -262,7 +273,7 @@ fn debug(globals: &Globals, to: &mut Streams<'_>) -> Result<(), Failure> {
             // Other flags may be secret, or have no value unless they are given.
             _ => continue,
         };
-        writeln!(to.err, "{}={value}", variable("KVCTL_", name))?;
+        writeln!(to.err, "{}={value}", variable_for_flag("KVCTL_", name))?;
     }
     Ok(())
 }
@@ -270,17 +281,17 @@ fn debug(globals: &Globals, to: &mut Streams<'_>) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Environment, Parsed, parse};
+    use crate::args::{Environment, ParsedCommandLine, parse};
 
     #[tokio::test]
     async fn only_a_given_limit_ends_a_long_request() {
         let flag = "--command-timeout=7s";
         for (words, limit) in
-            [(&["defrag"][..], NO_LIMIT), (&["defrag", flag], Duration::from_secs(7))]
+            [(&["defrag"][..], UNLIMITED_TIMEOUT), (&["defrag", flag], Duration::from_secs(7))]
         {
             let words: Vec<_> = words.iter().map(Into::into).collect();
             let parsed = parse(&words, &Environment::default(), &mut |_| {});
-            let Ok(Parsed::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
+            let Ok(ParsedCommandLine::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
             let mut out = Vec::new();
             let mut err = Vec::new();
             let mut to = Streams { out: &mut out, err: &mut err };

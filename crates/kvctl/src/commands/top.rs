@@ -23,8 +23,9 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 use cluster::{Overview, Sample};
 
-/// Time between the two samples of the first overview.
-const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+/// Rates need two samples. The first two are at most this far apart, so that the first screen appears
+/// quickly.
+const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>) -> Outcome {
     let json = super::output::wants_json(globals)?;
@@ -32,25 +33,25 @@ pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
     let session = Session::open(globals, to).await?;
     let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);
     let before = Sample::take(&client).await?;
-    tokio::time::sleep(FIRST_INTERVAL.min(interval)).await;
+    tokio::time::sleep(FIRST_SAMPLE_INTERVAL.min(interval)).await;
     let sample = Sample::take(&client).await?;
     if json || args.once || !std::io::stdout().is_terminal() {
         let overview = Overview::between(&before, &sample);
         if json {
             writeln!(to.out, "{}", json!(overview))?
         } else {
-            to.out.write_all(draw::text(&overview).as_bytes())?
+            to.out.write_all(draw::overview_text(&overview).as_bytes())?
         }
         return Ok(());
     }
     let mut terminal = ratatui::try_init()?;
-    let outcome = watch(&mut terminal, &client, before, sample, interval).await;
+    let outcome = redraw_until_quit(&mut terminal, &client, before, sample, interval).await;
     ratatui::try_restore()?;
     outcome
 }
 
 /// Redraws the overview until the user quits.
-async fn watch(
+async fn redraw_until_quit(
     terminal: &mut ratatui::DefaultTerminal,
     client: &Client,
     mut before: Sample,
@@ -59,42 +60,42 @@ async fn watch(
 ) -> Outcome {
     loop {
         let overview = Overview::between(&before, &sample);
-        let left = std::time::Instant::now() + interval;
+        let refresh_at = std::time::Instant::now() + interval;
         loop {
             terminal.draw(|frame| draw::draw(&overview, frame.area(), frame.buffer_mut()))?;
-            let rest = left.saturating_duration_since(std::time::Instant::now());
-            match tasks::spawn_blocking(move || key(rest))
+            let time_left = refresh_at.saturating_duration_since(std::time::Instant::now());
+            match tasks::spawn_blocking(move || wait_for_key(time_left))
                 .await
                 .map_err(|error| Failure::error(error.to_string()))??
             {
-                Pressed::Leave => return Ok(()),
-                Pressed::Nothing => break,
-                Pressed::Other => {}
+                KeyPress::Quit => return Ok(()),
+                KeyPress::Nothing => break,
+                KeyPress::Other => {}
             }
         }
         (before, sample) = (sample, Sample::take(client).await?);
     }
 }
 
-enum Pressed {
-    Leave,
-    /// Anything else, such as a change of the terminal's size.
+enum KeyPress {
+    Quit,
+    /// Any other key or terminal event, such as a resize.
     Other,
     Nothing,
 }
 
-/// Waits up to `patience` for a key press.
-fn key(patience: Duration) -> std::io::Result<Pressed> {
-    if !event::poll(patience)? {
-        return Ok(Pressed::Nothing);
+/// Waits up to `time_limit` for a key press.
+fn wait_for_key(time_limit: Duration) -> std::io::Result<KeyPress> {
+    if !event::poll(time_limit)? {
+        return Ok(KeyPress::Nothing);
     }
     let Event::Key(key) = event::read()? else {
-        return Ok(Pressed::Other);
+        return Ok(KeyPress::Other);
     };
     let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
     Ok(match key.code {
-        KeyCode::Char('q') | KeyCode::Esc => Pressed::Leave,
-        KeyCode::Char('c') if is_control => Pressed::Leave,
-        _ => Pressed::Other,
+        KeyCode::Char('q') | KeyCode::Esc => KeyPress::Quit,
+        KeyCode::Char('c') if is_control => KeyPress::Quit,
+        _ => KeyPress::Other,
     })
 }

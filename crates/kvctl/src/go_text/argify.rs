@@ -7,7 +7,7 @@
 
 use kvd_base::go::quote::unquote_prefix;
 
-/// A double-quoted argument has an escape that Go does not know.
+/// The error for a double-quoted argument with an escape that is invalid in Go.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InvalidSyntax;
 
@@ -16,7 +16,7 @@ pub(crate) fn argify(line: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSyntax> {
     let mut rest = line;
     while let Some((first, after)) = rest.split_first() {
         let end = match first {
-            b'"' => double_quoted(rest),
+            b'"' => double_quoted_len(rest),
             b'\'' => after.iter().position(|byte| *byte == b'\'').map(|at| at + 2),
             byte if is_space(*byte) => None,
             _ => Some(rest.iter().position(|byte| is_space(*byte)).unwrap_or(rest.len())),
@@ -38,7 +38,7 @@ pub(crate) fn argify(line: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSyntax> {
 
 /// Returns the length of the double-quoted string at the start of `text`, or `None` if it is never
 /// closed.
-fn double_quoted(text: &[u8]) -> Option<usize> {
+fn double_quoted_len(text: &[u8]) -> Option<usize> {
     let mut at = 1;
     loop {
         match text.get(at)? {

@@ -4,8 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_base::go::escape_html;
 
-/// A JSON object under construction. All methods but `raw` leave a zero value out, as `omitempty`
-/// does.
+/// A JSON object under construction. Every method except `raw` omits a zero value, as Go's `omitempty` does.
 #[derive(Debug)]
 pub(crate) struct Object {
     text: String,
@@ -16,7 +15,7 @@ impl Object {
         Object { text: "{".to_owned() }
     }
 
-    /// Adds a member whose value is JSON already.
+    /// Adds a field whose value is already encoded as JSON.
     pub(crate) fn raw(mut self, name: &str, value: &str) -> Self {
         if self.text.len() > 1 {
             self.text.push(',');
@@ -65,7 +64,7 @@ impl Object {
     }
 }
 
-/// Makes an array of values that are JSON already.
+/// Builds an array from values that are already encoded as JSON.
 pub(crate) fn array(values: impl IntoIterator<Item = String>) -> String {
     let values: Vec<String> = values.into_iter().collect();
     format!("[{}]", values.join(","))

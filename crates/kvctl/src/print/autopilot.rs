@@ -1,4 +1,4 @@
-//! The status of autopilot as lines and as the cells of a table.
+//! Formats autopilot's status as lines of text and as table rows.
 
 use kvd_autopilot::status::{MemberStatus, Phase, Status};
 
@@ -10,18 +10,18 @@ pub(super) const HEADER: [&str; 9] =
 
 /// Returns one row for each member.
 pub(super) fn rows(status: &Status) -> Vec<Vec<String>> {
-    status.members.iter().map(row).collect()
+    status.members.iter().map(member_row).collect()
 }
 
-fn row(member: &MemberStatus) -> Vec<String> {
+fn member_row(member: &MemberStatus) -> Vec<String> {
     vec![
         member.name.clone(),
         member.id.clone(),
         member.role.clone(),
         member.healthy.to_string(),
-        or_unknown(member.last_contact_ms.map(time)),
+        or_unknown(member.last_contact_ms.map(format_time)),
         or_unknown(member.lag.map(|lag| lag.to_string())),
-        time(member.stable_ms),
+        format_time(member.stable_ms),
         or_unknown(member.desired.map(|desired| desired.to_string())),
         member.peer_urls.join(","),
     ]
@@ -31,7 +31,7 @@ fn or_unknown(text: Option<String>) -> String {
     text.unwrap_or_else(|| "unknown".to_owned())
 }
 
-fn time(millis: u64) -> String {
+fn format_time(millis: u64) -> String {
     match millis {
         0..10_000 => format!("{millis}ms"),
         _ => format!("{}s", millis / 1_000),
@@ -39,7 +39,7 @@ fn time(millis: u64) -> String {
 }
 
 /// Prints the lines above the table of members.
-pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
+pub(super) fn print_summary(to: &mut Streams<'_>, status: &Status) -> Outcome {
     let phase = match status.phase {
         Phase::Waiting => "waiting to begin or find a cluster",
         Phase::Joining => "joining",
@@ -80,10 +80,10 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
     for held in &status.held {
         writeln!(to.out, "waits: {}: {}", held.member, held.reason)?;
     }
-    actions(to, status)
+    print_actions(to, status)
 }
 
-fn actions(to: &mut Streams<'_>, status: &Status) -> Outcome {
+fn print_actions(to: &mut Streams<'_>, status: &Status) -> Outcome {
     for done in &status.actions {
         let outcome = match done.error.as_str() {
             "" => String::new(),
@@ -92,7 +92,7 @@ fn actions(to: &mut Streams<'_>, status: &Status) -> Outcome {
         writeln!(
             to.out,
             "{} ago: {} {}: {}{outcome}",
-            time(done.age_ms),
+            format_time(done.age_ms),
             done.action,
             done.member,
             done.reason

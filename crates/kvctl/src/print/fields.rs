@@ -11,8 +11,8 @@ use kvd_client::{KeyValue, RangeResponse};
 
 use super::simple::alarm_name;
 use super::{
-    Done, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
-    Watched, decode,
+    Confirmation, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
+    WatchOutput, decode,
 };
 use crate::failure::Outcome;
 
@@ -64,8 +64,8 @@ impl Fields {
         Ok(())
     }
 
-    fn status(&self, to: &mut Streams<'_>, one: &EndpointStatus) -> Outcome {
-        let status = &one.status;
+    fn status(&self, to: &mut Streams<'_>, endpoint: &EndpointStatus) -> Outcome {
+        let status = &endpoint.status;
         self.header(to, status.header.as_ref())?;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         for (name, value) in [
@@ -79,7 +79,7 @@ impl Fields {
             ("RaftIndex", status.raft_index.to_string()),
             ("RaftAppliedIndex", status.raft_applied_index.to_string()),
             ("Errors", format!("[{}]", status.errors.join(" "))),
-            ("Endpoint", quote(one.endpoint.as_bytes())),
+            ("Endpoint", quote(endpoint.endpoint.as_bytes())),
             ("DowngradeTargetVersion", quote(downgrade.target_version.as_bytes())),
             ("DowngradeEnabled", downgrade.enabled.to_string()),
         ] {
@@ -95,29 +95,29 @@ impl Printer for Fields {
         "fields"
     }
 
-    fn put(&self, to: &mut Streams<'_>, answer: &PutResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        answer.prev_kv.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
+    fn put(&self, to: &mut Streams<'_>, response: &PutResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        response.prev_kv.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
     }
 
-    fn get(&self, to: &mut Streams<'_>, answer: &RangeResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        decode(answer)?.iter().try_for_each(|kv| self.pair(to, "", kv))?;
-        writeln!(to.out, "\"More\" : {}", answer.more)?;
-        writeln!(to.out, "\"Count\" : {}", answer.count)?;
+    fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        decode(response)?.iter().try_for_each(|kv| self.pair(to, "", kv))?;
+        writeln!(to.out, "\"More\" : {}", response.more)?;
+        writeln!(to.out, "\"Count\" : {}", response.count)?;
         Ok(())
     }
 
-    fn del(&self, to: &mut Streams<'_>, answer: &DeleteRangeResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        writeln!(to.out, "\"Deleted\" : {}", answer.deleted)?;
-        answer.prev_kvs.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
+    fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        writeln!(to.out, "\"Deleted\" : {}", response.deleted)?;
+        response.prev_kvs.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
     }
 
-    fn txn(&self, to: &mut Streams<'_>, answer: &TxnResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        writeln!(to.out, "\"Succeeded\" : {}", answer.succeeded)?;
-        for op in &answer.responses {
+    fn txn(&self, to: &mut Streams<'_>, response: &TxnResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        writeln!(to.out, "\"Succeeded\" : {}", response.succeeded)?;
+        for op in &response.responses {
             match &op.response {
                 Some(Response::ResponseDeleteRange(del)) => self.del(to, del)?,
                 Some(Response::ResponsePut(put)) => self.put(to, put)?,
@@ -131,7 +131,7 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn watch(&self, to: &mut Streams<'_>, response: &Watched) -> Outcome {
+    fn watch(&self, to: &mut Streams<'_>, response: &WatchOutput) -> Outcome {
         self.header(to, Some(&response.header))?;
         for event in &response.events {
             writeln!(to.out, "\"Type\" : {}", event.r#type().as_str_name())?;
@@ -141,9 +141,9 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn alarm(&self, to: &mut Streams<'_>, answer: &AlarmResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        for alarm in &answer.alarms {
+    fn alarm(&self, to: &mut Streams<'_>, response: &AlarmResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        for alarm in &response.alarms {
             self.id(to, "MemberID", alarm.member_id)?;
             writeln!(to.out, "\"AlarmType\" : {}", alarm_name(alarm.alarm))?;
             writeln!(to.out)?;
@@ -151,58 +151,63 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn lease_grant(&self, to: &mut Streams<'_>, answer: &LeaseGrantResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        self.lease(to, answer.id)?;
-        writeln!(to.out, "\"TTL\" : {}", answer.ttl)?;
+    fn lease_grant(&self, to: &mut Streams<'_>, response: &LeaseGrantResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        self.lease(to, response.id)?;
+        writeln!(to.out, "\"TTL\" : {}", response.ttl)?;
         Ok(())
     }
 
-    fn lease_revoke(&self, to: &mut Streams<'_>, _: i64, answer: &LeaseRevokeResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())
+    fn lease_revoke(
+        &self,
+        to: &mut Streams<'_>,
+        _: i64,
+        response: &LeaseRevokeResponse,
+    ) -> Outcome {
+        self.header(to, response.header.as_ref())
     }
 
-    fn lease_keep_alive(&self, to: &mut Streams<'_>, answer: &LeaseKeepAliveResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        self.lease(to, answer.id)?;
-        writeln!(to.out, "\"TTL\" : {}", answer.ttl)?;
+    fn lease_keep_alive(&self, to: &mut Streams<'_>, response: &LeaseKeepAliveResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        self.lease(to, response.id)?;
+        writeln!(to.out, "\"TTL\" : {}", response.ttl)?;
         Ok(())
     }
 
     fn lease_time_to_live(
         &self,
         to: &mut Streams<'_>,
-        answer: &LeaseTimeToLiveResponse,
+        response: &LeaseTimeToLiveResponse,
         _: bool,
     ) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        self.lease(to, answer.id)?;
-        writeln!(to.out, "\"TTL\" : {}", answer.ttl)?;
-        writeln!(to.out, "\"GrantedTTL\" : {}", answer.granted_ttl)?;
-        for key in &answer.keys {
+        self.header(to, response.header.as_ref())?;
+        self.lease(to, response.id)?;
+        writeln!(to.out, "\"TTL\" : {}", response.ttl)?;
+        writeln!(to.out, "\"GrantedTTL\" : {}", response.granted_ttl)?;
+        for key in &response.keys {
             writeln!(to.out, "\"Key\" : {}", quote(key))?;
         }
         Ok(())
     }
 
-    fn leases(&self, to: &mut Streams<'_>, answer: &LeaseLeasesResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        for lease in &answer.leases {
+    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        for lease in &response.leases {
             self.lease(to, lease.id)?;
         }
         Ok(())
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Done) -> Outcome {
+    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         if !done.has_fields {
             return self.refuse();
         }
         self.header(to, done.header.as_ref())
     }
 
-    fn member_list(&self, to: &mut Streams<'_>, answer: &MemberListResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        for member in &answer.members {
+    fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        for member in &response.members {
             self.id(to, "ID", member.id)?;
             writeln!(to.out, "\"Name\" : {}", quote(member.name.as_bytes()))?;
             for url in &member.peer_ur_ls {
@@ -217,39 +222,39 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn role_get(&self, to: &mut Streams<'_>, _: &str, answer: &AuthRoleGetResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
-        for one in &answer.perm {
-            let kind = one.perm_type().as_str_name();
-            // etcdctl has two spaces here.
+    fn role_get(&self, to: &mut Streams<'_>, _: &str, response: &AuthRoleGetResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
+        for permission in &response.perm {
+            let kind = permission.perm_type().as_str_name();
+            // The two spaces after the colon are deliberate: they match etcdctl's output.
             writeln!(to.out, "\"PermType\" :  {kind}")?;
-            writeln!(to.out, "\"Key\" : {}", quote(&one.key))?;
-            writeln!(to.out, "\"RangeEnd\" : {}", quote(&one.range_end))?;
+            writeln!(to.out, "\"Key\" : {}", quote(&permission.key))?;
+            writeln!(to.out, "\"RangeEnd\" : {}", quote(&permission.range_end))?;
         }
         Ok(())
     }
 
-    fn role_list(&self, to: &mut Streams<'_>, answer: &AuthRoleListResponse) -> Outcome {
-        self.header(to, answer.header.as_ref())?;
+    fn role_list(&self, to: &mut Streams<'_>, response: &AuthRoleListResponse) -> Outcome {
+        self.header(to, response.header.as_ref())?;
         let roles: String =
-            answer.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
+            response.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
         writeln!(to.out, "\"Roles\" :{roles}")?;
         Ok(())
     }
 
-    fn endpoint_health(&self, to: &mut Streams<'_>, all: &[EndpointHealth]) -> Outcome {
-        for one in all {
-            writeln!(to.out, "\"Endpoint\" : {}", quote(one.endpoint.as_bytes()))?;
-            writeln!(to.out, "\"Health\" : {}", one.is_healthy)?;
-            writeln!(to.out, "\"Took\" : {}", one.took)?;
-            writeln!(to.out, "\"Error\" : {}", one.error)?;
+    fn endpoint_health(&self, to: &mut Streams<'_>, endpoints: &[EndpointHealth]) -> Outcome {
+        for endpoint in endpoints {
+            writeln!(to.out, "\"Endpoint\" : {}", quote(endpoint.endpoint.as_bytes()))?;
+            writeln!(to.out, "\"Health\" : {}", endpoint.is_healthy)?;
+            writeln!(to.out, "\"Took\" : {}", endpoint.took)?;
+            writeln!(to.out, "\"Error\" : {}", endpoint.error)?;
             writeln!(to.out)?;
         }
         Ok(())
     }
 
-    fn endpoint_status(&self, to: &mut Streams<'_>, all: &[EndpointStatus]) -> Outcome {
-        all.iter().try_for_each(|one| self.status(to, one))
+    fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
+        endpoints.iter().try_for_each(|endpoint| self.status(to, endpoint))
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
@@ -261,12 +266,12 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn endpoint_hashkv(&self, to: &mut Streams<'_>, all: &[EndpointHashKv]) -> Outcome {
-        for one in all {
-            self.header(to, one.hash.header.as_ref())?;
-            writeln!(to.out, "\"Endpoint\" : {}", quote(one.endpoint.as_bytes()))?;
-            writeln!(to.out, "\"Hash\" : {}", one.hash.hash)?;
-            writeln!(to.out, "\"HashRevision\" : {}", one.hash.hash_revision)?;
+    fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {
+        for endpoint in endpoints {
+            self.header(to, endpoint.hash.header.as_ref())?;
+            writeln!(to.out, "\"Endpoint\" : {}", quote(endpoint.endpoint.as_bytes()))?;
+            writeln!(to.out, "\"Hash\" : {}", endpoint.hash.hash)?;
+            writeln!(to.out, "\"HashRevision\" : {}", endpoint.hash.hash_revision)?;
             writeln!(to.out)?;
         }
         Ok(())

@@ -12,8 +12,8 @@ use kvd_client::pb::{
 use kvd_client::{Event, KeyValue, Permission, RangeResponse};
 
 use super::{
-    Done, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
-    Watched, decode,
+    Confirmation, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
+    WatchOutput, decode,
 };
 use crate::failure::{Failure, Outcome};
 use crate::go_text::json::{Object, array, base64, string};
@@ -27,18 +27,20 @@ impl Json {
     /// Formats the response of a member command, the only kind with hexadecimal IDs.
     fn members(
         &self,
-        of: Option<&ResponseHeader>,
+        response_header: Option<&ResponseHeader>,
         added: Option<String>,
         members: &[Member],
     ) -> String {
-        let members = members.iter().map(|one| member(one, self.hex));
+        let members = members.iter().map(|one| format_member(one, self.hex));
         let text = Object::new();
         if self.hex {
-            text.raw("header", &of.map_or("null".to_owned(), header_hex))
+            text.raw("header", &response_header.map_or("null".to_owned(), header_hex))
                 .optional("member", added)
                 .raw("members", &array(members))
         } else {
-            text.optional("header", header(of)).optional("member", added).list("members", members)
+            text.optional("header", format_header(response_header))
+                .optional("member", added)
+                .list("members", members)
         }
         .finish()
     }
@@ -49,27 +51,27 @@ impl Printer for Json {
         "json"
     }
 
-    fn put(&self, to: &mut Streams<'_>, answer: &PutResponse) -> Outcome {
-        line(to, &put(answer))
+    fn put(&self, to: &mut Streams<'_>, response: &PutResponse) -> Outcome {
+        print_line(to, &format_put(response))
     }
 
-    fn get(&self, to: &mut Streams<'_>, answer: &RangeResponse) -> Outcome {
-        line(to, &get(answer)?)
+    fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
+        print_line(to, &format_get(response)?)
     }
 
-    fn del(&self, to: &mut Streams<'_>, answer: &DeleteRangeResponse) -> Outcome {
-        line(to, &del(answer))
+    fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
+        print_line(to, &format_del(response))
     }
 
-    fn txn(&self, to: &mut Streams<'_>, answer: &TxnResponse) -> Outcome {
-        line(to, &txn(answer)?)
+    fn txn(&self, to: &mut Streams<'_>, response: &TxnResponse) -> Outcome {
+        print_line(to, &format_txn(response)?)
     }
 
-    fn watch(&self, to: &mut Streams<'_>, response: &Watched) -> Outcome {
-        let header = header(Some(&response.header)).unwrap_or_default();
+    fn watch(&self, to: &mut Streams<'_>, response: &WatchOutput) -> Outcome {
+        let header = format_header(Some(&response.header)).unwrap_or_default();
         let events = match &response.events[..] {
             [] => "null".to_owned(),
-            events => array(events.iter().map(event)),
+            events => array(events.iter().map(format_event)),
         };
         let text = Object::new()
             .raw("Header", &header)
@@ -78,129 +80,139 @@ impl Printer for Json {
             .raw("Canceled", &response.is_canceled.to_string())
             .raw("Created", "false")
             .raw("CancelReason", &string(&response.cancel_reason));
-        line(to, &text.finish())
+        print_line(to, &text.finish())
     }
 
-    fn alarm(&self, to: &mut Streams<'_>, answer: &AlarmResponse) -> Outcome {
+    fn alarm(&self, to: &mut Streams<'_>, response: &AlarmResponse) -> Outcome {
         let text = Object::new()
-            .optional("header", header(answer.header.as_ref()))
-            .list("alarms", answer.alarms.iter().map(format_alarm));
-        line(to, &text.finish())
+            .optional("header", format_header(response.header.as_ref()))
+            .list("alarms", response.alarms.iter().map(format_alarm));
+        print_line(to, &text.finish())
     }
 
-    fn lease_grant(&self, to: &mut Streams<'_>, answer: &LeaseGrantResponse) -> Outcome {
-        let text = flat(answer.header.as_ref())
-            .raw("ID", &answer.id.to_string())
-            .raw("TTL", &answer.ttl.to_string())
-            .raw("Error", &string(&answer.error));
-        line(to, &text.finish())
+    fn lease_grant(&self, to: &mut Streams<'_>, response: &LeaseGrantResponse) -> Outcome {
+        let text = embedded_header(response.header.as_ref())
+            .raw("ID", &response.id.to_string())
+            .raw("TTL", &response.ttl.to_string())
+            .raw("Error", &string(&response.error));
+        print_line(to, &text.finish())
     }
 
-    fn lease_revoke(&self, to: &mut Streams<'_>, _: i64, answer: &LeaseRevokeResponse) -> Outcome {
-        let text = Object::new().optional("header", header(answer.header.as_ref()));
-        line(to, &text.finish())
+    fn lease_revoke(
+        &self,
+        to: &mut Streams<'_>,
+        _: i64,
+        response: &LeaseRevokeResponse,
+    ) -> Outcome {
+        let text = Object::new().optional("header", format_header(response.header.as_ref()));
+        print_line(to, &text.finish())
     }
 
-    fn lease_keep_alive(&self, to: &mut Streams<'_>, answer: &LeaseKeepAliveResponse) -> Outcome {
-        let text = flat(answer.header.as_ref())
-            .raw("ID", &answer.id.to_string())
-            .raw("TTL", &answer.ttl.to_string());
-        line(to, &text.finish())
+    fn lease_keep_alive(&self, to: &mut Streams<'_>, response: &LeaseKeepAliveResponse) -> Outcome {
+        let text = embedded_header(response.header.as_ref())
+            .raw("ID", &response.id.to_string())
+            .raw("TTL", &response.ttl.to_string());
+        print_line(to, &text.finish())
     }
 
     fn lease_time_to_live(
         &self,
         to: &mut Streams<'_>,
-        answer: &LeaseTimeToLiveResponse,
+        response: &LeaseTimeToLiveResponse,
         _: bool,
     ) -> Outcome {
-        let keys = if answer.keys.is_empty() {
+        let keys = if response.keys.is_empty() {
             "null".to_owned()
         } else {
-            array(answer.keys.iter().map(|key| base64(key)))
+            array(response.keys.iter().map(|key| base64(key)))
         };
-        let text = flat(answer.header.as_ref())
-            .raw("id", &answer.id.to_string())
-            .raw("ttl", &answer.ttl.to_string())
-            .raw("granted-ttl", &answer.granted_ttl.to_string())
+        let text = embedded_header(response.header.as_ref())
+            .raw("id", &response.id.to_string())
+            .raw("ttl", &response.ttl.to_string())
+            .raw("granted-ttl", &response.granted_ttl.to_string())
             .raw("keys", &keys);
-        line(to, &text.finish())
+        print_line(to, &text.finish())
     }
 
-    fn leases(&self, to: &mut Streams<'_>, answer: &LeaseLeasesResponse) -> Outcome {
-        let leases = answer
+    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+        let leases = response
             .leases
             .iter()
             .map(|lease| Object::new().raw("id", &lease.id.to_string()).finish());
-        let text = flat(answer.header.as_ref()).raw("leases", &array(leases));
-        line(to, &text.finish())
+        let text = embedded_header(response.header.as_ref()).raw("leases", &array(leases));
+        print_line(to, &text.finish())
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Done) -> Outcome {
+    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         let text = Object::new()
-            .optional("header", header(done.header.as_ref()))
+            .optional("header", format_header(done.header.as_ref()))
             .string("version", &done.version);
-        line(to, &text.finish())
+        print_line(to, &text.finish())
     }
 
-    fn member_add(&self, to: &mut Streams<'_>, answer: &MemberAddResponse) -> Outcome {
-        let added = answer.member.as_ref().map(|one| member(one, self.hex));
-        let text = self.members(answer.header.as_ref(), added, &answer.members);
-        line(to, &text)
+    fn member_add(&self, to: &mut Streams<'_>, response: &MemberAddResponse) -> Outcome {
+        let added = response.member.as_ref().map(|one| format_member(one, self.hex));
+        let text = self.members(response.header.as_ref(), added, &response.members);
+        print_line(to, &text)
     }
 
-    fn member_change(&self, to: &mut Streams<'_>, _: &str, answer: &MemberListResponse) -> Outcome {
-        self.member_list(to, answer)
+    fn member_change(
+        &self,
+        to: &mut Streams<'_>,
+        _: &str,
+        response: &MemberListResponse,
+    ) -> Outcome {
+        self.member_list(to, response)
     }
 
-    fn member_list(&self, to: &mut Streams<'_>, answer: &MemberListResponse) -> Outcome {
-        let text = self.members(answer.header.as_ref(), None, &answer.members);
-        line(to, &text)
+    fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
+        let text = self.members(response.header.as_ref(), None, &response.members);
+        print_line(to, &text)
     }
 
-    fn auth_status(&self, to: &mut Streams<'_>, answer: &AuthStatusResponse) -> Outcome {
+    fn auth_status(&self, to: &mut Streams<'_>, response: &AuthStatusResponse) -> Outcome {
         let text = Object::new()
-            .optional("header", header(answer.header.as_ref()))
-            .bool("enabled", answer.enabled)
-            .uint("authRevision", answer.auth_revision);
-        line(to, &text.finish())
+            .optional("header", format_header(response.header.as_ref()))
+            .bool("enabled", response.enabled)
+            .uint("authRevision", response.auth_revision);
+        print_line(to, &text.finish())
     }
 
-    fn user_get(&self, to: &mut Streams<'_>, _: &str, answer: &AuthUserGetResponse) -> Outcome {
-        names(to, answer.header.as_ref(), "roles", &answer.roles)
+    fn user_get(&self, to: &mut Streams<'_>, _: &str, response: &AuthUserGetResponse) -> Outcome {
+        print_names(to, response.header.as_ref(), "roles", &response.roles)
     }
 
-    fn user_list(&self, to: &mut Streams<'_>, answer: &AuthUserListResponse) -> Outcome {
-        names(to, answer.header.as_ref(), "users", &answer.users)
+    fn user_list(&self, to: &mut Streams<'_>, response: &AuthUserListResponse) -> Outcome {
+        print_names(to, response.header.as_ref(), "users", &response.users)
     }
 
-    fn role_get(&self, to: &mut Streams<'_>, _: &str, answer: &AuthRoleGetResponse) -> Outcome {
+    fn role_get(&self, to: &mut Streams<'_>, _: &str, response: &AuthRoleGetResponse) -> Outcome {
         let text = Object::new()
-            .optional("header", header(answer.header.as_ref()))
-            .list("perm", answer.perm.iter().map(format_permission));
-        line(to, &text.finish())
+            .optional("header", format_header(response.header.as_ref()))
+            .list("perm", response.perm.iter().map(format_permission));
+        print_line(to, &text.finish())
     }
 
-    fn role_list(&self, to: &mut Streams<'_>, answer: &AuthRoleListResponse) -> Outcome {
-        names(to, answer.header.as_ref(), "roles", &answer.roles)
+    fn role_list(&self, to: &mut Streams<'_>, response: &AuthRoleListResponse) -> Outcome {
+        print_names(to, response.header.as_ref(), "roles", &response.roles)
     }
 
-    fn endpoint_health(&self, to: &mut Streams<'_>, all: &[EndpointHealth]) -> Outcome {
-        list(to, all, |one| {
+    fn endpoint_health(&self, to: &mut Streams<'_>, endpoints: &[EndpointHealth]) -> Outcome {
+        print_list(to, endpoints, |endpoint| {
             Object::new()
-                .raw("endpoint", &string(&one.endpoint))
-                .raw("health", &one.is_healthy.to_string())
-                .raw("took", &string(&one.took))
-                .string("error", &one.error)
+                .raw("endpoint", &string(&endpoint.endpoint))
+                .raw("health", &endpoint.is_healthy.to_string())
+                .raw("took", &string(&endpoint.took))
+                .string("error", &endpoint.error)
                 .finish()
         })
     }
 
-    fn endpoint_status(&self, to: &mut Streams<'_>, all: &[EndpointStatus]) -> Outcome {
-        list(to, all, |one| {
+    fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
+        print_list(to, endpoints, |endpoint| {
             Object::new()
-                .raw("Endpoint", &string(&one.endpoint))
-                .raw("Status", &status(&one.status))
+                .raw("Endpoint", &string(&endpoint.endpoint))
+                .raw("Status", &format_status(&endpoint.status))
                 .finish()
         })
     }
@@ -209,7 +221,7 @@ impl Printer for Json {
         let text = serde_json::to_string(status).map_err(|error| {
             Failure::error(format!("cannot encode the output as JSON: {error}"))
         })?;
-        line(to, &text)
+        print_line(to, &text)
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
@@ -219,55 +231,55 @@ impl Printer for Json {
             .raw("totalKey", &status.keys.to_string())
             .raw("totalSize", &status.size.to_string())
             .raw("version", &string(&status.version));
-        line(to, &text.finish())
+        print_line(to, &text.finish())
     }
 
-    fn endpoint_hashkv(&self, to: &mut Streams<'_>, all: &[EndpointHashKv]) -> Outcome {
-        list(to, all, |one| {
+    fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {
+        print_list(to, endpoints, |endpoint| {
             Object::new()
-                .raw("Endpoint", &string(&one.endpoint))
-                .raw("HashKV", &hashkv(&one.hash))
+                .raw("Endpoint", &string(&endpoint.endpoint))
+                .raw("HashKV", &format_hashkv(&endpoint.hash))
                 .finish()
         })
     }
 }
 
-fn format_permission(one: &Permission) -> String {
+fn format_permission(permission: &Permission) -> String {
     Object::new()
-        .int("permType", one.perm_type.into())
-        .bytes("key", &one.key)
-        .bytes("range_end", &one.range_end)
+        .int("permType", permission.perm_type.into())
+        .bytes("key", &permission.key)
+        .bytes("range_end", &permission.range_end)
         .finish()
 }
 
-fn format_alarm(one: &AlarmMember) -> String {
-    Object::new().uint("memberID", one.member_id).int("alarm", one.alarm.into()).finish()
+fn format_alarm(alarm: &AlarmMember) -> String {
+    Object::new().uint("memberID", alarm.member_id).int("alarm", alarm.alarm.into()).finish()
 }
 
-fn line(to: &mut Streams<'_>, text: &str) -> Outcome {
+fn print_line(to: &mut Streams<'_>, text: &str) -> Outcome {
     writeln!(to.out, "{text}")?;
     Ok(())
 }
 
-fn names(
+fn print_names(
     to: &mut Streams<'_>,
-    of: Option<&ResponseHeader>,
+    response_header: Option<&ResponseHeader>,
     name: &str,
     names: &[String],
 ) -> Outcome {
     let text = Object::new()
-        .optional("header", header(of))
+        .optional("header", format_header(response_header))
         .list(name, names.iter().map(|name| string(name)));
-    line(to, &text.finish())
+    print_line(to, &text.finish())
 }
 
 /// Prints a list, or `null` if it is empty, as Go does for a nil slice.
-fn list<T>(to: &mut Streams<'_>, all: &[T], each: impl Fn(&T) -> String) -> Outcome {
+fn print_list<T>(to: &mut Streams<'_>, all: &[T], each: impl Fn(&T) -> String) -> Outcome {
     let text = if all.is_empty() { "null".to_owned() } else { array(all.iter().map(each)) };
-    line(to, &text)
+    print_line(to, &text)
 }
 
-fn header(header: Option<&ResponseHeader>) -> Option<String> {
+fn format_header(header: Option<&ResponseHeader>) -> Option<String> {
     header.map(|header| {
         Object::new()
             .uint("cluster_id", header.cluster_id)
@@ -278,8 +290,8 @@ fn header(header: Option<&ResponseHeader>) -> Option<String> {
     })
 }
 
-/// Adds the header's fields to the response itself, as Go does for an embedded message.
-fn flat(header: Option<&ResponseHeader>) -> Object {
+/// Starts a JSON object with the header's fields at its top level, as Go encodes an embedded struct.
+fn embedded_header(header: Option<&ResponseHeader>) -> Object {
     let header = header.copied().unwrap_or_default();
     Object::new()
         .uint("cluster_id", header.cluster_id)
@@ -297,7 +309,7 @@ fn header_hex(header: &ResponseHeader) -> String {
         .finish()
 }
 
-fn member(member: &Member, hex: bool) -> String {
+fn format_member(member: &Member, hex: bool) -> String {
     let object = if hex {
         Object::new().raw("ID", &format!("\"{:x}\"", member.id))
     } else {
@@ -311,7 +323,7 @@ fn member(member: &Member, hex: bool) -> String {
         .finish()
 }
 
-fn pair(kv: &KeyValue) -> String {
+fn format_pair(kv: &KeyValue) -> String {
     Object::new()
         .bytes("key", &kv.key)
         .int("create_revision", kv.create_revision)
@@ -322,64 +334,67 @@ fn pair(kv: &KeyValue) -> String {
         .finish()
 }
 
-fn event(event: &Event) -> String {
+fn format_event(event: &Event) -> String {
     Object::new()
         .int("type", event.r#type.into())
-        .optional("kv", event.kv.as_ref().map(pair))
-        .optional("prev_kv", event.prev_kv.as_ref().map(pair))
+        .optional("kv", event.kv.as_ref().map(format_pair))
+        .optional("prev_kv", event.prev_kv.as_ref().map(format_pair))
         .finish()
 }
 
-fn put(answer: &PutResponse) -> String {
+fn format_put(response: &PutResponse) -> String {
     Object::new()
-        .optional("header", header(answer.header.as_ref()))
-        .optional("prev_kv", answer.prev_kv.as_ref().map(pair))
+        .optional("header", format_header(response.header.as_ref()))
+        .optional("prev_kv", response.prev_kv.as_ref().map(format_pair))
         .finish()
 }
 
-fn get(answer: &RangeResponse) -> Result<String, Failure> {
-    let kvs = decode(answer)?;
+fn format_get(response: &RangeResponse) -> Result<String, Failure> {
+    let kvs = decode(response)?;
     Ok(Object::new()
-        .optional("header", header(answer.header.as_ref()))
-        .list("kvs", kvs.iter().map(pair))
-        .bool("more", answer.more)
-        .int("count", answer.count)
+        .optional("header", format_header(response.header.as_ref()))
+        .list("kvs", kvs.iter().map(format_pair))
+        .bool("more", response.more)
+        .int("count", response.count)
         .finish())
 }
 
-fn del(answer: &DeleteRangeResponse) -> String {
+fn format_del(response: &DeleteRangeResponse) -> String {
     Object::new()
-        .optional("header", header(answer.header.as_ref()))
-        .int("deleted", answer.deleted)
-        .list("prev_kvs", answer.prev_kvs.iter().map(pair))
+        .optional("header", format_header(response.header.as_ref()))
+        .int("deleted", response.deleted)
+        .list("prev_kvs", response.prev_kvs.iter().map(format_pair))
         .finish()
 }
 
-fn txn(answer: &TxnResponse) -> Result<String, Failure> {
-    let responses = answer.responses.iter().map(op).collect::<Result<Vec<_>, _>>()?;
+fn format_txn(response: &TxnResponse) -> Result<String, Failure> {
+    let responses = response.responses.iter().map(format_op).collect::<Result<Vec<_>, _>>()?;
     Ok(Object::new()
-        .optional("header", header(answer.header.as_ref()))
-        .bool("succeeded", answer.succeeded)
+        .optional("header", format_header(response.header.as_ref()))
+        .bool("succeeded", response.succeeded)
         .list("responses", responses)
         .finish())
 }
 
-/// Formats one answer of a transaction, below the extra `Response` level that etcdctl has.
-fn op(op: &ResponseOp) -> Result<String, Failure> {
+/// Formats the response to one operation of a transaction. As in etcdctl, it is wrapped in an extra
+/// `Response` object.
+fn format_op(op: &ResponseOp) -> Result<String, Failure> {
     let object = Object::new();
     let inner = match &op.response {
-        Some(Response::ResponseRange(answer)) => object.raw("response_range", &get(answer)?),
-        Some(Response::ResponsePut(answer)) => object.raw("response_put", &put(answer)),
-        Some(Response::ResponseDeleteRange(answer)) => {
-            object.raw("response_delete_range", &del(answer))
+        Some(Response::ResponseRange(response)) => {
+            object.raw("response_range", &format_get(response)?)
         }
-        Some(Response::ResponseTxn(answer)) => object.raw("response_txn", &txn(answer)?),
+        Some(Response::ResponsePut(response)) => object.raw("response_put", &format_put(response)),
+        Some(Response::ResponseDeleteRange(response)) => {
+            object.raw("response_delete_range", &format_del(response))
+        }
+        Some(Response::ResponseTxn(response)) => object.raw("response_txn", &format_txn(response)?),
         None => object,
     };
     Ok(Object::new().raw("Response", &inner.finish()).finish())
 }
 
-fn status(status: &StatusResponse) -> String {
+fn format_status(status: &StatusResponse) -> String {
     let downgrade = status.downgrade_info.as_ref().map(|info| {
         Object::new()
             .bool("enabled", info.enabled)
@@ -387,7 +402,7 @@ fn status(status: &StatusResponse) -> String {
             .finish()
     });
     Object::new()
-        .optional("header", header(status.header.as_ref()))
+        .optional("header", format_header(status.header.as_ref()))
         .string("version", &status.version)
         .int("dbSize", status.db_size)
         .uint("leader", status.leader)
@@ -403,9 +418,9 @@ fn status(status: &StatusResponse) -> String {
         .finish()
 }
 
-fn hashkv(hash: &HashKvResponse) -> String {
+fn format_hashkv(hash: &HashKvResponse) -> String {
     Object::new()
-        .optional("header", header(hash.header.as_ref()))
+        .optional("header", format_header(hash.header.as_ref()))
         .uint("hash", hash.hash.into())
         .int("compact_revision", hash.compact_revision)
         .int("hash_revision", hash.hash_revision)

@@ -11,19 +11,19 @@ use kvd_client::pb::{
 };
 use prost::Message;
 
-use super::{Done, Printer, Streams, Watched};
+use super::{Confirmation, Printer, Streams, WatchOutput};
 use crate::failure::Outcome;
 
 pub(super) struct Protobuf;
 
-fn encoded(to: &mut Streams<'_>, answer: &impl Message) -> Outcome {
-    to.out.write_all(&answer.encode_to_vec())?;
+fn print_encoded(to: &mut Streams<'_>, response: &impl Message) -> Outcome {
+    to.out.write_all(&response.encode_to_vec())?;
     Ok(())
 }
 
 /// Prints only the header, as etcdctl does for most lease responses.
-fn header(to: &mut Streams<'_>, header: Option<ResponseHeader>) -> Outcome {
-    encoded(to, &header.unwrap_or_default())
+fn print_header(to: &mut Streams<'_>, header: Option<ResponseHeader>) -> Outcome {
+    print_encoded(to, &header.unwrap_or_default())
 }
 
 impl Printer for Protobuf {
@@ -31,23 +31,23 @@ impl Printer for Protobuf {
         "protobuf"
     }
 
-    fn put(&self, to: &mut Streams<'_>, answer: &PutResponse) -> Outcome {
-        encoded(to, answer)
+    fn put(&self, to: &mut Streams<'_>, response: &PutResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn get(&self, to: &mut Streams<'_>, answer: &RangeResponse) -> Outcome {
-        encoded(to, answer)
+    fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn del(&self, to: &mut Streams<'_>, answer: &DeleteRangeResponse) -> Outcome {
-        encoded(to, answer)
+    fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn txn(&self, to: &mut Streams<'_>, answer: &TxnResponse) -> Outcome {
-        encoded(to, answer)
+    fn txn(&self, to: &mut Streams<'_>, response: &TxnResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn watch(&self, to: &mut Streams<'_>, response: &Watched) -> Outcome {
+    fn watch(&self, to: &mut Streams<'_>, response: &WatchOutput) -> Outcome {
         let message = WatchResponse {
             header: Some(response.header),
             events: response.events.iter().map(|event| event.encode_to_vec().into()).collect(),
@@ -55,74 +55,84 @@ impl Printer for Protobuf {
             canceled: response.is_canceled,
             ..WatchResponse::default()
         };
-        encoded(to, &message)
+        print_encoded(to, &message)
     }
 
-    fn alarm(&self, to: &mut Streams<'_>, answer: &AlarmResponse) -> Outcome {
-        encoded(to, answer)
+    fn alarm(&self, to: &mut Streams<'_>, response: &AlarmResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn lease_grant(&self, to: &mut Streams<'_>, answer: &LeaseGrantResponse) -> Outcome {
-        header(to, answer.header)
+    fn lease_grant(&self, to: &mut Streams<'_>, response: &LeaseGrantResponse) -> Outcome {
+        print_header(to, response.header)
     }
 
-    fn lease_revoke(&self, to: &mut Streams<'_>, _: i64, answer: &LeaseRevokeResponse) -> Outcome {
-        encoded(to, answer)
+    fn lease_revoke(
+        &self,
+        to: &mut Streams<'_>,
+        _: i64,
+        response: &LeaseRevokeResponse,
+    ) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn lease_keep_alive(&self, to: &mut Streams<'_>, answer: &LeaseKeepAliveResponse) -> Outcome {
-        header(to, answer.header)
+    fn lease_keep_alive(&self, to: &mut Streams<'_>, response: &LeaseKeepAliveResponse) -> Outcome {
+        print_header(to, response.header)
     }
 
     fn lease_time_to_live(
         &self,
         to: &mut Streams<'_>,
-        answer: &LeaseTimeToLiveResponse,
+        response: &LeaseTimeToLiveResponse,
         _: bool,
     ) -> Outcome {
-        header(to, answer.header)
+        print_header(to, response.header)
     }
 
-    fn leases(&self, to: &mut Streams<'_>, answer: &LeaseLeasesResponse) -> Outcome {
-        header(to, answer.header)
+    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+        print_header(to, response.header)
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Done) -> Outcome {
-        // Any of these responses encodes like a `DowngradeResponse`: the header is field 1, and only a
-        // downgrade has a version.
+    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
+        // Encode every confirmation as a `DowngradeResponse`, which gives the same bytes as the original
+        // response: the header is always field 1, and an empty version is omitted.
         let message = DowngradeResponse { header: done.header, version: done.version.clone() };
-        encoded(to, &message)
+        print_encoded(to, &message)
     }
 
-    fn member_add(&self, to: &mut Streams<'_>, answer: &MemberAddResponse) -> Outcome {
-        encoded(to, answer)
+    fn member_add(&self, to: &mut Streams<'_>, response: &MemberAddResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn member_change(&self, to: &mut Streams<'_>, _: &str, answer: &MemberListResponse) -> Outcome {
-        encoded(to, answer)
+    fn member_change(
+        &self,
+        to: &mut Streams<'_>,
+        _: &str,
+        response: &MemberListResponse,
+    ) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn member_list(&self, to: &mut Streams<'_>, answer: &MemberListResponse) -> Outcome {
-        encoded(to, answer)
+    fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn auth_status(&self, to: &mut Streams<'_>, answer: &AuthStatusResponse) -> Outcome {
-        encoded(to, answer)
+    fn auth_status(&self, to: &mut Streams<'_>, response: &AuthStatusResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn user_get(&self, to: &mut Streams<'_>, _: &str, answer: &AuthUserGetResponse) -> Outcome {
-        encoded(to, answer)
+    fn user_get(&self, to: &mut Streams<'_>, _: &str, response: &AuthUserGetResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn user_list(&self, to: &mut Streams<'_>, answer: &AuthUserListResponse) -> Outcome {
-        encoded(to, answer)
+    fn user_list(&self, to: &mut Streams<'_>, response: &AuthUserListResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn role_get(&self, to: &mut Streams<'_>, _: &str, answer: &AuthRoleGetResponse) -> Outcome {
-        encoded(to, answer)
+    fn role_get(&self, to: &mut Streams<'_>, _: &str, response: &AuthRoleGetResponse) -> Outcome {
+        print_encoded(to, response)
     }
 
-    fn role_list(&self, to: &mut Streams<'_>, answer: &AuthRoleListResponse) -> Outcome {
-        encoded(to, answer)
+    fn role_list(&self, to: &mut Streams<'_>, response: &AuthRoleListResponse) -> Outcome {
+        print_encoded(to, response)
     }
 }

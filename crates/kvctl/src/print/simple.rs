@@ -1,4 +1,4 @@
-//! `simple`: text for people, with keys and values on lines of their own.
+//! The `simple` format: human-readable text, with each key and each value on a separate line.
 
 use kvd_autopilot::status::Status;
 use kvd_client::pb::response_op::Response;
@@ -11,8 +11,8 @@ use kvd_client::pb::{
 use kvd_client::{KeyValue, Permission, PermissionType, RangeResponse, prefix_end};
 
 use super::{
-    Done, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
-    Watched, autopilot, decode, table,
+    Confirmation, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
+    WatchOutput, autopilot, decode, table,
 };
 use crate::failure::Outcome;
 
@@ -46,23 +46,23 @@ impl Simple {
     }
 }
 
-fn rows(to: &mut Streams<'_>, rows: Vec<Vec<String>>) -> Outcome {
+fn print_rows(to: &mut Streams<'_>, rows: Vec<Vec<String>>) -> Outcome {
     for row in rows {
         writeln!(to.out, "{}", row.join(", "))?;
     }
     Ok(())
 }
 
-fn lines(to: &mut Streams<'_>, names: &[String]) -> Outcome {
+fn print_lines(to: &mut Streams<'_>, names: &[String]) -> Outcome {
     for name in names {
         writeln!(to.out, "{name}")?;
     }
     Ok(())
 }
 
-fn permission(to: &mut Streams<'_>, one: &Permission) -> Outcome {
-    let Permission { key, range_end, .. } = one;
-    let open = range_end[..] == b"\0"[..];
+fn print_permission(to: &mut Streams<'_>, granted: &Permission) -> Outcome {
+    let Permission { key, range_end, .. } = granted;
+    let is_open_ended = range_end[..] == b"\0"[..];
     let (left, middle, right) = match &range_end[..] {
         b"" => ("\t", "", ""),
         b"\0" => ("\t[", ", <open ended>", ""),
@@ -71,7 +71,7 @@ fn permission(to: &mut Streams<'_>, one: &Permission) -> Outcome {
     to.out.write_all(left.as_bytes())?;
     to.out.write_all(key)?;
     to.out.write_all(middle.as_bytes())?;
-    if !open {
+    if !is_open_ended {
         to.out.write_all(range_end)?;
     }
     to.out.write_all(right.as_bytes())?;
@@ -95,23 +95,23 @@ impl Printer for Simple {
         true
     }
 
-    fn put(&self, to: &mut Streams<'_>, answer: &PutResponse) -> Outcome {
+    fn put(&self, to: &mut Streams<'_>, response: &PutResponse) -> Outcome {
         writeln!(to.out, "OK")?;
-        answer.prev_kv.iter().try_for_each(|kv| self.pair(to, kv))
+        response.prev_kv.iter().try_for_each(|kv| self.pair(to, kv))
     }
 
-    fn get(&self, to: &mut Streams<'_>, answer: &RangeResponse) -> Outcome {
-        decode(answer)?.iter().try_for_each(|kv| self.pair(to, kv))
+    fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
+        decode(response)?.iter().try_for_each(|kv| self.pair(to, kv))
     }
 
-    fn del(&self, to: &mut Streams<'_>, answer: &DeleteRangeResponse) -> Outcome {
-        writeln!(to.out, "{}", answer.deleted)?;
-        answer.prev_kvs.iter().try_for_each(|kv| self.pair(to, kv))
+    fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
+        writeln!(to.out, "{}", response.deleted)?;
+        response.prev_kvs.iter().try_for_each(|kv| self.pair(to, kv))
     }
 
-    fn txn(&self, to: &mut Streams<'_>, answer: &TxnResponse) -> Outcome {
-        writeln!(to.out, "{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" })?;
-        for op in &answer.responses {
+    fn txn(&self, to: &mut Streams<'_>, response: &TxnResponse) -> Outcome {
+        writeln!(to.out, "{}", if response.succeeded { "SUCCESS" } else { "FAILURE" })?;
+        for op in &response.responses {
             writeln!(to.out)?;
             match &op.response {
                 Some(Response::ResponseDeleteRange(del)) => self.del(to, del)?,
@@ -123,7 +123,7 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn watch(&self, to: &mut Streams<'_>, response: &Watched) -> Outcome {
+    fn watch(&self, to: &mut Streams<'_>, response: &WatchOutput) -> Outcome {
         for event in &response.events {
             writeln!(to.out, "{}", event.r#type().as_str_name())?;
             event.prev_kv.iter().try_for_each(|kv| self.pair(to, kv))?;
@@ -132,8 +132,8 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn alarm(&self, to: &mut Streams<'_>, answer: &AlarmResponse) -> Outcome {
-        for alarm in &answer.alarms {
+    fn alarm(&self, to: &mut Streams<'_>, response: &AlarmResponse) -> Outcome {
+        for alarm in &response.alarms {
             // The text form of a protobuf message leaves zero fields out.
             let mut parts = Vec::new();
             if alarm.member_id != 0 {
@@ -147,8 +147,8 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn lease_grant(&self, to: &mut Streams<'_>, answer: &LeaseGrantResponse) -> Outcome {
-        let LeaseGrantResponse { id, ttl, .. } = answer;
+    fn lease_grant(&self, to: &mut Streams<'_>, response: &LeaseGrantResponse) -> Outcome {
+        let LeaseGrantResponse { id, ttl, .. } = response;
         writeln!(to.out, "lease {id:016x} granted with TTL({ttl}s)")?;
         Ok(())
     }
@@ -158,8 +158,8 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn lease_keep_alive(&self, to: &mut Streams<'_>, answer: &LeaseKeepAliveResponse) -> Outcome {
-        let LeaseKeepAliveResponse { id, ttl, .. } = answer;
+    fn lease_keep_alive(&self, to: &mut Streams<'_>, response: &LeaseKeepAliveResponse) -> Outcome {
+        let LeaseKeepAliveResponse { id, ttl, .. } = response;
         writeln!(to.out, "lease {id:016x} keepalived with TTL({ttl})")?;
         Ok(())
     }
@@ -167,10 +167,10 @@ impl Printer for Simple {
     fn lease_time_to_live(
         &self,
         to: &mut Streams<'_>,
-        answer: &LeaseTimeToLiveResponse,
+        response: &LeaseTimeToLiveResponse,
         keys: bool,
     ) -> Outcome {
-        let LeaseTimeToLiveResponse { id, ttl, granted_ttl, .. } = answer;
+        let LeaseTimeToLiveResponse { id, ttl, granted_ttl, .. } = response;
         if *granted_ttl == 0 && *ttl == -1 {
             writeln!(to.out, "lease {id:016x} already expired")?;
             return Ok(());
@@ -178,30 +178,30 @@ impl Printer for Simple {
         write!(to.out, "lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)")?;
         if keys {
             to.out.write_all(b", attached keys([")?;
-            to.out.write_all(&answer.keys.join(&b' '))?;
+            to.out.write_all(&response.keys.join(&b' '))?;
             to.out.write_all(b"])")?;
         }
         to.out.write_all(b"\n")?;
         Ok(())
     }
 
-    fn leases(&self, to: &mut Streams<'_>, answer: &LeaseLeasesResponse) -> Outcome {
-        writeln!(to.out, "found {} leases", answer.leases.len())?;
-        for lease in &answer.leases {
+    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+        writeln!(to.out, "found {} leases", response.leases.len())?;
+        for lease in &response.leases {
             writeln!(to.out, "{:016x}", lease.id)?;
         }
         Ok(())
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Done) -> Outcome {
+    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         writeln!(to.out, "{}", done.line)?;
         Ok(())
     }
 
-    fn member_add(&self, to: &mut Streams<'_>, answer: &MemberAddResponse) -> Outcome {
-        let member = answer.member.clone().unwrap_or_default();
+    fn member_add(&self, to: &mut Streams<'_>, response: &MemberAddResponse) -> Outcome {
+        let member = response.member.clone().unwrap_or_default();
         let role = if member.is_learner { " as learner" } else { "" };
-        let cluster = answer.header.map_or(0, |header| header.cluster_id);
+        let cluster = response.header.map_or(0, |header| header.cluster_id);
         let id = member.id;
         writeln!(to.out, "Member {id:16x} added{role} to cluster {cluster:16x}")?;
         Ok(())
@@ -212,52 +212,62 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn member_list(&self, to: &mut Streams<'_>, answer: &MemberListResponse) -> Outcome {
-        rows(to, table::member_rows(answer))
+    fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
+        print_rows(to, table::member_rows(response))
     }
 
-    fn auth_status(&self, to: &mut Streams<'_>, answer: &AuthStatusResponse) -> Outcome {
-        writeln!(to.out, "Authentication Status: {}", answer.enabled)?;
-        writeln!(to.out, "AuthRevision: {}", answer.auth_revision)?;
+    fn auth_status(&self, to: &mut Streams<'_>, response: &AuthStatusResponse) -> Outcome {
+        writeln!(to.out, "Authentication Status: {}", response.enabled)?;
+        writeln!(to.out, "AuthRevision: {}", response.auth_revision)?;
         Ok(())
     }
 
-    fn user_get(&self, to: &mut Streams<'_>, name: &str, answer: &AuthUserGetResponse) -> Outcome {
+    fn user_get(
+        &self,
+        to: &mut Streams<'_>,
+        name: &str,
+        response: &AuthUserGetResponse,
+    ) -> Outcome {
         writeln!(to.out, "User: {name}")?;
-        let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
+        let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
         writeln!(to.out, "Roles:{roles}")?;
         Ok(())
     }
 
-    fn user_list(&self, to: &mut Streams<'_>, answer: &AuthUserListResponse) -> Outcome {
-        lines(to, &answer.users)
+    fn user_list(&self, to: &mut Streams<'_>, response: &AuthUserListResponse) -> Outcome {
+        print_lines(to, &response.users)
     }
 
-    fn role_get(&self, to: &mut Streams<'_>, name: &str, answer: &AuthRoleGetResponse) -> Outcome {
+    fn role_get(
+        &self,
+        to: &mut Streams<'_>,
+        name: &str,
+        response: &AuthRoleGetResponse,
+    ) -> Outcome {
         writeln!(to.out, "Role {name}")?;
-        for (title, other) in
+        for (title, access) in
             [("KV Read:", PermissionType::Read), ("KV Write:", PermissionType::Write)]
         {
             writeln!(to.out, "{title}")?;
-            if name == "root" && answer.perm.is_empty() {
+            if name == "root" && response.perm.is_empty() {
                 writeln!(to.out, "\t[, <open ended>")?;
             }
-            for one in &answer.perm {
-                let kind = one.perm_type();
-                if kind == other || kind == PermissionType::Readwrite {
-                    permission(to, one)?;
+            for granted in &response.perm {
+                let kind = granted.perm_type();
+                if kind == access || kind == PermissionType::Readwrite {
+                    print_permission(to, granted)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn role_list(&self, to: &mut Streams<'_>, answer: &AuthRoleListResponse) -> Outcome {
-        lines(to, &answer.roles)
+    fn role_list(&self, to: &mut Streams<'_>, response: &AuthRoleListResponse) -> Outcome {
+        print_lines(to, &response.roles)
     }
 
-    fn endpoint_health(&self, to: &mut Streams<'_>, all: &[EndpointHealth]) -> Outcome {
-        for EndpointHealth { endpoint, took, error, .. } in all {
+    fn endpoint_health(&self, to: &mut Streams<'_>, endpoints: &[EndpointHealth]) -> Outcome {
+        for EndpointHealth { endpoint, took, error, .. } in endpoints {
             if error.is_empty() {
                 writeln!(
                     to.out,
@@ -270,21 +280,21 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn endpoint_status(&self, to: &mut Streams<'_>, all: &[EndpointStatus]) -> Outcome {
-        rows(to, table::status_rows(all))
+    fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
+        print_rows(to, table::status_rows(endpoints))
     }
 
     fn autopilot(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
-        autopilot::lines(to, status)?;
-        rows(to, autopilot::rows(status))
+        autopilot::print_summary(to, status)?;
+        print_rows(to, autopilot::rows(status))
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
-        rows(to, vec![table::snapshot_row(status)])
+        print_rows(to, vec![table::snapshot_row(status)])
     }
 
-    fn endpoint_hashkv(&self, to: &mut Streams<'_>, all: &[EndpointHashKv]) -> Outcome {
-        rows(to, table::hashkv_rows(all))
+    fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {
+        print_rows(to, table::hashkv_rows(endpoints))
     }
 }
 

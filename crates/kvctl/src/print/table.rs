@@ -17,25 +17,25 @@ impl Printer for Table {
 
     fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
         let header = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-        boxed(to, &header, &member_rows(response))
+        print_table(to, &header, &member_rows(response))
     }
 
-    fn endpoint_health(&self, to: &mut Streams<'_>, all: &[EndpointHealth]) -> Outcome {
-        let rows: Vec<Vec<String>> = all
+    fn endpoint_health(&self, to: &mut Streams<'_>, endpoints: &[EndpointHealth]) -> Outcome {
+        let rows: Vec<Vec<String>> = endpoints
             .iter()
-            .map(|one| {
+            .map(|endpoint| {
                 vec![
-                    one.endpoint.clone(),
-                    one.is_healthy.to_string(),
-                    one.took.clone(),
-                    one.error.clone(),
+                    endpoint.endpoint.clone(),
+                    endpoint.is_healthy.to_string(),
+                    endpoint.took.clone(),
+                    endpoint.error.clone(),
                 ]
             })
             .collect();
-        boxed(to, &["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows)
+        print_table(to, &["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows)
     }
 
-    fn endpoint_status(&self, to: &mut Streams<'_>, all: &[EndpointStatus]) -> Outcome {
+    fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
         let header = [
             "ENDPOINT",
             "ID",
@@ -54,25 +54,25 @@ impl Printer for Table {
             "DOWNGRADE TARGET VERSION",
             "DOWNGRADE ENABLED",
         ];
-        boxed(to, &header, &status_rows(all))
+        print_table(to, &header, &status_rows(endpoints))
     }
 
     fn autopilot(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
-        autopilot::lines(to, status)?;
+        autopilot::print_summary(to, status)?;
         if status.members.is_empty() {
             Ok(())
         } else {
-            boxed(to, &autopilot::HEADER, &autopilot::rows(status))
+            print_table(to, &autopilot::HEADER, &autopilot::rows(status))
         }
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
         let header = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-        boxed(to, &header, &[snapshot_row(status)])
+        print_table(to, &header, &[snapshot_row(status)])
     }
 
-    fn endpoint_hashkv(&self, to: &mut Streams<'_>, all: &[EndpointHashKv]) -> Outcome {
-        boxed(to, &["ENDPOINT", "HASH", "HASH REVISION"], &hashkv_rows(all))
+    fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {
+        print_table(to, &["ENDPOINT", "HASH", "HASH REVISION"], &hashkv_rows(endpoints))
     }
 }
 
@@ -104,14 +104,15 @@ pub(super) fn member_rows(response: &MemberListResponse) -> Vec<Vec<String>> {
         .collect()
 }
 
-pub(super) fn status_rows(all: &[EndpointStatus]) -> Vec<Vec<String>> {
-    all.iter()
-        .map(|one| {
-            let status = &one.status;
+pub(super) fn status_rows(endpoints: &[EndpointStatus]) -> Vec<Vec<String>> {
+    endpoints
+        .iter()
+        .map(|endpoint| {
+            let status = &endpoint.status;
             let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             vec![
-                one.endpoint.clone(),
+                endpoint.endpoint.clone(),
                 format!("{member_id:x}"),
                 status.version.clone(),
                 status.storage_version.clone(),
@@ -132,19 +133,20 @@ pub(super) fn status_rows(all: &[EndpointStatus]) -> Vec<Vec<String>> {
         .collect()
 }
 
-pub(super) fn hashkv_rows(all: &[EndpointHashKv]) -> Vec<Vec<String>> {
-    all.iter()
-        .map(|one| {
+pub(super) fn hashkv_rows(endpoints: &[EndpointHashKv]) -> Vec<Vec<String>> {
+    endpoints
+        .iter()
+        .map(|endpoint| {
             vec![
-                one.endpoint.clone(),
-                one.hash.hash.to_string(),
-                one.hash.hash_revision.to_string(),
+                endpoint.endpoint.clone(),
+                endpoint.hash.hash.to_string(),
+                endpoint.hash.hash_revision.to_string(),
             ]
         })
         .collect()
 }
 
-/// Returns 0 for an empty store, where etcdctl divides by zero.
+/// Returns the percentage of the database size that is unused, or 0 if the size is 0.
 fn percentage_not_in_use(size: i64, in_use: i64) -> i64 {
     in_use.saturating_mul(100).checked_div(size).map_or(0, |used| 100 - used)
 }
@@ -154,7 +156,7 @@ fn human_size(bytes: i64) -> String {
     go::size(bytes as u64)
 }
 
-fn boxed(to: &mut Streams<'_>, header: &[&str], rows: &[Vec<String>]) -> Outcome {
+fn print_table(to: &mut Streams<'_>, header: &[&str], rows: &[Vec<String>]) -> Outcome {
     write!(to.out, "{}", go::table(header, rows))?;
     Ok(())
 }

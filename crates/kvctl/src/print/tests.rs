@@ -115,12 +115,12 @@ fn txn_in_every_format() {
             prev_kvs: Vec::new(),
         }),
     ];
-    let answer = TxnResponse {
+    let response = TxnResponse {
         header: Some(HEADER),
         succeeded: true,
         responses: responses.map(|response| ResponseOp { response: Some(response) }).to_vec(),
     };
-    let txn = |format| render(format, false, |p, to| p.txn(to, &answer));
+    let txn = |format| render(format, false, |p, to| p.txn(to, &response));
     assert_eq!(txn("simple"), "SUCCESS\n\nOK\n\n\n2\n");
     assert_eq!(
         txn("json"),
@@ -148,8 +148,8 @@ fn members_in_every_format() {
         client_ur_ls: vec!["http://127.0.0.1:23790".into()],
         is_learner: false,
     };
-    let answer = MemberListResponse { header: Some(header), members: vec![member] };
-    let list = |format, hex| render(format, hex, |p, to| p.member_list(to, &answer));
+    let response = MemberListResponse { header: Some(header), members: vec![member] };
+    let list = |format, hex| render(format, hex, |p, to| p.member_list(to, &response));
     assert_eq!(
         list("simple", false),
         "2e1259d415f2a040, started, m1, http://127.0.0.1:23800, http://127.0.0.1:23790, false\n"
@@ -259,8 +259,8 @@ fn endpoints_in_every_format() {
 #[test]
 fn alarms_in_every_format() {
     let alarm = AlarmMember { member_id: 7, alarm: AlarmType::Nospace.into() };
-    let answer = AlarmResponse { header: Some(HEADER), alarms: vec![alarm] };
-    let list = |format| render(format, false, |p, to| p.alarm(to, &answer));
+    let response = AlarmResponse { header: Some(HEADER), alarms: vec![alarm] };
+    let list = |format| render(format, false, |p, to| p.alarm(to, &response));
     assert_eq!(list("simple"), "memberID:7 alarm:NOSPACE\n");
     assert!(list("json").ends_with(",\"alarms\":[{\"memberID\":7,\"alarm\":1}]}\n"));
     assert!(list("fields").ends_with("\"MemberID\" : 7\n\"AlarmType\" : NOSPACE\n\n"));
@@ -286,7 +286,7 @@ fn formats_refuse_what_etcdctl_refuses() {
 
 #[test]
 fn watch_in_every_format() {
-    let response = Watched {
+    let response = WatchOutput {
         header: HEADER,
         events: vec![
             Event { r#type: 0, kv: Some(pair(b"a", b"1")), prev_kv: Some(pair(b"a", b"0")) },
@@ -300,7 +300,7 @@ fn watch_in_every_format() {
                 prev_kv: None,
             },
         ],
-        ..Watched::default()
+        ..WatchOutput::default()
     };
     let print = |format| render(format, false, |p, to| p.watch(to, &response));
     assert_eq!(print("simple"), "PUT\na\n0\na\n1\nDELETE\na\n\n");
@@ -316,8 +316,12 @@ fn watch_in_every_format() {
     let fields = print("fields");
     assert!(fields.contains("\"RaftTerm\" : 2\n\"Type\" : PUT\n\"PrevKey\" : \"a\"\n"), "{fields}");
     assert!(fields.contains("\"Type\" : DELETE\n\"Key\" : \"a\"\n"), "{fields}");
-    let canceled =
-        Watched { header: HEADER, compact_revision: 4, is_canceled: true, ..Watched::default() };
+    let canceled = WatchOutput {
+        header: HEADER,
+        compact_revision: 4,
+        is_canceled: true,
+        ..WatchOutput::default()
+    };
     let json = render("json", false, |p, to| p.watch(to, &canceled));
     assert!(
         json.ends_with(
@@ -365,7 +369,7 @@ fn roles_and_permissions_are_printed_as_in_etcdctl() {
         key: Bytes::from_static(key),
         range_end: Bytes::from_static(end),
     };
-    let answer = AuthRoleGetResponse {
+    let response = AuthRoleGetResponse {
         header: Some(HEADER),
         perm: vec![
             permission(0, b"a", b""),
@@ -374,13 +378,13 @@ fn roles_and_permissions_are_printed_as_in_etcdctl() {
             permission(0, b"z", b"\0"),
         ],
     };
-    let simple = render("simple", false, |p, to| p.role_get(to, "r", &answer));
+    let simple = render("simple", false, |p, to| p.role_get(to, "r", &response));
     assert_eq!(
         simple,
         "Role r\nKV Read:\n\ta\n\t[p, q) (prefix p)\n\t[z, <open ended>\n\
          KV Write:\n\t[b, d)\n\t[p, q) (prefix p)\n"
     );
-    let json = render("json", false, |p, to| p.role_get(to, "r", &answer));
+    let json = render("json", false, |p, to| p.role_get(to, "r", &response));
     assert!(
         json.ends_with(
             "\"perm\":[{\"key\":\"YQ==\"},{\"permType\":1,\"key\":\"Yg==\",\

@@ -9,26 +9,28 @@ use std::time::Duration;
 
 use kvd_base::go::parse_bool;
 
-use super::failure::{Failure, NO_TOPIC, Outcome};
+use super::failure::{Failure, Outcome, UNKNOWN_COMMAND};
 use super::help;
-use super::table::{COMMANDS, Command, Flag, GLOBALS, Kind, MEMBER_COMMANDS, UNSUPPORTED_COMMANDS};
+use super::table::{
+    COMMANDS, Command, Flag, FlagKind, GLOBAL_FLAGS, MEMBER_COMMANDS, UNSUPPORTED_COMMANDS,
+};
 use crate::go_text::duration;
 
 /// The result of parsing a command line.
 #[derive(Debug)]
-pub(super) enum Parsed {
-    Run(Words),
+pub(super) enum ParseOutcome {
+    Run(CommandLine),
     Version,
     Help(String),
-    /// A flag is wrong. Holds the texts for stdout and stderr.
-    Misused {
+    /// A flag is invalid. `usage` goes to stdout, and `message` to stderr.
+    UsageError {
         usage: String,
         message: String,
     },
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Words {
+pub(super) struct CommandLine {
     pub(super) command: &'static str,
     pub(super) args: Vec<String>,
     /// The number of arguments before `--`, if there was one.
@@ -36,33 +38,40 @@ pub(super) struct Words {
     flags: BTreeMap<&'static str, String>,
 }
 
-/// Reads `words`, and `environment` for global flags that are not among them.
+/// Parses the command line. Global flags that it lacks are read from `environment`.
 ///
 /// Fails if the command is unknown.
-pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) -> Outcome<Parsed> {
-    let mut reading = ArgsParser::default();
+pub(super) fn parse(
+    words: &[String],
+    environment: &BTreeMap<String, String>,
+) -> Outcome<ParseOutcome> {
+    let mut parser = ArgsParser::default();
     let mut rest = words.iter();
     let mut only_args = false;
     while let Some(word) = rest.next() {
         let is_flag = !only_args && word.len() > 1 && word.starts_with('-');
         if !is_flag {
-            if reading.try_take_command(word)? {
+            if parser.try_take_command(word)? {
                 continue;
             }
-            reading.words.args.push(word.clone());
+            parser.words.args.push(word.clone());
         } else if word == "--" {
             only_args = true;
-            reading.words.dashes_at = Some(reading.words.args.len());
-        } else if let Err(parsed) = reading.flag(word, &mut rest) {
+            parser.words.dashes_at = Some(parser.words.args.len());
+        } else if let Err(parsed) = parser.parse_flag(word, &mut rest) {
             return Ok(parsed);
         }
     }
-    let ArgsParser { mut words, command, in_member, .. } = reading;
+    let ArgsParser { mut words, command, in_member, .. } = parser;
     let Some(command) = command else {
-        return Ok(Parsed::Help(if in_member { help::member() } else { help::root() }));
+        return Ok(ParseOutcome::Help(if in_member {
+            help::member_help()
+        } else {
+            help::root_help()
+        }));
     };
     words.command = command.name;
-    for flag in GLOBALS {
+    for flag in GLOBAL_FLAGS {
         if words.flags.contains_key(flag.name) {
             continue;
         }
@@ -70,7 +79,7 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
         let variables = [format!("KVCTL_{name}"), format!("ETCDCTL_{name}")];
         let value = variables.iter().find_map(|variable| environment.get(variable));
         if let Some(value) = value.filter(|value| !value.is_empty()) {
-            if let Err(why) = check(flag, value) {
+            if let Err(why) = check_flag_value(flag, value) {
                 let variable = variables
                     .iter()
                     .find(|name| environment.contains_key(*name))
@@ -82,12 +91,12 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
             words.flags.insert(flag.name, value.clone());
         }
     }
-    Ok(Parsed::Run(words))
+    Ok(ParseOutcome::Run(words))
 }
 
 #[derive(Default)]
 struct ArgsParser {
-    words: Words,
+    words: CommandLine,
     command: Option<&'static Command>,
     in_member: bool,
     wants_help: bool,
@@ -113,49 +122,50 @@ impl ArgsParser {
         }
         match self.command {
             Some(command) if self.wants_help => {
-                Err(Failure { code: super::failure::SUCCESS, text: help::command(command) })
+                Err(Failure { code: super::failure::SUCCESS, text: help::command_help(command) })
             }
             Some(_) => Ok(true),
             None if UNSUPPORTED_COMMANDS.contains(&word) => Err(Failure::bad_args(format!(
                 "'{word}' is not supported with API 2; use API 3 (KVCTL_API=3)"
             ))),
-            None => Err(Failure::new(NO_TOPIC, format!("No help topic for '{word}'\n"))),
+            None => Err(Failure::new(UNKNOWN_COMMAND, format!("No help topic for '{word}'\n"))),
         }
     }
 
-    fn flag<'w>(
+    fn parse_flag<'w>(
         &mut self,
         word: &str,
         rest: &mut impl Iterator<Item = &'w String>,
-    ) -> Result<(), Parsed> {
+    ) -> Result<(), ParseOutcome> {
         let named = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or_default();
         let (name, value) = match named.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (named, None),
         };
         match name {
-            "help" | "h" => return Err(Parsed::Help(self.help())),
-            "version" | "v" if self.command.is_none() => return Err(Parsed::Version),
+            "help" | "h" => return Err(ParseOutcome::Help(self.help())),
+            "version" | "v" if self.command.is_none() => return Err(ParseOutcome::Version),
             _ => {}
         }
-        let mut flags = self.command.map_or(&[][..], |command| command.flags).iter().chain(GLOBALS);
+        let mut flags =
+            self.command.map_or(&[][..], |command| command.flags).iter().chain(GLOBAL_FLAGS);
         let Some(flag) = flags.find(|flag| flag.name == name || flag.short == name) else {
-            return Err(self.misused(format!("flag provided but not defined: -{name}")));
+            return Err(self.usage_error(format!("flag provided but not defined: -{name}")));
         };
         let value = match (value, flag.kind) {
             (Some(value), _) => value,
-            (None, Kind::Bool) => "true".to_owned(),
+            (None, FlagKind::Bool) => "true".to_owned(),
             (None, _) => match rest.next() {
                 Some(value) => value.clone(),
-                None => return Err(self.misused(format!("flag needs an argument: -{name}"))),
+                None => return Err(self.usage_error(format!("flag needs an argument: -{name}"))),
             },
         };
-        if let Err(why) = check(flag, &value) {
+        if let Err(why) = check_flag_value(flag, &value) {
             let message = match flag.kind {
-                Kind::Bool => format!("invalid boolean value {value:?} for -{name}: {why}"),
+                FlagKind::Bool => format!("invalid boolean value {value:?} for -{name}: {why}"),
                 _ => format!("invalid value {value:?} for flag -{name}: {why}"),
             };
-            return Err(self.misused(message));
+            return Err(self.usage_error(message));
         }
         self.words.flags.insert(flag.name, value);
         Ok(())
@@ -163,46 +173,47 @@ impl ArgsParser {
 
     fn help(&self) -> String {
         match self.command {
-            Some(command) => help::command(command),
-            None if self.in_member => help::member(),
-            None => help::root(),
+            Some(command) => help::command_help(command),
+            None if self.in_member => help::member_help(),
+            None => help::root_help(),
         }
     }
 
-    fn misused(&self, message: String) -> Parsed {
+    fn usage_error(&self, message: String) -> ParseOutcome {
         let usage = format!("Incorrect Usage: {message}\n\n{}", self.help());
-        Parsed::Misused { usage, message }
+        ParseOutcome::UsageError { usage, message }
     }
 }
 
-/// Validates a flag's value. The error is the last part of etcdctl's message.
-fn check(flag: &Flag, value: &str) -> Result<(), String> {
+/// Checks that `value` has the flag's type. The caller appends the error text to an `invalid value` message.
+fn check_flag_value(flag: &Flag, value: &str) -> Result<(), String> {
     let is_good = match flag.kind {
-        Kind::Bool => parse_bool(value.as_bytes()).is_some(),
-        Kind::Int => value.parse::<i64>().is_ok(),
-        Kind::Text => true,
-        Kind::Duration => duration::parse(value).is_ok(),
+        FlagKind::Bool => parse_bool(value.as_bytes()).is_some(),
+        FlagKind::Int => value.parse::<i64>().is_ok(),
+        FlagKind::Text => true,
+        FlagKind::Duration => duration::parse(value).is_ok(),
     };
     if is_good { Ok(()) } else { Err("parse error".to_owned()) }
 }
 
-impl Words {
-    /// Reports whether a flag is set.
-    pub(super) fn is(&self, flag: &str) -> bool {
+impl CommandLine {
+    /// Returns true if the boolean `flag` was given and is true.
+    pub(super) fn is_set(&self, flag: &str) -> bool {
         self.flags.get(flag).and_then(|value| parse_bool(value.as_bytes())).unwrap_or(false)
     }
 
-    /// Returns the text of a flag; empty if it is not given.
+    /// Returns a flag's value, or an empty string if it is not given.
     pub(super) fn text(&self, flag: &str) -> &str {
         self.flags.get(flag).map_or("", String::as_str)
     }
 
-    /// Returns the number of a flag; 0 if it is not given.
+    /// Returns a flag's value as a number, or 0 if it is not given.
     pub(super) fn number(&self, flag: &str) -> i64 {
         self.text(flag).parse().unwrap_or(0)
     }
 
-    /// Returns the duration of a flag; `None` if it is 0.
+    /// Returns a flag's value as a duration, or `default` if it is not given. Returns `None` for 0, which
+    /// means no limit.
     pub(super) fn duration(&self, flag: &str, default: Duration) -> Option<Duration> {
         let duration = self.flags.get(flag).and_then(|value| duration::parse(value).ok());
         Some(duration.unwrap_or(default)).filter(|duration| !duration.is_zero())
@@ -246,10 +257,10 @@ impl Words {
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Words {
+    fn parsed(line: &str) -> CommandLine {
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         match parse(&words, &BTreeMap::new()).unwrap() {
-            Parsed::Run(words) => words,
+            ParseOutcome::Run(words) => words,
             other => panic!("{other:?}"),
         }
     }
@@ -261,7 +272,7 @@ mod tests {
         assert_eq!((words.number("ttl"), words.text("endpoints")), (5, "a,b"));
         assert_eq!(words.args, ["k", "v"]);
         let words = parsed("exec-watch -r k -- sh -c env");
-        assert!(words.is("recursive"));
+        assert!(words.is_set("recursive"));
         assert_eq!(
             (words.dashes_at, &words.args[1..]),
             (Some(1), &["sh", "-c", "env"].map(String::from)[..])
@@ -280,7 +291,7 @@ mod tests {
             pair("ETCDCTL_TIMEOUT", "7s"),
         ]);
         let words = ["ls".to_owned()];
-        let Ok(Parsed::Run(words)) = parse(&words, &environment) else {
+        let Ok(ParseOutcome::Run(words)) = parse(&words, &environment) else {
             panic!("it is a command");
         };
         assert_eq!(words.text("endpoints"), "k");

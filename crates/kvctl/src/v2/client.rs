@@ -10,17 +10,17 @@ use rand::seq::SliceRandom;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::args::Words;
-use super::exchange::{self, Access, Action, HttpResponse, NoAnswer};
+use super::args::CommandLine;
+use super::exchange::{self, Credentials, HttpRequest, HttpResponse, RequestError};
 use super::failure::{BAD_CONNECTION, Failure, Outcome, SERVER_ERROR};
 use crate::args::Discovery;
 use crate::commands::{discovery, prompt};
 use crate::print::Streams;
 
 /// etcdctl's default of `--endpoints`.
-const ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
+const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 /// etcdctl's default of `--timeout`.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// etcdctl's default of `--total-timeout`.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -40,14 +40,14 @@ pub(super) struct Member {
 #[derive(Clone, Debug)]
 pub(super) enum Error {
     /// The error of one endpoint, or an error about its response.
-    One(NoAnswer),
+    One(RequestError),
     /// The error of each endpoint.
-    All(Vec<NoAnswer>),
+    All(Vec<RequestError>),
 }
 
 impl Error {
     pub(super) fn other(text: impl Into<String>) -> Error {
-        Error::One(NoAnswer::other(text))
+        Error::One(RequestError::other(text))
     }
 
     fn is_connection(&self) -> bool {
@@ -85,11 +85,11 @@ impl Error {
     }
 }
 
-/// The endpoints, and which of them responded last.
+/// An HTTP client for etcd's v2 API. It tries the endpoint that responded last before the others.
 pub(super) struct Client {
     endpoints: Vec<String>,
     pinned: usize,
-    access: Access,
+    credentials: Credentials,
     limit: Option<Duration>,
     total: Option<Duration>,
     debug: bool,
@@ -98,22 +98,25 @@ pub(super) struct Client {
 impl Client {
     /// Creates a client for the endpoints from the flags or from DNS, without fetching the member list.
     ///
-    /// Fails if the domain has no endpoints, the TLS files do not fit together, or the password is
-    /// missing.
-    pub(super) async fn without_sync(words: &Words, to: &mut Streams<'_>) -> Outcome<Client> {
-        let mut endpoints = discovered(words, to).await?;
+    /// Fails if the domain has no endpoints, only one of the certificate and its key is given, or the
+    /// password is missing.
+    pub(super) async fn without_sync(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
+        let mut endpoints = discover_endpoints(words, to).await?;
         if endpoints.is_empty() {
-            endpoints = from_flags(words);
+            endpoints = endpoints_from_flags(words);
         }
         endpoints.shuffle(&mut rand::rng());
-        let access = Access { tls: tls(words)?, authorization: authorization(words, to).await? };
+        let credentials = Credentials {
+            tls: tls_from_flags(words)?,
+            authorization: authorization(words, to).await?,
+        };
         let client = Client {
             endpoints,
             pinned: 0,
-            access,
-            limit: words.duration("timeout", TIMEOUT),
+            credentials,
+            limit: words.duration("timeout", DEFAULT_TIMEOUT),
             total: words.duration("total-timeout", TOTAL_TIMEOUT),
-            debug: words.is("debug"),
+            debug: words.is_set("debug"),
         };
         if client.debug && words.command == "cluster-health" {
             let endpoints = client.endpoints.join(", ");
@@ -124,15 +127,15 @@ impl Client {
 
     /// Returns the TLS settings for `https://` endpoints.
     pub(super) fn tls(&self) -> &TlsOptions {
-        &self.access.tls
+        &self.credentials.tls
     }
 
     /// Creates a client for the endpoints of all members, or only for the given endpoints with `--no-sync`.
     ///
     /// Fails if no endpoint can be reached, or the members publish none.
-    pub(super) async fn new(words: &Words, to: &mut Streams<'_>) -> Outcome<Client> {
+    pub(super) async fn new(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
         let mut client = Client::without_sync(words, to).await?;
-        if !words.is("no-sync") {
+        if !words.is_set("no-sync") {
             if client.debug {
                 let endpoints = client.endpoints.join(",");
                 writeln!(to.err, "start to sync cluster using endpoints({endpoints})")?;
@@ -159,7 +162,7 @@ impl Client {
                 Err(error) if error.is_connection() => {
                     return Err(error.into_failure(BAD_CONNECTION));
                 }
-                // As in etcdctl, the command continues and reports the problem itself.
+                // As in etcdctl, ignore other errors from listing the members, and keep the given endpoints.
                 Err(_) => {}
             }
             if client.debug {
@@ -178,21 +181,24 @@ impl Client {
     /// because it could take effect twice.
     pub(super) async fn send(
         &mut self,
-        action: &Action,
+        request: &HttpRequest,
         once: bool,
         to: &mut Streams<'_>,
     ) -> Result<HttpResponse, Error> {
-        let deadline =
-            if action.waits { None } else { self.total.map(|total| Instant::now() + total) };
+        let deadline = if request.is_long_poll {
+            None
+        } else {
+            self.total.map(|total| Instant::now() + total)
+        };
         let mut errors = Vec::new();
         for attempt in 0..self.endpoints.len() {
             let position = (self.pinned + attempt) % self.endpoints.len();
             let endpoint = self.endpoints[position].clone();
             if self.debug {
                 // A message that cannot be printed does not stop the command.
-                let _ = writeln!(to.err, "cURL Command: {}", curl(&endpoint, action));
+                let _ = writeln!(to.err, "cURL Command: {}", curl_command(&endpoint, request));
             }
-            let sent = exchange::send(&endpoint, action, &self.access, self.limit);
+            let sent = exchange::send(&endpoint, request, &self.credentials, self.limit);
             let response = match deadline {
                 Some(deadline) => match tokio::time::timeout_at(deadline, sent).await {
                     Ok(response) => response,
@@ -205,7 +211,7 @@ impl Client {
                     self.pinned = position;
                     return Ok(response);
                 }
-                Ok(response) => NoAnswer::other(match response.status.as_u16() {
+                Ok(response) => RequestError::other(match response.status.as_u16() {
                     500 | 503 => format!("client: etcd member {endpoint} has no leader"),
                     _ => format!(
                         "client: etcd member {endpoint} returns server error [{}]",
@@ -229,9 +235,9 @@ impl Client {
         struct Members {
             members: Vec<Member>,
         }
-        let action = Action::new(Method::GET, "/v2/members");
-        let response = self.send(&action, false, to).await?;
-        expect(&response, &[200])?;
+        let request = HttpRequest::new(Method::GET, "/v2/members");
+        let response = self.send(&request, false, to).await?;
+        expect_status(&response, &[200])?;
         let members: Members = serde_json::from_slice(&response.body)
             .map_err(|error| Error::other(error.to_string()))?;
         Ok(members.members)
@@ -239,22 +245,24 @@ impl Client {
 }
 
 /// Looks up the endpoints of `--discovery-srv`. Empty without the flag.
-async fn discovered(words: &Words, to: &mut Streams<'_>) -> Outcome<Vec<String>> {
+async fn discover_endpoints(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Vec<String>> {
     let domain = words.text("discovery-srv");
     if domain.is_empty() {
         return Ok(Vec::new());
     }
-    let discovery = Discovery { domain, name: "", is_insecure: words.is("insecure-discovery") };
-    discovery::endpoints(discovery, to).await.map_err(|failure| Failure::bad_args(failure.message))
+    let discovery = Discovery { domain, name: "", is_insecure: words.is_set("insecure-discovery") };
+    discovery::discover_endpoints(discovery, to)
+        .await
+        .map_err(|failure| Failure::bad_args(failure.message))
 }
 
 /// Returns the endpoints of `--endpoints` and its old names, or etcdctl's default.
-fn from_flags(words: &Words) -> Vec<String> {
+fn endpoints_from_flags(words: &CommandLine) -> Vec<String> {
     let list = ["endpoints", "endpoint", "peers"]
         .into_iter()
         .map(|flag| words.text(flag))
         .find(|text| !text.is_empty());
-    let endpoints = list.unwrap_or(ENDPOINTS).split(',').map(|endpoint| {
+    let endpoints = list.unwrap_or(DEFAULT_ENDPOINTS).split(',').map(|endpoint| {
         let endpoint = endpoint.trim().trim_end_matches('/');
         // Differs from etcdctl, which refuses an address without `http://`.
         if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }
@@ -263,7 +271,7 @@ fn from_flags(words: &Words) -> Vec<String> {
 }
 
 /// Reads `--ca-file`, `--cert-file` and `--key-file`.
-fn tls(words: &Words) -> Outcome<TlsOptions> {
+fn tls_from_flags(words: &CommandLine) -> Outcome<TlsOptions> {
     let mut tls = TlsOptions::new();
     let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|flag| words.text(flag));
     if !ca.is_empty() {
@@ -282,12 +290,12 @@ fn tls(words: &Words) -> Outcome<TlsOptions> {
 }
 
 /// Reads `--username` and asks for a missing password.
-async fn authorization(words: &Words, to: &mut Streams<'_>) -> Outcome<Option<String>> {
+async fn authorization(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Option<String>> {
     let user = match words.text("username") {
         "" => return Ok(None),
         user if user.contains(':') => user.to_owned(),
         name => {
-            let password = prompt::password("Password: ", to).await.map_err(|failure| {
+            let password = prompt::ask_password("Password: ", to).await.map_err(|failure| {
                 if failure.message.is_empty() {
                     Failure::new(failure.code, "")
                 } else {
@@ -301,7 +309,7 @@ async fn authorization(words: &Words, to: &mut Streams<'_>) -> Outcome<Option<St
 }
 
 /// Fails unless the response has one of `statuses`.
-pub(super) fn expect(response: &HttpResponse, statuses: &[u16]) -> Result<(), Error> {
+pub(super) fn expect_status(response: &HttpResponse, statuses: &[u16]) -> Result<(), Error> {
     let status = response.status.as_u16();
     if statuses.contains(&status) {
         Ok(())
@@ -310,11 +318,11 @@ pub(super) fn expect(response: &HttpResponse, statuses: &[u16]) -> Result<(), Er
     }
 }
 
-fn curl(endpoint: &str, action: &Action) -> String {
-    let method = &action.method;
-    let target = &action.target;
+fn curl_command(endpoint: &str, request: &HttpRequest) -> String {
+    let method = &request.method;
+    let target = &request.target;
     let mut command = format!("curl -X {method} {endpoint}{target}");
-    if let Some((_, body)) = action.body.as_ref().filter(|(_, body)| !body.is_empty()) {
+    if let Some((_, body)) = request.body.as_ref().filter(|(_, body)| !body.is_empty()) {
         command.push_str(&format!(" -d {body:?}"));
     }
     command

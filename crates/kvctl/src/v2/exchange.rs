@@ -7,22 +7,22 @@ use http::{Method, StatusCode, Uri, header};
 use kvd_client::{Endpoint, TlsOptions, connect_http1, http1};
 use tokio::time::timeout;
 
-/// The reason why there is no response.
+/// The reason why a request to one endpoint failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct NoAnswer {
+pub(super) struct RequestError {
     /// The message, as Go would word it.
     pub(super) text: String,
     /// True if the endpoint cannot be reached.
     pub(super) is_connection: bool,
 }
 
-impl NoAnswer {
-    pub(super) fn other(text: impl Into<String>) -> NoAnswer {
-        NoAnswer { text: text.into(), is_connection: false }
+impl RequestError {
+    pub(super) fn other(text: impl Into<String>) -> RequestError {
+        RequestError { text: text.into(), is_connection: false }
     }
 
-    fn connection(text: impl Into<String>) -> NoAnswer {
-        NoAnswer { text: text.into(), is_connection: true }
+    fn connection(text: impl Into<String>) -> RequestError {
+        RequestError { text: text.into(), is_connection: true }
     }
 }
 
@@ -36,26 +36,26 @@ pub(super) struct HttpResponse {
 
 /// A request that can go to any endpoint.
 #[derive(Clone, Debug)]
-pub(super) struct Action {
+pub(super) struct HttpRequest {
     pub(super) method: Method,
     /// Path and query, encoded.
     pub(super) target: String,
     /// The content type and the body.
     pub(super) body: Option<(&'static str, String)>,
     /// True for a watch, whose response arrives only when a key changes and so has no time limit.
-    pub(super) waits: bool,
+    pub(super) is_long_poll: bool,
 }
 
-impl Action {
-    pub(super) fn new(method: Method, target: impl Into<String>) -> Action {
-        Action { method, target: target.into(), body: None, waits: false }
+impl HttpRequest {
+    pub(super) fn new(method: Method, target: impl Into<String>) -> HttpRequest {
+        HttpRequest { method, target: target.into(), body: None, is_long_poll: false }
     }
 }
 
-/// Settings for all endpoints.
+/// The TLS settings and the login, which apply to all endpoints.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Access {
-    /// For `https://` endpoints.
+pub(super) struct Credentials {
+    /// The TLS settings for `https://` endpoints.
     pub(super) tls: TlsOptions,
     /// The value of `Authorization`.
     pub(super) authorization: Option<String>,
@@ -66,16 +66,16 @@ pub(super) struct Access {
 /// `limit` is the time limit for the response headers.
 pub(super) async fn send(
     endpoint: &str,
-    action: &Action,
-    access: &Access,
+    request: &HttpRequest,
+    credentials: &Credentials,
     limit: Option<Duration>,
-) -> Result<HttpResponse, NoAnswer> {
-    let headers = exchange(endpoint, action, access);
+) -> Result<HttpResponse, RequestError> {
+    let headers = exchange(endpoint, request, credentials);
     let response = match limit {
-        Some(limit) if !action.waits => match timeout(limit, headers).await {
+        Some(limit) if !request.is_long_poll => match timeout(limit, headers).await {
             Ok(response) => response?,
             Err(_) => {
-                return Err(NoAnswer::other(format!(
+                return Err(RequestError::other(format!(
                     "client: endpoint {endpoint} exceeded header timeout"
                 )));
             }
@@ -89,52 +89,56 @@ pub(super) async fn send(
         .into_body()
         .read(usize::MAX)
         .await
-        .map_err(|error| NoAnswer::connection(error.to_string()))?;
+        .map_err(|error| RequestError::connection(error.to_string()))?;
     Ok(HttpResponse { status, index: index.unwrap_or(0), body })
 }
 
 async fn exchange(
     endpoint: &str,
-    action: &Action,
-    access: &Access,
-) -> Result<http::Response<http1::Body>, NoAnswer> {
+    request: &HttpRequest,
+    credentials: &Credentials,
+) -> Result<http::Response<http1::Body>, RequestError> {
     let uri: Uri = endpoint
         .parse()
-        .map_err(|error| NoAnswer::other(format!("parse {endpoint:?}: {error}")))?;
+        .map_err(|error| RequestError::other(format!("parse {endpoint:?}: {error}")))?;
     let port = match uri.scheme_str() {
         Some("http") => uri.port_u16().unwrap_or(80),
         Some("https") => uri.port_u16().unwrap_or(443),
         other => {
-            return Err(NoAnswer::other(format!(
+            return Err(RequestError::other(format!(
                 "unsupported protocol scheme {:?}",
                 other.unwrap_or_default()
             )));
         }
     };
     let address = format!("{}:{port}", uri.host().unwrap_or_default());
-    let server = Endpoint::parse(endpoint).map_err(|error| NoAnswer::other(error.to_string()))?;
-    let stream = connect_http1(&server, &access.tls).await.map_err(|error| {
-        NoAnswer::connection(if is_unknown_name(&error) {
+    let server =
+        Endpoint::parse(endpoint).map_err(|error| RequestError::other(error.to_string()))?;
+    let stream = connect_http1(&server, &credentials.tls).await.map_err(|error| {
+        RequestError::connection(if is_unknown_name(&error) {
             format!("dial tcp: lookup {}: no such host", uri.host().unwrap_or_default())
         } else {
             format!("dial tcp {address}: connect: {}", go_error_text(&error))
         })
     })?;
-    let mut request = http::Request::builder()
-        .method(action.method.clone())
-        .uri(&action.target)
+    let mut wire_request = http::Request::builder()
+        .method(request.method.clone())
+        .uri(&request.target)
         .header(header::HOST, uri.authority().map_or("", |at| at.as_str()))
         .header(header::USER_AGENT, "kvctl");
-    if let Some(authorization) = &access.authorization {
-        request = request.header(header::AUTHORIZATION, authorization);
+    if let Some(authorization) = &credentials.authorization {
+        wire_request = wire_request.header(header::AUTHORIZATION, authorization);
     }
     let mut body = Bytes::new();
-    if let Some((kind, content)) = &action.body {
-        request = request.header(header::CONTENT_TYPE, *kind);
+    if let Some((kind, content)) = &request.body {
+        wire_request = wire_request.header(header::CONTENT_TYPE, *kind);
         body = Bytes::from(content.clone());
     }
-    let request = request.body(body).map_err(|error| NoAnswer::other(error.to_string()))?;
-    http1::send(stream, request).await.map_err(|error| NoAnswer::connection(error.to_string()))
+    let wire_request =
+        wire_request.body(body).map_err(|error| RequestError::other(error.to_string()))?;
+    http1::send(stream, wire_request)
+        .await
+        .map_err(|error| RequestError::connection(error.to_string()))
 }
 
 /// Reports whether the host name is unknown. The system resolver indicates that only in its message.
@@ -151,22 +155,22 @@ fn go_error_text(error: &std::io::Error) -> String {
     }
 }
 
-/// Encodes a key as a path.
-pub(super) fn path(key: &str) -> String {
-    encode(key, b"/$&+,:;=@-_.~", false)
+/// Percent-encodes a key for use in a URL's path.
+pub(super) fn encode_key_path(key: &str) -> String {
+    percent_encode(key, b"/$&+,:;=@-_.~", false)
 }
 
 /// Encodes pairs as a query or form, sorted by name as in Go.
-pub(super) fn form(mut pairs: Vec<(&str, String)>) -> String {
+pub(super) fn encode_form(mut pairs: Vec<(&str, String)>) -> String {
     pairs.sort_by_key(|(name, _)| *name);
     let pairs = pairs.iter().map(|(name, value)| {
-        let value = encode(value, b"-_.~", true);
+        let value = percent_encode(value, b"-_.~", true);
         format!("{name}={value}")
     });
     pairs.collect::<Vec<_>>().join("&")
 }
 
-fn encode(text: &str, kept: &[u8], is_form: bool) -> String {
+fn percent_encode(text: &str, kept: &[u8], is_form: bool) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -187,7 +191,7 @@ mod tests {
     #[test]
     fn queries_and_paths_are_encoded_as_in_go() {
         let pairs = vec![("value", "a b&c".to_owned()), ("ttl", "5".to_owned())];
-        assert_eq!(form(pairs), "ttl=5&value=a+b%26c");
-        assert_eq!(path("/a b/ü?#"), "/a%20b/%C3%BC%3F%23");
+        assert_eq!(encode_form(pairs), "ttl=5&value=a+b%26c");
+        assert_eq!(encode_key_path("/a b/ü?#"), "/a%20b/%C3%BC%3F%23");
     }
 }

@@ -8,7 +8,7 @@ pub(super) const BAD_ARGS: u8 = 1;
 /// No endpoint can be reached.
 pub(super) const BAD_CONNECTION: u8 = 2;
 /// The command does not exist.
-pub(super) const NO_TOPIC: u8 = 3;
+pub(super) const UNKNOWN_COMMAND: u8 = 3;
 /// The server refused the request.
 pub(super) const SERVER_ERROR: u8 = 4;
 /// Not all members are healthy.

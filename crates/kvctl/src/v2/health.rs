@@ -1,31 +1,31 @@
-//! `cluster-health`.
+//! The v2 command `cluster-health`, which checks the `/health` route of every member.
 
 use std::time::Duration;
 
 use http::Method;
 use serde::Deserialize;
 
-use super::args::Words;
+use super::args::CommandLine;
 use super::client::{Client, Member};
-use super::exchange::{self, Access, Action};
+use super::exchange::{self, Credentials, HttpRequest};
 use super::failure::{CLUSTER_NOT_HEALTHY, Failure, Outcome, SERVER_ERROR};
 use crate::print::Streams;
 
 /// Time between checks with `--forever`.
-const PAUSE: Duration = Duration::from_secs(10);
-/// Time limit for one member's response. etcdctl has none once it is connected.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Time limit for one member's response to `/health`.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The response of `/health`: a text, or a boolean before etcd 3.0.
+/// The response of `/health`. Its field is a string, or a boolean before etcd 3.0.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Health {
+enum HealthResponse {
     Text { health: String },
     Flag { health: bool },
 }
 
-/// Ends with exit code 5 unless all members are healthy.
-pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `cluster-health`, which exits with code 5 unless all members are healthy.
+pub(super) async fn cluster_health(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let mut client = Client::without_sync(words, to).await?;
     let members = match client.members(to).await {
         Ok(members) => members,
@@ -34,12 +34,12 @@ pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outco
             return Err(error.into_failure(SERVER_ERROR));
         }
     };
-    // `/health` needs no user.
-    let access = Access { tls: client.tls().clone(), authorization: None };
+    // `/health` requires no login.
+    let credentials = Credentials { tls: client.tls().clone(), authorization: None };
     loop {
         let mut healthy = 0;
         for member in &members {
-            healthy += usize::from(is_healthy(member, &access, to).await?);
+            healthy += usize::from(is_healthy(member, &credentials, to).await?);
         }
         let all = healthy == members.len();
         writeln!(
@@ -52,27 +52,31 @@ pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outco
             }
         )?;
         to.out.flush()?;
-        if !words.is("forever") {
+        if !words.is_set("forever") {
             return if all { Ok(()) } else { Err(Failure::new(CLUSTER_NOT_HEALTHY, "")) };
         }
         writeln!(to.out, "\nnext check after 10 second...\n")?;
         to.out.flush()?;
         tokio::select! {
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => return Ok(()),
         }
     }
 }
 
-/// Asks a member at its URLs in turn, until one answers.
-async fn is_healthy(member: &Member, access: &Access, to: &mut Streams<'_>) -> Outcome<bool> {
+/// Checks a member's health, trying each of its client URLs until one responds.
+async fn is_healthy(
+    member: &Member,
+    credentials: &Credentials,
+    to: &mut Streams<'_>,
+) -> Outcome<bool> {
     let id = &member.id;
     if member.client_urls.is_empty() {
         writeln!(to.out, "member {id} is unreachable: no available published client urls")?;
         return Ok(false);
     }
     for url in &member.client_urls {
-        match health(url, access).await {
+        match fetch_health(url, credentials).await {
             Ok(true) => {
                 writeln!(to.out, "member {id} is healthy: got healthy result from {url}")?;
                 return Ok(true);
@@ -91,14 +95,14 @@ async fn is_healthy(member: &Member, access: &Access, to: &mut Streams<'_>) -> O
     Ok(false)
 }
 
-async fn health(url: &str, access: &Access) -> Result<bool, String> {
-    let action = Action::new(Method::GET, "/health");
-    let response = exchange::send(url, &action, access, Some(ANSWER_DEADLINE))
+async fn fetch_health(url: &str, credentials: &Credentials) -> Result<bool, String> {
+    let request = HttpRequest::new(Method::GET, "/health");
+    let response = exchange::send(url, &request, credentials, Some(RESPONSE_TIMEOUT))
         .await
         .map_err(|error| format!("Get \"{url}/health\": {}", error.text))?;
     match serde_json::from_slice(&response.body) {
-        Ok(Health::Text { health }) => Ok(health == "true"),
-        Ok(Health::Flag { health }) => Ok(health),
+        Ok(HealthResponse::Text { health }) => Ok(health == "true"),
+        Ok(HealthResponse::Flag { health }) => Ok(health),
         Err(error) => Err(error.to_string()),
     }
 }

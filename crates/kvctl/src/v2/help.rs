@@ -2,39 +2,39 @@
 
 use kvd_api::ETCD_VERSION;
 
-use super::table::{COMMANDS, Command, Flag, GLOBALS, Kind, MEMBER_COMMANDS, MEMBER_HELP};
+use super::table::{COMMANDS, Command, Flag, FlagKind, GLOBAL_FLAGS, MEMBER_COMMANDS, MEMBER_HELP};
 
-/// Returns the help without a command.
-pub(super) fn root() -> String {
+/// Returns the top-level help.
+pub(super) fn root_help() -> String {
     let mut rows: Vec<(String, &str)> =
         COMMANDS.iter().map(|command| (command.name.to_owned(), command.help)).collect();
     rows.push(("member".to_owned(), MEMBER_HELP));
     rows.push(("help, h".to_owned(), "Shows a list of commands or help for one command"));
-    let mut options: Vec<_> = GLOBALS.iter().map(row).collect();
+    let mut options: Vec<_> = GLOBAL_FLAGS.iter().map(flag_row).collect();
     options.push(("--help, -h".to_owned(), "show help".to_owned()));
     options.push(("--version, -v".to_owned(), "print the version".to_owned()));
     format!(
         "NAME:\n   kvctl - A simple command line client for kvd and etcd.\n\nUSAGE:\n   kvctl \
          [global options] command [command options] [arguments...]\n\nVERSION:\n   \
          {ETCD_VERSION}\n\nCOMMANDS:\n{}\nGLOBAL OPTIONS:\n{}",
-        table(rows),
-        table(options)
+        format_table(rows),
+        format_table(options)
     )
 }
 
 /// Returns the help of `member`.
-pub(super) fn member() -> String {
+pub(super) fn member_help() -> String {
     let rows =
         MEMBER_COMMANDS.iter().map(|command| (command.name.replace("member ", ""), command.help));
     format!(
         "NAME:\n   kvctl member - {MEMBER_HELP}\n\nUSAGE:\n   kvctl member command [command \
          options] [arguments...]\n\nCOMMANDS:\n{}\nOPTIONS:\n   --help, -h  show help\n   \n",
-        table(rows)
+        format_table(rows)
     )
 }
 
 /// Returns the help of one command.
-pub(super) fn command(command: &Command) -> String {
+pub(super) fn command_help(command: &Command) -> String {
     let name = command.name;
     let help = command.help;
     let args = command.args;
@@ -48,18 +48,21 @@ pub(super) fn command(command: &Command) -> String {
         text.push_str(&format!("\nDESCRIPTION:\n   {}\n", command.description));
     }
     if !command.flags.is_empty() {
-        text.push_str(&format!("\nOPTIONS:\n{}   \n", table(command.flags.iter().map(row))));
+        text.push_str(&format!(
+            "\nOPTIONS:\n{}   \n",
+            format_table(command.flags.iter().map(flag_row))
+        ));
     }
     text
 }
 
-/// Returns the flag with its value, and its help.
-fn row(flag: &Flag) -> (String, String) {
+/// Returns the two columns of a flag's help: its names with the value's placeholder, and its description.
+fn flag_row(flag: &Flag) -> (String, String) {
     let dashes = if flag.name.len() == 1 { "-" } else { "--" };
     // A word in backquotes names the flag's value.
     let value_name = flag.help.split('`').nth(1).unwrap_or("value");
     let value = match flag.kind {
-        Kind::Bool => String::new(),
+        FlagKind::Bool => String::new(),
         _ => format!(" {value_name}"),
     };
     let mut name = format!("{dashes}{}{value}", flag.name);
@@ -74,7 +77,7 @@ fn row(flag: &Flag) -> (String, String) {
     (name, format!("{help}{default}"))
 }
 
-fn table<T: AsRef<str>>(rows: impl IntoIterator<Item = (String, T)>) -> String {
+fn format_table<T: AsRef<str>>(rows: impl IntoIterator<Item = (String, T)>) -> String {
     let rows: Vec<_> = rows.into_iter().collect();
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     rows.iter().map(|(name, help)| format!("   {name:width$}  {}\n", help.as_ref())).collect()

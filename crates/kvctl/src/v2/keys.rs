@@ -2,16 +2,16 @@
 
 use http::Method;
 
-use super::args::Words;
+use super::args::CommandLine;
 use super::client::Client;
-use super::exchange::{Action, form, path};
+use super::exchange::{HttpRequest, encode_form, encode_key_path};
 use super::failure::{BAD_ARGS, Failure, Outcome, SERVER_ERROR};
 use super::print::{self, Node, Reply};
 use crate::print::Streams;
 
 /// Builds the URL path and query for a key. It adds a leading slash, collapses repeated slashes and keeps a
 /// trailing one.
-pub(super) fn target(key: &str, query: Vec<(&str, String)>) -> String {
+pub(super) fn request_target(key: &str, query: Vec<(&str, String)>) -> String {
     let mut elements: Vec<&str> = Vec::new();
     for element in key.split('/') {
         match element {
@@ -20,7 +20,7 @@ pub(super) fn target(key: &str, query: Vec<(&str, String)>) -> String {
             element => elements.push(element),
         }
     }
-    let mut target = format!("/v2/keys/{}", path(&elements.join("/")));
+    let mut target = format!("/v2/keys/{}", encode_key_path(&elements.join("/")));
     if elements.is_empty() && !key.ends_with('/') {
         target.truncate(target.len() - 1);
     } else if key.ends_with('/') && !target.ends_with('/') {
@@ -28,15 +28,20 @@ pub(super) fn target(key: &str, query: Vec<(&str, String)>) -> String {
     }
     if !query.is_empty() {
         target.push('?');
-        target.push_str(&form(query));
+        target.push_str(&encode_form(query));
     }
     target
 }
 
-async fn send(words: &Words, action: Action, once: bool, to: &mut Streams<'_>) -> Outcome<Reply> {
+async fn send(
+    words: &CommandLine,
+    request: HttpRequest,
+    once: bool,
+    to: &mut Streams<'_>,
+) -> Outcome<Reply> {
     let mut client = Client::new(words, to).await?;
-    let response = client.send(&action, once, to).await;
-    let reply = response.and_then(|response| print::read(&response));
+    let response = client.send(&request, once, to).await;
+    let reply = response.and_then(|response| print::parse_reply(&response));
     match reply {
         Ok(Some(reply)) => Ok(reply),
         Ok(None) => Err(Failure::error(SERVER_ERROR, "client: response body is empty")),
@@ -44,62 +49,67 @@ async fn send(words: &Words, action: Action, once: bool, to: &mut Streams<'_>) -
     }
 }
 
-async fn read(words: &Words, key: &str, recursive: bool, to: &mut Streams<'_>) -> Outcome<Reply> {
+async fn read(
+    words: &CommandLine,
+    key: &str,
+    recursive: bool,
+    to: &mut Streams<'_>,
+) -> Outcome<Reply> {
     let query = vec![
         ("recursive", recursive.to_string()),
-        ("sorted", words.is("sort").to_string()),
-        ("quorum", words.is("quorum").to_string()),
+        ("sorted", words.is_set("sort").to_string()),
+        ("quorum", words.is_set("quorum").to_string()),
     ];
-    send(words, Action::new(Method::GET, target(key, query)), false, to).await
+    send(words, HttpRequest::new(Method::GET, request_target(key, query)), false, to).await
 }
 
-/// `get KEY`.
-pub(super) async fn get(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `get KEY`, which prints a key's value and fails for a directory.
+pub(super) async fn get(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let reply = read(words, words.key()?, false, to).await?;
     if reply.node.dir {
         let text = format!("{}: is a directory\n", reply.node.key);
         return Err(Failure::new(BAD_ARGS, text));
     }
-    print::reply(words, &reply, to)
+    print::print_reply(words, &reply, to)
 }
 
-/// `ls [KEY]`.
-pub(super) async fn ls(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `ls [KEY]`, which lists a directory, by default the root.
+pub(super) async fn ls(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.args.first().map_or("/", String::as_str);
-    let reply = read(words, key, words.is("recursive"), to).await?;
+    let reply = read(words, key, words.is_set("recursive"), to).await?;
     if words.output() != "simple" {
-        return print::reply(words, &reply, to);
+        return print::print_reply(words, &reply, to);
     }
     if !reply.node.dir {
         writeln!(to.out, "{}", reply.node.key)?;
     }
-    list(reply.node.nodes.as_deref().unwrap_or_default(), words.is("p"), to)
+    print_nodes(reply.node.nodes.as_deref().unwrap_or_default(), words.is_set("p"), to)
 }
 
-fn list(nodes: &[Node], marks: bool, to: &mut Streams<'_>) -> Outcome {
+fn print_nodes(nodes: &[Node], marks_directories: bool, to: &mut Streams<'_>) -> Outcome {
     for node in nodes {
-        let mark = if node.dir && marks { "/" } else { "" };
+        let mark = if node.dir && marks_directories { "/" } else { "" };
         writeln!(to.out, "{}{mark}", node.key)?;
-        list(node.nodes.as_deref().unwrap_or_default(), marks, to)?;
+        print_nodes(node.nodes.as_deref().unwrap_or_default(), marks_directories, to)?;
     }
     Ok(())
 }
 
-/// Changes one key. With `prev_exist` the request is sent only once.
+/// Sends a PUT for one key. With `once`, the request is not retried on another endpoint.
 async fn put(
-    words: &Words,
+    words: &CommandLine,
     key: &str,
     query: Vec<(&str, String)>,
     value: Option<String>,
     once: bool,
     to: &mut Streams<'_>,
 ) -> Outcome<Reply> {
-    let mut action = Action::new(Method::PUT, target(key, query));
-    action.body = Some(body(words, value));
-    send(words, action, once, to).await
+    let mut request = HttpRequest::new(Method::PUT, request_target(key, query));
+    request.body = Some(form_body(words, value));
+    send(words, request, once, to).await
 }
 
-fn body(words: &Words, value: Option<String>) -> (&'static str, String) {
+fn form_body(words: &CommandLine, value: Option<String>) -> (&'static str, String) {
     let mut pairs = Vec::new();
     if let Some(value) = value {
         pairs.push(("value", value));
@@ -107,12 +117,12 @@ fn body(words: &Words, value: Option<String>) -> (&'static str, String) {
     if words.number("ttl") > 0 {
         pairs.push(("ttl", words.number("ttl").to_string()));
     }
-    ("application/x-www-form-urlencoded", form(pairs))
+    ("application/x-www-form-urlencoded", encode_form(pairs))
 }
 
-/// Returns the conditions of `--swap-with-value` and `--swap-with-index`, or of `--with-value` and
-/// `--with-index`.
-fn compared<'a>(words: &Words, value: &str, index: &str) -> Vec<(&'a str, String)> {
+/// Returns the `prevValue` and `prevIndex` query parameters for a conditional write. `value` and `index` are
+/// the names of the flags to read them from.
+fn swap_conditions<'a>(words: &CommandLine, value: &str, index: &str) -> Vec<(&'a str, String)> {
     let mut query = Vec::new();
     if !words.text(value).is_empty() {
         query.push(("prevValue", words.text(value).to_owned()));
@@ -124,43 +134,43 @@ fn compared<'a>(words: &Words, value: &str, index: &str) -> Vec<(&'a str, String
     query
 }
 
-/// `set KEY VALUE`.
-pub(super) async fn set(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `set KEY VALUE`, which creates or overwrites a key.
+pub(super) async fn set(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
     let value = words.value()?;
-    let query = compared(words, "swap-with-value", "swap-with-index");
+    let query = swap_conditions(words, "swap-with-value", "swap-with-index");
     let reply = put(words, key, query, Some(value), false, to).await?;
-    print::reply(words, &reply, to)
+    print::print_reply(words, &reply, to)
 }
 
-/// `mk KEY VALUE`.
-pub(super) async fn mk(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `mk KEY VALUE`, which creates a key and fails if it exists.
+pub(super) async fn mk(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
     let value = words.value()?;
-    let reply = if words.is("in-order") {
-        let mut action = Action::new(Method::POST, target(key, Vec::new()));
-        action.body = Some(body(words, Some(value)));
-        // Differs from etcdctl, which retries and so may create two keys.
-        send(words, action, true, to).await?
+    let reply = if words.is_set("in-order") {
+        let mut request = HttpRequest::new(Method::POST, request_target(key, Vec::new()));
+        request.body = Some(form_body(words, Some(value)));
+        // Never retry this POST, because a retry could create a second key. etcdctl does retry it.
+        send(words, request, true, to).await?
     } else {
         let query = vec![("prevExist", "false".to_owned())];
         put(words, key, query, Some(value), true, to).await?
     };
-    print::reply(words, &reply, to)
+    print::print_reply(words, &reply, to)
 }
 
-/// `update KEY VALUE`.
-pub(super) async fn update(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `update KEY VALUE`, which overwrites a key and fails if it does not exist.
+pub(super) async fn update(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
     let value = words.value()?;
     let query = vec![("prevExist", "true".to_owned())];
     let reply = put(words, key, query, Some(value), false, to).await?;
-    print::reply(words, &reply, to)
+    print::print_reply(words, &reply, to)
 }
 
-/// `mkdir KEY`, `setdir KEY`, `updatedir KEY`.
+/// Runs `mkdir`, `setdir` or `updatedir`. Unless `exists` is `None`, it is sent as the `prevExist` condition.
 pub(super) async fn set_directory(
-    words: &Words,
+    words: &CommandLine,
     exists: Option<bool>,
     to: &mut Streams<'_>,
 ) -> Outcome {
@@ -172,26 +182,26 @@ pub(super) async fn set_directory(
     let reply = put(words, key, query, None, exists == Some(false), to).await?;
     match words.output() {
         "simple" => Ok(()),
-        _ => print::reply(words, &reply, to),
+        _ => print::print_reply(words, &reply, to),
     }
 }
 
-/// `rm KEY`, `rmdir KEY`.
-pub(super) async fn rm(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `rm KEY` or `rmdir KEY`, which delete a key or a directory.
+pub(super) async fn rm(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
-    let mut query = compared(words, "with-value", "with-index");
-    if words.is("dir") || words.command == "rmdir" {
+    let mut query = swap_conditions(words, "with-value", "with-index");
+    if words.is_set("dir") || words.command == "rmdir" {
         query.push(("dir", "true".to_owned()));
     }
-    if words.is("recursive") {
+    if words.is_set("recursive") {
         query.push(("recursive", "true".to_owned()));
     }
-    let action = Action::new(Method::DELETE, target(key, query));
-    let reply = send(words, action, true, to).await?;
+    let request = HttpRequest::new(Method::DELETE, request_target(key, query));
+    let reply = send(words, request, true, to).await?;
     if reply.node.dir && words.output() == "simple" {
         return Ok(());
     }
-    print::reply(words, &reply, to)
+    print::print_reply(words, &reply, to)
 }
 
 #[cfg(test)]
@@ -208,7 +218,7 @@ mod tests {
             ("/a b", "/v2/keys/a%20b"),
             ("/a/../b", "/v2/keys/b"),
         ] {
-            assert_eq!(target(key, Vec::new()), want, "{key}");
+            assert_eq!(request_target(key, Vec::new()), want, "{key}");
         }
     }
 }

@@ -4,21 +4,21 @@ use http::Method;
 use kvd_base::urls::Url;
 use serde::Deserialize;
 
-use super::args::Words;
-use super::client::{Client, Error, Member, expect};
-use super::exchange::{Action, path};
+use super::args::CommandLine;
+use super::client::{Client, Error, Member, expect_status};
+use super::exchange::{HttpRequest, encode_key_path};
 use super::failure::{BAD_ARGS, Failure, Outcome};
 use crate::go_text::json::{Object, array, string};
 use crate::print::Streams;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Refusal {
+struct ErrorResponse {
     message: String,
 }
 
-/// Prints the error without `Error:`, as these commands of etcdctl do.
-fn bare(error: Error) -> Failure {
+/// Converts an error to a failure without the prefix `Error:`, as etcdctl's member commands print it.
+fn plain_failure(error: Error) -> Failure {
     Failure::new(BAD_ARGS, format!("{}\n", error.text()))
 }
 
@@ -26,14 +26,14 @@ fn failure(text: impl Into<String>) -> Failure {
     Failure::new(BAD_ARGS, text.into() + "\n")
 }
 
-/// `member list`.
-pub(super) async fn list(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `member list`, which prints each member's URLs and whether it is the leader.
+pub(super) async fn list(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     if !words.args.is_empty() {
         return Err(failure("No arguments accepted"));
     }
     let mut client = Client::new(words, to).await?;
-    let members = client.members(to).await.map_err(bare)?;
-    let leader = leader(&mut client, to).await.map_err(|error| {
+    let members = client.members(to).await.map_err(plain_failure)?;
+    let leader = fetch_leader(&mut client, to).await.map_err(|error| {
         Failure::new(BAD_ARGS, format!("Failed to get leader:  {}\n", error.text()))
     })?;
     for member in members {
@@ -43,42 +43,42 @@ pub(super) async fn list(words: &Words, to: &mut Streams<'_>) -> Outcome {
             writeln!(to.out, "{id}[unstarted]: peerURLs={peers}")?;
         } else {
             let clients = member.client_urls.join(",");
-            let leads = *id == leader.id;
+            let is_leader = *id == leader.id;
             writeln!(
                 to.out,
-                "{id}: name={name} peerURLs={peers} clientURLs={clients} isLeader={leads}"
+                "{id}: name={name} peerURLs={peers} clientURLs={clients} isLeader={is_leader}"
             )?;
         }
     }
     Ok(())
 }
 
-async fn leader(client: &mut Client, to: &mut Streams<'_>) -> Result<Member, Error> {
-    let action = Action::new(Method::GET, "/v2/members/leader");
-    let response = client.send(&action, false, to).await?;
-    expect(&response, &[200])?;
+async fn fetch_leader(client: &mut Client, to: &mut Streams<'_>) -> Result<Member, Error> {
+    let request = HttpRequest::new(Method::GET, "/v2/members/leader");
+    let response = client.send(&request, false, to).await?;
+    expect_status(&response, &[200])?;
     serde_json::from_slice(&response.body).map_err(|error| Error::other(error.to_string()))
 }
 
-/// `member add NAME URL`.
-pub(super) async fn add(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `member add NAME URL`, and prints the environment variables to start the new member with.
+pub(super) async fn add(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let [name, url] = &words.args[..] else {
         return Err(failure("Provide a name and a single member peerURL"));
     };
     let mut client = Client::new(words, to).await?;
     check_url(url)?;
-    let mut action = Action::new(Method::POST, "/v2/members");
-    action.body = Some(("application/json", urls([url.as_str()])));
-    let response = client.send(&action, false, to).await.map_err(bare)?;
-    expect(&response, &[201, 409]).map_err(bare)?;
+    let mut request = HttpRequest::new(Method::POST, "/v2/members");
+    request.body = Some(("application/json", peer_urls_json([url.as_str()])));
+    let response = client.send(&request, false, to).await.map_err(plain_failure)?;
+    expect_status(&response, &[201, 409]).map_err(plain_failure)?;
     if response.status.as_u16() != 201 {
-        return Err(refused(&response.body));
+        return Err(refusal_failure(&response.body));
     }
     let added: Member =
         serde_json::from_slice(&response.body).map_err(|error| failure(error.to_string()))?;
     writeln!(to.out, "Added member named {name} with ID {} to cluster", added.id)?;
     let mut initial = Vec::new();
-    for member in client.members(to).await.map_err(bare)? {
+    for member in client.members(to).await.map_err(plain_failure)? {
         let member_name = if member.id == added.id { name } else { &member.name };
         for url in &member.peer_urls {
             initial.push(format!("{member_name}={url}"));
@@ -92,8 +92,8 @@ pub(super) async fn add(words: &Words, to: &mut Streams<'_>) -> Outcome {
     Ok(())
 }
 
-/// `member remove ID`.
-pub(super) async fn remove(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `member remove ID`, which does not accept a member's name in place of its ID.
+pub(super) async fn remove(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let [id] = &words.args[..] else {
         return Err(failure("Provide a single member ID"));
     };
@@ -112,11 +112,11 @@ pub(super) async fn remove(words: &Words, to: &mut Streams<'_>) -> Outcome {
     if !members.iter().any(|member| member.id == *id) {
         return Err(failure(format!("Couldn't find a member in the cluster with an ID of {id}.")));
     }
-    let action = Action::new(Method::DELETE, format!("/v2/members/{}", path(id)));
+    let request = HttpRequest::new(Method::DELETE, format!("/v2/members/{}", encode_key_path(id)));
     client
-        .send(&action, false, to)
+        .send(&request, false, to)
         .await
-        .and_then(|response| expect(&response, &[204, 410]))
+        .and_then(|response| expect_status(&response, &[204, 410]))
         .map_err(|error| {
             let reason = error.text();
             Failure::new(
@@ -128,8 +128,8 @@ pub(super) async fn remove(words: &Words, to: &mut Streams<'_>) -> Outcome {
     Ok(())
 }
 
-/// `member update ID URLS`.
-pub(super) async fn update(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `member update ID URLS`, which replaces a member's peer URLs.
+pub(super) async fn update(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let [id, peer_urls] = &words.args[..] else {
         return Err(failure(
             "Provide an ID and a list of comma separated peerURL (0xabcd \
@@ -140,12 +140,12 @@ pub(super) async fn update(words: &Words, to: &mut Streams<'_>) -> Outcome {
     for url in peer_urls.split(',') {
         check_url(url)?;
     }
-    let mut action = Action::new(Method::PUT, format!("/v2/members/{}", path(id)));
-    action.body = Some(("application/json", urls(peer_urls.split(','))));
-    let response = client.send(&action, false, to).await.map_err(bare)?;
-    expect(&response, &[204, 404, 409]).map_err(bare)?;
+    let mut request = HttpRequest::new(Method::PUT, format!("/v2/members/{}", encode_key_path(id)));
+    request.body = Some(("application/json", peer_urls_json(peer_urls.split(','))));
+    let response = client.send(&request, false, to).await.map_err(plain_failure)?;
+    expect_status(&response, &[204, 404, 409]).map_err(plain_failure)?;
     if response.status.as_u16() != 204 {
-        return Err(refused(&response.body));
+        return Err(refusal_failure(&response.body));
     }
     writeln!(to.out, "Updated member with ID {id} in cluster")?;
     Ok(())
@@ -155,14 +155,14 @@ fn check_url(url: &str) -> Outcome {
     Url::parse(url).map_err(|error| failure(error.to_string())).map(drop)
 }
 
-fn refused(body: &[u8]) -> Failure {
-    match serde_json::from_slice::<Refusal>(body) {
+fn refusal_failure(body: &[u8]) -> Failure {
+    match serde_json::from_slice::<ErrorResponse>(body) {
         Ok(refusal) => failure(refusal.message),
         Err(error) => failure(error.to_string()),
     }
 }
 
-fn urls<'a>(urls: impl IntoIterator<Item = &'a str>) -> String {
+fn peer_urls_json<'a>(urls: impl IntoIterator<Item = &'a str>) -> String {
     let list = array(urls.into_iter().map(string));
     Object::new().raw("peerURLs", &list).finish()
 }

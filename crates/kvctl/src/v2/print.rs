@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::args::Words;
+use super::args::CommandLine;
 use super::client::Error;
 use super::exchange::HttpResponse;
 use super::failure::Outcome;
@@ -35,7 +35,7 @@ pub(super) struct Reply {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Refusal {
+struct ErrorResponse {
     error_code: i64,
     message: String,
     cause: String,
@@ -43,21 +43,22 @@ struct Refusal {
 }
 
 /// Reads a response of `/v2/keys`. Returns `None` if its body is empty.
-pub(super) fn read(response: &HttpResponse) -> Result<Option<Reply>, Error> {
+pub(super) fn parse_reply(response: &HttpResponse) -> Result<Option<Reply>, Error> {
     if response.status.is_success() {
         if response.body.is_empty() {
             return Ok(None);
         }
-        let mut reply: Reply = serde_json::from_slice(&response.body).map_err(refuse_reply)?;
+        let mut reply: Reply =
+            serde_json::from_slice(&response.body).map_err(invalid_json_error)?;
         reply.index = response.index;
         return Ok(Some(reply));
     }
-    let Refusal { error_code, message, cause, index } =
-        serde_json::from_slice(&response.body).map_err(refuse_reply)?;
+    let ErrorResponse { error_code, message, cause, index } =
+        serde_json::from_slice(&response.body).map_err(invalid_json_error)?;
     Err(Error::other(format!("{error_code}: {message} ({cause}) [{index}]")))
 }
 
-fn refuse_reply(_: serde_json::Error) -> Error {
+fn invalid_json_error(_: serde_json::Error) -> Error {
     Error::other(
         "client: response is invalid json. The endpoint is probably not valid etcd cluster \
              endpoint",
@@ -65,7 +66,7 @@ fn refuse_reply(_: serde_json::Error) -> Error {
 }
 
 /// Prints a reply in the chosen format.
-pub(super) fn reply(words: &Words, reply: &Reply, to: &mut Streams<'_>) -> Outcome {
+pub(super) fn print_reply(words: &CommandLine, reply: &Reply, to: &mut Streams<'_>) -> Outcome {
     let previous = reply.prev_node.clone().unwrap_or_default();
     let is_deletion = reply.action == "delete";
     match words.output() {
@@ -87,20 +88,20 @@ pub(super) fn reply(words: &Words, reply: &Reply, to: &mut Streams<'_>) -> Outco
             let previous = reply.prev_node.as_ref();
             let object = Object::new()
                 .raw("action", &string(&reply.action))
-                .raw("node", &json(&reply.node))
-                .raw("prevNode", &previous.map_or("null".to_owned(), json));
+                .raw("node", &node_to_json(&reply.node))
+                .raw("prevNode", &previous.map_or("null".to_owned(), node_to_json));
             writeln!(to.out, "{}", object.finish())?;
         }
         other => writeln!(to.err, "Unsupported output format: {other}")?,
     }
-    // Scripts read a watch line by line.
+    // Flush each reply, because scripts read a watch's output line by line.
     to.out.flush()?;
     Ok(())
 }
 
-fn json(node: &Node) -> String {
+fn node_to_json(node: &Node) -> String {
     let nodes = match &node.nodes {
-        Some(nodes) => array(nodes.iter().map(json)),
+        Some(nodes) => array(nodes.iter().map(node_to_json)),
         None => "null".to_owned(),
     };
     Object::new()

@@ -2,7 +2,7 @@
 
 /// The kind of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FlagKind {
     /// No value, or `=true` or `=false`.
     Bool,
     Int,
@@ -16,7 +16,7 @@ pub(super) struct Flag {
     pub(super) name: &'static str,
     /// The flag's short form, or empty if it has none.
     pub(super) short: &'static str,
-    pub(super) kind: Kind,
+    pub(super) kind: FlagKind,
     /// The default that the help shows; empty if there is none.
     pub(super) default: &'static str,
     pub(super) help: &'static str,
@@ -27,7 +27,7 @@ pub(super) struct Command {
     pub(super) name: &'static str,
     pub(super) help: &'static str,
     pub(super) args: &'static str,
-    /// Further text of the help; may be empty.
+    /// An additional paragraph for the help. It may be empty.
     pub(super) description: &'static str,
     pub(super) flags: &'static [Flag],
 }
@@ -35,7 +35,7 @@ pub(super) struct Command {
 const fn flag(
     name: &'static str,
     short: &'static str,
-    kind: Kind,
+    kind: FlagKind,
     default: &'static str,
     help: &'static str,
 ) -> Flag {
@@ -51,16 +51,17 @@ const fn command(
     Command { name, help, args, description: "", flags }
 }
 
-use Kind::{Bool, Duration, Int, Text};
+use FlagKind::{Bool, Duration, Int, Text};
 
-const TTL: Flag = flag("ttl", "", Int, "0", "key time-to-live in seconds");
-const SORT: Flag = flag("sort", "", Bool, "", "returns result in sorted order");
-const QUORUM: Flag = flag("quorum", "q", Bool, "", "require quorum for get request");
-const AFTER: Flag = flag("after-index", "", Int, "0", "watch after the given index");
+const TTL_FLAG: Flag = flag("ttl", "", Int, "0", "key time-to-live in seconds");
+const SORT_FLAG: Flag = flag("sort", "", Bool, "", "returns result in sorted order");
+const QUORUM_FLAG: Flag = flag("quorum", "q", Bool, "", "require quorum for get request");
+const AFTER_INDEX_FLAG: Flag = flag("after-index", "", Int, "0", "watch after the given index");
 
-// One row for each command or flag reads better than one line for each field.
+// The global flags. The tables are formatted by hand, because rustfmt would put each field on a separate
+// line.
 #[rustfmt::skip]
-pub(super) const GLOBALS: &[Flag] = &[
+pub(super) const GLOBAL_FLAGS: &[Flag] = &[
     flag("debug", "", Bool, "",
         "output cURL commands which can be used to reproduce the request"),
     flag("no-sync", "", Bool, "",
@@ -96,9 +97,9 @@ pub(super) const COMMANDS: &[Command] = &[
         flag("forever", "f", Bool, "", "forever check the health every 10 second until CTRL+C"),
     ]),
     command("mk", "make a new key with a given value", "<key> <value>", &[
-        flag("in-order", "", Bool, "", "create in-order key under directory <key>"), TTL,
+        flag("in-order", "", Bool, "", "create in-order key under directory <key>"), TTL_FLAG,
     ]),
-    command("mkdir", "make a new directory", "<key>", &[TTL]),
+    command("mkdir", "make a new directory", "<key>", &[TTL_FLAG]),
     command("rm", "remove a key or a directory", "<key>", &[
         flag("dir", "", Bool, "", "removes the key if it is an empty directory or a key-value pair"),
         flag("recursive", "r", Bool, "",
@@ -108,13 +109,13 @@ pub(super) const COMMANDS: &[Command] = &[
     ]),
     command("rmdir", "removes the key if it is an empty directory or a key-value pair", "<key>",
         &[]),
-    command("get", "retrieve the value of a key", "<key>", &[SORT, QUORUM]),
+    command("get", "retrieve the value of a key", "<key>", &[SORT_FLAG, QUORUM_FLAG]),
     command("ls", "retrieve a directory", "[key]", &[
-        SORT,
+        SORT_FLAG,
         flag("recursive", "r", Bool, "",
             "returns all key names recursively for the given path"),
         flag("p", "", Bool, "", "append slash (/) to directories"),
-        QUORUM,
+        QUORUM_FLAG,
     ]),
     Command {
         name: "set",
@@ -124,23 +125,23 @@ pub(super) const COMMANDS: &[Command] = &[
                       interpreted as a flag.\n   Insert '--' for workaround:\n\n   $ set -- <key> \
                       <value>",
         flags: &[
-            TTL,
+            TTL_FLAG,
             flag("swap-with-value", "", Text, "", "previous value"),
             flag("swap-with-index", "", Int, "0", "previous index"),
         ],
     },
     command("setdir", "create a new directory or update an existing directory TTL", "<key>",
-        &[TTL]),
-    command("update", "update an existing key with a given value", "<key> <value>", &[TTL]),
-    command("updatedir", "update an existing directory", "<key> <value>", &[TTL]),
+        &[TTL_FLAG]),
+    command("update", "update an existing key with a given value", "<key> <value>", &[TTL_FLAG]),
+    command("updatedir", "update an existing directory", "<key> <value>", &[TTL_FLAG]),
     command("watch", "watch a key for changes", "<key>", &[
         flag("forever", "f", Bool, "", "forever watch a key until CTRL+C"),
-        AFTER,
+        AFTER_INDEX_FLAG,
         flag("recursive", "r", Bool, "", "returns all values for key and child keys"),
     ]),
     command("exec-watch", "watch a key for changes and exec an executable",
         "<key> <command> [args...]", &[
-        AFTER,
+        AFTER_INDEX_FLAG,
         flag("recursive", "r", Bool, "", "watch all values for key and child keys"),
     ]),
 ];

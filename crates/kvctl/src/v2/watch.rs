@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 use http::Method;
 use kvd_base::tasks;
 
-use super::args::Words;
+use super::args::CommandLine;
 use super::client::Client;
-use super::exchange::Action;
+use super::exchange::HttpRequest;
 use super::failure::{BAD_ARGS, Failure, Outcome, SERVER_ERROR};
-use super::keys::target;
+use super::keys::request_target;
 use super::print::{self, Reply};
 use crate::print::Streams;
 
@@ -18,17 +18,17 @@ struct Watcher<'a> {
     client: Client,
     key: &'a str,
     recursive: bool,
-    /// The index of the first wanted event; 0 means the next one.
+    /// The v2 index from which to wait for an event (`waitIndex`). 0 waits for the next change.
     index: u64,
 }
 
 impl<'a> Watcher<'a> {
-    async fn new(words: &Words, key: &'a str, to: &mut Streams<'_>) -> Outcome<Watcher<'a>> {
+    async fn new(words: &CommandLine, key: &'a str, to: &mut Streams<'_>) -> Outcome<Watcher<'a>> {
         let after = u64::try_from(words.number("after-index")).unwrap_or(0);
         Ok(Watcher {
             client: Client::new(words, to).await?,
             key,
-            recursive: words.is("recursive"),
+            recursive: words.is_set("recursive"),
             index: if after == 0 { 0 } else { after + 1 },
         })
     }
@@ -40,13 +40,13 @@ impl<'a> Watcher<'a> {
                 ("waitIndex", self.index.to_string()),
                 ("recursive", self.recursive.to_string()),
             ];
-            let mut action = Action::new(Method::GET, target(self.key, query));
-            action.waits = true;
-            let response = self.client.send(&action, false, to).await;
+            let mut request = HttpRequest::new(Method::GET, request_target(self.key, query));
+            request.is_long_poll = true;
+            let response = self.client.send(&request, false, to).await;
             let reply = response
-                .and_then(|response| print::read(&response))
+                .and_then(|response| print::parse_reply(&response))
                 .map_err(|error| error.into_failure(SERVER_ERROR))?;
-            // No reply means that the server has closed the watch, so it begins again.
+            // An empty reply means that the server has closed the watch, so send the request again.
             if let Some(reply) = reply {
                 self.index = reply.node.modified_index + 1;
                 return Ok(reply);
@@ -55,8 +55,8 @@ impl<'a> Watcher<'a> {
     }
 }
 
-/// `watch KEY`.
-pub(super) async fn watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
+/// Runs `watch KEY`, which prints the next change, or every change with `--forever`.
+pub(super) async fn watch(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let mut watcher = Watcher::new(words, words.key()?, to).await?;
     let run = async {
         loop {
@@ -67,8 +67,8 @@ pub(super) async fn watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
             if watcher.recursive {
                 writeln!(to.out, "[{}] {}", reply.action, reply.node.key)?;
             }
-            print::reply(words, &reply, to)?;
-            if !words.is("forever") {
+            print::print_reply(words, &reply, to)?;
+            if !words.is_set("forever") {
                 return Ok(());
             }
         }
@@ -76,11 +76,11 @@ pub(super) async fn watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
     until_interrupted(run).await
 }
 
-/// `exec-watch KEY -- COMMAND [ARGS...]`.
+/// Runs `exec-watch KEY -- COMMAND [ARGS...]`, which starts the command for every change.
 ///
 /// Differs from etcdctl: without `--` the key comes first, as etcdctl's help says, where etcdctl
 /// takes the last word.
-pub(super) async fn exec_watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
+pub(super) async fn exec_watch(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let Some((key, command)) = words.args.split_first().filter(|(_, rest)| !rest.is_empty()) else {
         return Err(Failure::bad_args("key and command to exec required"));
     };

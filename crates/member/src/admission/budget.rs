@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_api::error::answer_exceeds_memory;
-use kvd_api::unread::keeping;
+use kvd_api::unread::attach_guard;
 use kvd_mvcc::RangeSize;
 use kvd_state::error::{Error, Result};
 use parking_lot::Mutex;
@@ -365,7 +365,7 @@ impl Reservation {
 
     /// Ties the reservation to `bytes`, so that it is released when the last slice of them is dropped.
     pub fn attach(self, bytes: impl Into<Bytes>) -> Bytes {
-        keeping(bytes, self)
+        attach_guard(bytes, self)
     }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use kvd_api::call::PeerInfo;
-use kvd_api::error::passed_on;
+use kvd_api::error::with_code;
 use kvd_api::unread::Items;
 use kvd_mvcc::Hold;
 use kvd_state::error::Error;
@@ -71,7 +71,7 @@ impl Resource {
                 "kvd: this slow watcher was blocking a compaction that must free space: watch again"
             }
         };
-        passed_on(Code::Unavailable, text.to_owned())
+        with_code(Code::Unavailable, text.to_owned())
     }
 }
 

@@ -145,7 +145,7 @@ impl Requests {
             defragmentations: FairSemaphore::new(1),
             passwords: Passwords::new(bcrypt_cost),
             clock: Clock::default(),
-            durations: Durations::new(|name| metrics.request_outcomes(name)),
+            durations: Durations::new(|name| metrics.request_duration_histograms(name)),
             is_stopped: AtomicBool::new(false),
             stopping: watch::Sender::new(false),
         }

@@ -46,7 +46,7 @@ impl MemberContext {
         self.collect_sizes();
         let metrics = &self.metrics;
         // Refresh the Raft gauges now, because the task that normally updates them can lag.
-        metrics.raft_status(&self.raft.subscribe().borrow(), self.member_id);
+        metrics.set_raft_status(&self.raft.subscribe().borrow(), self.member_id);
         if let Some((term, index)) = self.node.last_entry() {
             metrics.log_last_index.set(gauge(index.0));
             metrics.log_last_term.set(gauge(term.0));

@@ -16,7 +16,7 @@ use kvd_raft::Node;
 use kvd_state::apply;
 use kvd_state::datadir::space::Space;
 use kvd_state::error::Result;
-use kvd_telemetry::metrics::{Metrics, RecentTimes};
+use kvd_telemetry::metrics::{Metrics, RecentLatencies};
 use parking_lot::RwLock;
 
 use super::context::MemberContext;
@@ -48,7 +48,7 @@ pub trait Reporter: Send + Sync {
 pub struct Reporters {
     /// Weak, because each reporter holds the member, which would form a cycle.
     parts: RwLock<Vec<Weak<dyn Reporter>>>,
-    times: RecentTimes,
+    times: RecentLatencies,
 }
 
 impl Reporters {

@@ -39,7 +39,7 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
         let name = folder(key, query.skip, query.depth);
         // Keys arrive in order, so the keys of a folder are consecutive.
         if counted.folders.last().is_none_or(|last| last.name != name) {
-            if counted.folders.len() == query.most {
+            if counted.folders.len() == query.folders_max {
                 counted.next = Some(key.to_vec().into());
                 return false;
             }
@@ -85,7 +85,7 @@ mod tests {
             key: "\0".into(),
             range_end: "\0".into(),
             depth: 1,
-            most: 2,
+            folders_max: 2,
             ..FolderQuery::default()
         };
         let first = store.folders(&all).expect("a page");
@@ -129,7 +129,7 @@ mod tests {
                 key: "\0".into(),
                 range_end: "\0".into(),
                 depth: 1,
-                most: 9,
+                folders_max: 9,
                 ..FolderQuery::default()
             };
             let page = store.folders(&all).expect("a page");

@@ -14,7 +14,7 @@ pub struct ClientListener {
 }
 
 impl ClientListener {
-    /// Describes `listener`.
+    /// Collects the address and the TLS modes of `listener` for its log lines.
     pub fn of(listener: &Listener, protocols: Protocols) -> ClientListener {
         let address = listener.local_address();
         ClientListener {

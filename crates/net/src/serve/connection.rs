@@ -29,28 +29,28 @@ use super::rewind::Rewind;
 use super::services::{Protocols, Serve, Services};
 use super::stop::Stop;
 use super::{hangup, limits, refusal};
-use crate::opening::Opening;
-use crate::tls::{Client, Closing, ReloadableTls};
+use crate::opening::StartupGate;
+use crate::tls::{Client, CloseSignals, ReloadableTls};
 
 /// The receive window of an HTTP/2 connection, in bytes. Nothing is allocated for it. It is large so that a
 /// few slow streams, each with a 1 MiB window, cannot block the others.
-const UNREAD_MAX: u32 = 256 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024 * 1024;
 /// Number of unread request bytes above which an HTTP/2 connection is throttled.
 const THROTTLE_BYTES: usize = 1024 * 1024;
 
-/// Time limit for the first request, as in etcd (`ReadHeaderTimeout`). With more than `pending_max` silent
-/// connections, the oldest are closed sooner.
+/// Time limit for the first request, as in etcd (`ReadHeaderTimeout`). If too many connections have sent
+/// nothing, the oldest are closed sooner.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// How long an idle HTTP/1 connection stays open after draining begins. HTTP/1 cannot announce a shutdown, so
-/// a request may already be in flight. That request is answered with `connection: close`.
+/// How long an idle HTTP/1 connection stays open after a graceful shutdown begins. HTTP/1 cannot announce a
+/// shutdown, so a request may already be in flight. That request is answered with `connection: close`.
 const LINGER: Duration = Duration::from_millis(300);
 
 /// The TLS settings of a listener.
 #[derive(Clone, Debug)]
-pub struct Secure {
+pub struct ListenerTls {
     /// The current TLS configuration of the port, and its open connections.
-    pub live: Arc<ReloadableTls>,
+    pub port_tls: Arc<ReloadableTls>,
     /// True if a client's certificate must match the client's address.
     pub check_client_san: bool,
 }
@@ -61,7 +61,7 @@ pub struct Options {
     /// The protocols that the listener serves.
     pub protocols: Protocols,
     /// Required if a listener has a URL with TLS.
-    pub tls: Option<Secure>,
+    pub tls: Option<ListenerTls>,
     /// Maximum number of streams that a client may have open on one connection.
     pub max_concurrent_streams: u32,
     /// How long an HTTP/2 connection may be idle before it is pinged. `None` disables pings.
@@ -74,10 +74,11 @@ pub struct Options {
     pub handshake_timeout: Duration,
     /// Maximum number of connections in a handshake or without any data.
     pub pending_max: usize,
-    /// True if a connection counts as pending until its first request.
+    /// True if a connection counts towards `pending_max` until its first request, and not only until its
+    /// first bytes.
     pub pending_until_request: bool,
-    /// Connection permits that are reserved for this port. It uses the shared permits only when these run
-    /// out.
+    /// Semaphore permits for connections that only this port may use. When they run out, the port uses the
+    /// permits that all ports share.
     pub reserved: Option<limits::Connections>,
     /// Time limit for the headers of the first HTTP/1 request. Later requests have no limit, because clients
     /// keep idle connections open for a long time.
@@ -85,10 +86,11 @@ pub struct Options {
     /// Maximum size of a request's headers, in bytes.
     pub head_bytes_max: u32,
     /// True if HTTP/2 clients may send frames of 64 KiB instead of 16 KiB.
-    pub has_long_frames: bool,
-    /// The member's startup state. HTTP/2 connections wait until the member is open.
-    pub opening: Option<Arc<Opening>>,
-    /// The memory budget for clients. Without it, connections are never throttled and streams are never shed.
+    pub allows_large_frames: bool,
+    /// If set, HTTP/2 connections wait until the starting member begins to serve client requests.
+    pub startup_gate: Option<Arc<StartupGate>>,
+    /// The memory budget for clients. With `None`, uploads are never throttled, and no stream is aborted to
+    /// free memory.
     pub budget: Option<Arc<Budget>>,
 }
 
@@ -98,7 +100,7 @@ impl Options {
         Options {
             budget: None,
             pending_max: limits::PEERS_PENDING,
-            has_long_frames: true,
+            allows_large_frames: true,
             pending_until_request: true,
             ..self
         }
@@ -114,12 +116,14 @@ impl Options {
         }
     }
 
-    /// Returns true if HTTP/2 connections must wait, because the member is not open.
+    /// Returns true if HTTP/2 connections must wait, because the member is starting and does not serve
+    /// clients.
     fn delays_http2(&self) -> bool {
-        self.opening.as_ref().is_some_and(|opening| !opening.is_open())
+        self.startup_gate.as_ref().is_some_and(|startup_gate| !startup_gate.is_open())
     }
 
-    /// Keeps the ticket if connections count as pending until their first request, and otherwise releases it.
+    /// Returns `ticket`, which counts a connection towards `pending_max`, if the connection must count until
+    /// its first request. Otherwise drops the ticket.
     fn ticket_until_request(&self, ticket: Ticket) -> Option<Ticket> {
         self.pending_until_request.then_some(ticket)
     }
@@ -135,14 +139,14 @@ impl Default for Options {
             keepalive_timeout: Duration::from_secs(20),
             first_bytes_timeout: FIRST_REQUEST_TIMEOUT,
             handshake_timeout: Duration::from_secs(10),
-            pending_max: limits::PENDING,
+            pending_max: limits::PENDING_CONNECTIONS_MAX,
             pending_until_request: false,
             reserved: None,
             head_timeout: FIRST_REQUEST_TIMEOUT,
             head_bytes_max: 64 * 1024,
-            has_long_frames: false,
+            allows_large_frames: false,
             budget: None,
-            opening: None,
+            startup_gate: None,
         }
     }
 }
@@ -171,21 +175,27 @@ pub(super) async fn run<G: Serve, H: Serve>(
     let Some((protocol, first_bytes)) = greeting else {
         return;
     };
-    let secure = if listener.tls { options.tls.as_ref() } else { None };
-    match (protocol, secure) {
-        (Protocol::Tls, Some(secure)) => {
+    let listener_tls = if listener.tls { options.tls.as_ref() } else { None };
+    match (protocol, listener_tls) {
+        (Protocol::Tls, Some(listener_tls)) => {
             // Boxed, so that the futures of plaintext connections need no space for the TLS state.
             let stream: Box<dyn Connection> = Box::new(Rewind::new(first_bytes, stream));
-            let handshake = Handshake { secure, options, address, ticket };
+            let handshake = Handshake { listener_tls, options, address, ticket };
             Box::pin(handshake.run(stream, services, stop)).await;
         }
         (Protocol::Tls, None) => {
             drop(ticket);
-            refusal::tls_to_plain(&mut stream, address).await;
+            refusal::refuse_tls_on_plaintext_port(&mut stream, address).await;
         }
-        (Protocol::Http1 | Protocol::Http2, Some(secure)) if !listener.plain => {
+        (Protocol::Http1 | Protocol::Http2, Some(listener_tls)) if !listener.plain => {
             drop(ticket);
-            refusal::plain_to_tls(&mut stream, protocol, address, &secure.live).await;
+            refusal::refuse_plaintext_on_tls_port(
+                &mut stream,
+                protocol,
+                address,
+                &listener_tls.port_tls,
+            )
+            .await;
         }
         _ => {
             let connection = SniffedConnection {
@@ -202,7 +212,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
 
 /// The inputs of a TLS handshake.
 struct Handshake<'a> {
-    secure: &'a Secure,
+    listener_tls: &'a ListenerTls,
     options: &'a Options,
     address: Option<SocketAddr>,
     ticket: Ticket,
@@ -216,33 +226,33 @@ impl Handshake<'_> {
         services: Services<G, H>,
         stop: &Stop,
     ) {
-        let Handshake { secure, options, address, ticket } = self;
-        let live = &secure.live;
+        let Handshake { listener_tls, options, address, ticket } = self;
+        let port_tls = &listener_tls.port_tls;
         let Stop { drain, cut } = stop.child();
-        let closing = Closing { drain, cut };
+        let closing = CloseSignals { drain, cut };
         let client = Client {
             from: address,
-            check_san: secure.check_client_san,
+            check_san: listener_tls.check_client_san,
             prefers_http1: options.delays_http2(),
         };
-        let handshake = live.accept(stream, client, closing);
+        let handshake = port_tls.accept(stream, client, closing);
         let outcome = tokio::select! {
             outcome = tokio::time::timeout(options.handshake_timeout, handshake) => outcome,
             () = stop.drain.cancelled() => return,
             () = ticket.evicted() => {
                 let error = "too many TLS handshakes in progress: closed the oldest";
-                return refusal::slow_handshake(address, live, error);
+                return refusal::log_slow_handshake(address, port_tls, error);
             }
         };
         let mut accepted = match outcome {
             Ok(Ok(accepted)) => accepted,
             Ok(Err(rejected)) => {
                 drop(ticket);
-                return refusal::handshake(rejected, address, live).await;
+                return refusal::refuse_failed_handshake(rejected, address, port_tls).await;
             }
             Err(_) => {
                 let error = "the TLS handshake was not finished in time";
-                return refusal::slow_handshake(address, live, error);
+                return refusal::log_slow_handshake(address, port_tls, error);
             }
         };
         let stop =
@@ -276,7 +286,8 @@ struct SniffedConnection<S> {
     stream: S,
     protocol: Protocol,
     peer: PeerInfo,
-    /// Set if the connection counts as pending until its first request.
+    /// Counts the connection towards the limit on connections without a request. `None` if the port stops
+    /// counting at the first bytes.
     ticket: Option<Ticket>,
     stop: Stop,
 }
@@ -335,11 +346,11 @@ impl<S: Connection> SniffedConnection<S> {
         let http2_options = kvd_http2::Options {
             streams_max: options.max_concurrent_streams,
             head_bytes_max: options.head_bytes_max,
-            unread_max: UNREAD_MAX,
-            has_long_frames: options.has_long_frames,
+            unread_max: CONNECTION_WINDOW_BYTES,
+            allows_large_frames: options.allows_large_frames,
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
-            quick_bytes_max: kvd_member::limits::SHORT_REQUEST_BYTES,
+            fast_path_bytes_max: kvd_member::limits::SHORT_REQUEST_BYTES,
             throttle: options.budget.is_some().then_some(THROTTLE_BYTES),
         };
         let mut connection = kvd_http2::Connection::new(self.stream, handler, http2_options);
@@ -364,21 +375,21 @@ impl SniffedConnection<Box<dyn Connection>> {
     ) -> Result<(), BoxError> {
         let SniffedConnection { stream, peer, ticket, stop, .. } = self;
         let protocols = options.protocols;
-        let (first_request, requested) = oneshot::channel::<()>();
+        let (first_request, request_arrived) = oneshot::channel::<()>();
         let evicted = evicted(ticket.as_ref());
-        let silent = async {
+        let no_request = async {
             tokio::select! {
                 () = evicted => {}
-                () = first_request_timeout(options.head_timeout, requested) => {}
+                () = first_request_timeout(options.head_timeout, request_arrived) => {}
             }
         };
         let released_on_request = Cell::new(Some((ticket, first_request)));
-        let (hung_up, hang_up) = HungUp::new();
+        let (hangup_sender, hangup_signal) = HungUp::new();
         let drain = stop.drain.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             drop(released_on_request.take());
             request.extensions_mut().insert(peer.clone());
-            request.extensions_mut().insert(hang_up.clone());
+            request.extensions_mut().insert(hangup_signal.clone());
             let reply = services.serve(protocols, request.map(RequestBody::Http1));
             let drain = drain.clone();
             reply.map_ok(move |mut response| {
@@ -392,7 +403,7 @@ impl SniffedConnection<Box<dyn Connection>> {
         // hyper's header timeout is not used, because it would also close idle keep-alive connections.
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.half_close(true).max_buf_size(options.head_bytes_max as usize);
-        let mut connection = hangup::with_hangup_detection(stream, hung_up, |stream| {
+        let mut connection = hangup::with_hangup_detection(stream, hangup_sender, |stream| {
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             connection.with_upgrades()
         });
@@ -400,34 +411,39 @@ impl SniffedConnection<Box<dyn Connection>> {
             stop.drain.cancelled().await;
             tokio::time::sleep(LINGER).await;
         };
-        until_stopped(Pin::new(&mut connection), drained, &stop.cut, silent, |mut connection| {
-            connection.connection().graceful_shutdown()
-        })
+        until_stopped(
+            Pin::new(&mut connection),
+            drained,
+            &stop.cut,
+            no_request,
+            |mut connection| connection.connection().graceful_shutdown(),
+        )
         .await?;
         connection.wait_for_websocket(stop.cut.cancelled()).await;
         Ok(())
     }
 }
 
-/// Waits until the member is open. Returns false if the connection starts draining first.
+/// Waits until the starting member serves clients. Returns false if the connection begins to shut down first.
 async fn wait_until_open(options: &Options, stop: &Stop) -> bool {
-    let Some(opening) = &options.opening else {
+    let Some(startup_gate) = &options.startup_gate else {
         return true;
     };
     tokio::select! {
         biased;
-        () = opening.opened() => true,
+        () = startup_gate.opened() => true,
         () = stop.drain.cancelled() => false,
     }
 }
 
-/// Polls `connection` until it closes, or until `silent` reports that it has sent no request in time. Once
-/// `drained` resolves, calls `shut_down` and keeps polling until the connection closes or `cut` is cancelled.
+/// Polls `connection` until it closes, or until `no_request` reports that it has sent no request in time.
+/// Once `drained` resolves, calls `shut_down` and keeps polling until the connection closes or `cut` is
+/// cancelled.
 async fn until_stopped<C, E>(
     mut connection: Pin<&mut C>,
     drained: impl Future<Output = ()>,
     cut: &CancellationToken,
-    silent: impl Future<Output = ()>,
+    no_request: impl Future<Output = ()>,
     shut_down: impl FnOnce(Pin<&mut C>),
 ) -> Result<(), BoxError>
 where
@@ -438,7 +454,7 @@ where
         biased;
         result = connection.as_mut() => return result.map_err(Into::into),
         () = drained => shut_down(connection.as_mut()),
-        () = silent => {
+        () = no_request => {
             debug!("connection closed: it sent no request for too long");
             return Ok(());
         }
@@ -450,14 +466,16 @@ where
 }
 
 /// Resolves if no request arrives within `limit`, and otherwise never.
-async fn first_request_timeout(limit: Duration, requested: oneshot::Receiver<()>) {
-    // The first request drops the sender, which never sends.
-    if tokio::time::timeout(limit, requested).await.is_ok() {
+async fn first_request_timeout(limit: Duration, request_arrived: oneshot::Receiver<()>) {
+    // The first request signals its arrival by dropping the channel's sender, so any result within `limit`
+    // means that a request has arrived.
+    if tokio::time::timeout(limit, request_arrived).await.is_ok() {
         std::future::pending().await
     }
 }
 
-/// Resolves when a newer pending connection evicts this one. Never resolves without a ticket.
+/// Resolves when this connection, which has sent no request, must close to make room for a newer one. Never
+/// resolves if `ticket` is `None`.
 fn evicted(ticket: Option<&Ticket>) -> impl Future<Output = ()> + use<> {
     let eviction = ticket.map(Ticket::eviction);
     async move {

@@ -23,7 +23,7 @@ pub(super) enum Protocol {
 }
 
 /// Reads until the protocol is known, and returns it with the bytes that were read. Returns `None` if the
-/// connection closes, times out, is evicted or starts draining.
+/// connection closes, times out, must make room for newer connections, or begins to shut down.
 pub(super) async fn detect_protocol(
     stream: &mut (impl AsyncRead + Unpin),
     limit: Duration,
@@ -31,7 +31,7 @@ pub(super) async fn detect_protocol(
     ticket: &Ticket,
 ) -> Option<(Protocol, Bytes)> {
     let sniffed = tokio::select! {
-        sniffed = tokio::time::timeout(limit, sniff(stream)) => sniffed,
+        sniffed = tokio::time::timeout(limit, read_protocol_prefix(stream)) => sniffed,
         () = stop.drain.cancelled() => return None,
         () = ticket.evicted() => {
             debug!("connection closed to make room for newer ones: it sent no data");
@@ -46,30 +46,33 @@ pub(super) async fn detect_protocol(
     None
 }
 
-async fn sniff(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<(Protocol, Bytes)> {
-    let mut read = BytesMut::with_capacity(4096);
+async fn read_protocol_prefix(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> std::io::Result<(Protocol, Bytes)> {
+    let mut first_bytes = BytesMut::with_capacity(4096);
     loop {
-        if stream.read_buf(&mut read).await? == 0 {
+        if stream.read_buf(&mut first_bytes).await? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
-        if let Some(protocol) = protocol_of(&read) {
-            return Ok((protocol, read.freeze()));
+        if let Some(protocol) = protocol_of(&first_bytes) {
+            return Ok((protocol, first_bytes.freeze()));
         }
     }
 }
 
-/// Returns the protocol of a connection that starts with `read`, or `None` if more bytes are needed.
-fn protocol_of(read: &[u8]) -> Option<Protocol> {
-    let common = read.len().min(PREFACE.len());
-    if read[..common] == PREFACE[..common] {
-        return (common == PREFACE.len()).then_some(Protocol::Http2);
+/// Returns the protocol of a connection that starts with `first_bytes`, or `None` if more bytes are needed.
+fn protocol_of(first_bytes: &[u8]) -> Option<Protocol> {
+    let compared_length = first_bytes.len().min(PREFACE.len());
+    if first_bytes[..compared_length] == PREFACE[..compared_length] {
+        return (compared_length == PREFACE.len()).then_some(Protocol::Http2);
     }
-    let common = read.len().min(TLS_HANDSHAKE.len());
-    if read[..common] == TLS_HANDSHAKE[..common] {
-        return (common == TLS_HANDSHAKE.len()).then_some(Protocol::Tls);
+    let compared_length = first_bytes.len().min(TLS_HANDSHAKE.len());
+    if first_bytes[..compared_length] == TLS_HANDSHAKE[..compared_length] {
+        return (compared_length == TLS_HANDSHAKE.len()).then_some(Protocol::Tls);
     }
-    // HTTP/1 begins with a method. One in lower case is a mistake, but deserves an answer.
-    Some(if read[0].is_ascii_alphabetic() { Protocol::Http1 } else { Protocol::Unknown })
+    // An HTTP/1 request begins with a method. A lower-case method is invalid, but should still get an error
+    // response.
+    Some(if first_bytes[0].is_ascii_alphabetic() { Protocol::Http1 } else { Protocol::Unknown })
 }
 
 #[cfg(test)]

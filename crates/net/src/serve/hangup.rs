@@ -30,9 +30,9 @@ struct Input<S> {
     ahead: BytesMut,
     /// True if hyper has asked for bytes since it was last polled.
     is_hyper_reading: bool,
-    /// True once the stream has reached end of file, or was cut.
+    /// True once the stream has reached end of file, or the server has forced the connection to close.
     is_eof: bool,
-    /// The reader to wake when the connection is cut.
+    /// The reader to wake when the server forces the connection to close.
     reader: Waker,
 }
 
@@ -45,11 +45,11 @@ impl<S: AsyncRead + Unpin> Input<S> {
             return Ok(false);
         }
         let mut buffer = [0; READ_AHEAD_MAX];
-        let mut piece = ReadBuf::new(&mut buffer);
-        if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, &mut piece) {
+        let mut read_buffer = ReadBuf::new(&mut buffer);
+        if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, &mut read_buffer) {
             read?;
-            self.ahead.extend_from_slice(piece.filled());
-            self.is_eof = piece.filled().is_empty();
+            self.ahead.extend_from_slice(read_buffer.filled());
+            self.is_eof = read_buffer.filled().is_empty();
         }
         Ok(self.is_eof)
     }

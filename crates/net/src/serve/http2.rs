@@ -12,7 +12,7 @@ use futures_util::future::Map;
 use http::Request;
 use http_body_util::Either;
 use kvd_api::call::PeerInfo;
-use kvd_http2::Quick;
+use kvd_http2::FastPathResponse;
 use kvd_member::admission::budget::{Budget, Buffers};
 use kvd_member::admission::reclaim::Resource;
 use kvd_member::admission::refusal::Overload;
@@ -20,7 +20,7 @@ use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;
 use super::pending::Ticket;
-use super::services::{Answering, Protocols, Reply, Serve, Services, ShortCall};
+use super::services::{FastPathCall, FastPathCallFuture, Protocols, Reply, Serve, Services};
 
 /// Connects one HTTP/2 connection to the listener's services and to the memory budget.
 pub(super) struct Handler<G, H> {
@@ -28,28 +28,31 @@ pub(super) struct Handler<G, H> {
     pub(super) protocols: Protocols,
     pub(super) peer: PeerInfo,
     pub(super) budget: Option<Arc<Budget>>,
-    /// The connection's budget accounts: index 0 for short calls, and index 1 for a few large calls. They
-    /// exist only while the connection buffers data.
+    /// The connection's reservations in the memory budget: index 1 is for large unary calls, and index 0 for
+    /// all other calls. They exist only while the connection buffers data.
     pub(super) buffers: [Option<Buffers>; 2],
-    /// The connection's entry among the pending connections, which its first request releases.
+    /// Counts the connection towards the limit on connections without a request. The first request drops it.
     pub(super) ticket: Cell<Option<Ticket>>,
 }
 
 impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
-    type Route = ShortCall;
-    type Quick = Map<Answering, fn(Quick<GrpcBody>) -> Quick<Self::Body>>;
+    type Route = FastPathCall;
+    type FastPathFuture =
+        Map<FastPathCallFuture, fn(FastPathResponse<GrpcBody>) -> FastPathResponse<Self::Body>>;
     type Reply = Infallible<Reply<G, H>>;
     type Body = Either<GrpcBody, H::Body>;
 
-    fn route(&self, head: &Request<()>) -> Option<ShortCall> {
-        self.services.short_call(self.protocols, head)
+    fn route(&self, head: &Request<()>) -> Option<FastPathCall> {
+        self.services.route_fast_path(self.protocols, head)
     }
 
-    fn quick(&self, call: &ShortCall, message: Bytes) -> Self::Quick {
+    fn call_fast_path(&self, call: &FastPathCall, message: Bytes) -> Self::FastPathFuture {
         drop(self.ticket.take());
         call(&self.peer, message).map(|answer| match answer {
-            Quick::Message(message) => Quick::Message(message),
-            Quick::Response(response) => Quick::Response(response.map(Either::Left)),
+            FastPathResponse::Message(message) => FastPathResponse::Message(message),
+            FastPathResponse::Response(response) => {
+                FastPathResponse::Response(response.map(Either::Left))
+            }
         })
     }
 
@@ -72,12 +75,12 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         self.budget.as_ref().is_some_and(|it| it.was_short())
     }
 
-    fn may_hold(&mut self, is_long: bool, bytes: usize) -> bool {
+    fn may_buffer(&mut self, is_large: bool, bytes: usize) -> bool {
         let Some(budget) = &self.budget else {
             return true;
         };
-        self.buffers[usize::from(is_long)]
-            .get_or_insert_with(|| Buffers::new(budget, is_long))
+        self.buffers[usize::from(is_large)]
+            .get_or_insert_with(|| Buffers::new(budget, is_large))
             .may_hold(bytes as u64)
     }
 
@@ -85,7 +88,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         self.buffers = [None, None];
     }
 
-    fn note_shed(&self) {
+    fn record_shed(&self) {
         Overload::Streams.record();
     }
 }

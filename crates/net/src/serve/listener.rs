@@ -16,14 +16,14 @@ const BACKLOG: i32 = 4096;
 
 /// The error for a listen URL that cannot be bound.
 #[derive(Debug, Error)]
-#[error("cannot listen on {url} (--{flag}): {source}{}", advice(source))]
+#[error("cannot listen on {url} (--{flag}): {source}{}", bind_error_advice(source))]
 pub struct BindError {
     url: Url,
     flag: &'static str,
     source: io::Error,
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn bind_error_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
             "; another process listens there (kvd or etcd already running?): stop it or choose \
@@ -41,9 +41,9 @@ fn advice(error: &io::Error) -> &'static str {
     }
 }
 
-/// A bound socket of either family.
+/// A bound TCP or Unix socket.
 #[derive(Debug)]
-pub(super) enum Bound {
+pub(super) enum BoundSocket {
     Tcp(std::net::TcpListener),
     Unix(UnixListener, SocketFile),
 }
@@ -55,7 +55,7 @@ pub(super) struct SocketFile(PathBuf);
 impl Drop for SocketFile {
     fn drop(&mut self) {
         // A failure is harmless: the next start replaces a stale socket file.
-        let _gone = std::fs::remove_file(&self.0);
+        let _removal = std::fs::remove_file(&self.0);
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Listener {
     /// True if a plaintext URL uses this socket. A TLS URL may share it.
     plain: bool,
     tls: bool,
-    pub(super) bound: Bound,
+    pub(super) bound: BoundSocket,
 }
 
 impl Listener {
@@ -80,8 +80,9 @@ impl Listener {
         Listener::bind_among(url, &[], flag, reuse_port)
     }
 
-    /// Like [`Listener::bind`]. A wildcard address accepts both IPv4 and IPv6, unless one of `others` has the
-    /// same port and an address of the other family.
+    /// Like [`Listener::bind`], but avoids conflicts with the listen URLs in `others`. A wildcard address
+    /// normally accepts both IPv4 and IPv6. It accepts only its own IP version if one of `others` uses the
+    /// same port with the other version.
     pub fn bind_among(
         url: &Url,
         others: &[&Url],
@@ -126,19 +127,19 @@ impl Listener {
     ///
     /// Fails if the process has no free file descriptors.
     pub fn try_clone(&self) -> io::Result<Option<Listener>> {
-        let Bound::Tcp(socket) = &self.bound else {
+        let BoundSocket::Tcp(socket) = &self.bound else {
             return Ok(None);
         };
         Ok(Some(Listener {
             url: self.url.clone(),
             plain: self.plain,
             tls: self.tls,
-            bound: Bound::Tcp(socket.try_clone()?),
+            bound: BoundSocket::Tcp(socket.try_clone()?),
         }))
     }
 
-    /// Makes this socket serve `url` too, and returns true, if both have the same address. Each connection's
-    /// first bytes then show whether it uses TLS.
+    /// If `url` has this socket's address, makes the socket serve that URL too and returns true. Each
+    /// connection's first bytes then show whether it uses TLS.
     pub fn try_share(&mut self, url: &Url) -> bool {
         let is_same_address = url.is_same_address(&self.url);
         if is_same_address {
@@ -166,13 +167,13 @@ impl Listener {
     /// The address, with the port that the kernel chose for port 0. `None` for a unix socket.
     pub fn local_address(&self) -> Option<SocketAddr> {
         match &self.bound {
-            Bound::Tcp(socket) => socket.local_addr().ok(),
-            Bound::Unix(..) => None,
+            BoundSocket::Tcp(socket) => socket.local_addr().ok(),
+            BoundSocket::Unix(..) => None,
         }
     }
 }
 
-fn bind_tcp(url: &Url, others: &[&Url], reuse_port: bool) -> io::Result<Bound> {
+fn bind_tcp(url: &Url, others: &[&Url], reuse_port: bool) -> io::Result<BoundSocket> {
     let address = address_of(url)?;
     let port = address.port();
     let mut others = others.iter().filter_map(|other| address_of(other).ok());
@@ -197,7 +198,7 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
-fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bound> {
+fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<BoundSocket> {
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -210,7 +211,7 @@ fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bo
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
-    Ok(Bound::Tcp(socket.into()))
+    Ok(BoundSocket::Tcp(socket.into()))
 }
 
 /// Resolves a URL to a socket address. If a name such as `localhost` has several, it prefers IPv4, as Go
@@ -224,13 +225,13 @@ pub fn address_of(url: &Url) -> io::Result<SocketAddr> {
     })?;
     let host = if host.is_empty() { "::" } else { host };
     let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
-    let best = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
-    best.copied().ok_or_else(|| {
+    let preferred = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
+    preferred.copied().ok_or_else(|| {
         io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no address")
     })
 }
 
-fn bind_unix(path: &Path) -> io::Result<Bound> {
+fn bind_unix(path: &Path) -> io::Result<BoundSocket> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if is_socket {
         if UnixStream::connect(path).is_ok() {
@@ -240,5 +241,5 @@ fn bind_unix(path: &Path) -> io::Result<Bound> {
     }
     let listener = UnixListener::bind(path)?;
     listener.set_nonblocking(true)?;
-    Ok(Bound::Unix(listener, SocketFile(path.to_owned())))
+    Ok(BoundSocket::Unix(listener, SocketFile(path.to_owned())))
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The pending connections of a port.
+/// A port's pending connections: those that are in a TLS handshake or have sent no request.
 #[derive(Debug)]
 pub(super) struct Pending {
     capacity: usize,
@@ -23,7 +23,8 @@ struct PendingConnections {
     tickets: BTreeMap<u64, CancellationToken>,
 }
 
-/// Counts one connection as pending until it is dropped.
+/// A guard that counts one connection towards the limit on connections without a request, until it is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct Ticket {
     number: u64,
@@ -36,7 +37,7 @@ impl Pending {
         Arc::new(Pending { capacity: capacity.max(1), waiting: Mutex::default() })
     }
 
-    /// Adds a pending connection, and evicts the oldest if there are too many.
+    /// Registers a new connection that has sent nothing. If there are too many, tells the oldest to close.
     pub(super) fn enter(self: &Arc<Self>) -> Ticket {
         let eviction = CancellationToken::new();
         let mut waiting = self.waiting.lock();
@@ -53,12 +54,12 @@ impl Pending {
 }
 
 impl Ticket {
-    /// Returns the token that is cancelled when this connection is evicted.
+    /// Returns the token that is cancelled when this connection must close to make room for a newer one.
     pub(super) fn eviction(&self) -> CancellationToken {
         self.eviction.clone()
     }
 
-    /// Resolves when this connection is evicted.
+    /// Resolves when this connection must close to make room for a newer one.
     pub(super) async fn evicted(&self) {
         self.eviction.cancelled().await;
     }

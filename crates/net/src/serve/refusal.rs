@@ -14,7 +14,7 @@ use crate::tls::{Rejected, ReloadableTls};
 /// How long the server discards a refused client's input. Closing a socket with unread bytes resets the
 /// connection, and the client may then lose the response.
 const LINGER: Duration = Duration::from_secs(1);
-/// Maximum number of bytes that are read in that time.
+/// Maximum number of a refused client's bytes that are read and discarded before its socket is closed.
 const LINGER_BYTES: usize = 64 * 1024;
 
 static LOG_LIMIT: LogLimit = LogLimit::ten_a_second();
@@ -32,24 +32,24 @@ fn format_address(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
-fn count_rejection(live: Option<&ReloadableTls>, reason: &str) {
-    if let Some(live) = live {
-        live.count_rejected(reason);
+fn count_rejection(port_tls: Option<&ReloadableTls>, reason: &str) {
+    if let Some(port_tls) = port_tls {
+        port_tls.count_rejected(reason);
     }
 }
 
 /// Refuses a plaintext client on a port that requires TLS.
-pub(super) async fn plain_to_tls(
+pub(super) async fn refuse_plaintext_on_tls_port(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     protocol: Protocol,
     from: Option<SocketAddr>,
-    live: &ReloadableTls,
+    port_tls: &ReloadableTls,
 ) {
-    count_rejection(Some(live), "plaintext");
+    count_rejection(Some(port_tls), "plaintext");
     if may_log() {
         warn!(
             "remote-addr" = format_address(from),
-            port = live.port().name(),
+            port = port_tls.port().name(),
             "rejected connection: the client speaks plain HTTP to a TLS port; it must use https"
         );
     }
@@ -73,7 +73,7 @@ const GO_AWAY: &[u8] = b"\x00\x00\x49\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0
 
 /// Refuses a TLS client on a plaintext port. The response is plain HTTP, from which clients can tell that the
 /// server has no TLS.
-pub(super) async fn tls_to_plain(
+pub(super) async fn refuse_tls_on_plaintext_port(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     from: Option<SocketAddr>,
 ) {
@@ -89,17 +89,17 @@ pub(super) async fn tls_to_plain(
     answer_and_close(stream, answer).await;
 }
 
-/// Logs a failed handshake, and lets the alert reach the client.
-pub(super) async fn handshake(
+/// Logs a failed handshake, and closes the socket gracefully so that the TLS alert reaches the client.
+pub(super) async fn refuse_failed_handshake(
     mut rejected: Box<Rejected>,
     from: Option<SocketAddr>,
-    live: &ReloadableTls,
+    port_tls: &ReloadableTls,
 ) {
-    let message = match live.port() {
+    let message = match port_tls.port() {
         crate::tls::Port::Client => "rejected connection on client endpoint",
         crate::tls::Port::Peer => "rejected connection on peer endpoint",
     };
-    count_rejection(Some(live), "handshake");
+    count_rejection(Some(port_tls), "handshake");
     if rejected.has_ended {
         // As in etcd, probes that only connect are not logged.
         debug!("remote-addr" = format_address(from), error = rejected.error, "{message}");
@@ -118,26 +118,27 @@ pub(super) async fn handshake(
     }
 }
 
-/// Logs a handshake that took too long, or was evicted by newer connections.
-pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &ReloadableTls, error: &str) {
-    count_rejection(Some(live), "timeout");
+/// Logs a TLS handshake that took too long, or was aborted to make room for newer connections.
+pub(super) fn log_slow_handshake(from: Option<SocketAddr>, port_tls: &ReloadableTls, error: &str) {
+    count_rejection(Some(port_tls), "timeout");
     if may_log() {
-        let port = live.port().name();
+        let port = port_tls.port().name();
         warn!("remote-addr" = format_address(from), port, error, "rejected connection");
     }
 }
 
-/// Sends `answer`, closes the sending side, and reads for a while until the client closes, too.
+/// Sends `answer` and closes the sending side. Then discards input until the client closes its side, for at
+/// most [`LINGER`].
 async fn answer_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), answer: &[u8]) {
     let exchange = async {
         stream.write_all(answer).await?;
         stream.shutdown().await?;
-        let mut left = LINGER_BYTES;
-        let mut piece = [0; 1024];
-        while left > 0 {
-            match stream.read(&mut piece).await? {
+        let mut bytes_left = LINGER_BYTES;
+        let mut buffer = [0; 1024];
+        while bytes_left > 0 {
+            match stream.read(&mut buffer).await? {
                 0 => break,
-                read => left = left.saturating_sub(read),
+                read => bytes_left = bytes_left.saturating_sub(read),
             }
         }
         std::io::Result::Ok(())

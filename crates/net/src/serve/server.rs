@@ -19,24 +19,24 @@ use tracing::{debug, error, warn};
 use super::client_socket::ClientSocket;
 use super::connection::{ListenerContext, Options, run};
 use super::limits::Connections;
-use super::listener::{Bound, Listener, SocketFile};
+use super::listener::{BoundSocket, Listener, SocketFile};
 use super::pending::Pending;
 use super::services::{GrpcService, Serve, Services};
 use super::stop::Stop;
 use super::workers::{Runtimes, Workers};
 
 /// Pause after a failed accept, so that the thread does not spin while file descriptors are exhausted.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Go's default keep-alive for accepted connections.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 /// Bytes that may wait unsent in a client's socket. Without a limit, a client that stops reading makes the
 /// kernel hold up to 4 MiB, which cgroup v2 charges to the container, and which the member cannot reclaim.
-const UNSENT_BYTES: u32 = 128 << 10;
-/// How long shutdown waits for connections to close after they were cut.
-const CUT_TIMEOUT: Duration = Duration::from_millis(500);
+const SOCKET_UNSENT_BYTES_MAX: u32 = 128 << 10;
+/// How long shutdown waits for connections to close after it has told them to close immediately.
+const FORCED_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handle to running listeners. Dropping it does not stop them: they run until their runtime ends.
-pub struct Serving {
+pub struct ServerHandle {
     accepting: CancellationToken,
     acceptors: Vec<JoinHandle<()>>,
     stop: Stop,
@@ -44,7 +44,7 @@ pub struct Serving {
     addresses: Vec<SocketAddr>,
 }
 
-impl Serving {
+impl ServerHandle {
     /// The TCP addresses in the order of the listeners.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
@@ -65,8 +65,8 @@ impl Serving {
         }
     }
 
-    /// Closes the listeners and drains the connections. Cuts those that are still open after `grace`, and
-    /// returns their number.
+    /// Closes the listeners, and lets the connections finish their requests. Forcibly closes those that are
+    /// still open after `grace`, and returns their number.
     pub async fn stop(mut self, grace: Duration) -> usize {
         self.stop_accepting().await;
         self.stop.drain.cancel();
@@ -76,7 +76,7 @@ impl Serving {
         }
         let cut = self.connections.len();
         self.stop.cut.cancel();
-        if timeout(CUT_TIMEOUT, self.connections.wait()).await.is_err() {
+        if timeout(FORCED_CLOSE_TIMEOUT, self.connections.wait()).await.is_err() {
             warn!(
                 connections = self.connections.len(),
                 "connections did not close in time during shutdown: no longer waiting for them"
@@ -98,7 +98,7 @@ pub fn start<G: Serve, H: Serve>(
     options: Options,
     workers: &Workers,
     limit: &Connections,
-) -> io::Result<Serving> {
+) -> io::Result<ServerHandle> {
     let accepting = CancellationToken::new();
     let stop = Stop::default();
     let connections = TaskTracker::new();
@@ -131,7 +131,7 @@ pub fn start<G: Serve, H: Serve>(
         };
         acceptors.push(tokio::spawn(acceptor.run()));
     }
-    Ok(Serving { accepting, acceptors, stop, connections, addresses })
+    Ok(ServerHandle { accepting, acceptors, stop, connections, addresses })
 }
 
 /// Calls [`start`] for the client port. This wrapper is not generic, so the connection code is compiled once,
@@ -143,11 +143,12 @@ pub fn start_clients(
     options: Options,
     workers: &Workers,
     limit: &Connections,
-) -> io::Result<Serving> {
+) -> io::Result<ServerHandle> {
     start(listeners, services, options, workers, limit)
 }
 
-/// Like [`start_clients`], for all other ports.
+/// Calls [`start`] for a port whose services are both axum routers. Like [`start_clients`], it is not
+/// generic, so the connection code is compiled only in this crate.
 #[inline(never)]
 pub fn start_routers(
     listeners: Vec<Listener>,
@@ -155,7 +156,7 @@ pub fn start_routers(
     options: Options,
     workers: &Workers,
     limit: &Connections,
-) -> io::Result<Serving> {
+) -> io::Result<ServerHandle> {
     start(listeners, services, options, workers, limit)
 }
 
@@ -166,30 +167,30 @@ enum Socket {
 }
 
 /// An accepted socket, deregistered so that another runtime can serve it.
-enum Accepted {
+enum AcceptedSocket {
     Tcp(std::net::TcpStream, SocketAddr),
     Unix(std::os::unix::net::UnixStream),
 }
 
 impl Socket {
-    fn register(bound: Bound) -> io::Result<Socket> {
+    fn register(bound: BoundSocket) -> io::Result<Socket> {
         Ok(match bound {
-            Bound::Tcp(socket) => Socket::Tcp(TcpListener::from_std(socket)?),
-            Bound::Unix(socket, file) => Socket::Unix(UnixListener::from_std(socket)?, file),
+            BoundSocket::Tcp(socket) => Socket::Tcp(TcpListener::from_std(socket)?),
+            BoundSocket::Unix(socket, file) => Socket::Unix(UnixListener::from_std(socket)?, file),
         })
     }
 
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
             Socket::Tcp(socket) => {
                 let (stream, address) = socket.accept().await?;
                 // A dual-stack socket reports IPv4 clients as `::ffff:a.b.c.d`.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-                Ok(Accepted::Tcp(stream.into_std()?, address))
+                Ok(AcceptedSocket::Tcp(stream.into_std()?, address))
             }
             Socket::Unix(socket, _) => {
                 let (stream, _) = socket.accept().await?;
-                Ok(Accepted::Unix(stream.into_std()?))
+                Ok(AcceptedSocket::Unix(stream.into_std()?))
             }
         }
     }
@@ -208,7 +209,8 @@ struct Acceptor<G, H> {
     socket: Socket,
     accepting: CancellationToken,
     limit: Connections,
-    /// The port's reserved permits, which are used first. Equal to `limit` if the port has none.
+    /// Connection permits that only this port may use. They are taken before those of `limit`, and are the
+    /// same semaphore as `limit` if the port has no reservation.
     reserved: Connections,
     dispatcher: Dispatcher<G, H>,
 }
@@ -244,7 +246,7 @@ impl<G: Serve, H: Serve> Acceptor<G, H> {
                 Ok(stream) => self.dispatcher.dispatch(stream, permit),
                 Err(error) => {
                     warn!(%error, "accepting a connection failed; trying again");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
                 }
             }
         }
@@ -253,14 +255,14 @@ impl<G: Serve, H: Serve> Acceptor<G, H> {
 
 impl<G: Serve, H: Serve> Dispatcher<G, H> {
     /// Serves a connection on one of the threads.
-    fn dispatch(&self, accepted: Accepted, permit: OwnedSemaphorePermit) {
+    fn dispatch(&self, accepted: AcceptedSocket, permit: OwnedSemaphorePermit) {
         let stop = self.stop.child();
         let services = self.services.clone();
         let context = Arc::clone(&self.context);
         let serve = async move {
             // Register the socket here, so that it belongs to the runtime that serves it.
             match accepted {
-                Accepted::Tcp(stream, address) => {
+                AcceptedSocket::Tcp(stream, address) => {
                     let stream = set_socket_options(stream, &context.options)
                         .and_then(tokio::net::TcpStream::from_std);
                     match stream.map(ClientSocket::new) {
@@ -268,7 +270,7 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
                         Err(error) => log_lost_connection(error),
                     }
                 }
-                Accepted::Unix(stream) => match tokio::net::UnixStream::from_std(stream) {
+                AcceptedSocket::Unix(stream) => match tokio::net::UnixStream::from_std(stream) {
                     // Boxed, so that the connection code is not compiled again for Unix sockets.
                     Ok(stream) => {
                         let stream: Box<dyn Connection> = Box::new(ClientSocket::new(stream));
@@ -294,9 +296,9 @@ fn set_socket_options(
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-    // A sandbox may lack this option, and the connection works without it.
+    // A sandbox may lack the socket option that limits unsent data, and the connection works without it.
     if options.budget.is_some()
-        && let Err(error) = kvd_os::limit_unsent(&stream, UNSENT_BYTES)
+        && let Err(error) = kvd_os::limit_unsent(&stream, SOCKET_UNSENT_BYTES_MAX)
     {
         debug!(%error, "cannot limit the unsent data of a connection");
     }

@@ -1,6 +1,7 @@
 //! Routes a listener's requests to its gRPC service or its HTTP service.
 //!
-//! A *short call* is a unary gRPC call with a small message, which takes the fast path of `kvd_http2`.
+//! A unary gRPC call with a small message takes the *fast path* of `kvd_http2`: its message is buffered whole
+//! and passed to a plain function, bypassing the gRPC service.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -14,20 +15,21 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response, Version};
 use http_body_util::Either;
 use kvd_api::call::PeerInfo;
-use kvd_http2::Quick;
+use kvd_http2::FastPathResponse;
 use tonic::body::Body as GrpcBody;
 use tower_service::Service;
 
 use super::body::{ReplyBody, RequestBody};
 
-/// The pending response to a short call.
-pub type Answering = Pin<Box<dyn Future<Output = Quick<GrpcBody>> + Send>>;
+/// The future response to a small unary gRPC call.
+pub type FastPathCallFuture = Pin<Box<dyn Future<Output = FastPathResponse<GrpcBody>> + Send>>;
 
-/// Starts a short call from its message. One such function serves all requests with the same headers.
-pub type ShortCall = Box<dyn Fn(&PeerInfo, Bytes) -> Answering + Send + Sync>;
+/// A function that starts a small unary gRPC call, given its whole request message. A connection reuses it
+/// for all requests with the same headers.
+pub type FastPathCall = Box<dyn Fn(&PeerInfo, Bytes) -> FastPathCallFuture + Send + Sync>;
 
-/// Looks up the [`ShortCall`] for a request's headers. Returns `None` if the RPC is not unary.
-pub type ShortCalls = Arc<dyn Fn(&Request<()>) -> Option<ShortCall> + Send + Sync>;
+/// Looks up the [`FastPathCall`] for a request's headers. Returns `None` if the RPC is not unary.
+pub type FastPathRouter = Arc<dyn Fn(&Request<()>) -> Option<FastPathCall> + Send + Sync>;
 
 /// A service that is always ready for the next request.
 pub trait Serve: Clone + Unpin + Send + Sync + 'static {
@@ -115,20 +117,25 @@ pub struct Services<G, H> {
     pub grpc: G,
     /// Handles all other requests.
     pub http: H,
-    /// Handles short calls in place of `grpc`.
-    pub short: Option<ShortCalls>,
+    /// Finds the function that serves a small unary call directly, bypassing `grpc`.
+    pub short: Option<FastPathRouter>,
 }
 
 impl<S: Clone> Services<S, S> {
     /// Makes one service answer all requests.
-    pub fn alike(service: S) -> Services<S, S> {
+    pub fn single(service: S) -> Services<S, S> {
         Services { grpc: service.clone(), http: service, short: None }
     }
 }
 
 impl<G: Serve, H: Serve> Services<G, H> {
-    /// Returns the fast path for requests with this head, or `None` if they are not unary gRPC calls.
-    pub(super) fn short_call(&self, protocols: Protocols, head: &Request<()>) -> Option<ShortCall> {
+    /// Returns the function that serves small requests with these headers directly, or `None` if they are not
+    /// unary gRPC calls.
+    pub(super) fn route_fast_path(
+        &self,
+        protocols: Protocols,
+        head: &Request<()>,
+    ) -> Option<FastPathCall> {
         let find_call = self.short.as_ref()?;
         if !protocols.is_grpc(head) {
             return None;

@@ -1,5 +1,5 @@
 //! The threads that serve connections: one worker per core, each with a separate runtime, and the consensus
-//! thread while it has spare time.
+//! (Raft) thread while it has spare time.
 //!
 //! A put that arrives on a worker wakes several threads in turn before it is answered, which costs more than
 //! the put itself. Connections therefore run on the consensus thread while the [`Load`] is low, and migrate
@@ -35,8 +35,8 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts `count` threads, or one for each core that the process may use. `consensus_runtime` serves the
-    /// connections while it has time for them.
+    /// Starts `count` threads, or one for each core that the process may use. While the load is low,
+    /// connections run on `consensus_runtime`, the runtime of Raft, instead.
     ///
     /// Fails if a thread or a runtime cannot be created.
     pub fn start(count: Option<usize>, consensus_runtime: Option<Handle>) -> io::Result<Workers> {
@@ -67,7 +67,7 @@ impl Workers {
         Ok(Workers { runtimes: Arc::new(Runtimes::new(handles, consensus_runtime)), threads, stop })
     }
 
-    /// Serves connections on an existing runtime, which must outlive the result.
+    /// Serves connections on an existing runtime, which must outlive the returned `Workers`.
     pub fn of(runtime: Handle) -> Workers {
         Workers {
             runtimes: Arc::new(Runtimes::new(vec![runtime], None)),
@@ -134,7 +134,8 @@ impl Runtimes {
         self.spawn(Box::pin(connection), self.choose_thread(ThreadKind::Worker));
     }
 
-    /// Returns where a connection should run, given where it runs at present.
+    /// Returns the kind of thread on which a connection should run. `current` is the kind on which it runs at
+    /// present.
     fn choose_thread(&self, current: ThreadKind) -> ThreadKind {
         match &self.consensus_runtime {
             Some(consensus_runtime)

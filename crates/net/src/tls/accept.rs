@@ -12,7 +12,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::live::ReloadableTls;
-use super::registry::{Closing, OpenConnection, Registration, RemoteEnd};
+use super::registry::{CloseSignals, OpenConnection, Registration, RemoteEnd};
 use super::san;
 
 /// Advice for a caller whose certificate does not match its address.
@@ -40,13 +40,17 @@ pub struct Accepted {
     /// True if the client showed a certificate, with or without a common name.
     pub has_certificate: bool,
     /// Cancelled when the certificate is no longer accepted.
-    pub closing: Closing,
-    /// Keep this while the connection is open, so that its certificate is verified again after a change.
-    pub open: Guard,
+    pub closing: CloseSignals,
+    /// The caller must hold this guard while the connection is open, so that the certificate is verified
+    /// again when the TLS files change.
+    pub open: RegistrationGuard,
 }
 
-/// Keeps the connection in the registry.
-pub struct Guard(#[expect(dead_code, reason = "acts when dropped")] Option<Registration>);
+/// Until it is dropped, keeps a connection in the list of those whose certificates are verified again after a
+/// reload.
+pub struct RegistrationGuard(
+    #[expect(dead_code, reason = "acts when dropped")] Option<Registration>,
+);
 
 /// A connection that was refused.
 pub struct Rejected {
@@ -56,11 +60,12 @@ pub struct Rejected {
     pub ip_addresses: Vec<String>,
     /// The DNS names in the client's certificate.
     pub dns_names: Vec<String>,
-    /// Why the connection was refused.
+    /// The reason why the connection was refused.
     pub error: String,
     /// True if the client closed the connection.
     pub has_ended: bool,
-    /// The underlying stream. The caller should close it gently, so that the TLS alert reaches the client.
+    /// The underlying stream. The caller should close it gracefully, so that the TLS alert reaches the
+    /// client.
     pub stream: Option<Box<dyn Connection>>,
 }
 
@@ -110,13 +115,12 @@ impl ReloadableTls {
         &self,
         stream: Box<dyn Connection>,
         client: Client,
-        closing: Closing,
+        closing: CloseSignals,
     ) -> Result<Accepted, Box<Rejected>> {
         let generation = self.generation();
         let material = self.material();
         let Some(mut config) = material.server.clone() else {
-            // A TLS listener always has a certificate, so this does not happen.
-            let error = io::Error::other("there is no certificate");
+            let error = io::Error::other("there is no certificate"); // a TLS listener always has one
             return Err(Rejected::new(&error, Some(stream)));
         };
         if client.prefers_http1 {
@@ -142,7 +146,7 @@ impl ReloadableTls {
                 common_name: None,
                 has_certificate: false,
                 closing,
-                open: Guard(None),
+                open: RegistrationGuard(None),
             });
         };
         let reject = |certificate: &Certificate, error| {
@@ -155,7 +159,8 @@ impl ReloadableTls {
         let remote = client.from.map_or_else(|| "@".to_owned(), |address| address.to_string());
         let open = OpenConnection::new(certificates, RemoteEnd::Client, remote, closing.clone());
         let registration = self.registry.add(open);
-        // If the files changed during the handshake, the registry's sweep has missed this connection.
+        // If the TLS files were reloaded during the handshake, the reload did not verify this connection,
+        // because it was not registered. Verify it here.
         if self.generation() != generation
             && let Some(verifier) = &self.material().client_verifier
             && let Err(error) = verifier.verify_again(certificates, unix_seconds())
@@ -164,7 +169,7 @@ impl ReloadableTls {
         }
         if client.check_san
             && let Some(address) = client.from
-            && let Err(error) = san::check(&certificate, address.ip()).await
+            && let Err(error) = san::check_caller_address(&certificate, address.ip()).await
         {
             return Err(reject(&certificate, format!("{error}: {SAN_REMEDY}")));
         }
@@ -173,7 +178,7 @@ impl ReloadableTls {
             common_name: certificate.common_name.as_deref().map(Arc::from),
             has_certificate: true,
             closing,
-            open: Guard(Some(registration)),
+            open: RegistrationGuard(Some(registration)),
         })
     }
 }

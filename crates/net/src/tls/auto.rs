@@ -31,7 +31,7 @@ use super::options::Options;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The certificate's validity starts this much before its creation, to allow for clock skew.
-const BACKDATE: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60);
 
 /// Returns TLS options that use the generated certificate in `dir`. Creates the certificate if it is missing,
 /// damaged or expired.
@@ -47,7 +47,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
     let cert_path = dir.join("cert.pem");
     let key_path = dir.join("key.pem");
     if !(cert_path.exists() && key_path.exists() && is_usable(&cert_path, &key_path)?) {
-        generate(dir, &cert_path, &key_path, hosts, years)?;
+        generate_certificate(dir, &cert_path, &key_path, hosts, years)?;
     }
     Ok(Options {
         cert_file: Some(cert_path.clone()),
@@ -65,7 +65,7 @@ fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
     let cert_pem = read_file(cert_path)?;
     let key_pem = read_file(key_path)?;
     let now = unix_time().as_secs();
-    let is_usable = expiry(cert_path, &cert_pem, &key_pem).is_some_and(|end| end > now);
+    let is_usable = certificate_expiry(cert_path, &cert_pem, &key_pem).is_some_and(|end| end > now);
     if !is_usable {
         warn!(path = %cert_path.display(), "the generated certificate has expired or is damaged; creating a new one");
     }
@@ -77,15 +77,15 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 /// Returns a certificate's expiry in seconds since 1970, or `None` if the certificate or its key is damaged.
-fn expiry(cert_path: &Path, cert_pem: &[u8], key_pem: &[u8]) -> Option<u64> {
-    let chain = files::certificates(cert_path, cert_pem).ok()?;
+fn certificate_expiry(cert_path: &Path, cert_pem: &[u8], key_pem: &[u8]) -> Option<u64> {
+    let chain = files::parse_certificates(cert_path, cert_pem).ok()?;
     let not_after = Certificate::read(chain.first()?).ok()?.not_after;
     let key = PrivateKeyDer::from_pem_slice(key_pem).ok()?;
     CertifiedKey::from_der(chain, key, &kvd_tls::provider::shared()).ok()?;
     u64::try_from(not_after).ok()
 }
 
-fn generate(
+fn generate_certificate(
     dir: &Path,
     cert_path: &Path,
     key_path: &Path,
@@ -100,7 +100,7 @@ fn generate(
         .filter(|end| *end < SystemTime::UNIX_EPOCH + YEAR * 8000)
         .unwrap_or(SystemTime::UNIX_EPOCH + YEAR * 8000);
     let mut params = CertificateParams::default();
-    params.not_before = (now - BACKDATE).into();
+    params.not_before = (now - CLOCK_SKEW_MARGIN).into();
     params.not_after = end.into();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "kvd");

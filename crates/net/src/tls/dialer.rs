@@ -1,4 +1,4 @@
-//! Connects to other members, with TLS if their URLs say so.
+//! Connects to other members, using TLS if the URL's scheme requires it.
 //!
 //! After the TLS files change, a member replaces its peer connections, but only once a probe has shown that
 //! new connections work. If another member's certificate has expired, the established connections are the
@@ -31,19 +31,19 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::failures::TlsFailure;
 use super::live::ReloadableTls;
-use super::registry::{Closing, OpenConnection, Registration, RemoteEnd};
+use super::registry::{CloseSignals, OpenConnection, Registration, RemoteEnd};
 use super::trust::{explain_peer, verify_again};
 
 /// Time limit for a handshake with another member.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between probes of new connections while they succeed.
+/// Time between test connections to the other members, while those tests succeed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between probes while they fail.
+/// Time between test connections to the other members, after a test has failed.
 const PROBE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The preface of an HTTP/2 client, with an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// An address, and the URL whose host must be in the certificate at that address.
+/// A member's socket address, and the peer URL whose host its certificate must contain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// The address to connect to.
@@ -53,7 +53,7 @@ pub struct PeerAddress {
 }
 
 /// Locates members by their peer URLs.
-pub trait Find: fmt::Debug + Send + Sync {
+pub trait PeerFinder: fmt::Debug + Send + Sync {
     /// Returns the current address of the member with the peer URL `url`.
     fn find(&self, url: String) -> BoxFuture<'_, io::Result<PeerAddress>>;
 }
@@ -61,18 +61,18 @@ pub trait Find: fmt::Debug + Send + Sync {
 /// Connects to members. A member's certificate must contain the host of its URL.
 #[derive(Clone, Debug)]
 pub struct PeerDialer {
-    live: Arc<ReloadableTls>,
-    finder: Option<Arc<dyn Find>>,
+    port_tls: Arc<ReloadableTls>,
+    finder: Option<Arc<dyn PeerFinder>>,
 }
 
 impl PeerDialer {
     /// Creates a dialer that uses the peer port's TLS configuration.
-    pub fn new(live: Arc<ReloadableTls>) -> PeerDialer {
-        PeerDialer { live, finder: None }
+    pub fn new(port_tls: Arc<ReloadableTls>) -> PeerDialer {
+        PeerDialer { port_tls, finder: None }
     }
 
     /// Locates members with `finder`, in place of DNS.
-    pub fn finding(self, finder: Option<Arc<dyn Find>>) -> PeerDialer {
+    pub fn with_finder(self, finder: Option<Arc<dyn PeerFinder>>) -> PeerDialer {
         PeerDialer { finder, ..self }
     }
 
@@ -88,14 +88,14 @@ impl PeerDialer {
         })
     }
 
-    /// Waits until all connected members accept new connections, then publishes the new generation, which
-    /// makes the transport replace its old connections.
-    async fn adopt_generation(&self) {
+    /// Waits until all connected members accept new connections, then marks the latest TLS configuration as
+    /// usable. The transport then replaces its old connections.
+    async fn adopt_config_when_peers_accept(&self) {
         let log_limit = LogLimit::one_a_minute();
         loop {
-            let generation = self.live.generation();
+            let generation = self.port_tls.generation();
             let Err(error) = self.probe_members().await else {
-                self.live.usable_generation.store(generation, Ordering::Release);
+                self.port_tls.usable_generation.store(generation, Ordering::Release);
                 return;
             };
             if log_limit.allows("kept") {
@@ -111,7 +111,7 @@ impl PeerDialer {
 
     /// Spawns a task that periodically opens a new connection to each connected member. Established
     /// connections would otherwise hide that a peer has switched to a certificate that this member refuses.
-    pub fn keep_testing(self) {
+    pub fn spawn_probes(self) {
         tasks::spawn(async move {
             loop {
                 let has_failed = self.probe_members().await.is_err();
@@ -121,24 +121,25 @@ impl PeerDialer {
         });
     }
 
-    /// Probes all connected members concurrently, so that an unresponsive member does not hide another's
-    /// refusal.
+    /// Opens a test connection to each connected member. The tests run concurrently, so that an unresponsive
+    /// member does not delay noticing that another one rejects this member's certificate.
     async fn probe_members(&self) -> io::Result<()> {
-        let probes = self.live.registry.members().into_iter().map(|(url, address)| async move {
-            let greeting = async {
-                let mut connection =
-                    self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
-                // In TLS 1.3, only a response proves that this member's certificate was accepted. A refusal
-                // may also fail the write, but only the read returns the reason.
-                let sending =
-                    connection.write_all(HTTP2_PREFACE).await.and(connection.flush().await);
-                connection.read_u8().await.and(sending)
-            };
-            timeout(2 * HANDSHAKE_TIMEOUT, greeting)
-                .await
-                .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                .map_err(|error| with_url(&url, &error))
-        });
+        let probes =
+            self.port_tls.registry.members().into_iter().map(|(url, address)| async move {
+                let greeting = async {
+                    let mut connection =
+                        self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
+                    // In TLS 1.3, only a response proves that this member's certificate was accepted. A
+                    // refusal may also fail the write, but only the read returns the reason.
+                    let sending =
+                        connection.write_all(HTTP2_PREFACE).await.and(connection.flush().await);
+                    connection.read_u8().await.and(sending)
+                };
+                timeout(2 * HANDSHAKE_TIMEOUT, greeting)
+                    .await
+                    .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                    .map_err(|error| with_url(&url, &error))
+            });
         tasks::join_all(probes).await.into_iter().collect()
     }
 
@@ -165,22 +166,22 @@ impl PeerDialer {
     ) -> io::Result<Box<dyn Connection>> {
         let parsed = Url::parse(url)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
-        let at = address.map(|address| format!("http://{address}"));
+        let address_url = address.map(|address| format!("http://{address}"));
         if !parsed.scheme().is_tls() {
-            let plain = at.unwrap_or_else(|| url.to_owned());
-            return PlainDialer.dial_with(to, vec![plain], hints).await;
+            let plain_url = address_url.unwrap_or_else(|| url.to_owned());
+            return PlainDialer.dial_with(to, vec![plain_url], hints).await;
         }
-        let (plain, host) = match parsed.host_and_port() {
+        let (plain_url, host) = match parsed.host_and_port() {
             Some((host, _)) => (format!("http://{}", parsed.authority()), host),
             // A Unix socket has no host name, but is always local.
             None => (format!("unix://{}", parsed.socket_path()), "localhost"),
         };
-        let plain = at.unwrap_or(plain);
+        let plain_url = address_url.unwrap_or(plain_url);
         let name = ServerName::try_from(host.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let live = Arc::clone(&self.live);
-        let generation = live.generation();
-        let material = live.material();
+        let port_tls = Arc::clone(&self.port_tls);
+        let generation = port_tls.generation();
+        let material = port_tls.material();
         let result = match material.cached_dial_config() {
             Some(dial_config) => Ok(dial_config.clone()),
             None => tasks::spawn_blocking(move || material.dial_config()).await?,
@@ -188,7 +189,7 @@ impl PeerDialer {
         let dial_config = result.map_err(io::Error::other)?;
         let handshake = async {
             let stream =
-                PlainDialer::connect(plain, hints).await.map_err(|error| match address {
+                PlainDialer::connect(plain_url, hints).await.map_err(|error| match address {
                     Some(address) => with_url(&address.to_string(), &error),
                     None => error,
                 })?;
@@ -199,10 +200,10 @@ impl PeerDialer {
             })?
         };
         let stream = handshake.await.map_err(|error| {
-            live.failures.record(url, tls_failure(&error));
+            port_tls.failures.record(url, tls_failure(&error));
             explain_tls_error(error)
         })?;
-        let closing = Closing::default();
+        let closing = CloseSignals::default();
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let open = OpenConnection::new(
             certificates,
@@ -210,17 +211,18 @@ impl PeerDialer {
             url.to_owned(),
             closing.clone(),
         );
-        let registration = live.registry.add(open);
-        if live.generation() != generation {
-            // If the files changed during the handshake, the registry's sweep has missed this connection.
-            let dial_config = live.material().dial_config().map_err(io::Error::other)?;
+        let registration = port_tls.registry.add(open);
+        if port_tls.generation() != generation {
+            // The TLS files may have been reloaded during the handshake, before this connection was
+            // registered for verification. Verify it here.
+            let dial_config = port_tls.material().dial_config().map_err(io::Error::other)?;
             verify_again(&dial_config.trust, certificates, &name, unix_seconds())
                 .map_err(|error| io::Error::other(kvd_tls::explain(&error)))?;
         }
         Ok(Box::new(RevocableStream {
             stream,
             closed: Box::pin(closing.cut.cancelled_owned()),
-            first_read_recorder: Some((live, url.to_owned())),
+            first_read_recorder: Some((port_tls, url.to_owned())),
             _registration: registration,
         }))
     }
@@ -256,26 +258,27 @@ impl Dialer for PeerDialer {
     fn dial_with(&self, to: MemberId, urls: Vec<String>, hints: Hints) -> Dialing {
         let dialer = self.clone();
         Box::pin(async move {
-            let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the member has no URL");
+            let mut last_error =
+                io::Error::new(io::ErrorKind::InvalidInput, "the member has no URL");
             for url in &urls {
                 match dialer.connect_to_member(to, url, hints.clone()).await {
                     Ok(connection) => return Ok(connection),
-                    Err(error) => last = with_url(url, &error),
+                    Err(error) => last_error = with_url(url, &error),
                 }
             }
-            Err(last)
+            Err(last_error)
         })
     }
 
     fn generation(&self) -> u64 {
-        let usable = self.live.usable_generation.load(Ordering::Acquire);
-        if usable != self.live.generation()
+        let usable = self.port_tls.usable_generation.load(Ordering::Acquire);
+        if usable != self.port_tls.generation()
             && let Ok(runtime) = Handle::try_current()
-            && let Ok(guard) = Arc::clone(&self.live.generation_test).try_lock_owned()
+            && let Ok(guard) = Arc::clone(&self.port_tls.generation_test).try_lock_owned()
         {
             let dialer = self.clone();
             tasks::spawn_on(&runtime, async move {
-                dialer.adopt_generation().await;
+                dialer.adopt_config_when_peers_accept().await;
                 drop(guard);
             });
         }
@@ -294,7 +297,8 @@ fn with_url(url: &str, error: &io::Error) -> io::Error {
 struct RevocableStream {
     stream: TlsStream<Box<dyn Connection>>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The port and URL for which the first read records whether the peer accepted the connection.
+    /// The port's TLS state and the peer's URL. The first read takes them, to record whether the peer
+    /// accepted the connection.
     first_read_recorder: Option<(Arc<ReloadableTls>, String)>,
     _registration: Registration,
 }
@@ -320,14 +324,14 @@ impl AsyncRead for RevocableStream {
         self.check_not_revoked(context)?;
         // In TLS 1.3 the refusal of this member's certificate comes after the handshake.
         let outcome = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        if let Some((live, url)) = self.first_read_recorder.take() {
+        if let Some((port_tls, url)) = self.first_read_recorder.take() {
             let failure = outcome.as_ref().err().and_then(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                     Some(TlsFailure::Closed)
                 }
                 _ => tls_failure(error),
             });
-            live.failures.record(&url, failure);
+            port_tls.failures.record(&url, failure);
         }
         Poll::Ready(outcome.map_err(kvd_tls::explain_io))
     }

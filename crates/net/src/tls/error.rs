@@ -30,8 +30,8 @@ pub enum Error {
     Unusable(String),
 }
 
-pub(super) fn unusable(sentence: impl Into<String>) -> Error {
-    Error::Unusable(sentence.into())
+pub(super) fn unusable(message: impl Into<String>) -> Error {
+    Error::Unusable(message.into())
 }
 
 /// Returns [`Error::Unusable`] with the reason why the content of `path` cannot be used.

@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 
 /// How long attempts must keep failing before they are reported. A single failure means little, because a
 /// peer that is exiting may close a connection just after the handshake.
-const DURATION_MIN: Duration = Duration::from_secs(1);
-/// A URL that is not dialled for this long is forgotten. Connected members are probed more often than this.
-const LIFETIME: Duration = Duration::from_secs(15);
+const STREAK_DURATION_MIN: Duration = Duration::from_secs(1);
+/// The recorded TLS failures of a peer URL expire if no connection to it is attempted for this long.
+/// Connected members are tested more often than this.
+const FAILURE_STREAK_TTL: Duration = Duration::from_secs(15);
 
 /// The reason why a peer that is reachable cannot be used.
 #[derive(Clone, Debug)]
@@ -18,11 +19,12 @@ pub(super) enum TlsFailure {
     Handshake(String),
     /// The peer sent an alert.
     Rejected(String),
-    /// The peer finished the handshake and closed the connection, as it does after a failed address check.
+    /// The peer finished the handshake and then closed the connection. It does so if this member's
+    /// certificate does not match its source address.
     Closed,
 }
 
-struct Streak {
+struct FailureStreak {
     failure: TlsFailure,
     first: Instant,
     last: Instant,
@@ -30,24 +32,26 @@ struct Streak {
 
 /// The current streak of failures for each peer URL.
 #[derive(Default)]
-pub(super) struct Failures(Mutex<BTreeMap<String, Streak>>);
+pub(super) struct Failures(Mutex<BTreeMap<String, FailureStreak>>);
 
 impl Failures {
     /// Records an attempt. `failure` is `None` if it succeeded, or if the peer was unreachable.
     pub(super) fn record(&self, url: &str, failure: Option<TlsFailure>) {
         let mut streaks = self.0.lock();
-        streaks.retain(|_, streak| streak.last.elapsed() < LIFETIME);
+        streaks.retain(|_, streak| streak.last.elapsed() < FAILURE_STREAK_TTL);
         let last = Instant::now();
         let first = streaks.remove(url).map_or(last, |streak| streak.first);
         if let Some(failure) = failure {
-            streaks.insert(url.to_owned(), Streak { failure, first, last });
+            streaks.insert(url.to_owned(), FailureStreak { failure, first, last });
         }
     }
 
     /// Returns each URL whose attempts keep failing, with its latest failure.
     pub(super) fn persistent(&self) -> Vec<(String, TlsFailure)> {
         (self.0.lock().iter())
-            .filter(|(_, it)| it.last - it.first >= DURATION_MIN && it.last.elapsed() < LIFETIME)
+            .filter(|(_, it)| {
+                it.last - it.first >= STREAK_DURATION_MIN && it.last.elapsed() < FAILURE_STREAK_TTL
+            })
             .map(|(url, streak)| (url.clone(), streak.failure.clone()))
             .collect()
     }

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use super::error::{Error, bad_file};
 use super::options::Options;
 
-/// [`settings_file::load`] or [`settings_file::reload`].
+/// A function that reads a file: [`settings_file::load`] at startup, or [`settings_file::reload`] later.
 type Reader = fn(&Path) -> std::io::Result<Vec<u8>>;
 
 /// The bytes of all files of one port. They include keys, so they must never be printed.
@@ -40,8 +40,8 @@ impl Contents {
         })
     }
 
-    /// Records that these contents are in use, so that the member keeps them if it restarts itself for a
-    /// repair.
+    /// Remembers these file contents as the ones in use. If the member restarts itself to repair its store,
+    /// it uses them again instead of reading the files.
     pub(super) fn adopt(&self, options: &Options) {
         for file in [
             (&options.cert_file, &self.cert),
@@ -100,9 +100,12 @@ fn file_stamp(path: &Path) -> Option<FileStamp> {
 /// Returns the certificates of a PEM file in their order.
 ///
 /// Fails if the file is damaged or has no certificate.
-pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(super) fn parse_certificates(
+    path: &Path,
+    pem: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let certificates = read.map_err(|error| damaged(path, &error))?;
+    let certificates = read.map_err(|error| damaged_file_error(path, &error))?;
     if certificates.is_empty() {
         let why = "tls: failed to find any PEM data in certificate input";
         return Err(bad_file(path, why));
@@ -113,7 +116,7 @@ pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer
 /// Returns the first key of a PEM file.
 ///
 /// Fails if the file is damaged or has no key, or if the key needs a password.
-pub(super) fn key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
+pub(super) fn parse_private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     if kvd_tls::is_encrypted(pem) {
         let why = "the key is encrypted: decrypt it with `openssl pkey -in OLDFILE -out NEWFILE`";
         return Err(bad_file(path, why));
@@ -123,7 +126,7 @@ pub(super) fn key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Err
         Err(PemError::NoItemsFound) => {
             Err(bad_file(path, "tls: failed to find any PEM data in key input"))
         }
-        Err(error) => Err(damaged(path, &error)),
+        Err(error) => Err(damaged_file_error(path, &error)),
     }
 }
 
@@ -137,20 +140,20 @@ pub(super) fn revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>
     }
     let mut lists = Vec::new();
     for list in CertificateRevocationListDer::pem_slice_iter(bytes) {
-        let list = list.map_err(|error| damaged(path, &error))?;
+        let list = list.map_err(|error| damaged_file_error(path, &error))?;
         lists.push(list.as_ref().to_owned());
     }
     if lists.is_empty() {
-        return Err(bad_list(path, "the file has no revocation list"));
+        return Err(bad_revocation_list_error(path, "the file has no revocation list"));
     }
     Ok(lists)
 }
 
-fn damaged(path: &Path, error: &PemError) -> Error {
+fn damaged_file_error(path: &Path, error: &PemError) -> Error {
     bad_file(path, kvd_tls::explain_pem(error))
 }
 
 /// Reports a revocation list that cannot be decoded.
-pub(super) fn bad_list(path: &Path, why: &str) -> Error {
+pub(super) fn bad_revocation_list_error(path: &Path, why: &str) -> Error {
     bad_file(path, format!("malformed crl: {why}"))
 }

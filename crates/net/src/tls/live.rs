@@ -48,11 +48,13 @@ pub struct ReloadableTls {
     port: Port,
     options: Options,
     material: ArcSwap<Material>,
-    /// Increases when connections between members should be replaced.
+    /// A counter that increases when the TLS files are reloaded or a peer's certificate becomes invalid.
+    /// Connections between members should then be replaced.
     generation: AtomicU64,
-    /// The latest generation with which a test connection to every connected member succeeded.
+    /// The latest value of `generation` at which a test connection to every connected member succeeded.
     pub(super) usable_generation: AtomicU64,
-    /// Locked by the task that tests a newer generation.
+    /// Held by the task that tests a changed TLS configuration against the other members, so that only one
+    /// such task runs.
     pub(super) generation_test: Arc<tokio::sync::Mutex<()>>,
     pub(super) registry: Registry,
     pub(super) failures: Failures,
@@ -69,7 +71,7 @@ struct LastRead {
     unusable: Option<UnusableFiles>,
 }
 
-/// Files that cannot be used.
+/// Changed TLS files that could not be loaded, and the reason.
 struct UnusableFiles {
     contents: Option<Contents>,
     why: String,
@@ -98,7 +100,7 @@ impl ReloadableTls {
         }
         let contents = Contents::read(&options, settings_file::load)?;
         let material = Material::build(&options, &contents)?;
-        let live = ReloadableTls {
+        let port_tls = ReloadableTls {
             port,
             material: ArcSwap::from_pointee(material),
             generation: AtomicU64::new(0),
@@ -108,8 +110,9 @@ impl ReloadableTls {
             failures: Failures::default(),
             metrics,
             last_read: Mutex::new(LastRead {
-                // Empty stamps force the first check to read the files, because after a repair the contents
-                // in use may be older than those on disk.
+                // With no recorded file metadata, the first check for changes reads the files. After the
+                // member has restarted itself for a repair, the contents in use may be older than those on
+                // disk.
                 stamps: FileStamps::default(),
                 at: Instant::now(),
                 contents,
@@ -117,8 +120,8 @@ impl ReloadableTls {
             }),
             options,
         };
-        live.publish_status();
-        Ok(Arc::new(live))
+        port_tls.publish_status();
+        Ok(Arc::new(port_tls))
     }
 
     /// Returns the port of this configuration.
@@ -170,7 +173,7 @@ impl ReloadableTls {
     /// connections get `grace` to finish their requests, whereas incoming ones close at once.
     pub(super) fn reload_if_changed(&self, grace: Duration) {
         let changed = self.reload();
-        self.sweep(changed, grace);
+        self.reverify_connections(changed, grace);
     }
 
     /// Reloads changed files. Returns true if the configuration is new.
@@ -252,9 +255,9 @@ impl ReloadableTls {
 
     /// Checks an open connection against the current CAs and revocation list.
     ///
-    /// A peer connection must survive its certificate's expiry, so it also passes if it was valid at its last
-    /// valid second or at its handshake. Both times are tried, because a CA that has since been renewed may
-    /// not be valid at the earlier one.
+    /// A peer connection stays open after its certificate expires. If verification as of `now` fails, it is
+    /// therefore repeated as of the certificate's last valid second, and as of the handshake. The handshake
+    /// time alone is not enough, because a renewed CA may not have been valid then.
     fn recheck(
         &self,
         material: &Material,
@@ -270,18 +273,23 @@ impl ReloadableTls {
         }
     }
 
-    fn sweep(&self, all: bool, grace: Duration) {
+    fn reverify_connections(&self, all: bool, grace: Duration) {
         let material = self.material.load_full();
         let now = unix_seconds();
         let grace = |open: &OpenConnection| match open.end {
             RemoteEnd::Client => Duration::ZERO,
             RemoteEnd::Member(..) => grace,
         };
-        let invalid =
-            self.registry.sweep(all, now, |open| self.recheck(&material, open, now), grace);
+        let invalid = self.registry.reverify_connections(
+            all,
+            now,
+            |open| self.recheck(&material, open, now),
+            grace,
+        );
         for (open, error) in &invalid {
             if matches!(open.end, RemoteEnd::Member(..)) {
-                // New requests use a new connection. Open ones may finish on the old one.
+                // Make Raft's transport reconnect for new requests. Requests in flight may finish on the old
+                // connection.
                 self.generation.fetch_add(1, Ordering::AcqRel);
             }
             self.metrics.tls_closed.with_label_values(&[self.port.name()]).inc();

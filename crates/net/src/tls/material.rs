@@ -16,7 +16,7 @@ use super::files::{self, Contents};
 use super::options::Options;
 use super::trust::{ClientVerifier, Rules, server_trust};
 
-/// The configurations of a port, all from one read of the files.
+/// The rustls server and client configurations of a port, all built from one read of the TLS files.
 pub(super) struct Material {
     /// `None` if the port has no certificate, and therefore cannot accept TLS.
     pub(super) server: Option<Arc<ServerConfig>>,
@@ -66,8 +66,8 @@ impl Identity {
             return Ok(None);
         };
         Ok(Some(Identity {
-            chain: files::certificates(cert_path, cert)?,
-            key: files::key(key_path, key)?,
+            chain: files::parse_certificates(cert_path, cert)?,
+            key: files::parse_private_key(key_path, key)?,
             cert_path: cert_path.clone(),
             key_path: key_path.clone(),
         }))
@@ -101,9 +101,9 @@ fn earliest_expiry<'a>(
 ) -> Result<i64, Error> {
     let mut earliest_expiry = i64::MAX;
     for certificate in certificates {
-        let read = Certificate::read(certificate)
+        let parsed = Certificate::read(certificate)
             .map_err(|why| bad_file(path, format!("x509: malformed certificate: {why}")))?;
-        earliest_expiry = earliest_expiry.min(read.not_after);
+        earliest_expiry = earliest_expiry.min(parsed.not_after);
     }
     Ok(earliest_expiry)
 }
@@ -114,23 +114,25 @@ impl Material {
     /// Fails with an error that names the file that cannot be used, and the reason.
     pub(super) fn build(options: &Options, contents: &Contents) -> Result<Material, Error> {
         let provider = options.protocol.provider();
-        let as_server = Identity::read(
+        let server_identity = Identity::read(
             (&options.cert_file, &contents.cert),
             (&options.key_file, &contents.key),
         )?;
-        let as_client = Identity::read(
+        let client_identity = Identity::read(
             (&options.client_cert_file, &contents.client_cert),
             (&options.client_key_file, &contents.client_key),
         )?;
         let mut expiries = Vec::new();
-        for (flag, identity) in [("cert-file", &as_server), ("client-cert-file", &as_client)] {
+        for (flag, identity) in
+            [("cert-file", &server_identity), ("client-cert-file", &client_identity)]
+        {
             if let Some(identity) = identity {
                 expiries.push((flag, identity.not_after()?));
             }
         }
         let roots = match (&options.trusted_ca_file, &contents.trusted_ca) {
             (Some(path), Some(pem)) => {
-                let certificates = files::certificates(path, pem)?;
+                let certificates = files::parse_certificates(path, pem)?;
                 expiries.push(("trusted-ca-file", earliest_expiry(path, certificates.iter())?));
                 let roots = Roots::new(certificates)
                     .map_err(|why| bad_file(path, format!("no certificate to trust: {why}")))?;
@@ -138,20 +140,20 @@ impl Material {
             }
             _ => None,
         };
-        let rules = Arc::new(rules(options, contents)?);
-        let (server, client_verifier) = match &as_server {
+        let rules = Arc::new(build_trust_rules(options, contents)?);
+        let (server, client_verifier) = match &server_identity {
             None => (None, None),
             Some(identity) => {
                 build_server_config(options, identity, roots.as_ref(), &rules, &provider)?
             }
         };
-        let server_chain = as_server.as_ref().map(|identity| identity.chain.clone());
+        let server_chain = server_identity.as_ref().map(|identity| identity.chain.clone());
         let dial_inputs = DialInputs {
             provider,
             options: options.clone(),
             rules,
             roots,
-            identity: as_client.or(as_server),
+            identity: client_identity.or(server_identity),
         };
         let material = Material {
             server,
@@ -164,7 +166,7 @@ impl Material {
         if material.dial_inputs.roots.is_some() || options.is_self_signed {
             // Build this eagerly, so that an unusable client certificate is reported at once.
             let dial_config = material.dial_inputs.dial_config()?;
-            // Nothing else can have set it yet.
+            // `set` cannot fail, because `material` was just created.
             let _first = material.dial_config.set(Ok(dial_config));
         }
         Ok(material)
@@ -202,11 +204,12 @@ fn system_roots() -> Result<Arc<Roots>, Error> {
     })
 }
 
-fn rules(options: &Options, contents: &Contents) -> Result<Rules, Error> {
+fn build_trust_rules(options: &Options, contents: &Contents) -> Result<Rules, Error> {
     let mut revoked = HashSet::new();
     if let (Some(path), Some(bytes)) = (&options.crl_file, &contents.crl) {
         for list in files::revocation_lists(path, bytes)? {
-            read_revoked(&list, &mut revoked).map_err(|why| files::bad_list(path, &why))?;
+            read_revoked(&list, &mut revoked)
+                .map_err(|why| files::bad_revocation_list_error(path, &why))?;
         }
     }
     Ok(Rules {

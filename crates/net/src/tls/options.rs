@@ -32,7 +32,7 @@ pub struct Options {
     pub skip_client_san_verification: bool,
     /// `--auto-tls`.
     pub auto: bool,
-    /// True if the certificate was generated. Members then cannot verify each other.
+    /// True if the certificate was generated. No CA has signed it, so members cannot verify each other.
     pub is_self_signed: bool,
     /// `--cipher-suites`, `--tls-min-version`, `--tls-max-version`.
     pub protocol: Protocol,

@@ -42,20 +42,22 @@ impl Protocol {
         if min_version == Some(Version::Tls13) && !names.is_empty() {
             return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());
         }
-        let mut chosen = Vec::new();
-        let mut left_out = Vec::new();
+        let mut selected_suites = Vec::new();
+        let mut unsupported = Vec::new();
         let mut has_tls13 = false;
         for name in names {
             match suite_named(name) {
-                Suite::Tls12(suite) => chosen.push(suite),
-                Suite::Tls13 => has_tls13 = true,
-                Suite::Unsupported => left_out.push(name.clone()),
-                Suite::Unknown => return Err(format!("unexpected TLS cipher suite {name:?}")),
+                SuiteLookup::Tls12(suite) => selected_suites.push(suite),
+                SuiteLookup::Tls13 => has_tls13 = true,
+                SuiteLookup::Unsupported => unsupported.push(name.clone()),
+                SuiteLookup::Unknown => {
+                    return Err(format!("unexpected TLS cipher suite {name:?}"));
+                }
             }
         }
         // As in Go, the TLS 1.3 suites cannot be disabled.
         let allows_tls13 = max_version != Some(Version::Tls12);
-        if !names.is_empty() && chosen.is_empty() && !(has_tls13 && allows_tls13) {
+        if !names.is_empty() && selected_suites.is_empty() && !(has_tls13 && allows_tls13) {
             return Err(
                 "none of --cipher-suites can be used: kvd supports only the ECDHE suites with AES-GCM and \
                  ChaCha20-Poly1305"
@@ -65,18 +67,18 @@ impl Protocol {
         let protocol = Protocol {
             min: min_version.unwrap_or_default(),
             max: max_version,
-            suites: (!names.is_empty()).then_some(chosen),
+            suites: (!names.is_empty()).then_some(selected_suites),
         };
-        Ok((protocol, left_out))
+        Ok((protocol, unsupported))
     }
 
     /// Returns the crypto provider, restricted to the allowed suites.
     pub(super) fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = provider::all();
-        if let Some(chosen) = &self.suites {
+        if let Some(selected_suites) = &self.suites {
             provider
                 .cipher_suites
-                .retain(|suite| suite.tls13().is_some() || chosen.contains(suite));
+                .retain(|suite| suite.tls13().is_some() || selected_suites.contains(suite));
         }
         Arc::new(provider)
     }
@@ -105,7 +107,7 @@ fn version_named(name: &str) -> Result<Option<Version>, String> {
 }
 
 /// The result of looking up a cipher suite's name.
-enum Suite {
+enum SuiteLookup {
     Tls12(SupportedCipherSuite),
     Tls13,
     Unsupported,
@@ -113,8 +115,8 @@ enum Suite {
 }
 
 /// Finds a suite by its name in Go, or by one of two older names that etcd accepts.
-fn suite_named(name: &str) -> Suite {
-    Suite::Tls12(match name {
+fn suite_named(name: &str) -> SuiteLookup {
+    SuiteLookup::Tls12(match name {
         "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256" => {
             suites::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
         }
@@ -131,10 +133,10 @@ fn suite_named(name: &str) -> Suite {
             suites::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256
         }
         "TLS_AES_128_GCM_SHA256" | "TLS_AES_256_GCM_SHA384" | "TLS_CHACHA20_POLY1305_SHA256" => {
-            return Suite::Tls13;
+            return SuiteLookup::Tls13;
         }
-        other if UNSUPPORTED_SUITES.contains(&other) => return Suite::Unsupported,
-        _ => return Suite::Unknown,
+        other if UNSUPPORTED_SUITES.contains(&other) => return SuiteLookup::Unsupported,
+        _ => return SuiteLookup::Unknown,
     })
 }
 
@@ -194,8 +196,8 @@ mod tests {
     #[test]
     fn suites_narrow_tls_1_2_and_leave_1_3_alone() {
         let names = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_CBC_SHA"];
-        let (protocol, left_out) = parse("TLS1.2", "", &names).expect("parse");
-        assert_eq!(left_out, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
+        let (protocol, unsupported) = parse("TLS1.2", "", &names).expect("parse");
+        assert_eq!(unsupported, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
         assert_eq!(protocol.versions().len(), 2);
         let kept = protocol.provider().cipher_suites.clone();
         let tls12 = kept.iter().filter(|suite| suite.tls13().is_none());

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Signals that end a connection.
 #[derive(Clone, Debug, Default)]
-pub struct Closing {
+pub struct CloseSignals {
     /// When cancelled, the connection finishes its open requests and accepts no new ones.
     pub drain: CancellationToken,
     /// When cancelled, the connection closes at once.
@@ -31,7 +31,7 @@ pub(super) enum RemoteEnd {
     Member(ServerName<'static>, Option<SocketAddr>),
 }
 
-/// What is needed to verify an open connection again.
+/// The data that is needed to verify an open connection again.
 #[derive(Debug)]
 pub(super) struct OpenConnection {
     /// The remote end's certificate chain, leaf first.
@@ -43,7 +43,7 @@ pub(super) struct OpenConnection {
     pub(super) not_after: i64,
     /// The time of the handshake, in seconds since 1970.
     pub(super) opened: i64,
-    closing: Closing,
+    closing: CloseSignals,
 }
 
 impl OpenConnection {
@@ -51,7 +51,7 @@ impl OpenConnection {
         certificates: &[CertificateDer<'_>],
         end: RemoteEnd,
         remote: String,
-        closing: Closing,
+        closing: CloseSignals,
     ) -> OpenConnection {
         let chain: Vec<CertificateDer<'static>> =
             certificates.iter().map(|certificate| certificate.clone().into_owned()).collect();
@@ -78,9 +78,9 @@ impl OpenConnection {
 
 /// Returns the earliest expiry of the certificates that are valid at `after`.
 fn next_expiry(chain: &[CertificateDer<'_>], after: i64) -> i64 {
-    let read = chain.iter().filter_map(|der| Certificate::read(der).ok());
-    let ends = read.map(|certificate| certificate.not_after);
-    ends.filter(|end| *end >= after).min().unwrap_or(i64::MAX)
+    let certificates = chain.iter().filter_map(|der| Certificate::read(der).ok());
+    let expiries = certificates.map(|certificate| certificate.not_after);
+    expiries.filter(|end| *end >= after).min().unwrap_or(i64::MAX)
 }
 
 /// The open connections of one port.
@@ -98,7 +98,8 @@ struct OpenConnections {
 #[derive(Debug)]
 struct Entry {
     open: Arc<OpenConnection>,
-    /// The next expiry, after which the connection is checked again.
+    /// When the next certificate in the chain expires, in seconds since 1970. The connection is then verified
+    /// again.
     due: i64,
     /// When to close the connection. Set once its certificate is found invalid.
     cut_at: Option<Instant>,
@@ -127,7 +128,7 @@ impl Registry {
         Registration { id, state: Arc::clone(&self.state) }
     }
 
-    /// Returns the URL and address of each member to which this one has an accepted connection.
+    /// Returns the URL and address of each member to which this member has a valid outgoing connection.
     pub(super) fn members(&self) -> BTreeSet<(String, Option<SocketAddr>)> {
         let state = self.state.lock();
         let entries = state.open.values().filter(|entry| entry.cut_at.is_none());
@@ -140,11 +141,11 @@ impl Registry {
     }
 
     /// Verifies connections again: all of them if `all` is set, and otherwise those with a certificate that
-    /// expired before `now` (seconds since 1970). A connection that `verify` refuses drains, and is closed
-    /// after `grace(connection)`.
+    /// expired before `now` (seconds since 1970). A connection that `verify` refuses accepts no new requests,
+    /// and is closed after `grace(connection)`.
     ///
     /// Returns the connections that became invalid. The lock is not held during `verify`.
-    pub(super) fn sweep(
+    pub(super) fn reverify_connections(
         &self,
         all: bool,
         now: i64,
@@ -153,8 +154,8 @@ impl Registry {
     ) -> Vec<(Arc<OpenConnection>, rustls::Error)> {
         let due: Vec<(u64, Arc<OpenConnection>)> = {
             let state = self.state.lock();
-            let fresh = state.open.iter().filter(|(_, e)| e.cut_at.is_none());
-            fresh
+            let valid = state.open.iter().filter(|(_, e)| e.cut_at.is_none());
+            valid
                 .filter(|(_, entry)| all || entry.due < now)
                 .map(|(id, entry)| (*id, Arc::clone(&entry.open)))
                 .collect()
@@ -175,12 +176,12 @@ impl Registry {
                 }
             }
         }
-        self.cut_due();
+        self.close_overdue();
         invalid
     }
 
     /// Closes the connections whose grace period has ended.
-    fn cut_due(&self) {
+    fn close_overdue(&self) {
         let now = Instant::now();
         let state = self.state.lock();
         for entry in state.open.values() {

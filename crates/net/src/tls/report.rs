@@ -1,4 +1,5 @@
-//! Reports certificates that peers cannot use, and a peer port that trusts the clients' CA.
+//! Reports two TLS problems: certificates that make peer connections fail, and a peer port that would accept
+//! client certificates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::trust::{explain_peer, verify_again};
 impl ReloadableTls {
     /// Returns why a peer with the same settings would refuse this member's certificate when it connects to
     /// `host`, or `None` if it would accept it.
-    pub fn fault_as_server(&self, host: &str) -> Option<String> {
+    pub fn server_certificate_error(&self, host: &str) -> Option<String> {
         let material = self.material();
         let chain = material.server_chain.as_ref()?;
         let name = ServerName::try_from(host).ok()?;
@@ -30,9 +31,9 @@ impl ReloadableTls {
         }
     }
 
-    /// Like [`ReloadableTls::fault_as_server`], for this member's outgoing connections. Their source address
-    /// is not checked.
-    pub fn fault_as_client(&self) -> Option<String> {
+    /// Returns why a peer with the same settings would refuse the certificate that this member presents when
+    /// it dials, or `None` if it would accept it. The source address is not checked.
+    pub fn client_certificate_error(&self) -> Option<String> {
         let material = self.material();
         let verifier = material.client_verifier.as_ref()?;
         verifier
@@ -78,7 +79,7 @@ impl TlsReporter {
             TlsFailure::Rejected(alert) => {
                 format!(
                     "the peer rejects this member: {}",
-                    self.peer.fault_as_client().unwrap_or(alert)
+                    self.peer.client_certificate_error().unwrap_or(alert)
                 )
             }
             TlsFailure::Closed => {
@@ -98,7 +99,8 @@ impl TlsReporter {
         let client_port = self.client.material();
         match (&client_port.client_verifier, &client_port.server_chain) {
             (Some(clients), _) => peers.trusts_a_ca_of(clients),
-            // Clients that have moved to passwords may still hold certificates from the port's CA.
+            // Even if the client port requires no certificates, clients may still hold some from the CA that
+            // issued the port's certificate.
             (None, Some(chain)) => peers.trusts_issuer_of(chain, unix_seconds()),
             (None, None) => false,
         }

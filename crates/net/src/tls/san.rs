@@ -22,7 +22,10 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Checks the certificate of a caller from `address`.
 ///
 /// Fails with a description of the mismatch, in etcd's words.
-pub(super) async fn check(certificate: &Certificate, address: IpAddr) -> Result<(), String> {
+pub(super) async fn check_caller_address(
+    certificate: &Certificate,
+    address: IpAddr,
+) -> Result<(), String> {
     let address = address.to_canonical();
     let Certificate { addresses, dns_names, .. } = certificate;
     if addresses.is_empty() && dns_names.is_empty() {
@@ -126,18 +129,19 @@ mod tests {
             (&[], &["localhost"]),
             (&["10.0.0.1"], &["localhost"]),
         ] {
-            let outcome = check(&certificate(addresses, names), here).await;
+            let outcome = check_caller_address(&certificate(addresses, names), here).await;
             assert_eq!(outcome, Ok(()), "{addresses:?} {names:?}");
         }
         let mapped: IpAddr = "::ffff:127.0.0.1".parse().unwrap();
-        assert_eq!(check(&certificate(&["127.0.0.1"], &[]), mapped).await, Ok(()));
-        let wrong = check(&certificate(&["10.0.0.1"], &[]), here).await;
+        assert_eq!(check_caller_address(&certificate(&["127.0.0.1"], &[]), mapped).await, Ok(()));
+        let wrong = check_caller_address(&certificate(&["10.0.0.1"], &[]), here).await;
         assert_eq!(
             wrong.expect_err("wrong"),
             "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"
         );
-        let wrong =
-            check(&certificate(&["10.0.0.1"], &["other.invalid"]), here).await.expect_err("wrong");
+        let wrong = check_caller_address(&certificate(&["10.0.0.1"], &["other.invalid"]), here)
+            .await
+            .expect_err("wrong");
         assert!(
             wrong.starts_with(
                 "tls: \"127.0.0.1\" does not match any of DNSNames [\"other.invalid\"]"

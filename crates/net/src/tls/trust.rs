@@ -58,7 +58,8 @@ fn refuse(refusal: Refusal) -> Error {
     Error::InvalidCertificate(CertificateError::Other(other))
 }
 
-/// Explains why a peer certificate is refused. etcd's text for a name that is not allowed gives no cause.
+/// Explains why a peer certificate is refused. If the certificate lacks an allowed name, this names the
+/// flags, which etcd's message does not.
 pub(super) fn explain_peer(error: &Error) -> String {
     if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         && let Some(Refusal::Names) = cause.downcast_ref()

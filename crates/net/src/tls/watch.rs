@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::live::ReloadableTls;
 
 /// Maximum time between two checks, which bounds how soon new connections use changed files.
-const INTERVAL_MAX: Duration = Duration::from_millis(250);
-const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Maximum time for which a peer connection with an invalid certificate may finish its requests.
-const GRACE_MAX: Duration = Duration::from_secs(2);
+const CLOSE_GRACE_MAX: Duration = Duration::from_secs(2);
 
-/// Watches ports until it is dropped.
+/// A thread that reloads changed TLS files. Dropping this value stops it.
 #[derive(Debug)]
 pub struct Watch {
     stop: Option<Sender<()>>,
@@ -22,19 +22,19 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Watches `ports`. A change reaches open connections within `bound`
+    /// Watches `ports`. A change reaches open connections within `recheck_interval`
     /// (`--tls-recheck-interval`).
     ///
     /// Fails if the thread cannot be started.
-    pub fn start(ports: Vec<Arc<ReloadableTls>>, bound: Duration) -> io::Result<Watch> {
+    pub fn start(ports: Vec<Arc<ReloadableTls>>, recheck_interval: Duration) -> io::Result<Watch> {
         let (stop, stopped) = channel();
-        let interval = (bound / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
-        let grace = (bound / 2).min(GRACE_MAX);
+        let interval = (recheck_interval / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+        let grace = (recheck_interval / 2).min(CLOSE_GRACE_MAX);
         let thread =
             std::thread::Builder::new().name("kvd-tls-watch".to_owned()).spawn(move || {
                 while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(interval) {
-                    for live in &ports {
-                        live.reload_if_changed(grace);
+                    for port_tls in &ports {
+                        port_tls.reload_if_changed(grace);
                     }
                 }
             })?;

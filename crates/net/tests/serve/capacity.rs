@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvd_net::serve::{Options, Secure, Workers, limits, start};
+use kvd_net::serve::{ListenerTls, Options, Workers, limits, start};
 use kvd_net::tls::{self, Port, ReloadableTls};
 use kvd_telemetry::metrics::{Level, Metrics};
 use tokio::sync::Semaphore;
@@ -107,13 +107,13 @@ async fn beyond_the_limit_clients_wait_for_a_place() {
 }
 
 /// TLS with a generated certificate, and the folder that holds it.
-fn secure() -> (Secure, tempfile::TempDir) {
+fn secure() -> (ListenerTls, tempfile::TempDir) {
     let folder = tempfile::tempdir().expect("tempdir");
     let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
     let options = tls::self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
     let metrics = Arc::new(Metrics::new(Level::Basic, "0"));
-    let secure = Secure {
-        live: ReloadableTls::open(Port::Client, options, metrics).expect("opened"),
+    let secure = ListenerTls {
+        port_tls: ReloadableTls::open(Port::Client, options, metrics).expect("opened"),
         check_client_san: false,
     };
     (secure, folder)

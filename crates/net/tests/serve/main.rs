@@ -14,7 +14,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::{get, post};
 use kvd_base::urls::Url;
-use kvd_net::serve::{Listener, Options, Services, Serving, Workers, start};
+use kvd_net::serve::{Listener, Options, ServerHandle, Services, Workers, start};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
@@ -69,7 +69,7 @@ fn listen(url: &str) -> Listener {
     Listener::bind(&url, "listen-client-urls", false).expect("bind")
 }
 
-fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (Serving, Workers) {
+fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (ServerHandle, Workers) {
     let workers = Workers::start(Some(2), None).expect("workers");
     let limit = Arc::new(Semaphore::new(permits));
     let serving =
@@ -77,7 +77,7 @@ fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (Serving, 
     (serving, workers)
 }
 
-fn serve_here(options: Options) -> (Serving, Workers, SocketAddr) {
+fn serve_here(options: Options) -> (ServerHandle, Workers, SocketAddr) {
     let (serving, workers) = serve("http://127.0.0.1:0", options, &Gate::default(), 1000);
     let address = serving.addresses()[0];
     (serving, workers, address)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvd_api::call::PeerInfo;
-use kvd_net::serve::{Answering, Options, Protocols, Services, Workers, start};
+use kvd_net::serve::{FastPathCallFuture, Options, Protocols, Services, Workers, start};
 use tokio::sync::Semaphore;
 
 use super::{
@@ -156,8 +156,8 @@ async fn a_list_and_a_url_are_authorities() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_calls_are_grpc() {
     for (protocols, is_taken) in [(Protocols::Both, true), (Protocols::HttpOnly, false)] {
-        let echo = |_: &PeerInfo, message: Bytes| -> Answering {
-            Box::pin(std::future::ready(kvd_http2::Quick::Message(message)))
+        let echo = |_: &PeerInfo, message: Bytes| -> FastPathCallFuture {
+            Box::pin(std::future::ready(kvd_http2::FastPathResponse::Message(message)))
         };
         let services = Services {
             short: Some(Arc::new(move |_| Some(Box::new(echo)))),

@@ -87,7 +87,7 @@ impl Head {
         };
         if auth.is_enabled() && !matches!(call.rule, Rule::Public | Rule::Open | Rule::Messages) {
             let authentication = call.identify().await;
-            count.called_by(call.caller.as_ref());
+            count.set_user(call.caller.as_ref());
             if let Err(error) = authentication {
                 let refusal = Status::from(error);
                 call.log_refusal(call.caller.as_ref(), &refusal, needs);

@@ -7,7 +7,7 @@ use futures_util::future::Either;
 use kvd_api::call::PeerInfo;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_state::auth::Caller;
-use kvd_telemetry::audit::{About, Describe, Pending};
+use kvd_telemetry::audit::{Describe, Pending, RequestSummary};
 use kvd_telemetry::busiest::{Client, TrackedRequest};
 use kvd_telemetry::metrics::OpenCall;
 use kvd_telemetry::traces::Span;
@@ -51,32 +51,32 @@ impl Count {
     }
 
     /// Records the authenticated user in the audit log entry.
-    pub(super) fn called_by(&mut self, caller: Option<&Caller>) {
+    pub(super) fn set_user(&mut self, caller: Option<&Caller>) {
         if let Some(line) = &mut self.line {
-            line.called_by(caller.and_then(Caller::name).cloned());
+            line.set_user(caller.and_then(Caller::name).cloned());
         }
     }
 
     /// Records the request's keys and size, for the audit log and `kvctl top`.
     pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Describe)) {
-        self.note_about(call, || (message.about(), message.encoded_len()));
+        self.note_summary(call, || (message.summary(), message.encoded_len()));
     }
 
     /// Records a request that a rate limit has refused.
-    pub(super) fn note_throttled(&mut self, call: &Call, about: impl FnOnce() -> About) {
+    pub(super) fn note_throttled(&mut self, call: &Call, summary: impl FnOnce() -> RequestSummary) {
         // Report a size of 0, because the member did not process the refused request.
-        self.note_about(call, || (about().brief(), 0));
+        self.note_summary(call, || (summary().first_op_only(), 0));
     }
 
     /// Records a request's summary and size. `describe` runs only if the audit log or `kvctl top` needs them.
-    fn note_about(&mut self, call: &Call, describe: impl FnOnce() -> (About, usize)) {
+    fn note_summary(&mut self, call: &Call, describe: impl FnOnce() -> (RequestSummary, usize)) {
         let busiest = &call.member.busiest;
         // A request that is being retried was already recorded on its first attempt.
         if self.tracked_request.is_some() || (self.line.is_none() && !busiest.is_on()) {
             return;
         }
-        let (about, bytes) = describe();
-        if let Some((key, writes)) = about.key()
+        let (summary, bytes) = describe();
+        if let Some((key, writes)) = summary.key()
             && busiest.is_on()
         {
             let client = Client {
@@ -87,14 +87,14 @@ impl Count {
             self.tracked_request = Some(Box::new(tracked_request));
         }
         if let Some(line) = &mut self.line {
-            line.note(about);
+            line.set_summary(summary);
         }
     }
 
     /// Records in the audit log a request that was refused before it reached its service.
-    pub(super) fn note_refused(&mut self, about: impl FnOnce() -> About) {
+    pub(super) fn note_refused(&mut self, summary: impl FnOnce() -> RequestSummary) {
         if let Some(line) = &mut self.line {
-            line.note(about().brief());
+            line.set_summary(summary().first_op_only());
         }
     }
 
@@ -102,7 +102,7 @@ impl Count {
     pub(super) fn trace<F: Future + Unpin>(&self, part: F) -> impl Future<Output = F::Output> {
         match &self.span {
             None => Either::Left(part),
-            Some(span) => Either::Right(span.around(part)),
+            Some(span) => Either::Right(span.in_scope(part)),
         }
     }
 

@@ -61,7 +61,7 @@ fn gzip(framed: Bytes) -> Result<Bytes, Status> {
     bytes[..PREFIX_BYTES].copy_from_slice(&prefix);
     bytes[0] = 1;
     // Keep the uncompressed message alive until this one is sent, because it holds the memory reservation.
-    Ok(unread::keeping(bytes, framed))
+    Ok(unread::attach_guard(bytes, framed))
 }
 
 /// Encodes a stream of replies as gRPC frames. The stream yields nothing after an error.
@@ -105,7 +105,7 @@ impl<S> Framed<S> {
         };
         let mut framed = Vec::new();
         frame(&message, length, &mut framed)?;
-        let framed = unread::keeping(framed, reservation);
+        let framed = unread::attach_guard(framed, reservation);
         let client = self.compresses_for;
         let sending = async move {
             let Some(client) = client else {

@@ -12,7 +12,7 @@ use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
 use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
-use kvd_http2::Quick;
+use kvd_http2::FastPathResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
 use kvd_member::admission::reclaim::ClientResources;
@@ -160,7 +160,7 @@ fn explain_unreadable(error: tonic_reflection::server::Error) -> Error {
 
 impl UnaryCalls {
     /// Handles a call whose whole `body` has already arrived, which avoids the cost of a body stream.
-    pub fn call(&self, peer: &PeerInfo, body: Bytes) -> BoxFuture<'static, Quick<Body>> {
+    pub fn call(&self, peer: &PeerInfo, body: Bytes) -> BoxFuture<'static, FastPathResponse<Body>> {
         let route = Arc::clone(&self.0);
         let peer = peer.clone();
         let message = route.arrived(&peer, body);
@@ -188,8 +188,10 @@ where
             let message = route.arriving(&peer, request.into_body());
             return Box::pin(async move {
                 Ok(match route.reply(peer, message).await {
-                    Quick::Message(message) => unary::whole(None, stream::iter([Ok(message)])),
-                    Quick::Response(response) => response,
+                    FastPathResponse::Message(message) => {
+                        unary::whole(None, stream::iter([Ok(message)]))
+                    }
+                    FastPathResponse::Response(response) => response,
                 })
             });
         }

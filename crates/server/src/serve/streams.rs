@@ -9,14 +9,14 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
-use kvd_api::call::{PIECES_MARK, PeerInfo, before};
+use kvd_api::call::{PIECES_MARK, PeerInfo, with_deadline};
 use kvd_api::error::{deadline_exceeded, undecodable};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::PAGE_MAX;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::transcode;
 use kvd_state::auth::{Rule, TokenHold};
-use kvd_telemetry::audit::{About, Describe, Need};
+use kvd_telemetry::audit::{Describe, RequestSummary, RequiredAccess};
 use kvd_telemetry::metrics::Method;
 use prost::Message;
 use tokio::time::sleep_until;
@@ -88,7 +88,7 @@ where
     F: Future<Output = Result<Replies<M>, E>> + Send + 'static,
 {
     handler(move |opening, requests: Requests<T>| {
-        opening.open(only(requests), T::about, T::needs, move |call, request, count| {
+        opening.open(only(requests), T::summary, T::needs, move |call, request, count| {
             count.note(&call, &request);
             call.retrying(move |call| service(call, request.clone()))
         })
@@ -105,7 +105,7 @@ where
 {
     handler(move |opening, requests: Requests<T>| {
         let requests = std::future::ready(Ok(requests));
-        let describe = |_: &Requests<T>| About::default();
+        let describe = |_: &Requests<T>| RequestSummary::default();
         let needs = |_: &Requests<T>| Vec::new();
         opening.open(requests, describe, needs, move |call, requests, _| service(call, requests))
     })
@@ -202,8 +202,8 @@ impl Opening {
     async fn open<R, M, E, F>(
         self,
         request: impl Future<Output = Result<R, Status>>,
-        describe: fn(&R) -> About,
-        needs: fn(&R) -> Vec<Need>,
+        describe: fn(&R) -> RequestSummary,
+        needs: fn(&R) -> Vec<RequiredAccess>,
         serve: impl FnOnce(Call, R, &mut Count) -> F,
     ) -> Result<Counted<M>, Status>
     where
@@ -240,7 +240,7 @@ impl Opening {
                 None => replies,
             }
         };
-        match before(deadline, opening).await {
+        match with_deadline(deadline, opening).await {
             Ok(replies) => {
                 // Watch and keep-alive streams authorize and audit each message, so opening one is not
                 // audited.
@@ -263,7 +263,7 @@ impl Opening {
 /// Logs the refusal that keeps a stream from opening, or that ends it later.
 fn log_refusals<M: 'static>(
     call: Call,
-    needs: Vec<Need>,
+    needs: Vec<RequiredAccess>,
     replies: Result<Replies<M>, Status>,
 ) -> Result<Replies<M>, Status> {
     let log =

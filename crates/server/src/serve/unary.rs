@@ -15,13 +15,13 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
-use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
+use kvd_api::call::{PREFIX_BYTES, PeerInfo, with_deadline};
 use kvd_api::error::{internal, undecodable};
-use kvd_http2::Quick;
+use kvd_http2::FastPathResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
 use kvd_member::limits;
-use kvd_telemetry::audit::{About, Describe, Need};
+use kvd_telemetry::audit::{Describe, RequestSummary, RequiredAccess};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -103,9 +103,9 @@ type Start = Box<dyn Fn(Call, Bytes, &mut Count) -> Result<Responding, Status> +
 pub(super) struct Handler {
     start: Start,
     /// Summarizes a refused request for the audit log.
-    describe: fn(Bytes) -> About,
+    describe: fn(Bytes) -> RequestSummary,
     /// Lists the permissions that a refused request needs, for the log.
-    needs: fn(Bytes) -> Vec<Need>,
+    needs: fn(Bytes) -> Vec<RequiredAccess>,
 }
 
 pub(super) fn handler<T, A, E, F>(service: fn(Call, T) -> F) -> Handler
@@ -125,7 +125,7 @@ where
     });
     Handler {
         start,
-        describe: |message| T::decode(message).map(|it| it.about()).unwrap_or_default(),
+        describe: |message| T::decode(message).map(|it| it.summary()).unwrap_or_default(),
         needs: |message| T::decode(message).map(|it| it.needs()).unwrap_or_default(),
     }
 }
@@ -209,7 +209,7 @@ impl Route {
                 let responding = (handler.start)(call, message, &mut count)?;
                 count.trace(responding).await
             });
-            before(head.deadline(), responding).await
+            with_deadline(head.deadline(), responding).await
         };
         let code = match &answer {
             Ok(answer) => {
@@ -235,7 +235,7 @@ impl Route {
 
     /// Lists the permissions that a request needs, unless it is large. A caller who was not admitted must not
     /// be able to make the member decode a large message.
-    fn needs_if_short(&self, message: &Bytes) -> Vec<Need> {
+    fn needs_if_short(&self, message: &Bytes) -> Vec<RequiredAccess> {
         if message.len() > limits::SHORT_REQUEST_BYTES {
             return Vec::new();
         }
@@ -263,15 +263,15 @@ impl Route {
 
     /// Handles a gRPC call. A small, uncompressed reply is returned as bytes rather than as a full HTTP
     /// response, because that is cheaper to send.
-    pub(super) async fn reply(&self, peer: PeerInfo, message: Incoming) -> Quick<Body> {
+    pub(super) async fn reply(&self, peer: PeerInfo, message: Incoming) -> FastPathResponse<Body> {
         match self.answer(peer.clone(), message).await {
             Ok(Encoded::Whole(framed))
                 if self.head.encoding.is_none() && framed.len() <= limits::SHORT_RESPONSE_BYTES =>
             {
-                Quick::Message(framed)
+                FastPathResponse::Message(framed)
             }
-            Ok(answer) => Quick::Response(self.long_response(answer, &peer)),
-            Err(status) => Quick::Response(status.into_http()),
+            Ok(answer) => FastPathResponse::Response(self.long_response(answer, &peer)),
+            Err(status) => FastPathResponse::Response(status.into_http()),
         }
     }
 

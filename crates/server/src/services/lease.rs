@@ -7,7 +7,7 @@ mod repeats;
 use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt};
-use kvd_api::error::{WireError, passed_on};
+use kvd_api::error::{WireError, with_code};
 use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -46,7 +46,7 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
             "kvd: the user is at its limit of leases ({most}): revoke some, or raise --max-leases-per-user"
         );
         tracing::warn!(user = &*caller.user, error = text, "refused a lease");
-        return Err(Error::Peer(Box::new(passed_on(Code::ResourceExhausted, text))));
+        return Err(Error::Peer(Box::new(with_code(Code::ResourceExhausted, text))));
     };
     let member = Arc::clone(member);
     // Use a separate task, because the lease must count against the user's limit even if the client gives up.
@@ -162,7 +162,7 @@ pub(crate) async fn keep_alive(
         async move {
             let request = request?;
             let identified = call.identify().await;
-            let line = call.audit(|| request.about());
+            let line = call.audit(|| request.summary());
             let reply = match identified {
                 Ok(()) => call.clone().retrying(|call| renew(call, &merger, request.id)).await,
                 Err(refusal) => Err(refusal.into()),

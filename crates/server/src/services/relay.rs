@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use kvd_api::error::{WireError, passed_on};
+use kvd_api::error::{WireError, with_code};
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
 use kvd_api::pb::kvdpeerpb::tasks_client::TasksClient;
@@ -47,7 +47,7 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     }
     // Keep the code Aborted, by which callers recognise an incomplete defragmentation.
     if refusal.code() == Code::Aborted {
-        let status = passed_on(Code::Aborted, refusal.message());
+        let status = with_code(Code::Aborted, refusal.message());
         return Err(Error::Peer(Box::new(status)));
     }
     let reason = match refusal.code() {

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use futures_util::{FutureExt, StreamExt};
 use kvd_api::access::KeyRange;
-use kvd_api::error::{WireError, passed_on};
+use kvd_api::error::{WireError, with_code};
 use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -41,7 +41,7 @@ use kvd_mvcc::Store;
 use kvd_mvcc::{Delivery, Hold, WatchOptions, WatchStream};
 use kvd_state::apply::v2;
 use kvd_state::auth::Held;
-use kvd_telemetry::audit::{About, Describe};
+use kvd_telemetry::audit::{Describe, RequestSummary};
 use tokio::sync::watch;
 use tokio_stream::wrappers;
 use tonic::{Code, Status};
@@ -260,7 +260,7 @@ impl Session {
                 self.call.member.wait_readable(freshness).await?;
                 let mut call = self.call.clone();
                 let authentication = call.identify().await;
-                let line = call.audit(|| create.about());
+                let line = call.audit(|| create.summary());
                 let (code, response) =
                     match self.create(authentication.map(|()| call), create).await {
                         Ok(response) => (Code::Ok, response),
@@ -270,7 +270,7 @@ impl Session {
                     line.answered(code);
                 }
                 if code == Code::Unavailable {
-                    return Err(passed_on(code, response.cancel_reason));
+                    return Err(with_code(code, response.cancel_reason));
                 }
                 self.ready.push_back(response);
             }
@@ -379,8 +379,10 @@ impl Session {
             let Err(refusal) = watcher.held.check(auth, &watcher.key, &watcher.range_end) else {
                 continue;
             };
-            if let Some(mut line) = self.call.audit(|| About::of_key("watch", &watcher.key)) {
-                line.called_by(watcher.held.user());
+            if let Some(mut line) =
+                self.call.audit(|| RequestSummary::of_key("watch", &watcher.key))
+            {
+                line.set_user(watcher.held.user());
                 line.answered(refusal.code());
             }
             forbidden = Some((watcher, refusal));

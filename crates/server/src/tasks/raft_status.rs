@@ -27,14 +27,14 @@ pub(super) async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Sup
     let mut setting = JoinSet::new();
     loop {
         let now = status.borrow_and_update().clone();
-        member.metrics.raft_status(&now, member.member_id);
+        member.metrics.set_raft_status(&now, member.member_id);
         if let Some(ending) = stop::ending_for(&member, &now).await {
             return supervisor.end(ending);
         }
         // A member that is installing a snapshot gets no heartbeats, so do not report its leader as lost.
         let is_deaf = now.leader.is_none() && member.node.received_percent().is_some();
         if now.leader != leader && !is_deaf {
-            member.metrics.v2.leads(now.leader);
+            member.metrics.v2.set_leader(now.leader);
             tracing::info!("{}", election(member.member_id, leader, now.leader, now.term));
             leader = now.leader;
             member.leaderless.note(leader.is_some());

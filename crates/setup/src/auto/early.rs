@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 use axum::Router;
 use kvd_net::serve::{
-    self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
+    self, Listener, ListenerTls, Options, Protocols, ServerHandle, Services, Workers, limits,
 };
 
 use crate::ports::{Listeners, Security};
@@ -24,7 +24,7 @@ pub struct Ports<'a> {
 
 /// A temporary server that answers on the member's ports until the member starts.
 pub struct BootstrapServer {
-    servers: Vec<Serving>,
+    servers: Vec<ServerHandle>,
 }
 
 impl BootstrapServer {
@@ -42,7 +42,7 @@ impl BootstrapServer {
         let cloned_listeners =
             listeners.try_clone().context("cannot start the listeners for bootstrapping")?;
         let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
-            serve::start_routers(listeners, &Services::alike(router), options, workers, limit)
+            serve::start_routers(listeners, &Services::single(router), options, workers, limit)
                 .context("cannot start the listeners for bootstrapping")
         };
         let peer_options = make_options(security.for_peers()).for_peers();
@@ -68,6 +68,6 @@ impl BootstrapServer {
     }
 }
 
-fn make_options(tls: Secure) -> Options {
+fn make_options(tls: ListenerTls) -> Options {
     Options { protocols: Protocols::HttpOnly, tls: Some(tls), ..Options::default() }
 }

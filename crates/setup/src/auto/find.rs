@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use kvd_autopilot::bootstrap::PeerIdentity;
 use kvd_autopilot::discovery::Source;
-use kvd_net::tls::{Find, PeerAddress, PeerDialer};
+use kvd_net::tls::{PeerAddress, PeerDialer, PeerFinder};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -95,7 +95,7 @@ impl fmt::Debug for Finder {
 
 impl Finder {
     /// Creates a finder, or returns `None` without `--autopilot-find-peers`.
-    pub fn of(settings: &Settings, dialer: PeerDialer) -> Option<Arc<dyn Find>> {
+    pub fn of(settings: &Settings, dialer: PeerDialer) -> Option<Arc<dyn PeerFinder>> {
         let auto = settings.autopilot.as_ref().filter(|auto| auto.find_peers)?;
         let (port, scheme) = own_port_and_scheme(settings);
         Some(Arc::new(Finder {
@@ -161,7 +161,7 @@ impl Finder {
     }
 }
 
-impl Find for Finder {
+impl PeerFinder for Finder {
     fn find(&self, url: String) -> BoxFuture<'_, io::Result<PeerAddress>> {
         Box::pin(async move {
             let peer = match self.cached_result(&url) {

@@ -86,7 +86,7 @@ impl Applier {
         if let Some(position) = parts.store.applied() {
             (parts.on_applied)(LogIndex(position.index));
         }
-        let durations = Durations::new(|name| parts.metrics.apply_outcomes(name));
+        let durations = Durations::new(|name| parts.metrics.apply_duration_histograms(name));
         Applier {
             parts,
             forced_bump: 0,
@@ -142,7 +142,7 @@ impl Applier {
         let is_compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
         // As in etcd, the duration metric counts a "revision has been compacted" error as a success.
         self.durations.observe(row, result.is_ok() || is_compacted, took);
-        self.parts.metrics.applied(row.name, index, took);
+        self.parts.metrics.warn_if_slow_apply(row.name, index, took);
         if let Ok(applied) = &result {
             count(&self.parts.metrics, applied);
         }

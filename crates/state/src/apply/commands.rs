@@ -21,7 +21,7 @@ use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_mvcc::Store;
 use kvd_raft::Committed;
-use kvd_telemetry::metrics::Outcomes;
+use kvd_telemetry::metrics::OutcomeHistograms;
 
 use super::applier::ApplierParts;
 use super::deferred::Reads;
@@ -354,11 +354,11 @@ fn admin_or_member(view: &View, caller: Option<&Caller>) -> Verdict {
 }
 
 /// Histograms of the time taken to apply commands, one for each kind of command.
-pub struct Durations([Outcomes; ROWS.len()]);
+pub struct Durations([OutcomeHistograms; ROWS.len()]);
 
 impl Durations {
     /// Creates the histograms by calling `outcomes` with each command's name.
-    pub fn new(outcomes: impl Fn(&'static str) -> Outcomes) -> Durations {
+    pub fn new(outcomes: impl Fn(&'static str) -> OutcomeHistograms) -> Durations {
         Durations(std::array::from_fn(|kind| outcomes(ROWS[kind].name)))
     }
 

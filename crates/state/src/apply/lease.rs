@@ -109,7 +109,7 @@ pub(super) fn expire(
         return Err(WireError::LeaderChanged.into());
     }
     if leases.is_v2(request.id) {
-        metrics.v2.expire();
+        metrics.v2.count_expiry();
     }
     end(writer, leases, request.id)
 }

@@ -15,15 +15,15 @@ use kvd_api::pb::v3electionpb::{
 };
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 
-use super::needs::{self, Need};
+use super::needs::{self, RequiredAccess};
 
-/// Maximum number of operations that a line lists. Further ones are only counted.
+/// Maximum number of operations that an audit log line lists. Further ones are only counted.
 const OPS_MAX: usize = 128;
-/// Once a line's keys total this many bytes, further operations are only counted.
+/// Once an audit log line's keys total this many bytes, further operations are only counted.
 const KEYS_BYTES_MAX: usize = 32 * 1024;
-/// Longer keys are truncated.
+/// Keys longer than this many bytes are truncated in the audit log.
 const KEY_BYTES_MAX: usize = 1024;
-/// Longer names and paths are truncated.
+/// User names, role names and request paths longer than this many bytes are truncated in the audit log.
 pub(super) const NAME_BYTES_MAX: usize = 256;
 
 /// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
@@ -51,9 +51,9 @@ pub struct Op {
     pub(super) range_end: Bytes,
 }
 
-/// The keys, names and lease of a request.
+/// The keys, user and role names, and lease that a request refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct About {
+pub struct RequestSummary {
     pub(super) ops: Vec<Op>,
     pub(super) omitted_ops: usize,
     pub(super) names: Vec<String>,
@@ -66,14 +66,15 @@ pub struct About {
     writes: bool,
 }
 
-impl About {
+impl RequestSummary {
     /// Describes one operation on one key.
-    pub fn of_key(op: &'static str, key: &Bytes) -> About {
-        About::default().op(op, key, &Bytes::new())
+    pub fn of_key(op: &'static str, key: &Bytes) -> RequestSummary {
+        RequestSummary::default().op(op, key, &Bytes::new())
     }
 
-    /// Keeps only the first operation, so that an unauthenticated caller cannot write long lines.
-    pub fn brief(mut self) -> About {
+    /// Keeps only the first operation, so that an unauthenticated caller cannot fill the audit log with long
+    /// lines.
+    pub fn first_op_only(mut self) -> RequestSummary {
         self.omitted_ops += self.ops.len().saturating_sub(1);
         self.ops.truncate(1);
         self
@@ -85,7 +86,7 @@ impl About {
         if self.names.is_empty() { Some((&self.ops.first()?.key, self.writes)) } else { None }
     }
 
-    fn op(mut self, op: &'static str, key: &Bytes, range_end: &Bytes) -> About {
+    fn op(mut self, op: &'static str, key: &Bytes, range_end: &Bytes) -> RequestSummary {
         self.writes |= !matches!(op, "compare" | "range" | "watch" | "leader");
         if self.ops.len() < OPS_MAX && self.key_bytes < KEYS_BYTES_MAX {
             self.is_truncated |= key.len().max(range_end.len()) > KEY_BYTES_MAX;
@@ -99,32 +100,32 @@ impl About {
         self
     }
 
-    fn of_prefix(prefix: &Bytes, from: &Bytes) -> About {
+    fn of_prefix(prefix: &Bytes, from: &Bytes) -> RequestSummary {
         let (key, range_end) = prefix_range(prefix, from);
-        About::default().op("range", &key, &range_end)
+        RequestSummary::default().op("range", &key, &range_end)
     }
 
-    fn names<const N: usize>(names: [&str; N]) -> About {
-        About {
+    fn names<const N: usize>(names: [&str; N]) -> RequestSummary {
+        RequestSummary {
             names: names.map(|name| truncate(name, NAME_BYTES_MAX).to_owned()).into(),
             is_truncated: names.iter().any(|name| name.len() > NAME_BYTES_MAX),
-            ..About::default()
+            ..RequestSummary::default()
         }
     }
 
-    fn lease(mut self, id: i64) -> About {
+    fn lease(mut self, id: i64) -> RequestSummary {
         self.lease = id;
         self
     }
 
-    fn leader(self, op: &'static str, leader: Option<&LeaderKey>) -> About {
+    fn leader(self, op: &'static str, leader: Option<&LeaderKey>) -> RequestSummary {
         match leader {
             Some(leader) => self.op(op, &leader.key, &Bytes::new()).lease(leader.lease),
             None => self,
         }
     }
 
-    fn txn(mut self, txn: &TxnRequest) -> About {
+    fn txn(mut self, txn: &TxnRequest) -> RequestSummary {
         for compare in &txn.compare {
             self = self.op("compare", &compare.key, &compare.range_end);
         }
@@ -147,13 +148,13 @@ impl About {
 
 /// A request message that the audit log can summarise.
 pub trait Describe {
-    /// Returns the keys, names and lease of the message.
-    fn about(&self) -> About {
-        About::default()
+    /// Returns the keys, user and role names, and lease that the message refers to.
+    fn summary(&self) -> RequestSummary {
+        RequestSummary::default()
     }
 
     /// Returns the permissions on keys that the message needs.
-    fn needs(&self) -> Vec<Need> {
+    fn needs(&self) -> Vec<RequiredAccess> {
         Vec::new()
     }
 }
@@ -174,14 +175,14 @@ describe_nothing! {
 }
 
 macro_rules! describe {
-    ($($type:ident($message:pat) => $about:expr $(, $needs:expr)?;)*) => {
+    ($($type:ident($message:pat) => $summary:expr $(, $needs:expr)?;)*) => {
         $(impl Describe for $type {
-            fn about(&self) -> About {
+            fn summary(&self) -> RequestSummary {
                 let $message = self;
-                $about
+                $summary
             }
 
-            $(fn needs(&self) -> Vec<Need> {
+            $(fn needs(&self) -> Vec<RequiredAccess> {
                 let $message = self;
                 $needs
             })?
@@ -190,52 +191,52 @@ macro_rules! describe {
 }
 
 describe! {
-    RangeRequest(r) => About::default().op("range", &r.key, &r.range_end),
+    RangeRequest(r) => RequestSummary::default().op("range", &r.key, &r.range_end),
         needs::read(&r.key, &r.range_end);
-    PutRequest(r) => About::default().op("put", &r.key, &Bytes::new()).lease(r.lease),
+    PutRequest(r) => RequestSummary::default().op("put", &r.key, &Bytes::new()).lease(r.lease),
         needs::put(r);
-    DeleteRangeRequest(r) => About::default().op("delete", &r.key, &r.range_end), needs::delete(r);
-    TxnRequest(r) => About::default().txn(r), needs::txn(r);
-    WatchCreateRequest(r) => About::default().op("watch", &r.key, &r.range_end),
+    DeleteRangeRequest(r) => RequestSummary::default().op("delete", &r.key, &r.range_end), needs::delete(r);
+    TxnRequest(r) => RequestSummary::default().txn(r), needs::txn(r);
+    WatchCreateRequest(r) => RequestSummary::default().op("watch", &r.key, &r.range_end),
         needs::read(&r.key, &r.range_end);
-    LeaseGrantRequest(r) => About::default().lease(r.id);
-    LeaseKeepAliveRequest(r) => About::default().lease(r.id), needs::lease(Type::Write, r.id);
-    LeaseRevokeRequest(r) => About::default().lease(r.id), needs::lease(Type::Write, r.id);
-    LeaseTimeToLiveRequest(r) => About::default().lease(r.id), needs::lease(Type::Read, r.id);
-    LockRequest(r) => About::default().op("lock", &r.name, &Bytes::new()).lease(r.lease),
-        needs::queue(Type::Readwrite, &r.name, r.lease);
-    UnlockRequest(r) => About::default().op("unlock", &r.key, &Bytes::new()), needs::write(&r.key);
-    CampaignRequest(r) => About::default().op("campaign", &r.name, &Bytes::new()).lease(r.lease),
-        needs::queue(Type::Readwrite, &r.name, r.lease);
-    ProclaimRequest(r) => About::default().leader("proclaim", r.leader.as_ref()),
+    LeaseGrantRequest(r) => RequestSummary::default().lease(r.id);
+    LeaseKeepAliveRequest(r) => RequestSummary::default().lease(r.id), needs::lease(Type::Write, r.id);
+    LeaseRevokeRequest(r) => RequestSummary::default().lease(r.id), needs::lease(Type::Write, r.id);
+    LeaseTimeToLiveRequest(r) => RequestSummary::default().lease(r.id), needs::lease(Type::Read, r.id);
+    LockRequest(r) => RequestSummary::default().op("lock", &r.name, &Bytes::new()).lease(r.lease),
+        needs::lock_queue(Type::Readwrite, &r.name, r.lease);
+    UnlockRequest(r) => RequestSummary::default().op("unlock", &r.key, &Bytes::new()), needs::write(&r.key);
+    CampaignRequest(r) => RequestSummary::default().op("campaign", &r.name, &Bytes::new()).lease(r.lease),
+        needs::lock_queue(Type::Readwrite, &r.name, r.lease);
+    ProclaimRequest(r) => RequestSummary::default().leader("proclaim", r.leader.as_ref()),
         needs::leader(r.leader.as_ref());
-    LeaderRequest(r) => About::default().op("leader", &r.name, &Bytes::new()),
-        needs::queue(Type::Read, &r.name, 0);
-    ResignRequest(r) => About::default().leader("resign", r.leader.as_ref()),
+    LeaderRequest(r) => RequestSummary::default().op("leader", &r.name, &Bytes::new()),
+        needs::lock_queue(Type::Read, &r.name, 0);
+    ResignRequest(r) => RequestSummary::default().leader("resign", r.leader.as_ref()),
         needs::leader(r.leader.as_ref());
-    CountFoldersRequest(r) => About::of_prefix(&r.prefix, &r.from), needs::list(&r.prefix, &r.from);
-    ListLevelRequest(r) => About::of_prefix(&r.prefix, &r.from), needs::list(&r.prefix, &r.from);
-    Quota(r) => About::of_key("quota", &r.prefix);
-    Prefix(r) => About::of_key("quota", &r.prefix);
-    RateLimit(r) => About::names([if r.user.is_empty() { &r.address } else { &r.user }]);
-    AuthenticateRequest(r) => About::names([&r.name]);
-    AuthUserAddRequest(r) => About::names([&r.name]);
-    AuthUserGetRequest(r) => About::names([&r.name]);
-    AuthUserDeleteRequest(r) => About::names([&r.name]);
-    AuthUserChangePasswordRequest(r) => About::names([&r.name]);
-    AuthUserGrantRoleRequest(r) => About::names([&r.user, &r.role]);
-    AuthUserRevokeRoleRequest(r) => About::names([&r.name, &r.role]);
-    AuthRoleAddRequest(r) => About::names([&r.name]);
-    AuthRoleGetRequest(r) => About::names([&r.role]);
-    AuthRoleDeleteRequest(r) => About::names([&r.role]);
+    CountFoldersRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from), needs::list(&r.prefix, &r.from);
+    ListLevelRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from), needs::list(&r.prefix, &r.from);
+    Quota(r) => RequestSummary::of_key("quota", &r.prefix);
+    Prefix(r) => RequestSummary::of_key("quota", &r.prefix);
+    RateLimit(r) => RequestSummary::names([if r.user.is_empty() { &r.address } else { &r.user }]);
+    AuthenticateRequest(r) => RequestSummary::names([&r.name]);
+    AuthUserAddRequest(r) => RequestSummary::names([&r.name]);
+    AuthUserGetRequest(r) => RequestSummary::names([&r.name]);
+    AuthUserDeleteRequest(r) => RequestSummary::names([&r.name]);
+    AuthUserChangePasswordRequest(r) => RequestSummary::names([&r.name]);
+    AuthUserGrantRoleRequest(r) => RequestSummary::names([&r.user, &r.role]);
+    AuthUserRevokeRoleRequest(r) => RequestSummary::names([&r.name, &r.role]);
+    AuthRoleAddRequest(r) => RequestSummary::names([&r.name]);
+    AuthRoleGetRequest(r) => RequestSummary::names([&r.role]);
+    AuthRoleDeleteRequest(r) => RequestSummary::names([&r.role]);
     AuthRoleGrantPermissionRequest(r) => {
-        let about = About::names([&r.name]);
+        let summary = RequestSummary::names([&r.name]);
         match &r.perm {
-            Some(perm) => about.op("permit", &perm.key, &perm.range_end),
-            None => about,
+            Some(perm) => summary.op("permit", &perm.key, &perm.range_end),
+            None => summary,
         }
     };
     AuthRoleRevokePermissionRequest(r) => {
-        About::names([&r.role]).op("forbid", &r.key, &r.range_end)
+        RequestSummary::names([&r.role]).op("forbid", &r.key, &r.range_end)
     };
 }

@@ -52,7 +52,7 @@ impl Line<'_> {
 }
 
 impl Serialize for Op {
-    /// Writes a key as text, or in base64 under another name if it is not UTF-8.
+    /// Writes a key as text, or as Base64 in the field `key64` if it is not UTF-8.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("op", self.op)?;

@@ -8,10 +8,10 @@ use kvd_api::call::PeerInfo;
 use tonic::Code;
 
 use super::Audit;
-use super::entry::{About, NAME_BYTES_MAX, truncate};
+use super::entry::{NAME_BYTES_MAX, RequestSummary, truncate};
 use super::line::Line;
 
-/// A request in progress. Dropping it writes the line, so cancelled requests are logged too.
+/// A request in progress. Dropping it writes its audit log line, so cancelled requests are logged too.
 pub struct Pending {
     audit: Audit,
     rpc: Cow<'static, str>,
@@ -19,12 +19,12 @@ pub struct Pending {
     arrived_at: SystemTime,
     began: Instant,
     user: Option<Arc<str>>,
-    about: About,
+    summary: RequestSummary,
     /// The HTTP status, if the request is not an RPC.
     status: Option<u16>,
     code: Option<Code>,
     /// True if a line with the current `code` has already been written.
-    is_written: bool,
+    is_logged: bool,
 }
 
 impl Pending {
@@ -42,51 +42,52 @@ impl Pending {
                 arrived_at: SystemTime::now(),
                 began: Instant::now(),
                 user: None,
-                about: About::default(),
+                summary: RequestSummary::default(),
                 status: None,
                 code: None,
-                is_written: false,
+                is_logged: false,
             })
         })
     }
 
-    /// Moves the arrival of the request back to `began`.
+    /// Sets the request's arrival time to the earlier instant `began`.
     pub fn backdate(&mut self, began: Instant) {
         self.arrived_at -= self.began.saturating_duration_since(began);
         self.began = began;
     }
 
     /// Records the authenticated user.
-    pub fn called_by(&mut self, user: Option<Arc<str>>) {
+    pub fn set_user(&mut self, user: Option<Arc<str>>) {
         self.user = user;
     }
 
     /// Records the request's keys, names and lease.
-    pub fn note(&mut self, about: About) {
-        self.about = about;
+    pub fn set_summary(&mut self, summary: RequestSummary) {
+        self.summary = summary;
     }
 
-    /// Writes the line of a stream that has opened. It gets another one if it ends with an error.
+    /// Writes a line for a stream that has opened. If the stream ends with an error, a second line is
+    /// written.
     pub fn opened(&mut self) {
         self.code = Some(Code::Ok);
         self.write();
-        self.is_written = true;
+        self.is_logged = true;
     }
 
     /// Records the gRPC status code.
     pub fn answered(&mut self, code: Code) {
-        self.is_written &= self.code == Some(code);
+        self.is_logged &= self.code == Some(code);
         self.code = Some(code);
     }
 
     /// Records an HTTP status, and the gRPC code that corresponds to it.
-    pub fn answered_by_http(&mut self, status: u16, code: Code) {
+    pub fn set_http_status(&mut self, status: u16, code: Code) {
         self.status = Some(status);
         self.answered(code);
     }
 
     fn write(&self) {
-        let about = &self.about;
+        let summary = &self.summary;
         let rpc = self.rpc.trim_start_matches('/');
         let names = [Some(rpc), self.user.as_deref(), self.peer.common_name.as_deref()];
         let [rpc, user, cn] = names.map(|name| Some(truncate(name?, NAME_BYTES_MAX)));
@@ -97,11 +98,11 @@ impl Pending {
             cn,
             client: self.peer.address,
             gateway: self.peer.gateway,
-            ops: &about.ops,
-            more_ops: about.omitted_ops,
-            names: &about.names,
-            lease: (about.lease != 0).then(|| format!("{:x}", about.lease)),
-            truncated: about.is_truncated || names != [rpc, user, cn],
+            ops: &summary.ops,
+            more_ops: summary.omitted_ops,
+            names: &summary.names,
+            lease: (summary.lease != 0).then(|| format!("{:x}", summary.lease)),
+            truncated: summary.is_truncated || names != [rpc, user, cn],
             status: self.status,
             code: self.code.map(|code| format!("{code:?}")),
             ms: self.began.elapsed().as_micros() as f64 / 1000.0,
@@ -112,7 +113,7 @@ impl Pending {
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        if !self.is_written {
+        if !self.is_logged {
             self.write();
         }
     }

@@ -11,8 +11,8 @@ use prometheus::proto::Metric;
 
 use super::Metrics;
 
-/// Held while the condition gauges are replaced, so that a scrape never sees an incomplete set.
-pub(super) static REPLACING: Mutex<()> = Mutex::new(());
+/// Held while the health condition gauges are replaced, so that a scrape never sees an incomplete set.
+pub(super) static CONDITION_GAUGES_LOCK: Mutex<()> = Mutex::new(());
 
 /// Two earlier readings of a cumulative histogram. Subtracting the older one leaves only recent observations,
 /// so that neither an old fault nor a long healthy period hides the current state.
@@ -23,11 +23,11 @@ struct RecentBuckets {
 }
 
 impl RecentBuckets {
-    /// Returns the recent part of `all`: at least the last [`VALUES_MIN`] observations, if there are that
-    /// many.
+    /// Returns the buckets of the recent observations in `all`. They cover at least the last [`VALUES_MIN`]
+    /// observations, if there are that many.
     fn recent(&mut self, all: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
         if count_values(&all) < count_values(&self.newer) {
-            // The total has dropped, because a removed member's series is gone.
+            // The observation count has fallen, because a removed member's histogram is gone. Start over.
             *self = RecentBuckets::default();
         }
         if count_values(&all) - count_values(&self.newer) >= VALUES_MIN {
@@ -45,27 +45,28 @@ fn count_values(buckets: &[(f64, f64)]) -> f64 {
     buckets.last().map_or(0.0, |(_, count)| *count)
 }
 
-/// Reads the recent observations of the histograms on which health conditions are based.
+/// Tracks recent WAL sync and peer round-trip latencies, for the health checks.
 #[derive(Default)]
-pub struct RecentTimes {
+pub struct RecentLatencies {
     syncs: Mutex<RecentBuckets>,
     round_trips: Mutex<RecentBuckets>,
 }
 
-impl RecentTimes {
+impl RecentLatencies {
     /// Returns the recent WAL sync durations, as buckets of an upper bound and a cumulative count.
     pub fn syncs(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
-        self.syncs.lock().recent(buckets(&metrics.wal_fsync))
+        self.syncs.lock().recent(sum_buckets(&metrics.wal_fsync))
     }
 
-    /// Like [`syncs`](RecentTimes::syncs()), for the round-trip times to all other members.
+    /// Like [`syncs`](RecentLatencies::syncs()), for the round-trip times to all other members.
     pub fn round_trips(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
-        self.round_trips.lock().recent(buckets(&metrics.peer_round_trip))
+        self.round_trips.lock().recent(sum_buckets(&metrics.peer_round_trip))
     }
 }
 
 impl Metrics {
-    /// Replaces the condition gauges. If several conditions share a name, the worst state is exported.
+    /// Replaces the `kvd_health_condition` gauges. If several conditions share a name, the worst state is
+    /// exported.
     pub fn set_conditions(&self, conditions: &[Condition]) {
         let mut worst: BTreeMap<&str, State> = BTreeMap::new();
         for condition in conditions {
@@ -74,7 +75,7 @@ impl Metrics {
                 *state = condition.state();
             }
         }
-        let _replacing = REPLACING.lock();
+        let _replacing = CONDITION_GAUGES_LOCK.lock();
         self.health_condition.reset();
         for (name, current) in worst {
             for state in State::ALL {
@@ -87,12 +88,12 @@ impl Metrics {
 
     /// Returns the port name and the expiry, in seconds since 1970, of each certificate file.
     pub fn certificate_expiries(&self) -> Vec<(String, i64)> {
-        by_port(&self.tls_certificate_expiry)
+        gauge_values_by_port(&self.tls_certificate_expiry)
     }
 
     /// Returns the name of each TLS port, with 1 if its changed files are unusable and 0 otherwise.
     pub fn failing_reloads(&self) -> Vec<(String, i64)> {
-        by_port(&self.tls_reload_failing)
+        gauge_values_by_port(&self.tls_reload_failing)
     }
 }
 
@@ -101,7 +102,7 @@ fn series(collector: &impl Collector) -> impl Iterator<Item = Metric> {
 }
 
 /// Sums the histograms of all series into buckets of an upper bound and a cumulative count.
-pub(super) fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
+pub(super) fn sum_buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
     let mut sums: Vec<(f64, f64)> = Vec::new();
     for metric in series(histograms) {
         let histogram = metric.get_histogram();
@@ -118,7 +119,7 @@ pub(super) fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
     sums
 }
 
-fn by_port(gauges: &IntGaugeVec) -> Vec<(String, i64)> {
+fn gauge_values_by_port(gauges: &IntGaugeVec) -> Vec<(String, i64)> {
     let mut values: Vec<(String, i64)> = series(gauges)
         .filter_map(|metric| {
             let port = metric.get_label().iter().find(|label| label.name() == "port")?;

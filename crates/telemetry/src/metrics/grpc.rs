@@ -17,11 +17,11 @@ use prometheus::{
 use prost::Message;
 use tonic::Code;
 
-use super::slow::Slow;
+use super::slow::SlowLog;
 use super::table::register;
 
 /// Go's names for the gRPC status codes, indexed by code.
-const CODES: [&str; 17] = [
+const STATUS_CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -56,7 +56,7 @@ pub struct Method {
     handling: Option<Histogram>,
     received_bytes: IntCounter,
     sent_bytes: IntCounter,
-    slow: Arc<Slow>,
+    slow: Arc<SlowLog>,
 }
 
 impl Method {
@@ -70,7 +70,7 @@ impl Method {
         self.started.get()
     }
 
-    /// Returns the number of calls that have failed. Those that their client cancelled are left out.
+    /// Returns the number of calls that have failed, excluding those that the client cancelled.
     pub(super) fn failed(&self) -> u64 {
         self.handled[Code::Unknown as usize..].iter().map(IntCounter::get).sum()
     }
@@ -120,7 +120,7 @@ impl OpenCall {
             histogram.observe(took.as_secs_f64());
         }
         if !method.is_stream {
-            method.slow.request(&method.path, self.remote, took);
+            method.slow.warn_if_slow_request(&method.path, self.remote, took);
         }
     }
 }
@@ -132,7 +132,7 @@ impl Drop for OpenCall {
 }
 
 /// The metric families from which each method takes its series, and the counters that all methods share.
-struct Families {
+struct MetricFamilies {
     started: IntCounterVec,
     received: IntCounterVec,
     sent: IntCounterVec,
@@ -140,13 +140,13 @@ struct Families {
     handling: Option<HistogramVec>,
     received_bytes: IntCounter,
     sent_bytes: IntCounter,
-    slow: Arc<Slow>,
+    slow: Arc<SlowLog>,
 }
 
 const METHOD_LABELS: [&str; 3] = ["grpc_type", "grpc_service", "grpc_method"];
 
-impl Families {
-    fn register(registry: &Registry, extensive: bool, slow: Arc<Slow>) -> Families {
+impl MetricFamilies {
+    fn register(registry: &Registry, extensive: bool, slow: Arc<SlowLog>) -> MetricFamilies {
         let counter = |name, help, labels: &[&str]| {
             register(registry, IntCounterVec::new(Opts::new(name, help), labels))
         };
@@ -161,7 +161,7 @@ impl Families {
             .buckets(DEFAULT_BUCKETS.to_vec());
             register(registry, HistogramVec::new(options, labels))
         });
-        Families {
+        MetricFamilies {
             started: counter(
                 "grpc_server_started_total",
                 "Total number of RPCs started on the server.",
@@ -195,8 +195,14 @@ impl Families {
         }
     }
 
-    fn method(&self, service: &str, method: &str, client: bool, server: bool) -> Method {
-        let kind = match (client, server) {
+    fn method(
+        &self,
+        service: &str,
+        method: &str,
+        is_client_stream: bool,
+        is_server_stream: bool,
+    ) -> Method {
+        let kind = match (is_client_stream, is_server_stream) {
             (false, false) => "unary",
             (true, false) => "client_stream",
             (false, true) => "server_stream",
@@ -205,11 +211,11 @@ impl Families {
         let labels = [kind, service, method];
         Method {
             path: format!("/{service}/{method}"),
-            is_stream: client || server,
+            is_stream: is_client_stream || is_server_stream,
             started: self.started.with_label_values(&labels),
             received: self.received.with_label_values(&labels),
             sent: self.sent.with_label_values(&labels),
-            handled: CODES
+            handled: STATUS_CODE_NAMES
                 .iter()
                 .map(|code| self.handled.with_label_values(&[kind, service, method, *code]))
                 .collect(),
@@ -222,12 +228,16 @@ impl Families {
 }
 
 /// Makes the counters of every public RPC and registers them.
-pub(super) fn methods(registry: &Registry, extensive: bool, slow: Arc<Slow>) -> Methods {
-    let families = Families::register(registry, extensive, slow);
+pub(super) fn register_methods(
+    registry: &Registry,
+    extensive: bool,
+    slow: Arc<SlowLog>,
+) -> Methods {
+    let families = MetricFamilies::register(registry, extensive, slow);
     let counters = public_methods().into_iter().map(|(service, method)| {
-        let client = method.client_streaming;
-        let server = method.server_streaming;
-        let counters = families.method(&service, &method.name, client, server);
+        let is_client_stream = method.client_streaming;
+        let is_server_stream = method.server_streaming;
+        let counters = families.method(&service, &method.name, is_client_stream, is_server_stream);
         (counters.path.clone(), Arc::new(counters))
     });
     counters.collect()

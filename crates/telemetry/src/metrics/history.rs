@@ -9,18 +9,19 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
-use super::conditions::buckets;
+use super::conditions::sum_buckets;
 use super::{Metrics, process};
 
 /// Time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of samples in an hour.
 const SAMPLES_MAX: usize = 360;
-/// Readings that are closer together than this give no sample, because their rates would be too noisy.
+/// Minimum time between two readings of the metrics from which rates are computed. Over a shorter time, the
+/// rates would be too noisy.
 const RATE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 /// The value of a metric at one time.
-enum Measure {
+enum MetricValue {
     Gauge(f64),
     Counter(f64),
     /// Buckets of an upper bound and a cumulative count.
@@ -28,27 +29,27 @@ enum Measure {
 }
 
 /// The metrics at one time, by their names in the report.
-struct Reading {
-    taken: Instant,
-    measures: Vec<(&'static str, Measure)>,
+struct MetricsReading {
+    taken_at: Instant,
+    measures: Vec<(&'static str, MetricValue)>,
 }
 
-/// One value per metric, in the order of [`Reading::measures`]. NaN marks a histogram without new
+/// One value per metric, in the order of [`MetricsReading::measures`]. NaN marks a histogram without new
 /// observations.
 struct Sample {
-    taken: Instant,
+    taken_at: Instant,
     values: Vec<f32>,
 }
 
 /// The samples of the last hour, oldest first.
 #[derive(Default)]
 pub(super) struct History {
-    last_reading: Option<Reading>,
+    last_reading: Option<MetricsReading>,
     samples: VecDeque<Sample>,
 }
 
 impl Metrics {
-    /// Adds a sample to the history. The caller sets the gauges first.
+    /// Adds a sample to the history. The caller must update the gauges before this call.
     pub fn record_sample(&self) {
         let reading = self.reading();
         let mut history = self.history.lock();
@@ -67,7 +68,7 @@ impl Metrics {
         let history = self.history.lock();
         let newest = history.sample_until(&reading);
         let samples = || history.samples.iter().chain(&newest);
-        let ages = samples().map(|it| reading.taken.duration_since(it.taken).as_secs());
+        let ages = samples().map(|it| reading.taken_at.duration_since(it.taken_at).as_secs());
         let mut series = Map::from_iter([("age".to_owned(), ages.collect())]);
         for (index, (name, _)) in reading.measures.iter().enumerate() {
             let values = samples().map(|it| round_to_json(it.values[index].into()));
@@ -76,21 +77,21 @@ impl Metrics {
         series.into()
     }
 
-    fn reading(&self) -> Reading {
-        use Measure::{Counter, Gauge, Histogram};
+    fn reading(&self) -> MetricsReading {
+        use MetricValue::{Counter, Gauge, Histogram};
         let requests = self.rpcs.values().map(|it| it.started()).sum::<u64>();
         let errors = self.rpcs.values().map(|it| it.failed()).sum::<u64>();
         let (cpu_seconds, resident_bytes) = process::usage();
         let measures = vec![
             ("requests", Counter(requests as f64)),
             ("errors", Counter(errors as f64)),
-            ("latency", Histogram(buckets(&self.request_duration))),
+            ("latency", Histogram(sum_buckets(&self.request_duration))),
             ("puts", Counter(self.mvcc_put.get() as f64)),
             ("ranges", Counter(self.mvcc_range.get() as f64)),
             ("proposals_pending", read_gauge(&self.proposals_pending)),
-            ("log_sync", Histogram(buckets(&self.wal_fsync))),
-            ("store_commit", Histogram(buckets(&self.backend_commit))),
-            ("round_trip", Histogram(buckets(&self.peer_round_trip))),
+            ("log_sync", Histogram(sum_buckets(&self.wal_fsync))),
+            ("store_commit", Histogram(sum_buckets(&self.backend_commit))),
+            ("round_trip", Histogram(sum_buckets(&self.peer_round_trip))),
             ("store_size", read_gauge(&self.mvcc_db_size)),
             ("store_in_use", read_gauge(&self.mvcc_db_size_in_use)),
             ("keys", read_gauge(&self.debugging_mvcc_keys)),
@@ -100,7 +101,7 @@ impl Metrics {
             ("memory", Gauge(resident_bytes as f64)),
             ("leader_changes", Gauge(self.leader_changes_seen.get() as f64)),
         ];
-        Reading { taken: Instant::now(), measures }
+        MetricsReading { taken_at: Instant::now(), measures }
     }
 }
 
@@ -109,28 +110,31 @@ fn round_to_json(value: f64) -> Value {
     json!((value * 1e5).round() / 1e5)
 }
 
-fn read_gauge(gauge: &prometheus::IntGauge) -> Measure {
-    Measure::Gauge(gauge.get() as f64)
+fn read_gauge(gauge: &prometheus::IntGauge) -> MetricValue {
+    MetricValue::Gauge(gauge.get() as f64)
 }
 
 impl History {
-    /// Returns the sample between the last reading and `reading`, or `None` if they are too close together.
-    fn sample_until(&self, reading: &Reading) -> Option<Sample> {
+    /// Computes the rates and percentiles between the previous reading of the metrics and `reading`. Returns
+    /// `None` if there is no previous reading, or if it is too recent.
+    fn sample_until(&self, reading: &MetricsReading) -> Option<Sample> {
         let before = self.last_reading.as_ref()?;
-        let span = reading.taken.duration_since(before.taken);
+        let span = reading.taken_at.duration_since(before.taken_at);
         let values =
             before.measures.iter().zip(&reading.measures).map(|((_, old), (_, new))| {
                 match (old, new) {
-                    (Measure::Counter(old), Measure::Counter(new)) => {
+                    (MetricValue::Counter(old), MetricValue::Counter(new)) => {
                         (new - old) / span.as_secs_f64()
                     }
-                    (Measure::Histogram(old), Measure::Histogram(new)) => percentile(old, new),
-                    (_, Measure::Gauge(value)) => *value,
+                    (MetricValue::Histogram(old), MetricValue::Histogram(new)) => {
+                        p99_between(old, new)
+                    }
+                    (_, MetricValue::Gauge(value)) => *value,
                     _ => f64::NAN,
                 }
             });
         (span >= RATE_INTERVAL_MIN).then(|| Sample {
-            taken: reading.taken,
+            taken_at: reading.taken_at,
             values: values.map(|value| value as f32).collect(),
         })
     }
@@ -138,7 +142,7 @@ impl History {
 
 /// Returns the 99th percentile of the values between two readings, as Prometheus interpolates it. Returns NaN
 /// if there are none.
-fn percentile(old: &[(f64, f64)], new: &[(f64, f64)]) -> f64 {
+fn p99_between(old: &[(f64, f64)], new: &[(f64, f64)]) -> f64 {
     let added = |index: usize| new[index].1 - old.get(index).map_or(0.0, |(_, count)| *count);
     let rank = 0.99 * new.len().checked_sub(1).map_or(0.0, added);
     if rank <= 0.0 {
@@ -166,9 +170,9 @@ mod tests {
     fn a_percentile_covers_only_the_values_between_two_readings() {
         let histogram = |fast, all| [(1.0, fast), (2.0, all), (f64::INFINITY, all)];
         let old = histogram(1000.0, 1000.0);
-        assert_eq!(percentile(&old, &histogram(1000.0, 1100.0)), 1.99);
-        assert_eq!(percentile(&[], &old), 0.99);
-        assert!(percentile(&old, &old).is_nan() && percentile(&[], &[]).is_nan());
+        assert_eq!(p99_between(&old, &histogram(1000.0, 1100.0)), 1.99);
+        assert_eq!(p99_between(&[], &old), 0.99);
+        assert!(p99_between(&old, &old).is_nan() && p99_between(&[], &[]).is_nan());
     }
 
     #[test]
@@ -176,7 +180,7 @@ mod tests {
         let metrics = Metrics::new(Level::Basic, "");
         for _ in 0..SAMPLES_MAX + 5 {
             if let Some(reading) = &mut metrics.history.lock().last_reading {
-                reading.taken -= SAMPLE_INTERVAL;
+                reading.taken_at -= SAMPLE_INTERVAL;
             }
             metrics.mvcc_put.inc_by(50);
             metrics.record_sample();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use prometheus::{Counter, IntGauge, Registry};
 use rustix::process::{Resource, getrlimit};
 
-use super::table::{clamped, register};
+use super::table::{register, to_gauge_value};
 
 /// Clock ticks per second in `/proc`. Linux uses 100 on every architecture.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -39,11 +39,11 @@ pub struct ProcessStats {
 impl ProcessStats {
     /// Reads the current values. A value that cannot be read is 0.
     pub fn read() -> ProcessStats {
-        let status = read("self/status");
-        let stat = read("self/stat");
-        let system_stat = read("stat");
+        let status = read_proc_file("self/status");
+        let stat = read_proc_file("self/stat");
+        let system_stat = read_proc_file("stat");
         let listing = kvd_os::procfs().and_then(|procfs| fs::read_dir(procfs.join("self/fd")).ok());
-        // The listing itself takes one descriptor.
+        // Subtract the descriptor that is open to list the directory.
         let open_fds = listing.map_or(0, |dir| dir.count().saturating_sub(1));
         ProcessStats {
             resident_bytes: status_bytes(&status, "VmRSS:"),
@@ -60,8 +60,8 @@ impl ProcessStats {
 
 /// Reads the CPU time of this process in seconds, and its resident memory in bytes.
 pub(super) fn usage() -> (f64, u64) {
-    let resident_bytes = status_bytes(&read("self/status"), "VmRSS:");
-    (cpu_seconds(&read("self/stat")), resident_bytes)
+    let resident_bytes = status_bytes(&read_proc_file("self/status"), "VmRSS:");
+    (cpu_seconds(&read_proc_file("self/stat")), resident_bytes)
 }
 
 fn cpu_seconds(stat: &str) -> f64 {
@@ -81,12 +81,12 @@ pub fn recent_private_bytes() -> u64 {
 }
 
 fn private_bytes() -> u64 {
-    status_bytes(&read("self/status"), "RssAnon:")
+    status_bytes(&read_proc_file("self/status"), "RssAnon:")
 }
 
 /// Returns the content of a file in `/proc`, or an empty string on failure. These files report a size of 0,
 /// so [`fs::read_to_string`] would use many small reads.
-fn read(name: &str) -> String {
+fn read_proc_file(name: &str) -> String {
     let Some(path) = kvd_os::procfs().map(|procfs| procfs.join(name)) else {
         return String::new();
     };
@@ -160,15 +160,15 @@ impl ProcessMetrics {
     /// Updates the metrics from the current statistics.
     pub(super) fn refresh(&self) {
         let stats = ProcessStats::read();
-        self.resident.set(clamped(stats.resident_bytes));
-        self.virtual_bytes.set(clamped(stats.virtual_bytes));
+        self.resident.set(to_gauge_value(stats.resident_bytes));
+        self.virtual_bytes.set(to_gauge_value(stats.virtual_bytes));
         self.virtual_max.set(stats.virtual_max_bytes as f64);
         // Concurrent scrapes may finish in any order, and a counter must never decrease.
         self.cpu.inc_by((stats.cpu_seconds - self.cpu.get()).max(0.0));
         self.start.set(stats.start_seconds);
-        self.open_fds.set(clamped(stats.open_fds));
-        self.max_fds.set(clamped(stats.max_fds));
-        self.os_fd_used.set(clamped(stats.open_fds));
-        self.os_fd_limit.set(clamped(stats.max_fds));
+        self.open_fds.set(to_gauge_value(stats.open_fds));
+        self.max_fds.set(to_gauge_value(stats.max_fds));
+        self.os_fd_used.set(to_gauge_value(stats.open_fds));
+        self.os_fd_limit.set(to_gauge_value(stats.max_fds));
     }
 }

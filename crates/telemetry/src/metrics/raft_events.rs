@@ -6,13 +6,13 @@ use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 use prometheus::IntGaugeVec;
 
-use super::{Metrics, clamped};
+use super::{Metrics, to_gauge_value};
 
-/// Failed proposals are not counted here, because the caller of a proposal counts them once.
+/// Records the duration and size of WAL writes, and the duration of WAL syncs.
 impl kvd_raft::wal::Events for Metrics {
     fn wal_write(&self, took: Duration, bytes: usize) {
         self.table.wal_write.observe(took.as_secs_f64());
-        self.table.wal_write_bytes.add(clamped(bytes as u64));
+        self.table.wal_write_bytes.add(to_gauge_value(bytes as u64));
     }
 
     fn wal_fsync(&self, took: Duration) {
@@ -23,21 +23,21 @@ impl kvd_raft::wal::Events for Metrics {
 impl kvd_raft::Events for Metrics {
     fn peer_sent(&self, to: MemberId, bytes: u64) {
         self.peer(to).sent_bytes.inc_by(bytes);
-        self.v2.sent();
+        self.v2.count_sent_message();
     }
 
     fn peer_received(&self, from: MemberId, bytes: u64) {
         self.peer(from).received_bytes.inc_by(bytes);
-        self.v2.received();
+        self.v2.count_received_message();
     }
 
     fn peer_round_trip(&self, to: MemberId, took: Duration) {
         self.peer(to).round_trip.observe(took.as_secs_f64());
-        self.v2.answered(to, took);
+        self.v2.record_round_trip(to, took);
     }
 
     fn peer_failed(&self, to: MemberId) {
-        self.v2.failed(to);
+        self.v2.count_send_failure(to);
         self.table.peer_sent_failures.with_label_values(&[&format!("{to:x}")]).inc();
         self.table.heartbeat_send_failures.inc();
     }
@@ -56,11 +56,11 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn peer_connected(&self, to: MemberId) {
-        self.set_active(to, 1);
+        self.set_peer_active(to, 1);
     }
 
     fn peer_disconnected(&self, to: MemberId) {
-        self.set_active(to, 0);
+        self.set_peer_active(to, 0);
         if let Some(local) = self.local_id.get() {
             self.table.disconnected_peers.with_label_values(&[local, &format!("{to:x}")]).inc();
         }
@@ -82,14 +82,14 @@ impl kvd_raft::Events for Metrics {
 
     fn snapshot_sent_bytes(&self, to: MemberId, bytes: u64, estimated_total: u64) {
         let to = format!("{to:x}");
-        set(&self.table.snapshot_send_bytes, &to, bytes);
-        set(&self.table.snapshot_send_size, &to, estimated_total);
+        set_peer_gauge(&self.table.snapshot_send_bytes, &to, bytes);
+        set_peer_gauge(&self.table.snapshot_send_size, &to, estimated_total);
     }
 
     fn snapshot_received_bytes(&self, from: MemberId, bytes: u64, estimated_total: u64) {
         let from = format!("{from:x}");
-        set(&self.table.snapshot_receive_bytes, &from, bytes);
-        set(&self.table.snapshot_receive_size, &from, estimated_total);
+        set_peer_gauge(&self.table.snapshot_receive_bytes, &from, bytes);
+        set_peer_gauge(&self.table.snapshot_receive_size, &from, estimated_total);
     }
 
     fn snapshot_receiving(&self, from: MemberId) {
@@ -133,7 +133,7 @@ impl kvd_raft::Events for Metrics {
 }
 
 /// Sets a gauge's series for one peer.
-fn set(gauge: &IntGaugeVec, peer: &str, value: u64) {
+fn set_peer_gauge(gauge: &IntGaugeVec, peer: &str, value: u64) {
     let value = i64::try_from(value).unwrap_or(i64::MAX);
     gauge.with_label_values(&[peer]).set(value);
 }

@@ -12,14 +12,14 @@ use kvd_base::log_limit::LogLimit;
 
 /// A duration threshold, and the rate limit for its warnings.
 #[derive(Debug)]
-pub struct Slow {
+pub struct SlowLog {
     limit_nanos: AtomicU64,
-    lines: LogLimit,
+    log_limit: LogLimit,
 }
 
-impl Slow {
-    pub(super) fn new(limit: Duration) -> Slow {
-        Slow { limit_nanos: AtomicU64::new(nanos(limit)), lines: LogLimit::ten_a_second() }
+impl SlowLog {
+    pub(super) fn new(limit: Duration) -> SlowLog {
+        SlowLog { limit_nanos: AtomicU64::new(nanos(limit)), log_limit: LogLimit::ten_a_second() }
     }
 
     /// Sets the threshold above which a duration is slow.
@@ -32,23 +32,28 @@ impl Slow {
     }
 
     /// Returns true if `took` is above the limit.
-    pub fn is(&self, took: Duration) -> bool {
+    pub fn is_slow(&self, took: Duration) -> bool {
         took > self.limit()
     }
 
-    /// Warns if a unary request was slow. The line does not hold the request itself. Source: etcd
+    /// Warns if a unary request was slow. The log line omits the request's content. Source: etcd
     /// `v3rpc/interceptor.go`, `logUnaryRequestStats`.
-    pub(super) fn request(&self, path: &str, remote: Option<SocketAddr>, took: Duration) {
-        if !self.is(took) {
+    pub(super) fn warn_if_slow_request(
+        &self,
+        path: &str,
+        remote: Option<SocketAddr>,
+        took: Duration,
+    ) {
+        if !self.is_slow(took) {
             return;
         }
-        if let Some(left_out) = self.lines.admit("slow", Instant::now()) {
+        if let Some(suppressed) = self.log_limit.admit("slow", Instant::now()) {
             let remote = remote.map_or_else(String::new, |remote| remote.to_string());
             tracing::warn!(
                 "time spent" = ?took,
                 remote,
                 "response type" = path,
-                "left out" = left_out,
+                "left out" = suppressed,
                 "request stats"
             );
         }
@@ -56,14 +61,14 @@ impl Slow {
 
     /// Warns of a command that was slow to apply. Source: etcd `txn/util.go`,
     /// `warnOfExpensiveGenericRequest`.
-    pub(super) fn apply(&self, name: &str, log_index: LogIndex, took: Duration) {
-        if let Some(left_out) = self.lines.admit("slow", Instant::now()) {
+    pub(super) fn warn_of_slow_apply(&self, name: &str, log_index: LogIndex, took: Duration) {
+        if let Some(suppressed) = self.log_limit.admit("slow", Instant::now()) {
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.limit(),
                 request = name,
                 "log index" = log_index.0,
-                "left out" = left_out,
+                "left out" = suppressed,
                 "apply request took too long"
             );
         }
@@ -80,10 +85,10 @@ mod tests {
 
     #[test]
     fn only_a_duration_above_the_limit_is_slow() {
-        let slow = Slow::new(Duration::from_millis(5));
-        assert!(!slow.is(Duration::from_millis(5)));
-        assert!(slow.is(Duration::from_millis(6)));
+        let slow = SlowLog::new(Duration::from_millis(5));
+        assert!(!slow.is_slow(Duration::from_millis(5)));
+        assert!(slow.is_slow(Duration::from_millis(6)));
         slow.set_limit(Duration::from_secs(1));
-        assert!(!slow.is(Duration::from_millis(6)));
+        assert!(!slow.is_slow(Duration::from_millis(6)));
     }
 }

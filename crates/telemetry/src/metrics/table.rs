@@ -19,7 +19,7 @@ pub static REFUSALS: LazyLock<IntCounterVec> = LazyLock::new(|| {
 });
 
 /// The definition of a metric.
-struct Row {
+struct MetricDefinition {
     name: &'static str,
     help: &'static str,
     labels: &'static [&'static str],
@@ -27,7 +27,7 @@ struct Row {
     buckets: (f64, f64, usize),
 }
 
-impl Row {
+impl MetricDefinition {
     fn options(&self) -> Opts {
         Opts::new(self.name, self.help.trim())
     }
@@ -39,49 +39,49 @@ impl Row {
     }
 }
 
-/// A metric type that can be built from a [`Row`].
-trait FromRow: Sized {
-    fn from_row(row: &Row) -> Result<Self>;
+/// A metric type that can be built from a [`MetricDefinition`].
+trait FromDefinition: Sized {
+    fn from_definition(row: &MetricDefinition) -> Result<Self>;
 }
 
-impl FromRow for IntCounter {
-    fn from_row(row: &Row) -> Result<Self> {
+impl FromDefinition for IntCounter {
+    fn from_definition(row: &MetricDefinition) -> Result<Self> {
         IntCounter::with_opts(row.options())
     }
 }
 
-impl FromRow for IntGauge {
-    fn from_row(row: &Row) -> Result<Self> {
+impl FromDefinition for IntGauge {
+    fn from_definition(row: &MetricDefinition) -> Result<Self> {
         IntGauge::with_opts(row.options())
     }
 }
 
-impl FromRow for Histogram {
-    fn from_row(row: &Row) -> Result<Self> {
+impl FromDefinition for Histogram {
+    fn from_definition(row: &MetricDefinition) -> Result<Self> {
         Histogram::with_opts(row.histogram()?)
     }
 }
 
-impl FromRow for IntCounterVec {
-    fn from_row(row: &Row) -> Result<Self> {
+impl FromDefinition for IntCounterVec {
+    fn from_definition(row: &MetricDefinition) -> Result<Self> {
         IntCounterVec::new(row.options(), row.labels)
     }
 }
 
-impl FromRow for IntGaugeVec {
-    fn from_row(row: &Row) -> Result<Self> {
+impl FromDefinition for IntGaugeVec {
+    fn from_definition(row: &MetricDefinition) -> Result<Self> {
         IntGaugeVec::new(row.options(), row.labels)
     }
 }
 
-impl FromRow for HistogramVec {
-    fn from_row(row: &Row) -> Result<Self> {
+impl FromDefinition for HistogramVec {
+    fn from_definition(row: &MetricDefinition) -> Result<Self> {
         HistogramVec::new(row.histogram()?, row.labels)
     }
 }
 
 /// Converts a value for a gauge, saturating at `i64::MAX`.
-pub(super) fn clamped(value: u64) -> i64 {
+pub(super) fn to_gauge_value(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
@@ -89,7 +89,8 @@ pub(super) fn register<M>(registry: &Registry, metric: Result<M>) -> M
 where
     M: Collector + Clone + 'static,
 {
-    // This fails only for a wrong row or a duplicate name, and then every test with metrics fails.
+    // This fails only for an invalid metric definition or a duplicate name, which any test that creates
+    // metrics would catch.
     let metric = metric.expect("a metric is well formed");
     registry.register(Box::new(metric.clone())).expect("names of metrics are unique");
     metric
@@ -98,7 +99,7 @@ where
 macro_rules! metrics {
     ($($(#[doc = $help:literal])+ $field:ident: $type:ident = $name:literal
         $([$($label:literal),*])? $(, $buckets:expr)?;)*) => {
-        /// The plain metrics. Callers set or add to them directly.
+        /// The counters, gauges and histograms that callers update directly.
         pub struct Table {
             $(
                 $(#[doc = $help])+
@@ -112,7 +113,7 @@ macro_rules! metrics {
             pub(super) fn register(registry: &Registry) -> Table {
                 register(registry, Ok(REFUSALS.clone()));
                 Table {
-                    $($field: register(registry, $type::from_row(&Row {
+                    $($field: register(registry, $type::from_definition(&MetricDefinition {
                         name: $name,
                         help: concat!($($help),+),
                         labels: &[$($($label),*)?],
@@ -125,11 +126,11 @@ macro_rules! metrics {
 }
 
 /// Buckets from 1 ms to 8 s. etcd uses them for the disk.
-const DISK: (f64, f64, usize) = (0.001, 2.0, 14);
+const DISK_BUCKETS: (f64, f64, usize) = (0.001, 2.0, 14);
 /// Buckets from 0.1 ms to 52 s.
-const WORK: (f64, f64, usize) = (0.0001, 2.0, 20);
+const WORK_BUCKETS: (f64, f64, usize) = (0.0001, 2.0, 20);
 /// Buckets from 0.1 s to 51 s.
-const LONG: (f64, f64, usize) = (0.1, 2.0, 10);
+const LONG_BUCKETS: (f64, f64, usize) = (0.1, 2.0, 10);
 
 metrics! {
     /// The current revision of auth store.
@@ -178,12 +179,12 @@ metrics! {
     quota_backend_bytes: IntGauge = "etcd_server_quota_backend_bytes";
     /// Duration of requests from proposal or read to result.
     request_duration: HistogramVec = "etcd_server_request_duration_seconds" ["type", "success"],
-        DISK;
+        DISK_BUCKETS;
     /// Duration of applying commands.
     apply_duration: HistogramVec = "etcd_server_apply_duration_seconds"
-        ["version", "op", "success"], WORK;
+        ["version", "op", "success"], WORK_BUCKETS;
     /// Duration of range requests.
-    range_duration: HistogramVec = "etcd_server_range_duration_seconds" ["success"], WORK;
+    range_duration: HistogramVec = "etcd_server_range_duration_seconds" ["success"], WORK_BUCKETS;
     /// The number of client requests by API version.
     client_requests: IntCounterVec = "etcd_server_client_requests_total"
         ["type", "client_api_version"];
@@ -210,9 +211,9 @@ metrics! {
         ["server_id", "alarm_type"];
 
     /// Duration of syncing the write-ahead log.
-    wal_fsync: Histogram = "etcd_disk_wal_fsync_duration_seconds", DISK;
+    wal_fsync: Histogram = "etcd_disk_wal_fsync_duration_seconds", DISK_BUCKETS;
     /// Duration of writing the write-ahead log, without the sync.
-    wal_write: Histogram = "etcd_disk_wal_write_duration_seconds", DISK;
+    wal_write: Histogram = "etcd_disk_wal_write_duration_seconds", DISK_BUCKETS;
     /// The number of bytes written to the write-ahead log.
     wal_write_bytes: IntGauge = "etcd_disk_wal_write_bytes_total";
     /// 1 while the write-ahead log may lack entries that this member has acknowledged, 0 otherwise.
@@ -222,7 +223,7 @@ metrics! {
     /// Age of the oldest pending write or sync of the log or the store. The disk counts as hung after 20 s.
     disk_pending_sync: IntGauge = "kvd_disk_pending_sync_seconds";
     /// Duration of making a batch durable in the storage engine.
-    backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK;
+    backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK_BUCKETS;
     /// Duration of defragmentations.
     backend_defrag: Histogram = "etcd_disk_backend_defrag_duration_seconds", (0.1, 2.0, 13);
     /// Duration of writing a snapshot of the store.
@@ -231,11 +232,11 @@ metrics! {
     defrag_inflight: IntGauge = "etcd_disk_defrag_inflight";
 
     /// Duration of syncing a snapshot file.
-    snap_fsync: Histogram = "etcd_snap_fsync_duration_seconds", DISK;
+    snap_fsync: Histogram = "etcd_snap_fsync_duration_seconds", DISK_BUCKETS;
     /// Duration of syncing a received store.
-    snap_db_fsync: Histogram = "etcd_snap_db_fsync_duration_seconds", DISK;
+    snap_db_fsync: Histogram = "etcd_snap_db_fsync_duration_seconds", DISK_BUCKETS;
     /// Duration of saving a received store.
-    snap_db_save: Histogram = "etcd_snap_db_save_total_duration_seconds", LONG;
+    snap_db_save: Histogram = "etcd_snap_db_save_total_duration_seconds", LONG_BUCKETS;
 
     /// The size of the store on disk in bytes.
     mvcc_db_size: IntGauge = "etcd_mvcc_db_total_size_in_bytes";
@@ -287,7 +288,7 @@ metrics! {
     snapshot_send_inflights: IntGaugeVec = "etcd_network_snapshot_send_inflights_total" ["To"];
     /// Duration of sending snapshots.
     snapshot_send_duration: HistogramVec = "etcd_network_snapshot_send_total_duration_seconds"
-        ["To"], LONG;
+        ["To"], LONG_BUCKETS;
     /// The number of snapshots received from a peer.
     snapshot_receive_success: IntCounterVec = "etcd_network_snapshot_receive_success" ["From"];
     /// The number of snapshots that could not be received from a peer.
@@ -297,7 +298,7 @@ metrics! {
         ["From"];
     /// Duration of receiving snapshots.
     snapshot_receive_duration: HistogramVec =
-        "etcd_network_snapshot_receive_total_duration_seconds" ["From"], LONG;
+        "etcd_network_snapshot_receive_total_duration_seconds" ["From"], LONG_BUCKETS;
     /// The number of bytes sent so far in the current or last snapshot transfer to a peer.
     snapshot_send_bytes: IntGaugeVec = "kvd_network_snapshot_send_bytes" ["To"];
     /// The approximate size in bytes of the current or last snapshot sent to a peer.

@@ -99,7 +99,7 @@ fn counts_proposals_status_and_requests() {
         voters: vec![MemberId(5)],
         ..kvd_raft::Status::default()
     };
-    metrics.raft_status(&status, MemberId(5));
+    metrics.set_raft_status(&status, MemberId(5));
     metrics.client_requests("/etcdserverpb.KV/Range", Some("3.7")).inc();
     metrics.client_requests("/etcdserverpb.Watch/Watch", Some("unknown")).inc();
     for number in 0..2 * API_VERSIONS_MAX {
@@ -107,8 +107,8 @@ fn counts_proposals_status_and_requests() {
     }
     metrics.client_requests("/etcdserverpb.KV/Range", Some("3.7")).inc();
     metrics.reads.range.observe(false, Duration::from_millis(3));
-    metrics.health(true);
-    metrics.health_check("readyz", "non_learner", false);
+    metrics.count_health_response(true);
+    metrics.count_health_check("readyz", "non_learner", false);
     let text = metrics.render();
     assert_eq!(value(&text, "etcd_server_proposals_pending"), 0.0);
     assert_eq!(value(&text, "etcd_server_proposals_failed_total"), 1.0);

@@ -15,9 +15,9 @@ use kvd_raft::{Role, Status};
 use parking_lot::Mutex;
 use serde_json::json;
 
-/// A kind of operation.
+/// A kind of v2 API operation, as `/v2/stats/store` counts them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum OperationKind {
     /// A read.
     Get,
     /// A plain PUT.
@@ -28,39 +28,40 @@ pub enum Kind {
     Update,
     /// A POST, or a PUT with `prevExist=false`.
     Create,
-    /// A PUT that compares.
+    /// A PUT with `prevValue` or `prevIndex`.
     CompareAndSwap,
-    /// A DELETE that compares.
+    /// A DELETE with `prevValue` or `prevIndex`.
     CompareAndDelete,
 }
 
-impl Kind {
+impl OperationKind {
     /// Classifies a write request.
-    pub fn of(request: &V2Request) -> Kind {
+    pub fn of_write(request: &V2Request) -> OperationKind {
         let compares = request.prev_index != 0 || !request.prev_value.is_empty();
         match Method::try_from(request.method).unwrap_or(Method::Put) {
-            Method::Post => Kind::Create,
-            Method::Delete if compares => Kind::CompareAndDelete,
-            Method::Delete => Kind::Delete,
+            Method::Post => OperationKind::Create,
+            Method::Delete if compares => OperationKind::CompareAndDelete,
+            Method::Delete => OperationKind::Delete,
             Method::Put => match request.prev_exist {
-                Some(false) => Kind::Create,
-                _ if compares => Kind::CompareAndSwap,
-                Some(true) => Kind::Update,
-                None => Kind::Set,
+                Some(false) => OperationKind::Create,
+                _ if compares => OperationKind::CompareAndSwap,
+                Some(true) => OperationKind::Update,
+                None => OperationKind::Set,
             },
         }
     }
 }
 
-/// Prefixes of the JSON field names, in the order of [`Kind`]. Each is followed by `Success` or `Fail`.
-const NAMES: [&str; 7] =
+/// Prefixes of the JSON field names, in the order of [`OperationKind`]. Each is followed by `Success` or
+/// `Fail`.
+const FIELD_PREFIXES: [&str; 7] =
     ["gets", "sets", "delete", "update", "create", "compareAndSwap", "compareAndDelete"];
 
 /// The statistics of the v2 store, of this member and of its followers.
 #[derive(Debug)]
 pub struct Counters {
-    /// Numbers of successes and failures, in the order of [`Kind`].
-    operations: [(AtomicU64, AtomicU64); NAMES.len()],
+    /// Numbers of successes and failures, in the order of [`OperationKind`].
+    operations: [(AtomicU64, AtomicU64); FIELD_PREFIXES.len()],
     expired: AtomicU64,
     watchers: AtomicI64,
     started: SystemTime,
@@ -101,24 +102,24 @@ impl Default for Counters {
 
 impl Counters {
     /// Counts an operation.
-    pub fn count(&self, kind: Kind, is_success: bool) {
+    pub fn count(&self, kind: OperationKind, is_success: bool) {
         let (succeeded, failed) = &self.operations[kind as usize];
         let counter = if is_success { succeeded } else { failed };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts an expired node.
-    pub fn expire(&self) {
+    /// Counts a v2 key or directory whose TTL has expired.
+    pub fn count_expiry(&self) {
         self.expired.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds `change` to the number of watches: 1 when one begins, -1 when one ends.
-    pub fn watcher(&self, change: i64) {
+    pub fn add_watchers(&self, change: i64) {
         self.watchers.fetch_add(change, Ordering::Relaxed);
     }
 
     /// Records the current leader. A change of leader resets the follower statistics.
-    pub fn leads(&self, leader: Option<MemberId>) {
+    pub fn set_leader(&self, leader: Option<MemberId>) {
         let mut now = self.leader.lock();
         if now.0 != leader {
             *now = (leader, Instant::now(), SystemTime::now());
@@ -127,17 +128,17 @@ impl Counters {
     }
 
     /// Counts a message from a peer.
-    pub fn received(&self) {
+    pub fn count_received_message(&self) {
         self.received.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a message to a peer.
-    pub fn sent(&self) {
+    pub fn count_sent_message(&self) {
         self.sent.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the round trip of a follower's response.
-    pub fn answered(&self, follower: MemberId, took: Duration) {
+    pub fn record_round_trip(&self, follower: MemberId, took: Duration) {
         let millis = took.as_secs_f64() * 1_000.0;
         let mut followers = self.followers.lock();
         let follower = followers.entry(follower).or_default();
@@ -153,14 +154,14 @@ impl Counters {
     }
 
     /// Counts a lost message to a follower.
-    pub fn failed(&self, follower: MemberId) {
+    pub fn count_send_failure(&self, follower: MemberId) {
         self.followers.lock().entry(follower).or_default().failed += 1;
     }
 
     /// Returns the response of `/v2/stats/store`.
     pub fn store_json(&self) -> String {
         let mut text = String::from("{");
-        for (name, (succeeded, failed)) in NAMES.iter().zip(&self.operations) {
+        for (name, (succeeded, failed)) in FIELD_PREFIXES.iter().zip(&self.operations) {
             let succeeded = succeeded.load(Ordering::Relaxed);
             let failed = failed.load(Ordering::Relaxed);
             // Writing to a String cannot fail.
@@ -187,9 +188,9 @@ impl Counters {
              \"startTime\":\"{at}\"}},\"recvAppendRequestCnt\":{received},\
              \"sendAppendRequestCnt\":{sent}}}",
             name = json!(name),
-            started = time(self.started),
+            started = format_time(self.started),
             uptime = format_duration(since.elapsed()),
-            at = time(at),
+            at = format_time(at),
             received = self.received.load(Ordering::Relaxed),
             sent = self.sent.load(Ordering::Relaxed),
         )
@@ -227,7 +228,7 @@ impl FollowerStats {
     }
 }
 
-fn time(time: SystemTime) -> String {
+fn format_time(time: SystemTime) -> String {
     humantime::format_rfc3339_nanos(time).to_string()
 }
 
@@ -238,10 +239,10 @@ mod tests {
     #[test]
     fn follower_latencies_are_summarised() {
         let counters = Counters::default();
-        counters.leads(Some(MemberId(0xa)));
-        counters.answered(MemberId(0xb), Duration::from_millis(2));
-        counters.answered(MemberId(0xb), Duration::from_millis(4));
-        counters.failed(MemberId(0xb));
+        counters.set_leader(Some(MemberId(0xa)));
+        counters.record_round_trip(MemberId(0xb), Duration::from_millis(2));
+        counters.record_round_trip(MemberId(0xb), Duration::from_millis(4));
+        counters.count_send_failure(MemberId(0xb));
         assert_eq!(
             counters.leader_json(MemberId(0xa)),
             "{\"leader\":\"a\",\"followers\":{\"b\":{\"latency\":{\"current\":4,\"average\":3,\

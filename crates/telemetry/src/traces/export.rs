@@ -19,10 +19,10 @@ use super::Settings;
 
 /// Maximum number of spans per batch, and how long a batch waits to fill. Both are as in OpenTelemetry's
 /// SDKs.
-const BATCH_MAX: usize = 512;
+const BATCH_SPANS_MAX: usize = 512;
 const BATCH_WAIT: Duration = Duration::from_secs(5);
 /// Time limit for the collector's response.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a batch is retried, as in OpenTelemetry's SDKs.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// The initial and the maximum backoff between retries.
@@ -41,7 +41,7 @@ fn attribute(key: &str, value: Value) -> KeyValue {
     KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }) }
 }
 
-fn message(settings: &Settings, spans: Vec<Span>) -> ExportTraceServiceRequest {
+fn build_export_request(settings: &Settings, spans: Vec<Span>) -> ExportTraceServiceRequest {
     let configured = settings.attributes.iter().map(|(name, value)| (&name[..], &value[..]));
     let mut by_name = BTreeMap::from_iter(configured);
     by_name.insert("service.name", &settings.service_name);
@@ -60,7 +60,7 @@ fn message(settings: &Settings, spans: Vec<Span>) -> ExportTraceServiceRequest {
 }
 
 /// Sends `message`, and retries for up to [`RETRY_FOR`] after transient errors.
-async fn send(
+async fn send_with_retries(
     collector: &mut TraceServiceClient<Channel>,
     settings: &Settings,
     message: ExportTraceServiceRequest,
@@ -100,7 +100,7 @@ fn is_retryable(error: &Status) -> bool {
 /// are lost.
 pub(super) async fn run(settings: Settings, mut queue: Receiver<Span>) {
     let endpoint = match Endpoint::from_shared(format!("http://{}", settings.address)) {
-        Ok(endpoint) => endpoint.timeout(TIMEOUT),
+        Ok(endpoint) => endpoint.timeout(COLLECTOR_TIMEOUT),
         Err(error) => {
             let address = settings.address;
             tracing::error!(address, %error, "traces are not exported: the address of the collector is invalid");
@@ -112,15 +112,17 @@ pub(super) async fn run(settings: Settings, mut queue: Receiver<Span>) {
     while let Some(first) = queue.recv().await {
         let mut spans = vec![first];
         let rest = async {
-            while spans.len() < BATCH_MAX
+            while spans.len() < BATCH_SPANS_MAX
                 && let Some(span) = queue.recv().await
             {
                 spans.push(span);
             }
         };
-        // A timeout ends the batch.
+        // On a timeout, send the spans that have arrived so far.
         let _late = tokio::time::timeout(BATCH_WAIT, rest).await;
-        let sent = send(&mut collector, &settings, message(&settings, spans)).await;
+        let sent =
+            send_with_retries(&mut collector, &settings, build_export_request(&settings, spans))
+                .await;
         match sent {
             Ok(()) => is_failing = false,
             Err(error) if !is_failing => {
@@ -187,8 +189,8 @@ mod tests {
         let endpoint = Endpoint::from_shared(format!("http://{}", settings.address));
         let mut client = TraceServiceClient::new(endpoint.expect("valid").connect_lazy());
         let sending = tokio::spawn(async move {
-            let message = message(&settings, vec![Span::default()]);
-            send(&mut client, &settings, message).await
+            let message = build_export_request(&settings, vec![Span::default()]);
+            send_with_retries(&mut client, &settings, message).await
         });
         drop(listener.accept().await.expect("the exporter connects"));
         let (exported, mut requests) = mpsc::unbounded_channel();

@@ -12,7 +12,7 @@ use kvd_base::amounts::counted;
 use kvd_client::{Client, Code, RateLimit};
 use serde_json::json;
 
-use super::current::{Current, can_log_in, password_without_effect, permissions};
+use super::current::{CurrentAuthState, can_log_in, fetch_permissions, password_without_effect};
 use super::file;
 use super::model::Change;
 use super::plan::{Plan, Planner};
@@ -43,7 +43,7 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
         }
     };
     let client = &session.client;
-    let current = Current::read(client, &desired).await?;
+    let current = CurrentAuthState::read(client, &desired).await?;
     let common_name = common_name(globals);
     let planner = Planner {
         desired: &desired,
@@ -56,8 +56,9 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
     let mut warnings = BTreeSet::new();
     for change in &changes {
         if !args.dry_run {
-            let warning =
-                execute(globals, client, change).await.map_err(|it| interrupted(change, it))?;
+            let warning = apply_change(globals, client, change)
+                .await
+                .map_err(|it| explain_failed_change(change, it))?;
             if let Some(warning) = warning.filter(|warning| warnings.insert(warning.clone())) {
                 notify(to, &format!("warning: {warning}"))?;
             }
@@ -86,14 +87,16 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
     Ok(())
 }
 
-/// Adds the change that failed, and the way to continue, to its failure.
-fn interrupted(change: &Change, mut failure: Failure) -> Failure {
+/// Adds the failed change, and advice on how to continue, to `failure`.
+fn explain_failed_change(change: &Change, mut failure: Failure) -> Failure {
     failure.message = format!("cannot {change}: {}", failure.message);
-    failure.with_more("After fixing this, run the command again to apply the remaining changes.\n")
+    failure.append_details(
+        "After fixing this, run the command again to apply the remaining changes.\n",
+    )
 }
 
 /// Makes one change. Returns the server's warning about it, if there is one.
-async fn execute(
+async fn apply_change(
     globals: &Globals,
     client: &Client,
     change: &Change,
@@ -105,8 +108,9 @@ async fn execute(
         }
         Change::Narrow(role, range @ KeyRange { key, end }, access) => {
             client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
-            // If another range begins at the same key, etcd may keep the old permission beside the new one.
-            if permissions(client, role).await?.get(range) != Some(access) {
+            // A grant should replace the old permission, but etcd may keep both if another of the role's
+            // ranges starts at the same key. In that case, revoke the range and grant it again.
+            if fetch_permissions(client, role).await?.get(range) != Some(access) {
                 client.role_revoke_permission(role, key.clone(), end.clone()).await?;
                 client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
             }
@@ -139,10 +143,12 @@ async fn execute(
     Ok(None)
 }
 
-/// Sets a rate limit, and takes it back if it blocks the caller, whose address only the member knows.
+/// Sets a rate limit, and reverts it if it blocks the caller. That must be tested with a request, because
+/// only the member knows the caller's address.
 async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLimit>) -> Outcome {
     client.rate_limit_set(limit.clone()).await?;
-    // The first response may use up a byte rate, which refuses only the next request.
+    // Test with two requests whether the new limit blocks us. A bytes-per-second limit may admit the first
+    // request and reject only the second.
     let probe = async {
         client.member_list(true).await?;
         client.member_list(true).await
@@ -161,13 +167,17 @@ async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLim
     ))
 }
 
-/// Logs in with each changed password, because the server also accepts one for a user who cannot have any.
+/// Verifies each changed password by logging in with it. This is needed because the server accepts a password
+/// change, without effect, for a user who was created with `--no-password`.
 async fn verify_passwords(client: &Client, planner: &Planner<'_>, changes: &[Change]) -> Outcome {
     for change in changes {
         if let Change::SetPassword(user, password) = change
             && !planner.will_be_blocked(user)
             && !can_log_in(client, user, password.expose()).await.map_err(|error| {
-                Failure::because(&format!("cannot test the new password of user {user:?}"), &error)
+                Failure::with_context(
+                    &format!("cannot test the new password of user {user:?}"),
+                    &error,
+                )
             })?
         {
             return Err(password_without_effect(user));

@@ -10,14 +10,14 @@ use kvd_api::pb::authpb;
 use kvd_client::{Client, Code, Error, PermissionType, Quota, RateLimit};
 use prost::Message as _;
 
-use super::file::Desired;
+use super::file::DesiredAuthState;
 use super::model::{Permissions, limit_key};
 use crate::commands::cluster::metrics::Metrics;
 use crate::failure::Failure;
 
-/// The state of the cluster.
+/// The users, roles, quotas and rate limits that the cluster currently has.
 #[derive(Default)]
-pub(super) struct Current {
+pub(super) struct CurrentAuthState {
     pub(super) is_enabled: bool,
     /// The roles of each user.
     pub(super) users: BTreeMap<String, BTreeSet<String>>,
@@ -26,15 +26,21 @@ pub(super) struct Current {
     pub(super) limits: BTreeMap<(String, String), RateLimit>,
 }
 
-impl Current {
-    pub(super) async fn read(client: &Client, desired: &Desired) -> Result<Current, Failure> {
-        let mut current = Current { is_enabled: is_enabled(client).await?, ..Current::default() };
+impl CurrentAuthState {
+    pub(super) async fn read(
+        client: &Client,
+        desired: &DesiredAuthState,
+    ) -> Result<CurrentAuthState, Failure> {
+        let mut current = CurrentAuthState {
+            is_enabled: is_enabled(client).await?,
+            ..CurrentAuthState::default()
+        };
         for user in client.user_list().await?.users {
             let roles = client.user_get(&user).await?.roles;
             current.users.insert(user, roles.into_iter().collect());
         }
         for role in client.role_list().await?.roles {
-            let permissions = permissions(client, &role).await?;
+            let permissions = fetch_permissions(client, &role).await?;
             current.roles.insert(role, permissions);
         }
         let has_limits = desired.quotas.iter().any(|it| !it.is_empty())
@@ -61,7 +67,7 @@ impl Current {
 
 async fn is_enabled(client: &Client) -> Result<bool, Error> {
     match client.auth_status().await {
-        // etcd 3.4 reveals the status only in its response to a login.
+        // etcd 3.4 has no AuthStatus RPC, so try to log in: the error shows whether authentication is on.
         Err(error) if error.code() == Some(Code::Unimplemented) => match can_log_in(client, "", "")
             .await
         {
@@ -73,7 +79,7 @@ async fn is_enabled(client: &Client) -> Result<bool, Error> {
 }
 
 /// Returns a role's permissions. etcd may list a range twice, and then allows what either entry allows.
-pub(super) async fn permissions(client: &Client, role: &str) -> Result<Permissions, Error> {
+pub(super) async fn fetch_permissions(client: &Client, role: &str) -> Result<Permissions, Error> {
     let mut permissions = Permissions::new();
     for permission in client.role_get(role).await?.perm {
         let access = permission.perm_type();
@@ -91,7 +97,7 @@ pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> R
     match client.with_token(None).authenticate(user, password).await {
         Ok(_) => Ok(true),
         Err(error) if error.wire() == Some(WireError::AuthFailed) => Ok(false),
-        // etcd has an error without a code for a user who was created without a password.
+        // For a user who was created without a password, etcd returns an error that only its text identifies.
         Err(Error::Etcd { message, .. }) if message.starts_with("auth: authentication failed") => {
             Ok(false)
         }
@@ -99,11 +105,13 @@ pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> R
     }
 }
 
-/// Returns true if an endpoint confirms that a certificate's common name logs in. etcd does not tell.
+/// Returns true if an endpoint confirms that it authenticates clients by their certificate's common name.
+/// etcd does not report this.
 pub(super) async fn has_certificate_login(client: &Client) -> bool {
     for endpoint in client.endpoints() {
         if let Ok(metrics) = client.metrics(endpoint).await.map(Metrics)
-            && metrics.by("kvd_setting_enabled", "setting").get("certificate_login") == Some(&1.0)
+            && metrics.sums_by_label("kvd_setting_enabled", "setting").get("certificate_login")
+                == Some(&1.0)
         {
             return true;
         }
@@ -119,23 +127,24 @@ pub(super) fn password_without_effect(user: &str) -> Failure {
     )
 }
 
-/// Returns true if `user` was created without a password. While authentication is off, only a snapshot
-/// shows that.
+/// Returns true if `user` was created without a password. Downloads a snapshot to find out, because no RPC
+/// reveals this while authentication is off.
 pub(super) async fn is_passwordless(client: &Client, user: &str) -> Result<bool, Failure> {
-    fn unreadable(error: impl std::fmt::Display) -> Failure {
+    fn snapshot_read_failure(error: impl std::fmt::Display) -> Failure {
         Failure::error(format!("cannot read the users from a temporary snapshot: {error}")).with_details(
             "Set TMPDIR to a directory with room for a snapshot. Or remove `enabled` from the file, and run \
              `kvctl auth enable` afterwards.\n",
         )
     }
-    let mut file = tempfile::tempfile().map_err(unreadable)?;
+    let mut file = tempfile::tempfile().map_err(snapshot_read_failure)?;
     let mut snapshot = client.snapshot().await?;
     while let Some(piece) = snapshot.next().await? {
-        file.write_all(&piece).map_err(unreadable)?;
+        file.write_all(&piece).map_err(snapshot_read_failure)?;
     }
-    let reader = kvd_bbolt::Reader::open(file).map_err(unreadable)?;
-    let record = reader.get(b"authUsers", user.as_bytes()).map_err(unreadable)?;
-    let record = record.ok_or_else(|| unreadable(format!("it lacks the user {user:?}")))?;
-    let options = authpb::User::decode(&record[..]).map_err(unreadable)?.options;
+    let reader = kvd_bbolt::Reader::open(file).map_err(snapshot_read_failure)?;
+    let record = reader.get(b"authUsers", user.as_bytes()).map_err(snapshot_read_failure)?;
+    let record =
+        record.ok_or_else(|| snapshot_read_failure(format!("it lacks the user {user:?}")))?;
+    let options = authpb::User::decode(&record[..]).map_err(snapshot_read_failure)?.options;
     Ok(options.is_some_and(|options| options.no_password))
 }

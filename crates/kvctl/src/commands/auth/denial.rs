@@ -15,9 +15,9 @@ use crate::args::{Command, Globals};
 use crate::commands::bytes;
 use crate::commands::session::{Identity, Session, common_name};
 
-/// Returns the lines that follow the error. Returns nothing if the cluster does not tell in time, or if the
-/// command also uses another cluster, which may be the one that refused.
-pub(crate) async fn explain(globals: &Globals, command: &Command) -> String {
+/// Returns the explanation to print with the error. It is empty if the cluster does not respond in time, or
+/// if the command also uses another cluster, which may be the one that refused.
+pub(crate) async fn explain_denial(globals: &Globals, command: &Command) -> String {
     if matches!(command, Command::MakeMirror(_) | Command::Mirror(_) | Command::Follow(_)) {
         return String::new();
     }
@@ -37,19 +37,20 @@ pub(crate) async fn explain(globals: &Globals, command: &Command) -> String {
         Ok(Ok(Some(grants))) => {
             format!(
                 "{}{}.\n",
-                requirement(command),
-                grants.explain(access(command), &requested(command))
+                describe_required_permission(command),
+                grants.explain(required_access(command), &requested_ranges(command))
             )
         }
         Ok(Err(error)) if is_unknown_user(&error) => format!(
             "No user is named {user:?}: ask an administrator to add that user, or pass --user NAME.\n"
         ),
-        // The command has an error to report already.
+        // Ignore a failure here, because the command already has an error to report.
         Ok(Ok(None) | Err(_)) | Err(_) => String::new(),
     }
 }
 
-/// Returns `None` for an administrator, whose permissions explain no refusal.
+/// Reads the permissions of `user`. Returns `None` for an administrator, whose permissions cannot be the
+/// cause of a refusal.
 async fn read_grants(client: &Client, user: &str) -> Result<Option<Grants>, Error> {
     let roles = client.user_get(user).await?.roles;
     if roles.iter().any(|role| role == ROOT) {
@@ -67,16 +68,16 @@ async fn read_grants(client: &Client, user: &str) -> Result<Option<Grants>, Erro
     Ok(Some(Grants::new(user, permissions)))
 }
 
-/// Returns true if a request for the caller's own account failed because there is none. The first error is
-/// kvd's, and the second etcd's.
+/// Returns true if a request for the caller's own user failed because that user does not exist. kvd reports
+/// this as `PermissionDenied`, and etcd as `UserNameNotFound`.
 fn is_unknown_user(error: &Error) -> bool {
     matches!(error.wire(), Some(WireError::PermissionDenied | WireError::UserNameNotFound))
 }
 
 /// Returns a line with the permission that a command needs, if its arguments do not make that obvious.
-fn requirement(command: &Command) -> String {
+fn describe_required_permission(command: &Command) -> String {
     match command {
-        Command::Lock(_) | Command::Elect(_) => match requested(command).first() {
+        Command::Lock(_) | Command::Elect(_) => match requested_ranges(command).first() {
             Some(range) => format!("This command uses the keys under {}.\n", quote(&range.key)),
             None => String::new(),
         },
@@ -107,7 +108,7 @@ fn requirement(command: &Command) -> String {
 }
 
 /// Returns the kind of access that a command needs to the keys that it names.
-fn access(command: &Command) -> Type {
+fn required_access(command: &Command) -> Type {
     match command {
         Command::Get(_)
         | Command::Watch(_)
@@ -124,7 +125,7 @@ fn access(command: &Command) -> Type {
 }
 
 /// Returns the keys and prefixes that the command line names.
-fn requested(command: &Command) -> Vec<KeyRange> {
+fn requested_ranges(command: &Command) -> Vec<KeyRange> {
     let (words, is_prefix): (Option<&[OsString]>, bool) = match command {
         Command::Get(args) if args.keys.len() == 1 && !args.from_key => {
             (Some(&args.keys), args.prefix)
@@ -142,8 +143,8 @@ fn requested(command: &Command) -> Vec<KeyRange> {
         Command::Find(args) => (args.words.get(1..), true),
         Command::Revert(args) => (Some(&args.words), true),
         Command::Tree(args) => (Some(&args.words), true),
-        Command::Lock(args) => return queue(&args.words),
-        Command::Elect(args) => return queue(&args.words),
+        Command::Lock(args) => return lock_key_ranges(&args.words),
+        Command::Elect(args) => return lock_key_ranges(&args.words),
         _ => (None, false),
     };
     let range: fn(Vec<u8>) -> KeyRange =
@@ -151,7 +152,7 @@ fn requested(command: &Command) -> Vec<KeyRange> {
     words.unwrap_or_default().iter().map(bytes).map(range).collect()
 }
 
-/// Returns the keys of the lock or election that the first word names.
-fn queue(words: &[OsString]) -> Vec<KeyRange> {
+/// Returns the key prefix `NAME/` that a lock or election uses, where `NAME` is the first argument.
+fn lock_key_ranges(words: &[OsString]) -> Vec<KeyRange> {
     Vec::from_iter(words.first().map(|name| KeyRange::prefix([&bytes(name)[..], b"/"].concat())))
 }

@@ -21,8 +21,9 @@ use crate::failure::Failure;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The content of a valid file. A kind that the file does not list is `None`, and is never pruned.
-pub(super) struct Desired {
+/// The validated content of the `auth apply` file. A section that the file omits is `None`, and `--prune`
+/// then deletes nothing of that kind.
+pub(super) struct DesiredAuthState {
     pub(super) enabled: Option<bool>,
     pub(super) users: Option<BTreeMap<String, User>>,
     pub(super) roles: Option<BTreeMap<String, Permissions>>,
@@ -30,7 +31,7 @@ pub(super) struct Desired {
     pub(super) limits: Option<BTreeMap<(String, String), RateLimit>>,
 }
 
-impl Desired {
+impl DesiredAuthState {
     /// Returns warnings about values that are valid, but probably not what their author meant.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -60,56 +61,58 @@ pub(super) struct User {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a map with users, roles, quotas, limits or enabled")]
-struct Document {
+struct AuthDocument {
     enabled: Option<bool>,
-    #[serde(default = "List::absent")]
-    users: List<UserEntry>,
-    #[serde(default = "List::absent")]
-    roles: List<RoleEntry>,
-    #[serde(default = "List::absent")]
-    quotas: List<QuotaEntry>,
-    #[serde(default = "List::absent")]
-    limits: List<LimitEntry>,
+    #[serde(default = "Section::absent")]
+    users: Section<UserEntry>,
+    #[serde(default = "Section::absent")]
+    roles: Section<RoleEntry>,
+    #[serde(default = "Section::absent")]
+    quotas: Section<QuotaEntry>,
+    #[serde(default = "Section::absent")]
+    limits: Section<LimitEntry>,
 }
 
-/// A top-level key of the file.
-enum List<E> {
+/// A top-level list in the YAML file, such as `users:` or `roles:`.
+enum Section<E> {
     Absent,
-    /// The key has no value, typically because its last entry was deleted or commented out.
+    /// The YAML key is present without a value, typically because its last entry was deleted or commented
+    /// out.
     Blank,
     Entries(Vec<E>),
 }
 
-impl<E> List<E> {
-    fn absent() -> List<E> {
-        List::Absent
+impl<E> Section<E> {
+    fn absent() -> Section<E> {
+        Section::Absent
     }
 
     fn is_blank(&self) -> bool {
-        matches!(self, List::Blank)
+        matches!(self, Section::Blank)
     }
 
     fn has_value(&self) -> bool {
-        matches!(self, List::Entries(_))
+        matches!(self, Section::Entries(_))
     }
 
-    /// Checks the entries as [`index`] does. Returns `None` if the file lacks the key.
-    fn check<K: Ord, V>(
+    /// Converts each entry with `check`, and rejects duplicates. Returns `None` if the file omits this
+    /// section.
+    fn into_validated_map<K: Ord, V>(
         self,
         name: &str,
         check: impl Fn(E) -> Result<(K, V), String>,
     ) -> Result<Option<BTreeMap<K, V>>, String> {
         match self {
-            List::Absent => Ok(None),
-            List::Blank => Ok(Some(BTreeMap::new())),
-            List::Entries(entries) => index(name, entries, check).map(Some),
+            Section::Absent => Ok(None),
+            Section::Blank => Ok(Some(BTreeMap::new())),
+            Section::Entries(entries) => validate_entries(name, entries, check).map(Some),
         }
     }
 }
 
-impl<'de, E: Deserialize<'de>> Deserialize<'de> for List<E> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<List<E>, D::Error> {
-        Ok(Option::<Vec<E>>::deserialize(deserializer)?.map_or(List::Blank, List::Entries))
+impl<'de, E: Deserialize<'de>> Deserialize<'de> for Section<E> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Section<E>, D::Error> {
+        Ok(Option::<Vec<E>>::deserialize(deserializer)?.map_or(Section::Blank, Section::Entries))
     }
 }
 
@@ -161,11 +164,11 @@ struct LimitEntry {
 }
 
 /// Reads the file at `path`, or standard input for `-`. The error names the file and the entry.
-pub(super) fn read(path: &Path, prunes: bool) -> Result<Desired, Failure> {
+pub(super) fn read(path: &Path, prunes: bool) -> Result<DesiredAuthState, Failure> {
     parse(path, prunes).map_err(|why| Failure::invalid_input(format!("{}: {why}", path.display())))
 }
 
-fn parse(path: &Path, prunes: bool) -> Result<Desired, String> {
+fn parse(path: &Path, prunes: bool) -> Result<DesiredAuthState, String> {
     let text = if path == Path::new("-") {
         read_text(io::stdin())
     } else {
@@ -173,16 +176,16 @@ fn parse(path: &Path, prunes: bool) -> Result<Desired, String> {
     };
     let text = text.map_err(|error| error.to_string())?;
     text_file::check_depth(&text).map_err(|error| error.to_string())?;
-    let document: Document =
-        serde_yaml_ng::from_str(&text).map_err(|error| without_value(&error))?;
-    let Document { enabled, users, roles, quotas, limits } = document;
+    let document: AuthDocument =
+        serde_yaml_ng::from_str(&text).map_err(|error| redact_yaml_error(&error))?;
+    let AuthDocument { enabled, users, roles, quotas, limits } = document;
     let kinds = [
         ("users", users.is_blank()),
         ("roles", roles.is_blank()),
         ("quotas", quotas.is_blank()),
         ("limits", limits.is_blank()),
     ];
-    // Such a key may mean either "delete all" or "leave them alone".
+    // A top-level key without a value is ambiguous: it could mean "delete all" or "leave them alone".
     if prunes && let Some((kind, _)) = kinds.iter().find(|(_, is_blank)| *is_blank) {
         return Err(format!(
             "`{kind}:` has no value: write `{kind}: []` to prune all {kind}, or remove the key to keep them"
@@ -194,12 +197,12 @@ fn parse(path: &Path, prunes: bool) -> Result<Desired, String> {
         return Err("the file is empty: list users, roles, quotas or limits".to_owned());
     }
     let folder = path.parent().unwrap_or(path);
-    Ok(Desired {
+    Ok(DesiredAuthState {
         enabled,
-        users: users.check("users", |it| it.check(folder))?,
-        roles: roles.check("roles", RoleEntry::check)?,
-        quotas: quotas.check("quotas", QuotaEntry::check)?,
-        limits: limits.check("limits", LimitEntry::check)?,
+        users: users.into_validated_map("users", |it| it.into_user(folder))?,
+        roles: roles.into_validated_map("roles", RoleEntry::into_role)?,
+        quotas: quotas.into_validated_map("quotas", QuotaEntry::into_quota)?,
+        limits: limits.into_validated_map("limits", LimitEntry::into_rate_limit)?,
     })
 }
 
@@ -212,7 +215,7 @@ fn read_text(source: impl io::Read) -> io::Result<String> {
 }
 
 /// Returns the text of an error without the misplaced value that it quotes, which may be a password.
-fn without_value(error: &serde_yaml_ng::Error) -> String {
+fn redact_yaml_error(error: &serde_yaml_ng::Error) -> String {
     let text = error.to_string();
     // Without a space after the colon, YAML reads `password:secret` as one key.
     if let Some((place, rest)) = text.split_once("unknown field `")
@@ -228,7 +231,7 @@ fn without_value(error: &serde_yaml_ng::Error) -> String {
 }
 
 /// Checks each entry of the list `name`, and refuses two entries with the same key.
-fn index<E, K: Ord, V>(
+fn validate_entries<E, K: Ord, V>(
     name: &str,
     entries: Vec<E>,
     check: impl Fn(E) -> Result<(K, V), String>,
@@ -243,7 +246,7 @@ fn index<E, K: Ord, V>(
     Ok(map)
 }
 
-fn required(field: &str, text: Option<String>, bytes_max: usize) -> Result<String, String> {
+fn require_field(field: &str, text: Option<String>, bytes_max: usize) -> Result<String, String> {
     match text.filter(|text| !text.is_empty()) {
         None => Err(format!("{field} is missing or empty")),
         Some(text) if text.len() > bytes_max => {
@@ -253,7 +256,7 @@ fn required(field: &str, text: Option<String>, bytes_max: usize) -> Result<Strin
     }
 }
 
-fn size(field: &str, text: Option<String>) -> Result<Option<u64>, String> {
+fn parse_size_field(field: &str, text: Option<String>) -> Result<Option<u64>, String> {
     text.map(|text| {
         parse_size(&text).ok_or_else(|| format!("invalid {field} {text:?}: {SIZE_ADVICE}"))
     })
@@ -261,8 +264,8 @@ fn size(field: &str, text: Option<String>) -> Result<Option<u64>, String> {
 }
 
 impl UserEntry {
-    fn check(self, folder: &Path) -> Result<(String, User), String> {
-        let name = required("name", self.name.clone(), kvd_bbolt::KEY_BYTES_MAX)?;
+    fn into_user(self, folder: &Path) -> Result<(String, User), String> {
+        let name = require_field("name", self.name.clone(), kvd_bbolt::KEY_BYTES_MAX)?;
         if name == ROOT && !self.roles.contains(ROOT) {
             return Err("the user root must keep the role root: add it to roles".to_owned());
         }
@@ -282,7 +285,8 @@ impl UserEntry {
                 (source, text.trim_end_matches(['\r', '\n']).to_owned())
             }
             (None, Some(variable), false) => {
-                // The name is left out, because a shell may have replaced `$NAME` with the password.
+                // Do not print `variable` in the error. If the file was generated by a shell from
+                // `passwordEnv: $NAME`, it holds the password itself instead of a variable's name.
                 let text = std::env::var(variable).map_err(
                     |_| "the variable that passwordEnv names is not set, or is not UTF-8",
                 )?;
@@ -295,27 +299,28 @@ impl UserEntry {
             }
         };
         let password =
-            required(&format!("the password in {source}"), Some(text), PASSWORD_BYTES_MAX)?;
+            require_field(&format!("the password in {source}"), Some(text), PASSWORD_BYTES_MAX)?;
         Ok(Some(Secret::new(password)))
     }
 }
 
 impl RoleEntry {
-    fn check(self) -> Result<(String, Permissions), String> {
-        let name = required("name", self.name, kvd_bbolt::KEY_BYTES_MAX)?;
+    fn into_role(self) -> Result<(String, Permissions), String> {
+        let name = require_field("name", self.name, kvd_bbolt::KEY_BYTES_MAX)?;
         if name == ROOT {
             return Err(
                 "the role root is built in, and permits everything: remove this entry".to_owned()
             );
         }
-        let permissions = index("permissions", self.permissions, PermissionEntry::check)
-            .map_err(|why| format!("role {name:?}: {why}"))?;
+        let permissions =
+            validate_entries("permissions", self.permissions, PermissionEntry::into_permission)
+                .map_err(|why| format!("role {name:?}: {why}"))?;
         Ok((name, permissions))
     }
 }
 
 impl PermissionEntry {
-    fn check(self) -> Result<(KeyRange, PermissionType), String> {
+    fn into_permission(self) -> Result<(KeyRange, PermissionType), String> {
         let access =
             PermissionType::from_str_name(&self.access.to_uppercase()).ok_or_else(|| {
                 format!("invalid access {:?}: use read, write or readwrite", self.access)
@@ -342,12 +347,12 @@ impl PermissionEntry {
 }
 
 impl QuotaEntry {
-    fn check(self) -> Result<(Bytes, Quota), String> {
+    fn into_quota(self) -> Result<(Bytes, Quota), String> {
         let mut quota = Quota {
-            prefix: required("prefix", self.prefix, LIMIT_NAME_BYTES_MAX)?.into(),
-            bytes: size("bytes", self.bytes)?,
+            prefix: require_field("prefix", self.prefix, LIMIT_NAME_BYTES_MAX)?.into(),
+            bytes: parse_size_field("bytes", self.bytes)?,
             keys: self.keys,
-            history_bytes: size("historyBytes", self.history_bytes)?,
+            history_bytes: parse_size_field("historyBytes", self.history_bytes)?,
             warn_only: self.warn_only,
         };
         if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
@@ -359,11 +364,13 @@ impl QuotaEntry {
 }
 
 impl LimitEntry {
-    fn check(self) -> Result<((String, String), RateLimit), String> {
-        let bytes = size("bytes", self.bytes)?;
+    fn into_rate_limit(self) -> Result<((String, String), RateLimit), String> {
+        let bytes = parse_size_field("bytes", self.bytes)?;
         let mut limit = RateLimit { requests: self.requests, bytes, ..RateLimit::default() };
         match (self.user, self.address) {
-            (user @ Some(_), None) => limit.user = required("user", user, LIMIT_NAME_BYTES_MAX)?,
+            (user @ Some(_), None) => {
+                limit.user = require_field("user", user, LIMIT_NAME_BYTES_MAX)?
+            }
             (None, Some(address)) => limit.address = address.to_canonical().to_string(),
             _ => return Err("set either user or address".to_owned()),
         }

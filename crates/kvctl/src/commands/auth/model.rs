@@ -11,14 +11,14 @@ use kvd_base::go::size;
 use kvd_base::secret::Secret;
 use kvd_client::{PermissionType, Quota, RateLimit};
 
-use crate::commands::limits::limit::describe as describe_limit;
+use crate::commands::limits::limit::describe_limit;
 
 /// The name of both the built-in role and the user who must have it.
 pub(super) const ROOT: &str = "root";
 
 pub(super) type Permissions = BTreeMap<KeyRange, PermissionType>;
 
-/// Returns the user and the address of a limit, one of which is empty.
+/// Returns the map key that identifies a rate limit: `(user, address)`, one of which is empty.
 pub(super) fn limit_key(limit: &RateLimit) -> (String, String) {
     (limit.user.clone(), limit.address.clone())
 }

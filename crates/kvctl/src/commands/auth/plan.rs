@@ -8,22 +8,22 @@ use std::collections::BTreeMap;
 
 use kvd_client::{Client, PermissionType};
 
-use super::current::{Current, can_log_in, has_certificate_login, is_passwordless};
-use super::file::Desired;
+use super::current::{CurrentAuthState, can_log_in, has_certificate_login, is_passwordless};
+use super::file::DesiredAuthState;
 use super::model::{Change, ROOT};
-use crate::commands::limits::limit::is_shut_out;
+use crate::commands::limits::limit::blocks_all_requests;
 use crate::failure::{Failure, Outcome};
 
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
-    /// Notes on the items that were not compared or not changed.
+    /// Messages for the user, such as why a password was not compared or a user was not deleted.
     pub(super) notes: Vec<String>,
 }
 
 pub(super) struct Planner<'a> {
-    pub(super) desired: &'a Desired,
-    pub(super) current: &'a Current,
+    pub(super) desired: &'a DesiredAuthState,
+    pub(super) current: &'a CurrentAuthState,
     /// The name in `--user`.
     pub(super) login: Option<&'a str>,
     /// The common name in `--cert`.
@@ -34,14 +34,14 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Fails if the file refers to an undefined role, or would lock the caller out.
     pub(super) async fn plan(&self, client: &Client) -> Result<Plan, Failure> {
-        self.check_roles()?;
-        self.check_caller()?;
+        self.check_roles_are_defined()?;
+        self.check_caller_keeps_access()?;
         let mut plan = Plan::default();
-        self.grant(&mut plan.changes);
-        self.revoke(&mut plan);
-        plan.notes.extend(self.unlisted_users());
-        self.set_limits(&mut plan);
-        self.set_passwords(client, &mut plan).await?;
+        self.plan_grants(&mut plan.changes);
+        self.plan_revocations(&mut plan);
+        plan.notes.extend(self.unlisted_users_warning());
+        self.plan_quotas_and_limits(&mut plan);
+        self.plan_passwords(client, &mut plan).await?;
         match (self.desired.enabled, self.current.is_enabled) {
             (Some(true), false) => {
                 self.check_administrator(client).await?;
@@ -64,19 +64,21 @@ impl Planner<'_> {
         self.login.or(self.common_name) == Some(user)
     }
 
-    /// Returns true if `key` is to be deleted: the file lists its kind, but not the key.
+    /// Returns true if `--prune` deletes the user, role, quota or limit `key`. That is the case if the file
+    /// has the section `listed`, but `key` is not in it.
     fn is_pruned<K: Ord, V>(&self, listed: &Option<BTreeMap<K, V>>, key: &K) -> bool {
         self.prunes && listed.as_ref().is_some_and(|listed| !listed.contains_key(key))
     }
 
-    /// Returns true if root or the caller, neither of whom is pruned, has the role root after the run.
+    /// Returns true if the user `name` will have the role root after the run. `name` must be root or the
+    /// caller, who are never pruned.
     fn will_be_administrator(&self, name: &str) -> bool {
         let listed = self.desired.users.as_ref().and_then(|users| users.get(name));
         let roles = listed.map(|user| &user.roles).or(self.current.users.get(name));
         roles.is_some_and(|roles| roles.contains(ROOT))
     }
 
-    fn check_roles(&self) -> Outcome {
+    fn check_roles_are_defined(&self) -> Outcome {
         for (name, user) in self.desired.users.iter().flatten() {
             for role in user.roles.iter().filter(|role| *role != ROOT) {
                 let is_listed = self.desired.roles.iter().any(|roles| roles.contains_key(role));
@@ -92,7 +94,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn check_caller(&self) -> Outcome {
+    fn check_caller_keeps_access(&self) -> Outcome {
         if let Some(caller) = self.login.or(self.common_name)
             && self.current.is_enabled
             && !self.will_be_administrator(caller)
@@ -103,7 +105,7 @@ impl Planner<'_> {
             )));
         }
         for ((user, _), limit) in self.desired.limits.iter().flatten() {
-            if is_shut_out(limit) && (user == ROOT || self.is_caller(user)) {
+            if blocks_all_requests(limit) && (user == ROOT || self.is_caller(user)) {
                 return Err(Failure::invalid_input(format!(
                     "a rate of 0 would lock out the administrator {user:?}: remove it from the file's limits"
                 )));
@@ -112,7 +114,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Checks that the caller has an administrator's certificate or password once authentication is on.
+    /// Fails if turning authentication on could lock the caller out, because no administrator would have a
+    /// usable password or certificate.
     async fn check_administrator(&self, client: &Client) -> Outcome {
         if self.will_be_administrator(ROOT) {
             if self.common_name.is_some_and(|name| {
@@ -138,8 +141,8 @@ impl Planner<'_> {
         ))
     }
 
-    fn grant(&self, changes: &mut Vec<Change>) {
-        // The role works without a record, but `user get --detail` requires one.
+    fn plan_grants(&self, changes: &mut Vec<Change>) {
+        // The role root works without being created, but `user get --detail` fails unless it exists.
         let uses_root =
             self.desired.users.iter().flatten().any(|(_, user)| user.roles.contains(ROOT));
         if uses_root && !self.current.roles.contains_key(ROOT) {
@@ -151,7 +154,8 @@ impl Planner<'_> {
                 changes.push(Change::AddRole(role.clone()));
             }
             for (range, access) in permissions {
-                // A grant replaces the access to its range, so it must include the old access.
+                // A grant overwrites the role's permission for this range. Include the old access, so that
+                // nothing is revoked until all grants are done.
                 let combined = match existing.and_then(|it| it.get(range)) {
                     None => *access,
                     Some(old) if old == access || *old == PermissionType::Readwrite => continue,
@@ -171,7 +175,7 @@ impl Planner<'_> {
         }
     }
 
-    fn revoke(&self, Plan { changes, notes }: &mut Plan) {
+    fn plan_revocations(&self, Plan { changes, notes }: &mut Plan) {
         for (name, roles) in &self.current.users {
             if let Some(user) = self.desired.users.as_ref().and_then(|users| users.get(name)) {
                 let surplus = roles.difference(&user.roles);
@@ -203,8 +207,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Names the users that only `--prune` would delete, because their author may think that they are gone.
-    fn unlisted_users(&self) -> Option<String> {
+    /// Returns a warning about the users that the file omits, but that remain without `--prune`. The file's
+    /// author may believe that they are deleted.
+    fn unlisted_users_warning(&self) -> Option<String> {
         let listed = self.desired.users.as_ref().filter(|_| !self.prunes)?;
         let names: Vec<String> = (self.current.users.keys())
             .filter(|name| !listed.contains_key(*name) && *name != ROOT && !self.is_caller(name))
@@ -219,7 +224,7 @@ impl Planner<'_> {
         })
     }
 
-    fn set_limits(&self, Plan { changes, notes }: &mut Plan) {
+    fn plan_quotas_and_limits(&self, Plan { changes, notes }: &mut Plan) {
         let Planner { desired, current, .. } = self;
         for (prefix, quota) in desired.quotas.iter().flatten() {
             if current.quotas.get(prefix) != Some(quota) {
@@ -247,15 +252,15 @@ impl Planner<'_> {
         changes.extend(limits.map(|(_, limit)| Change::DeleteLimit(limit.clone())));
     }
 
-    /// Returns true if a rate of 0 refuses the user's logins after the run.
+    /// Returns true if `user` will have a rate limit of 0, which blocks logins, once the file is applied.
     pub(super) fn will_be_blocked(&self, user: &str) -> bool {
         let key = (user.to_owned(), String::new());
         let listed = self.desired.limits.as_ref().and_then(|limits| limits.get(&key));
         !self.is_pruned(&self.desired.limits, &key)
-            && listed.or(self.current.limits.get(&key)).is_some_and(is_shut_out)
+            && listed.or(self.current.limits.get(&key)).is_some_and(blocks_all_requests)
     }
 
-    async fn set_passwords(&self, client: &Client, Plan { changes, notes }: &mut Plan) -> Outcome {
+    async fn plan_passwords(&self, client: &Client, Plan { changes, notes }: &mut Plan) -> Outcome {
         let mut users = Vec::from_iter(self.desired.users.iter().flatten());
         users.retain(|(name, _)| self.current.users.contains_key(*name));
         users.sort_by_key(|(name, _)| self.is_caller(name));
@@ -266,8 +271,11 @@ impl Planner<'_> {
                 ));
                 continue;
             };
-            let is_blocked =
-                self.current.limits.get(&(name.clone(), String::new())).is_some_and(is_shut_out);
+            let is_blocked = self
+                .current
+                .limits
+                .get(&(name.clone(), String::new()))
+                .is_some_and(blocks_all_requests);
             let subject = format!("the password of user {name:?}");
             let is_kept = if !self.current.is_enabled {
                 notes.push(format!("{subject} was not compared, because authentication was off"));
@@ -279,7 +287,7 @@ impl Planner<'_> {
                 self.will_be_blocked(name)
             } else {
                 can_log_in(client, name, password.expose()).await.map_err(|error| {
-                    Failure::because(&format!("cannot compare {subject}"), &error)
+                    Failure::with_context(&format!("cannot compare {subject}"), &error)
                 })?
             };
             if !is_kept {

@@ -37,9 +37,9 @@ const CA_COMMON_NAME: &str = "kvd-ca";
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
 const PEM_LINE_BYTES: usize = 48;
-const CA_DAYS: u32 = 3653;
+const CA_VALIDITY_DAYS: u32 = 3653;
 /// A certificate's validity starts this much before its creation, to allow for clock skew.
-const BACKDATED: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(3600);
 
 /// The holder of a certificate.
 pub(super) struct Subject {
@@ -72,7 +72,7 @@ impl Authority {
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error(dir))?;
         let key = read_or_make_key(&path(dir, CA, "key"))?;
         let certificate = ca_parameters().self_signed(&key).map_err(file_error(dir))?;
-        write(&path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
+        write_atomically(&path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
         Ok(true)
     }
 
@@ -154,7 +154,7 @@ impl Authority {
     pub(super) fn issue(&self, name: &str, subject: &Subject, validity: Duration) -> Outcome {
         let file = path(&self.dir, name, "crt");
         let hosts = Vec::from_iter(subject.hosts.iter().cloned());
-        let mut parameters = parameters(&subject.common_name, validity);
+        let mut parameters = certificate_parameters(&subject.common_name, validity);
         parameters.subject_alt_names =
             CertificateParams::new(hosts).map_err(file_error(&file))?.subject_alt_names;
         parameters.is_ca = IsCa::ExplicitNoCa;
@@ -167,7 +167,7 @@ impl Authority {
         // If a certificate exists, its key must too: a new key would not match the copies that are deployed.
         let key = if file.exists() { read_key(&key_file)? } else { read_or_make_key(&key_file)? };
         let content = self.content(parameters, &key)?;
-        write(&file, &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?), 0o644)
+        write_atomically(&file, &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?), 0o644)
     }
 
     /// Renews a certificate's validity, and keeps its key, names and extensions.
@@ -175,9 +175,10 @@ impl Authority {
         let file = path(&self.dir, name, "crt");
         let position = if name == CA { self.position } else { 0 };
         let mut content =
-            Content::of(&read_certificate(&file, position)?.0).map_err(file_error(&file))?;
-        let mut parameters = parameters(name, validity);
-        // A CA keeps its start date, because members verify established connections as of their handshake.
+            Content::from_der(&read_certificate(&file, position)?.0).map_err(file_error(&file))?;
+        let mut parameters = certificate_parameters(name, validity);
+        // A renewed CA certificate keeps its old start date. Members re-verify open connections against the
+        // new certificate as of their handshake time, so a later start date would fail those connections.
         if name == CA {
             let seconds = u64::try_from(self.certificate.not_before).unwrap_or(0);
             let start = UNIX_EPOCH + Duration::from_secs(seconds);
@@ -200,7 +201,11 @@ impl Authority {
         let (before, rest) = text.split_at(start);
         let (_, after) = rest.split_once(PEM_END).unwrap_or_default();
         let mode = fs::metadata(&file).map_err(file_error(&file))?.permissions().mode();
-        write(&file, &format!("{before}{PEM_BEGIN}{}{PEM_END}{after}", self.sign(content)?), mode)
+        write_atomically(
+            &file,
+            &format!("{before}{PEM_BEGIN}{}{PEM_END}{after}", self.sign(content)?),
+            mode,
+        )
     }
 
     /// Renews the CA's certificate. The certificates that it has signed stay valid.
@@ -211,21 +216,23 @@ impl Authority {
                 "this CA certificate is not self-signed: renew it with the CA that issued it",
             ));
         }
-        self.renew(CA, DAY * CA_DAYS)?;
+        self.renew(CA, DAY * CA_VALIDITY_DAYS)?;
         (self.der, self.certificate) = read_certificate(&file, self.position)?;
         Ok(())
     }
 
-    /// Returns the content of a new certificate. Its issuer is a byte-for-byte copy of this CA's subject.
+    /// Builds the to-be-signed fields of a new certificate, with this CA's subject copied verbatim as the
+    /// issuer.
     fn content(
         &self,
         mut parameters: CertificateParams,
         key: &KeyPair,
     ) -> Result<Content, Failure> {
         let file = path(&self.dir, CA, "crt");
-        let (_, own) = x509_parser::parse_x509_certificate(&self.der).map_err(file_error(&file))?;
+        let (_, ca_certificate) =
+            x509_parser::parse_x509_certificate(&self.der).map_err(file_error(&file))?;
         let mut issuer = ca_parameters();
-        for extension in own.extensions() {
+        for extension in ca_certificate.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
                 issuer.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
                 parameters.use_authority_key_identifier_extension = true;
@@ -234,8 +241,8 @@ impl Authority {
         let draft = parameters
             .signed_by(key, &Issuer::new(issuer, &self.key))
             .map_err(file_error(&file))?;
-        let mut content = Content::of(draft.der()).map_err(file_error(&file))?;
-        content.issuer = own.subject().as_raw().to_vec();
+        let mut content = Content::from_der(draft.der()).map_err(file_error(&file))?;
+        content.issuer = ca_certificate.subject().as_raw().to_vec();
         Ok(content)
     }
 
@@ -251,13 +258,13 @@ impl Authority {
     }
 }
 
-fn parameters(common_name: &str, validity: Duration) -> CertificateParams {
+fn certificate_parameters(common_name: &str, validity: Duration) -> CertificateParams {
     let now = SystemTime::now();
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::CommonName, common_name);
     (parameters.not_before, parameters.not_after) =
-        ((now - BACKDATED).into(), (now + validity).into());
+        ((now - CLOCK_SKEW_MARGIN).into(), (now + validity).into());
     // The default serial number derives from the key, so revoking a certificate would also revoke its
     // renewal.
     parameters.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
@@ -265,7 +272,7 @@ fn parameters(common_name: &str, validity: Duration) -> CertificateParams {
 }
 
 fn ca_parameters() -> CertificateParams {
-    let mut parameters = parameters(CA_COMMON_NAME, DAY * CA_DAYS);
+    let mut parameters = certificate_parameters(CA_COMMON_NAME, DAY * CA_VALIDITY_DAYS);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters
@@ -307,13 +314,13 @@ fn read_or_make_key(file: &Path) -> Result<KeyPair, Failure> {
         return read_key(file);
     }
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(file_error(file))?;
-    write(file, &key.serialize_pem(), 0o600)?;
+    write_atomically(file, &key.serialize_pem(), 0o600)?;
     Ok(key)
 }
 
 /// Replaces a file atomically, because a member may be reading it. Preserves its owner, and follows a
 /// symlink.
-fn write(file: &Path, text: &str, mode: u32) -> Outcome {
+fn write_atomically(file: &Path, text: &str, mode: u32) -> Outcome {
     let target = fs::canonicalize(file);
     let file = target.as_deref().unwrap_or(file);
     replace_file(file, text, mode).map_err(file_error(file))
@@ -324,10 +331,10 @@ fn replace_file(file: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut new = tempfile::NamedTempFile::new_in(dir)?;
     new.write_all(text.as_bytes())?;
     if let Ok(old) = fs::metadata(file) {
-        let kept = fchown(&new, Some(old.uid()), Some(old.gid()));
+        let chown_result = fchown(&new, Some(old.uid()), Some(old.gid()));
         // Only root may change the owner. A failure is harmless if the file is world-readable.
         if mode & 0o004 == 0 {
-            kept?;
+            chown_result?;
         }
     }
     new.as_file().set_permissions(Permissions::from_mode(mode))?;

@@ -7,8 +7,8 @@ use rcgen::{KeyPair, SigningKey as _};
 use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, Tag};
 
 /// The DER tags of the `version` and `extensions` fields.
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
+const VERSION_TAG: u8 = 0xa0;
+const EXTENSIONS_TAG: u8 = 0xa3;
 /// The encoded OID of the extension `authorityKeyIdentifier`.
 const AUTHORITY_KEY_ID: &[u8] = &[6, 3, 0x55, 0x1d, 0x23];
 
@@ -26,21 +26,24 @@ pub(super) struct Content {
 }
 
 impl Content {
-    pub(super) fn of(certificate: &[u8]) -> ASN1Result<Content> {
-        let short = ASN1Error::new(ASN1ErrorKind::Eof);
-        let mut fields = elements(elements(certificate)?.first().ok_or(short)?)?;
-        let extensions = match fields.pop_if(|last| last.starts_with(&[EXTENSIONS])) {
-            Some(field) => elements(yasna::parse_der(&field, |it| it.read_tagged_der())?.value())?,
+    pub(super) fn from_der(certificate: &[u8]) -> ASN1Result<Content> {
+        let truncated = ASN1Error::new(ASN1ErrorKind::Eof);
+        let mut fields =
+            parse_der_sequence(parse_der_sequence(certificate)?.first().ok_or(truncated)?)?;
+        let extensions = match fields.pop_if(|last| last.starts_with(&[EXTENSIONS_TAG])) {
+            Some(field) => {
+                parse_der_sequence(yasna::parse_der(&field, |it| it.read_tagged_der())?.value())?
+            }
             None => Vec::new(),
         };
         let mut fields = fields.into_iter().peekable();
         Ok(Content {
-            version: fields.next_if(|first| first.starts_with(&[VERSION])).unwrap_or_default(),
-            serial: fields.next().ok_or(short)?,
-            algorithm: fields.next().ok_or(short)?,
-            issuer: fields.next().ok_or(short)?,
-            validity: fields.next().ok_or(short)?,
-            subject: fields.next().ok_or(short)?,
+            version: fields.next_if(|first| first.starts_with(&[VERSION_TAG])).unwrap_or_default(),
+            serial: fields.next().ok_or(truncated)?,
+            algorithm: fields.next().ok_or(truncated)?,
+            issuer: fields.next().ok_or(truncated)?,
+            validity: fields.next().ok_or(truncated)?,
+            subject: fields.next().ok_or(truncated)?,
             key: fields.flatten().collect(),
             extensions,
         })
@@ -55,7 +58,7 @@ impl Content {
 
     fn authority_key_id(&self) -> Option<&Vec<u8>> {
         self.extensions.iter().find(|extension| {
-            elements(extension)
+            parse_der_sequence(extension)
                 .is_ok_and(|parts| parts.first().is_some_and(|oid| oid == AUTHORITY_KEY_ID))
         })
     }
@@ -73,24 +76,24 @@ impl Content {
             self.key,
         ];
         if !self.extensions.is_empty() {
-            let list = sequence(&self.extensions);
+            let list = encode_der_sequence(&self.extensions);
             fields.push(yasna::construct_der(|it| {
                 it.write_tagged(Tag::context(3), |it| it.write_der(&list))
             }));
         }
-        let content = sequence(&fields);
+        let content = encode_der_sequence(&fields);
         let signature = key.sign(&content)?;
         let bits =
             yasna::construct_der(|it| it.write_bitvec_bytes(&signature, 8 * signature.len()));
-        Ok(sequence(&[content, self.algorithm, bits]))
+        Ok(encode_der_sequence(&[content, self.algorithm, bits]))
     }
 }
 
-fn elements(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
+fn parse_der_sequence(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
     yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|element| element.read_der()))
 }
 
-fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {
+fn encode_der_sequence(elements: &[Vec<u8>]) -> Vec<u8> {
     yasna::construct_der(|writer| {
         writer.write_sequence(|it| it.next().write_der(&elements.concat()))
     })

@@ -1,9 +1,9 @@
 use super::*;
 
-fn judge(figures: &Figures, load: Load) -> (Outcome, String) {
+fn judge(measurements: &Measurements, load: Workload) -> (Outcome, String) {
     let mut out = Vec::new();
     let mut err = Vec::new();
-    let outcome = verdict(figures, load, &mut Streams { out: &mut out, err: &mut err });
+    let outcome = print_verdict(measurements, load, &mut Streams { out: &mut out, err: &mut err });
     (outcome, String::from_utf8(out).expect("text"))
 }
 
@@ -15,18 +15,19 @@ fn loads_go_by_short_and_long_names() {
         ("l", "large", 8_000, 500),
         ("xl", "xLarge", 15_000, 1_000),
     ] {
-        let load = Load::named(short).expect(short);
+        let load = Workload::named(short).expect(short);
         assert_eq!((load.rate, load.clients), (rate, clients));
-        assert_eq!(Load::named(long), Ok(load));
+        assert_eq!(Workload::named(long), Ok(load));
     }
-    assert_eq!(Load::named("bogus"), Err(Failure::bad_feature("unknown load option bogus")));
+    assert_eq!(Workload::named("bogus"), Err(Failure::bad_feature("unknown load option bogus")));
 }
 
 #[test]
 fn a_cluster_that_keeps_up_passes() {
-    let load = Load { rate: 100, clients: 1, duration: Duration::from_secs(1) };
-    let figures = Figures { seconds: vec![0.01; 100], total: 1.0, ..Default::default() };
-    let (outcome, text) = judge(&figures, load);
+    let load = Workload { rate: 100, clients: 1, duration: Duration::from_secs(1) };
+    let measurements =
+        Measurements { latencies: vec![0.01; 100], elapsed_seconds: 1.0, ..Default::default() };
+    let (outcome, text) = judge(&measurements, load);
     assert_eq!(outcome, Ok(()));
     assert_eq!(
         text,
@@ -37,10 +38,10 @@ fn a_cluster_that_keeps_up_passes() {
 
 #[test]
 fn a_cluster_that_does_not_keep_up_fails() {
-    let load = Load { rate: 100, clients: 1, duration: Duration::from_secs(1) };
+    let load = Workload { rate: 100, clients: 1, duration: Duration::from_secs(1) };
     let errors = BTreeMap::from([("etcdserver: no leader".to_owned(), 3)]);
-    let figures = Figures { seconds: vec![0.0, 0.6], errors, total: 1.0 };
-    let (outcome, text) = judge(&figures, load);
+    let measurements = Measurements { latencies: vec![0.0, 0.6], errors, elapsed_seconds: 1.0 };
+    let (outcome, text) = judge(&measurements, load);
     assert_eq!(outcome, Err(Failure::silent(1)));
     assert_eq!(
         text,

@@ -1,4 +1,5 @@
-//! autopilot status: the state of the members, and the next steps of autopilot.
+//! `autopilot status`: prints the state of the members, and the next steps of autopilot, kvd's automatic
+//! membership management.
 
 use kvd_autopilot::status::Status;
 use kvd_client::Client;
@@ -9,16 +10,16 @@ use crate::commands::Session;
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
-const PATH: &str = "/v1/autopilot";
+const STATUS_PATH: &str = "/v1/autopilot";
 
 /// Prints the status from the first endpoint that responds.
 pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let mut refusals = Vec::new();
+    let mut errors = Vec::new();
     for endpoint in session.endpoints() {
-        match fetch(&session.client, &endpoint).await {
+        match fetch_status(&session.client, &endpoint).await {
             Ok((200, body)) => {
-                if let Some(is_healthy) = health_alone(&body) {
+                if let Some(is_healthy) = parse_health_only(&body) {
                     match globals.write_out.as_str() {
                         "json" => writeln!(to.out, "{{\"healthy\":{is_healthy}}}")?,
                         _ => writeln!(to.out, "healthy: {is_healthy}")?,
@@ -31,28 +32,30 @@ pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
                 })?;
                 return session.printer.autopilot(to, &status);
             }
-            Ok((code, _)) => refusals.push(format!(
+            Ok((code, _)) => errors.push(format!(
                 "{endpoint} returned HTTP {code}: it does not support autopilot, or serves HTTP on \
                  another port (--listen-client-http-urls)"
             )),
-            Err(error) => refusals.push(format!("{endpoint}: {}", failure::text(&error))),
+            Err(error) => {
+                errors.push(format!("{endpoint}: {}", failure::etcdctl_error_text(&error)))
+            }
         }
     }
-    Err(Failure::error(refusals.join("; ")))
+    Err(Failure::error(errors.join("; ")))
 }
 
 /// Fetches the status. Logs in only if that is needed, because a login needs a quorum.
-async fn fetch(client: &Client, endpoint: &str) -> kvd_client::Result<(u16, Vec<u8>)> {
-    let (mut code, mut body) = client.page(endpoint, PATH).await?;
-    if health_alone(&body).is_some() {
-        (code, body) = client.only(endpoint)?.user_page(PATH).await?;
+async fn fetch_status(client: &Client, endpoint: &str) -> kvd_client::Result<(u16, Vec<u8>)> {
+    let (mut code, mut body) = client.page(endpoint, STATUS_PATH).await?;
+    if parse_health_only(&body).is_some() {
+        (code, body) = client.only(endpoint)?.user_page(STATUS_PATH).await?;
     }
     Ok((code.as_u16(), body))
 }
 
 /// Returns the overall health if the response contains nothing else, as it does for an unauthenticated
 /// caller.
-fn health_alone(body: &[u8]) -> Option<bool> {
+fn parse_health_only(body: &[u8]) -> Option<bool> {
     let response: Value = serde_json::from_slice(body).ok()?;
     if response["phase"].is_null() { response["healthy"].as_bool() } else { None }
 }

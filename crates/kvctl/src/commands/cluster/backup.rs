@@ -23,14 +23,14 @@ pub(crate) async fn backup(
 ) -> Outcome {
     let json = wants_json(globals)?;
     let session = Session::open(globals, to).await?;
-    let patient = session.without_default_timeout(globals);
+    let untimed_client = session.without_default_timeout(globals);
     let report = match command {
         BackupCommand::Status(_) => Ok(session.client.report(Subject::Backup).await?),
         BackupCommand::Now(_) => {
-            progress::during("uploading a full backup", patient.backup_now()).await
+            progress::with_spinner("uploading a full backup", untimed_client.backup_now()).await
         }
         BackupCommand::Verify(_) => {
-            progress::during("verifying the backup", patient.verify_backup()).await
+            progress::with_spinner("verifying the backup", untimed_client.verify_backup()).await
         }
     };
     let report = report.map_err(|error| match error {
@@ -49,7 +49,7 @@ pub(crate) async fn backup(
         _ => error.into(),
     })?;
     if json {
-        // Avoid `Report`, which would drop any fields that a newer member adds.
+        // Parse as generic JSON. Parsing into `Report` would drop any fields that a newer member adds.
         return Ok(writeln!(to.out, "{}", read_report::<Value>(&report)?)?);
     }
     let status: Report = read_report(&report)?;
@@ -58,14 +58,14 @@ pub(crate) async fn backup(
             "this member has no continuous backup: start all members with --backup-to",
         ));
     }
-    for (name, value) in rows(&status, Utc::now().timestamp()) {
+    for (name, value) in status_rows(&status, Utc::now().timestamp()) {
         writeln!(to.out, "{name:<11} {value}")?;
     }
     Ok(())
 }
 
 /// Returns the label and text of each output line. `now` is in seconds since 1970.
-fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
+fn status_rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     let full_backup = match &status.full_backup {
         Some(full) => format!("revision {} of {}", full.revision, time(full.time)),
         None if status.restorable_since.is_some() => "a new one follows".to_owned(),
@@ -79,7 +79,7 @@ fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     if let Some(since) = status.restorable_since {
         rows.push(("restorable", format!("since {}", time(since))));
     }
-    rows.extend(ranges(status));
+    rows.extend(describe_restorable_ranges(status));
     if let Some(branch) = &status.branch {
         let text =
             format!("a clone has written here too: restore this cluster with --branch {branch}");
@@ -129,7 +129,7 @@ fn describe_failure(failure: &FailedAction, now: i64) -> String {
 }
 
 /// Returns a line for each restorable range, and for each gap between them.
-fn ranges(status: &Report) -> impl Iterator<Item = (&'static str, String)> {
+fn describe_restorable_ranges(status: &Report) -> impl Iterator<Item = (&'static str, String)> {
     let mut spans: Vec<_> = status.ranges.iter().map(|span| ("range", span)).collect();
     spans.extend(status.gaps.iter().map(|span| ("gap", span)));
     spans.sort_by_key(|(_, span)| span.first_revision);
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     fn lines(status: &Value) -> String {
-        let rows = rows(&read_report(&status.to_string()).expect("a report"), 1_000_010);
+        let rows = status_rows(&read_report(&status.to_string()).expect("a report"), 1_000_010);
         let lines = rows.iter().map(|(name, value)| format!("{name}: {value}\n"));
         lines.collect()
     }

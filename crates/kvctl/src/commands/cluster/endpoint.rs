@@ -16,16 +16,19 @@ use crate::print::{EndpointHashKv, EndpointHealth, EndpointStatus, Streams};
 
 pub(crate) async fn run(globals: &Globals, args: &EndpointArgs, to: &mut Streams<'_>) -> Outcome {
     match &args.command {
-        Some(EndpointCommand::Health(_)) => health(globals, args.cluster, to).await,
-        Some(EndpointCommand::Status(_)) => status(globals, args.cluster, to).await,
+        Some(EndpointCommand::Health(_)) => print_health(globals, args.cluster, to).await,
+        Some(EndpointCommand::Status(_)) => print_status(globals, args.cluster, to).await,
         Some(EndpointCommand::Hashkv(hash)) => hashkv(globals, args.cluster, hash, to).await,
         None => Err(Failure::error("a subcommand is required")),
     }
 }
 
-async fn members(session: &Session, needs_quorum: bool) -> Result<MemberListResponse, Failure> {
+async fn fetch_members(
+    session: &Session,
+    needs_quorum: bool,
+) -> Result<MemberListResponse, Failure> {
     let what = "failed to fetch endpoints from etcd cluster member list";
-    session.client.member_list(needs_quorum).await.map_err(|err| Failure::because(what, &err))
+    session.client.member_list(needs_quorum).await.map_err(|err| Failure::with_context(what, &err))
 }
 
 /// Returns the given endpoints, or with `cluster` the client URLs of all members.
@@ -33,14 +36,16 @@ async fn endpoints(session: &Session, cluster: bool) -> Result<Vec<String>, Fail
     if !cluster {
         return Ok(session.endpoints());
     }
-    let members = members(session, true).await?.members.into_iter();
+    let members = fetch_members(session, true).await?.members.into_iter();
     Ok(members.flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// As [`endpoints`]. With `cluster`, each has its member, which may be reached through another one.
+/// Returns the given endpoints, or if `cluster` is true, the client URLs of all members. In that case each
+/// URL is paired with its member's [`Contact`], which can relay requests through another member.
 ///
-/// Differs from etcd: with `--cluster`, etcdctl fails on each URL that it cannot reach.
-pub(crate) async fn targets(
+/// Differs from etcd: with `--cluster`, kvctl relays requests for a URL that it cannot reach, whereas etcdctl
+/// reports an error for that URL.
+pub(crate) async fn resolve_targets(
     session: &Session,
     cluster: bool,
     needs_quorum: bool,
@@ -48,8 +53,8 @@ pub(crate) async fn targets(
     if !cluster {
         return Ok(session.endpoints().into_iter().map(|url| (url, None)).collect());
     }
-    let listed = members(session, needs_quorum).await?;
-    let contacts = roster::contacts_of(&session.client, listed).await;
+    let listed = fetch_members(session, needs_quorum).await?;
+    let contacts = roster::contact_listed_members(&session.client, listed).await;
     Ok(contacts
         .iter()
         .flat_map(|contact| {
@@ -59,16 +64,17 @@ pub(crate) async fn targets(
         .collect())
 }
 
-/// Names the members that run behind URLs that kvctl cannot reach. Returns nothing if there are none.
-async fn forwarding_hint(session: &Session, cluster: bool) -> String {
+/// Returns a hint that lists the running members whose URLs kvctl cannot reach. It is empty if there are
+/// none.
+async fn unreachable_members_hint(session: &Session, cluster: bool) -> String {
     if !cluster {
         return String::new();
     }
-    // The command has printed its own failures.
+    // This request only serves to build a hint, so ignore its errors. The command reports its own failure.
     let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);
-    let contacts = roster::contacts(&client).await.unwrap_or_default();
-    let hidden = (contacts.iter()).filter(|it| it.is_running() && it.url.is_none());
-    match &hidden.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {
+    let contacts = roster::contact_members(&client).await.unwrap_or_default();
+    let unreachable_members = (contacts.iter()).filter(|it| it.is_running() && it.url.is_none());
+    match &unreachable_members.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {
         "" => String::new(),
         names => format!(
             "These members are running, but their URLs are not reachable from this machine: {names}. \
@@ -77,56 +83,57 @@ async fn forwarding_hint(session: &Session, cluster: bool) -> String {
     }
 }
 
-async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
+async fn print_health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let mut probes = JoinSet::new();
     for endpoint in endpoints(&session, cluster).await? {
-        let one = session.another(globals, vec![endpoint.clone()])?;
-        probes.spawn(probe(one, endpoint));
+        let one = session.new_client(globals, vec![endpoint.clone()])?;
+        probes.spawn(probe_health(one, endpoint));
     }
     let mut all = Vec::new();
     let mut is_unhealthy = false;
     let mut advice = String::new();
-    let mut is_unreached = false;
+    let mut is_unreachable = false;
     while let Some(probed) = probes.join_next().await {
         let (health, error) = probed
             .map_err(|err| Failure::error(format!("a health check was interrupted: {err}")))?;
         is_unhealthy |= !health.error.is_empty();
         if let Some(error) = error {
             advice.push_str(&failure::advice_for_endpoint(&error));
-            is_unreached |= Failure::from(error).diagnosis == Some(failure::Diagnosis::Unreached);
+            is_unreachable |=
+                Failure::from(error).diagnosis == Some(failure::Diagnosis::Unreachable);
         }
         all.push(health);
     }
     session.printer.endpoint_health(to, &all)?;
     if is_unhealthy {
-        if is_unreached {
-            advice.push_str(&forwarding_hint(&session, cluster).await);
+        if is_unreachable {
+            advice.push_str(&unreachable_members_hint(&session, cluster).await);
         }
         let mut failure = Failure::error("unhealthy cluster").with_details(advice);
         failure.diagnosis =
-            (is_unreached && all.len() == 1).then_some(failure::Diagnosis::Unreached);
+            (is_unreachable && all.len() == 1).then_some(failure::Diagnosis::Unreachable);
         return Err(failure);
     }
     Ok(())
 }
 
-/// Reads a key, then the alarms. The read is linearizable, so any answer shows that consensus
-/// works. Also returns the error of the read.
-async fn probe(client: Client, endpoint: String) -> (EndpointHealth, Option<Error>) {
+/// Checks an endpoint's health by reading a key, and then the alarms. The read is linearizable, so any
+/// response shows that consensus works. Also returns the read's error, if any.
+async fn probe_health(client: Client, endpoint: String) -> (EndpointHealth, Option<Error>) {
     let started = Instant::now();
     let response = client.get("health", GetOptions::new()).await;
     let took = format_duration(started.elapsed());
     let (error, cause) = match response {
         Err(err) if err.wire() != Some(WireError::PermissionDenied) => {
-            (failure::text(&err), Some(err))
+            (failure::etcdctl_error_text(&err), Some(err))
         }
-        _ => (alarms(&client).await, None),
+        _ => (describe_alarms(&client).await, None),
     };
     (EndpointHealth { endpoint, is_healthy: error.is_empty(), took, error }, cause)
 }
 
-async fn alarms(client: &Client) -> String {
+async fn describe_alarms(client: &Client) -> String {
     let Ok(response) = client.alarm_list().await else {
         return "Unable to fetch the alarm list".to_owned();
     };
@@ -144,11 +151,11 @@ async fn alarms(client: &Client) -> String {
     text
 }
 
-async fn status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
+async fn print_status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let mut all = Vec::new();
     let mut last_error = None;
-    for (endpoint, contact) in targets(&session, cluster, false).await? {
+    for (endpoint, contact) in resolve_targets(&session, cluster, false).await? {
         let indirect = contact.as_ref().filter(|it| !it.answers_as_advertised());
         if let Some((contact, status)) = indirect.and_then(|it| Some((it, it.status()?.clone()))) {
             if contact.url.is_none() {
@@ -162,8 +169,8 @@ async fn status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
         match session.client.status(&endpoint).await {
             Ok(status) => all.push(EndpointStatus { endpoint, status }),
             Err(err) => {
-                let absence = contact.as_ref().and_then(Contact::absence);
-                last_error = Some(missed(to, "status", &endpoint, err, absence)?);
+                let absence = contact.as_ref().and_then(Contact::explain_unreachable);
+                last_error = Some(report_endpoint_error(to, "status", &endpoint, err, absence)?);
             }
         }
     }
@@ -185,25 +192,27 @@ async fn hashkv(
     let mut last_error = None;
     for endpoint in endpoints(&session, cluster).await? {
         let hashing = session.client.hash_kv(&endpoint, args.rev);
-        match progress::during("hashing", hashing).await {
+        match progress::with_spinner("hashing", hashing).await {
             Ok(hash) => all.push(EndpointHashKv { endpoint, hash }),
-            Err(err) => last_error = Some(missed(to, "hash", &endpoint, err, None)?),
+            Err(err) => last_error = Some(report_endpoint_error(to, "hash", &endpoint, err, None)?),
         }
     }
     session.printer.endpoint_hashkv(to, &all)?;
     match last_error {
         Some(err) => {
-            let hint = forwarding_hint(&session, cluster).await;
+            let hint = unreachable_members_hint(&session, cluster).await;
             let is_denied = err.wire() == Some(WireError::PermissionDenied);
-            Err(Failure::error(failure::text(&err)).with_details(hint).denied_if(is_denied))
+            Err(Failure::error(failure::etcdctl_error_text(&err))
+                .with_details(hint)
+                .denied_if(is_denied))
         }
         None => Ok(()),
     }
 }
 
-/// Reports an endpoint without a response. The caller then asks the next one. Returns the error,
-/// unless the login was refused: that ends the command.
-fn missed(
+/// Prints why an endpoint failed, and returns the error so that the caller can continue with the next
+/// endpoint. Fails if the login was refused, which ends the command.
+fn report_endpoint_error(
     to: &mut Streams<'_>,
     what: &str,
     endpoint: &str,
@@ -213,7 +222,7 @@ fn missed(
     if failure::is_refused_login(&err) {
         return Err(err.into());
     }
-    let why = failure::text(&err);
+    let why = failure::etcdctl_error_text(&err);
     writeln!(to.err, "Failed to get the {what} of endpoint {endpoint} ({why})")?;
     let advice = absence.unwrap_or_else(|| failure::advice_for_endpoint(&err));
     to.err.write_all(advice.as_bytes())?;

@@ -11,23 +11,23 @@ use kvd_base::go::number;
 use kvd_client::DowngradeAction;
 use kvd_client::pb::ResponseHeader;
 
-use super::endpoint::targets;
+use super::endpoint::resolve_targets;
 use super::member;
 use super::roster::{self, Contact};
 use crate::args::{DefragArgs, DowngradeCommand, Globals};
 use crate::commands::{Session, progress};
 use crate::failure::{self, Failure, Outcome};
-use crate::print::{Done, Streams};
+use crate::print::{Confirmation, Streams};
 
 pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let without_default_timeout = session.without_default_timeout(globals);
     let mut has_failed = false;
     let mut is_denied = false;
-    // With `--cluster` this needs a quorum, as in etcdctl.
-    for (endpoint, contact) in targets(&session, args.cluster, true).await? {
+    // With `--cluster`, listing the members requires a quorum, as it does in etcdctl.
+    for (endpoint, contact) in resolve_targets(&session, args.cluster, true).await? {
         let started = Instant::now();
-        let bar = progress::busy(format!("defragmenting {endpoint}"));
+        let bar = progress::elapsed_time_spinner(format!("defragmenting {endpoint}"));
         let response = match contact.as_ref().filter(|it| it.status().is_some()) {
             Some(contact) => contact.defragment(&without_default_timeout).await,
             None => without_default_timeout.defragment(&endpoint).await.map(drop),
@@ -44,12 +44,12 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
             Err(err) => {
                 has_failed = true;
                 is_denied |= err.wire() == Some(WireError::PermissionDenied);
-                let why = failure::text(&err);
+                let why = failure::etcdctl_error_text(&err);
                 let text = format!("Failed to defragment etcd member[{endpoint}]. took {took}.");
                 writeln!(to.err, "{text} ({why})")?;
                 let advice = contact
                     .as_ref()
-                    .and_then(Contact::absence)
+                    .and_then(Contact::explain_unreachable)
                     .unwrap_or_else(|| failure::advice_for_endpoint(&err));
                 to.err.write_all(advice.as_bytes())?;
             }
@@ -72,9 +72,10 @@ pub(crate) async fn move_leader(
     let word = word.to_string_lossy();
     let session = Session::open(globals, to).await?;
     let target = member::member_id(&session.client, &word).await?;
-    // Given a name, find the leader. Given an ID, one of the endpoints must be the leader, as in etcdctl.
+    // If the argument is a name, find the leader among all members. If it is an ID, one of the endpoints must
+    // be the leader, as in etcdctl.
     if number::parse_uint(&word, 16) != Ok(target) {
-        let contacts = roster::contacts(&session.client).await?;
+        let contacts = roster::contact_members(&session.client).await?;
         if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
             leader.move_leader(&session.client, target).await?;
             return session.printer.done(to, &report_move(leader.member.id, target, None));
@@ -95,9 +96,9 @@ pub(crate) async fn move_leader(
     Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))
 }
 
-fn report_move(from: u64, target: u64, header: Option<ResponseHeader>) -> Done {
+fn report_move(from: u64, target: u64, header: Option<ResponseHeader>) -> Confirmation {
     let line = format!("Leadership transferred from {from:x} to {target:x}");
-    Done::without_fields(line, header)
+    Confirmation::without_fields(line, header)
 }
 
 pub(crate) async fn downgrade(
@@ -107,10 +108,10 @@ pub(crate) async fn downgrade(
 ) -> Outcome {
     let (action, name, version) = match command {
         DowngradeCommand::Validate(args) => {
-            (DowngradeAction::Validate, "validate", version(&args.words)?)
+            (DowngradeAction::Validate, "validate", parse_target_version(&args.words)?)
         }
         DowngradeCommand::Enable(args) => {
-            (DowngradeAction::Enable, "enable", version(&args.words)?)
+            (DowngradeAction::Enable, "enable", parse_target_version(&args.words)?)
         }
         DowngradeCommand::Cancel(_) => (DowngradeAction::Cancel, "cancel", String::new()),
     };
@@ -118,12 +119,12 @@ pub(crate) async fn downgrade(
     let response = session.client.downgrade(action, &version).await?;
     let now = &response.version;
     let line = format!("Downgrade {name} success, cluster version {now}");
-    let mut done = Done::without_fields(line, response.header);
+    let mut done = Confirmation::without_fields(line, response.header);
     done.version = response.version;
     session.printer.done(to, &done)
 }
 
-fn version(words: &[OsString]) -> Result<String, Failure> {
+fn parse_target_version(words: &[OsString]) -> Result<String, Failure> {
     match words {
         [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
         [word] if word.is_empty() => Err(Failure::bad_args("target version not provided")),

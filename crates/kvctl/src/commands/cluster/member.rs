@@ -11,7 +11,7 @@ use kvd_client::Client;
 use kvd_client::pb::{Member, MemberListResponse, ResponseHeader};
 use kvd_health::initial_cluster;
 
-use super::{receiving, replace};
+use super::{replace, snapshot_progress};
 use crate::args::{Globals, MemberAddArgs, MemberCommand, MemberListArgs, MemberUpdateArgs};
 use crate::commands::{Session, is_serializable};
 use crate::failure::{Failure, Outcome};
@@ -39,7 +39,7 @@ async fn list(globals: &Globals, args: &MemberListArgs, to: &mut Streams<'_>) ->
     session.printer.member_list(to, &response)?;
     if response.members.iter().any(|member| member.name.is_empty() || member.is_learner) {
         to.out.flush()?;
-        for one in receiving::receiving(&session.client).await {
+        for one in snapshot_progress::fetch_snapshot_progress(&session.client).await {
             writeln!(to.err, "{one}")?;
         }
     }
@@ -52,13 +52,13 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
         [] => return Err(Failure::bad_args("member name not provided")),
         [name] => name,
         _ => {
-            let meant = words.iter().filter(|word| word.to_lowercase().starts_with("http"));
+            let url_words = words.iter().filter(|word| word.to_lowercase().starts_with("http"));
             let hints: String =
-                meant.map(|word| format!(", did you mean --peer-urls={word}")).collect();
+                url_words.map(|word| format!(", did you mean --peer-urls={word}")).collect();
             return Err(Failure::bad_args(format!("too many arguments{hints}")));
         }
     };
-    let urls = urls(&args.peer_urls)?;
+    let urls = parse_peer_urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
     let response = session.client.member_add(urls, args.learner).await?;
     session.printer.member_add(to, &response)?;
@@ -86,31 +86,31 @@ fn quote_variable(text: &str) -> String {
 }
 
 async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let word = member_word(words)?;
+    let word = member_argument(words)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let response = session.client.member_remove(id).await?;
-    changed(&session, to, id, "removed from", response.header, response.members)
+    print_change(&session, to, id, "removed from", response.header, response.members)
 }
 
 async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>) -> Outcome {
-    let word = member_word(&args.words)?;
-    let urls = urls(&args.peer_urls)?;
+    let word = member_argument(&args.words)?;
+    let urls = parse_peer_urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let response = session.client.member_update(id, urls).await?;
-    changed(&session, to, id, "updated in", response.header, response.members)
+    print_change(&session, to, id, "updated in", response.header, response.members)
 }
 
 async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let word = member_word(words)?;
+    let word = member_argument(words)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let response = session.client.member_promote(id).await?;
-    changed(&session, to, id, "promoted in", response.header, response.members)
+    print_change(&session, to, id, "promoted in", response.header, response.members)
 }
 
-fn changed(
+fn print_change(
     session: &Session,
     to: &mut Streams<'_>,
     id: u64,
@@ -120,12 +120,13 @@ fn changed(
 ) -> Outcome {
     let cluster = header.map_or(0, |header| header.cluster_id);
     let line = format!("Member {id:16x} {what} cluster {cluster:16x}");
-    // On the wire, the responses to these changes are the same as the response to a list.
+    // The remove, update and promote responses have the same fields as `MemberListResponse`, so they share
+    // its printer.
     let response = MemberListResponse { header, members };
     session.printer.member_change(to, &line, &response)
 }
 
-pub(crate) fn urls(flag: &str) -> Result<Vec<String>, Failure> {
+pub(crate) fn parse_peer_urls(flag: &str) -> Result<Vec<String>, Failure> {
     if flag.is_empty() {
         return Err(Failure::bad_args("member peer urls not provided"));
     }
@@ -158,7 +159,7 @@ fn check_url(text: &str) -> Result<(), String> {
         }
     }
     let authority = rest.strip_prefix("//").unwrap_or_default();
-    let (authority, behind) = match authority.find(['/', '?', '#']) {
+    let (authority, after_authority) = match authority.find(['/', '?', '#']) {
         Some(end) => authority.split_at(end),
         None => (authority, ""),
     };
@@ -175,14 +176,14 @@ fn check_url(text: &str) -> Result<(), String> {
         let port = quote(port.as_bytes());
         return Err(cannot_be_read(&format!("invalid port {port} after host")));
     }
-    if behind.starts_with('/') {
+    if after_authority.starts_with('/') {
         return Err(format!("URL must not contain a path: {text}"));
     }
     Ok(())
 }
 
 /// Returns the single argument, which is a member's name or ID.
-pub(crate) fn member_word(words: &[OsString]) -> Result<String, Failure> {
+pub(crate) fn member_argument(words: &[OsString]) -> Result<String, Failure> {
     match words {
         [word] => Ok(word.to_string_lossy().into_owned()),
         _ => Err(Failure::bad_args("member ID is not provided")),
@@ -193,12 +194,12 @@ pub(crate) fn member_word(words: &[OsString]) -> Result<String, Failure> {
 ///
 /// Differs from etcd: etcdctl takes only IDs.
 pub(crate) async fn member_id(client: &Client, word: &str) -> Result<u64, Failure> {
-    id_among(&client.member_list(false).await?.members, word)
+    find_member_id(&client.member_list(false).await?.members, word)
 }
 
-/// Like [`member_id`]. A name such as `db` is also a hexadecimal number, so the word is treated as an ID
-/// first only if a member has that ID.
-pub(crate) fn id_among(members: &[Member], word: &str) -> Result<u64, Failure> {
+/// Returns the ID of the member in `members` whose name or hexadecimal ID is `word`. If `word` could be
+/// either, such as `db`, a matching ID takes precedence over a matching name.
+pub(crate) fn find_member_id(members: &[Member], word: &str) -> Result<u64, Failure> {
     let id = number::parse_uint(word, 16);
     let named: Vec<u64> = members
         .iter()
@@ -229,8 +230,8 @@ mod tests {
     fn members_are_found_by_name_or_id() {
         let members = [(1, "db"), (2, "1"), (3, "twin"), (4, "twin"), (5, "")]
             .map(|(id, name)| Member { id, name: name.to_owned(), ..Member::default() });
-        let ids =
-            ["db", "1", "5", "ff", "twin", "other", ""].map(|word| id_among(&members, word).ok());
+        let ids = ["db", "1", "5", "ff", "twin", "other", ""]
+            .map(|word| find_member_id(&members, word).ok());
         assert_eq!(ids, [Some(1), Some(1), Some(5), Some(0xff), None, None, None]);
     }
 

@@ -27,7 +27,7 @@ impl Metrics {
 
     /// Returns the member's ID in hexadecimal, or `None` while the member is repairing its store.
     pub(crate) fn member_id(&self) -> Option<String> {
-        let (id, _) = self.each("etcd_server_id", "server_id").next()?;
+        let (id, _) = self.samples_with_label("etcd_server_id", "server_id").next()?;
         Some(id)
     }
 
@@ -35,12 +35,12 @@ impl Metrics {
         self.sum("etcd_server_has_leader") > 0.0
     }
 
-    /// Returns true if the member takes part in elections but has no leader.
+    /// Returns true if the member has started Raft (it reports its ID) but has no leader.
     pub(crate) fn lacks_leader(&self) -> bool {
         self.member_id().is_some() && !self.has_leader()
     }
 
-    /// Returns true if a health condition is bad.
+    /// Returns true if the `kvd_health_condition` metric reports the health check named `condition` as bad.
     pub(crate) fn is_bad(&self, condition: &str) -> bool {
         self.samples("kvd_health_condition").any(|(labels, value)| {
             value > 0.0
@@ -50,7 +50,7 @@ impl Metrics {
     }
 
     /// Returns each sample of a metric, with its value of `label`.
-    pub(crate) fn each<'m>(
+    pub(crate) fn samples_with_label<'m>(
         &'m self,
         name: &'m str,
         label: &'m str,
@@ -60,9 +60,9 @@ impl Metrics {
     }
 
     /// Returns the sums of a metric, grouped by `label`.
-    pub(crate) fn by(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
+    pub(crate) fn sums_by_label(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
         let mut sums = BTreeMap::new();
-        for (label, value) in self.each(name, label) {
+        for (label, value) in self.samples_with_label(name, label) {
             *sums.entry(label).or_default() += value;
         }
         sums
@@ -70,7 +70,7 @@ impl Metrics {
 
     /// Returns a histogram's buckets as upper bounds and cumulative counts, summed over all series.
     pub(crate) fn buckets(&self, name: &str) -> Vec<(f64, f64)> {
-        self.by(&format!("{name}_bucket"), "le")
+        self.sums_by_label(&format!("{name}_bucket"), "le")
             .into_iter()
             .filter_map(|(bound, count)| Some((bound.parse().ok()?, count)))
             .collect()

@@ -1,4 +1,5 @@
-//! follow status, follow check, follow take-over, follow give-back, follow finish.
+//! The `follow` subcommands (`status`, `check`, `take-over`, `give-back`, `finish`), which control a live
+//! migration from a source cluster to this one.
 
 use std::fmt;
 use std::pin::pin;
@@ -25,42 +26,45 @@ pub(crate) async fn run(
     let client = session.without_default_timeout(globals);
     match command {
         FollowCommand::Status(_) => {
-            let sign = progress::busy("counting writes on both clusters".to_owned());
-            let report = status(&client).await.map_err(refusal)?;
-            drop(sign);
+            let spinner =
+                progress::elapsed_time_spinner("counting writes on both clusters".to_owned());
+            let report = fetch_status(&client).await.map_err(to_failure)?;
+            drop(spinner);
             if globals.write_out == "json" {
                 write!(to.out, "{}", escape::json(&report))?
             } else {
-                writeln!(to.out, "{}", Described(read_report(&report)?))?
+                writeln!(to.out, "{}", StatusText(read_report(&report)?))?
             }
         }
-        FollowCommand::Check(args) => check(&client, globals, args.quiet_for, to).await?,
+        FollowCommand::Check(args) => {
+            check_cutover_readiness(&client, globals, args.quiet_for, to).await?
+        }
         FollowCommand::TakeOver(args) => take_over(&client, args, to).await?,
         FollowCommand::Finish(_) => {
-            client.finish_follow().await.map_err(refusal)?;
+            client.finish_follow().await.map_err(to_failure)?;
             writeln!(
                 to.out,
                 "The migration is finished: this cluster leaves the source cluster alone."
             )?;
         }
         FollowCommand::GiveBack(_) => {
-            client.give_back().await.map_err(refusal)?;
+            client.give_back().await.map_err(to_failure)?;
             writeln!(to.out, "The source cluster continues, and this one follows it.")?;
         }
     }
     Ok(())
 }
 
-/// Fetches the status. Tries without a login first, because a cluster that has not copied its users refuses
-/// all logins.
-async fn status(client: &Client) -> Result<String, Error> {
+/// Fetches the migration status. Tries without a login first, because a cluster refuses all logins until it
+/// has copied the source cluster's users.
+async fn fetch_status(client: &Client) -> Result<String, Error> {
     match client.with_token(None).report(Subject::Follow).await {
         Err(error) if error.is_permission_denied() => client.report(Subject::Follow).await,
         report => report,
     }
 }
 
-async fn check(
+async fn check_cutover_readiness(
     client: &Client,
     globals: &Globals,
     quiet_for: Duration,
@@ -68,7 +72,7 @@ async fn check(
 ) -> Outcome {
     let checking = client.check_follow(quiet_for);
     let mut conditions =
-        show_wait(client, quiet_for, "checking both clusters", checking, to).await?;
+        await_with_progress(client, quiet_for, "checking both clusters", checking, to).await?;
     // The checks finish in any order, so sort them for stable output.
     conditions.sort_by(|a, b| a.name.cmp(&b.name));
     if globals.write_out == "json" {
@@ -77,7 +81,7 @@ async fn check(
         writeln!(to.out, "{}", escape::json(&report))?;
     } else {
         for condition in &conditions {
-            writeln!(to.out, "{}", escape::line(&check_line(condition)))?;
+            writeln!(to.out, "{}", escape::line(&format_condition_line(condition)))?;
         }
     }
     if conditions.iter().all(|it| it.state() == State::Good) {
@@ -87,7 +91,7 @@ async fn check(
     }
 }
 
-fn check_line(condition: &Condition) -> String {
+fn format_condition_line(condition: &Condition) -> String {
     let Condition { name, cause, remedy, .. } = condition;
     match condition.state() {
         State::Good => format!("ok      {name}"),
@@ -96,49 +100,50 @@ fn check_line(condition: &Condition) -> String {
     }
 }
 
-/// Runs a request that waits until the source has had no direct writes for `quiet_for`, and shows its
-/// progress.
-async fn show_wait<T>(
+/// Awaits `request`, and shows its progress. The server answers it only once no client has written straight
+/// to the source cluster, bypassing this cluster, for `quiet_for`.
+async fn await_with_progress<T>(
     client: &Client,
     quiet_for: Duration,
     what: &str,
     request: impl Future<Output = Result<T, Error>>,
     to: &mut Streams<'_>,
 ) -> Result<T, Failure> {
-    let sign = progress::busy(what.to_owned());
+    let spinner = progress::elapsed_time_spinner(what.to_owned());
     let mut request = pin!(request);
     let report = tokio::select! {
-        answer = &mut request => return answer.map_err(refusal),
-        report = status(client) => report,
+        answer = &mut request => return answer.map_err(to_failure),
+        report = fetch_status(client) => report,
     };
     // Ignore errors here: the main request reports an unreachable cluster.
     let status = report.ok().and_then(|report| read_report(&report).ok());
     if let Some(notice) = status.and_then(|status| wait_notice(&status, quiet_for)) {
-        sign.suspend(|| writeln!(to.err, "{notice}").and_then(|()| to.err.flush()))?;
+        spinner.suspend(|| writeln!(to.err, "{notice}").and_then(|()| to.err.flush()))?;
     }
-    request.await.map_err(refusal)
+    request.await.map_err(to_failure)
 }
 
-/// Returns why the request is still waiting, or `None` if the status does not show a reason.
+/// Returns a message that says what `follow check` or `follow take-over` is waiting for, or `None` if
+/// `status` shows no reason.
 fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
-    let wanted = millis(quiet_for);
+    let quiet_for_ms = millis(quiet_for);
     let quiet = status.quiet_ms.unwrap_or(u64::MAX);
-    let wanted_text = kvd_base::go::format_duration(quiet_for);
-    let left = wanted.saturating_sub(quiet).div_ceil(1000);
+    let quiet_for_text = kvd_base::go::format_duration(quiet_for);
+    let seconds_left = quiet_for_ms.saturating_sub(quiet).div_ceil(1000);
     match &status.last_direct_write {
-        _ if wanted == 0 || status.phase != "following" => None,
-        _ if left == 0 => Some(format!(
+        _ if quiet_for_ms == 0 || status.phase != "following" => None,
+        _ if seconds_left == 0 => Some(format!(
             "Comparing the histories of both clusters, and checking for leases that clients renew \
-             directly at the source cluster (--quiet-for={wanted_text}, at least 5s)."
+             directly at the source cluster (--quiet-for={quiet_for_text}, at least 5s)."
         )),
-        Some(last) if last.ago_ms < wanted => Some(format!(
-            "Waiting {left} s, until the last direct write (to {}) on the source cluster is \
-             {wanted_text} old (--quiet-for).",
+        Some(last) if last.ago_ms < quiet_for_ms => Some(format!(
+            "Waiting {seconds_left} s, until the last direct write (to {}) on the source cluster is \
+             {quiet_for_text} old (--quiet-for).",
             escape::line(&last.prefix)
         )),
         _ => Some(format!(
-            "Waiting {left} s, until this member has seen no direct write to the source cluster for \
-             {wanted_text} (--quiet-for)."
+            "Waiting {seconds_left} s, until this member has seen no direct write to the source cluster for \
+             {quiet_for_text} (--quiet-for)."
         )),
     }
 }
@@ -147,11 +152,11 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
     let TakeOverArgs { force, old_cluster_lost, quiet } = args;
     let what = "checking both clusters, then taking over";
     let revision = if *force || *old_cluster_lost {
-        let _sign = progress::busy(what.to_owned());
-        client.take_over(*force, *old_cluster_lost).await.map_err(refusal)?
+        let _spinner = progress::elapsed_time_spinner(what.to_owned());
+        client.take_over(*force, *old_cluster_lost).await.map_err(to_failure)?
     } else {
         let taking = client.take_over_after(quiet.quiet_for);
-        show_wait(client, quiet.quiet_for, what, taking, to).await?
+        await_with_progress(client, quiet.quiet_for, what, taking, to).await?
     };
     writeln!(to.out, "This cluster has taken over at revision {revision}.")?;
     if !old_cluster_lost {
@@ -161,7 +166,7 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
 }
 
 /// Converts an error. If the cluster refused the request, its reason becomes the whole message.
-fn refusal(error: Error) -> Failure {
+fn to_failure(error: Error) -> Failure {
     match error {
         Error::Etcd { code: Code::FailedPrecondition, message } => Failure::error(message),
         other => other.into(),
@@ -169,11 +174,11 @@ fn refusal(error: Error) -> Failure {
 }
 
 /// Formats a migration's status as sentences.
-struct Described(Status);
+struct StatusText(Status);
 
-impl fmt::Display for Described {
+impl fmt::Display for StatusText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Described(status) = self;
+        let StatusText(status) = self;
         let revision = status.revision;
         match (status.phase.as_str(), status.taken_over_at, status.old_revision) {
             ("none", ..) if status.trouble.is_empty() => {
@@ -210,10 +215,10 @@ impl fmt::Display for Described {
     }
 }
 
-impl Described {
-    /// Writes the lines after the first.
+impl StatusText {
+    /// Writes the warnings and other details that follow the migration's summary line.
     fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Described(status) = self;
+        let StatusText(status) = self;
         if !status.source_alarm.is_empty() {
             write!(f, "\nWarning: {}", escape::line(&status.source_alarm))?;
         }
@@ -252,7 +257,7 @@ mod tests {
     use super::*;
 
     fn answer(body: &str) -> Result<String, Failure> {
-        read_report(body).map(|status| Described(status).to_string())
+        read_report(body).map(|status| StatusText(status).to_string())
     }
 
     #[test]
@@ -284,6 +289,6 @@ mod tests {
             code: Code::FailedPrecondition,
             message: "the copy is 4 revisions behind".to_owned(),
         };
-        assert_eq!(refusal(error).report(), "Error: the copy is 4 revisions behind\n");
+        assert_eq!(to_failure(error).report(), "Error: the copy is 4 revisions behind\n");
     }
 }

@@ -1,4 +1,4 @@
-//! member replace: gives a member whose data is lost or damaged a new identity.
+//! `member replace`: re-adds a member whose data is lost or damaged, under a new member ID.
 //!
 //! It removes the member, adds one with the same URLs, and prints the flags to start it with. It changes no
 //! files.
@@ -11,7 +11,7 @@ use kvd_client::{Client, Error, WireError};
 use kvd_health::initial_cluster;
 use tokio::time::{Instant, sleep};
 
-use super::member::{id_among, member_word, urls};
+use super::member::{find_member_id, member_argument, parse_peer_urls};
 use super::roster::{self, Contact};
 use crate::args::{Globals, MemberReplaceArgs};
 use crate::commands::{Session, progress};
@@ -22,38 +22,41 @@ use crate::print::Streams;
 /// connected for 5 s.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-const UNSTARTED: &str = "A replaced member has no name until it starts. `kvctl doctor` prints its \
-    flags again, so that you can start it.\n";
+const UNSTARTED_MEMBER_HINT: &str = "A replaced member has no name until it starts. `kvctl doctor` prints \
+    its flags again, so that you can start it.\n";
 
 pub(crate) async fn replace(
     globals: &Globals,
     args: &MemberReplaceArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let word = member_word(&args.words)?;
-    let new_urls = args.peer_urls.as_deref().map(urls).transpose()?;
+    let word = member_argument(&args.words)?;
+    let new_urls = args.peer_urls.as_deref().map(parse_peer_urls).transpose()?;
     let session = Session::open(globals, to).await?;
-    let contacts = roster::contacts(&session.client).await?;
+    let contacts = roster::contact_members(&session.client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let has_unstarted = members.iter().any(|member| member.name.is_empty());
-    let id = id_among(&members, &word)
-        .map_err(|failure| if has_unstarted { failure.with_more(UNSTARTED) } else { failure })?;
+    let id = find_member_id(&members, &word).map_err(|failure| {
+        if has_unstarted { failure.append_details(UNSTARTED_MEMBER_HINT) } else { failure }
+    })?;
     let old = members
         .iter()
         .find(|member| member.id == id)
         .ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
     let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());
-    let client = session.another(globals, other_endpoints(&contacts, old, &peer_urls)?)?;
+    let client = session.new_client(globals, other_endpoints(&contacts, old, &peer_urls)?)?;
     let name = shell_word(&old.name);
-    repeat(|| client.member_remove(id)).await?;
+    retry_membership_change(|| client.member_remove(id)).await?;
     writeln!(to.err, "Removed {name}, which had the ID {id:x}.")?;
     let urls = shell_word(peer_urls.join(","));
-    let added =
-        repeat(|| client.member_add(peer_urls.clone(), old.is_learner)).await.map_err(|error| {
+    let added = retry_membership_change(|| client.member_add(peer_urls.clone(), old.is_learner))
+        .await
+        .map_err(|error| {
             let learner = if old.is_learner { " --learner" } else { "" };
-            Failure::because(&format!("{name} was removed, but not added again"), &error).with_more(
-                &format!("Add it with `kvctl member add{learner} --peer-urls={urls} -- {name}`.\n"),
-            )
+            Failure::with_context(&format!("{name} was removed, but not added again"), &error)
+                .append_details(&format!(
+                    "Add it with `kvctl member add{learner} --peer-urls={urls} -- {name}`.\n"
+                ))
         })?;
     let new_id = added.member.map_or(0, |member| member.id);
     writeln!(
@@ -79,7 +82,7 @@ pub(crate) async fn replace(
     for (key, value) in settings {
         writeln!(to.err, "{key}: {}", serde_json::Value::from(value))?;
     }
-    disarm(&client, id, to).await
+    disarm_corrupt_alarm(&client, id, to).await
 }
 
 /// Checks that the cluster keeps its quorum without `old`, and returns the URLs at which the other voters
@@ -101,7 +104,8 @@ fn other_endpoints(
     let voters = || others().filter(|it| !it.lacks_vote);
     let running = voters().filter(|it| it.is_running()).count();
     let all = contacts.iter().filter(|it| !it.lacks_vote).count();
-    // With two running voters, the removal can commit, and the remaining voter is then a quorum.
+    // A cluster of two running voters is an exception: both commit the removal, and the remaining voter is
+    // then a quorum by itself.
     let is_pair = all == 2 && contacts.iter().all(Contact::is_running);
     if running <= all / 2 && !is_pair {
         return refuse(format!(
@@ -128,29 +132,29 @@ fn refuse<T>(why: String) -> Result<T, Failure> {
 }
 
 /// Makes a membership change, and retries while the cluster refuses it temporarily.
-async fn repeat<T, F: Future<Output = Result<T, Error>>>(
+async fn retry_membership_change<T, F: Future<Output = Result<T, Error>>>(
     change: impl Fn() -> F,
 ) -> Result<T, Error> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     let attempts = async {
         loop {
             match change().await {
-                Err(error) if is_too_early(&error) && Instant::now() < deadline => {
+                Err(error) if is_temporary_refusal(&error) && Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await
                 }
                 outcome => return outcome,
             }
         }
     };
-    progress::during("changing the membership", attempts).await
+    progress::with_spinner("changing the membership", attempts).await
 }
 
-fn is_too_early(error: &Error) -> bool {
+fn is_temporary_refusal(error: &Error) -> bool {
     matches!(error.wire(), Some(WireError::UnhealthyCluster | WireError::NoLeader))
 }
 
 /// Disarms a removed member's CORRUPT alarm, which would otherwise keep blocking all writes.
-async fn disarm(client: &Client, id: u64, to: &mut Streams<'_>) -> Outcome {
+async fn disarm_corrupt_alarm(client: &Client, id: u64, to: &mut Streams<'_>) -> Outcome {
     for alarm in client.alarm_list().await?.alarms {
         if alarm.member_id == id && alarm.alarm() == AlarmType::Corrupt {
             client.alarm_disarm(&alarm).await?;

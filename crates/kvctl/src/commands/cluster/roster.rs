@@ -1,4 +1,5 @@
-//! Finds all members and a route to each, even if kvctl can reach only one, as through a forwarded port.
+//! Finds all members and a way to send requests to each, even if kvctl can connect to only one member, for
+//! example through a forwarded port.
 //!
 //! ```text
 //!            ┌─ an endpoint, or its advertised URL ──────────► member
@@ -28,7 +29,8 @@ use super::metrics::Metrics;
 use crate::commands::output::excerpt;
 use crate::failure::{self, Failure};
 
-/// Time limit for each request. It must exceed the 2 s for which a relaying member waits for its peer.
+/// The timeout of each request. It must exceed 2 s, which is how long a member that relays a request waits
+/// for the target member.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much longer to wait for a member's own URL, once the member has responded through a relay.
 const DIRECT_PROBE_GRACE: Duration = Duration::from_millis(500);
@@ -44,27 +46,33 @@ pub(crate) struct Contact {
     pub(crate) url: Option<String>,
     /// True for a learner, and for a new voter that does not vote until it has caught up.
     pub(crate) lacks_vote: bool,
-    /// Why this member refuses calls from the member at the endpoints. It may still respond to kvctl
-    /// directly.
+    /// The reason why this member refuses calls from the member that kvctl is connected to. It may still
+    /// respond to kvctl directly.
     pub(crate) refusal: Option<PeerRefusal>,
-    /// The member's report, as relayed through the endpoints.
+    /// The member's response to the Inspect RPC, relayed by one of the endpoints. `None` if the member did
+    /// not respond.
     pub(crate) inspection: Option<Inspection>,
 }
 
 /// An endpoint or URL, with its response.
-type Probe = (String, Result<StatusResponse, Error>);
+type ProbeResult = (String, Result<StatusResponse, Error>);
 
 /// Lists the members, and asks each for its status. It needs no leader.
-pub(crate) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
-    Ok(contacts_of(client, client.member_list(false).await?).await)
+pub(crate) async fn contact_members(client: &Client) -> Result<Vec<Contact>, Failure> {
+    Ok(contact_listed_members(client, client.member_list(false).await?).await)
 }
 
 /// Asks each of the listed members for its status.
-pub(crate) async fn contacts_of(client: &Client, listed: MemberListResponse) -> Vec<Contact> {
+pub(crate) async fn contact_listed_members(
+    client: &Client,
+    listed: MemberListResponse,
+) -> Vec<Contact> {
     let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
-    let endpoints = tasks::join_all(client.endpoints().map(|url| probe(client, url))).await;
-    let locating =
-        listed.members.into_iter().map(|member| locate(client, member, cluster_id, &endpoints));
+    let endpoints = tasks::join_all(client.endpoints().map(|url| probe_status(client, url))).await;
+    let locating = listed
+        .members
+        .into_iter()
+        .map(|member| locate_member(client, member, cluster_id, &endpoints));
     let mut contacts = tasks::join_all(locating).await;
     if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
         infer_presence_from_peers(client, &mut contacts).await;
@@ -72,19 +80,24 @@ pub(crate) async fn contacts_of(client: &Client, listed: MemberListResponse) -> 
     contacts
 }
 
-/// Sums the load that the members report. A member starts counting at the first such request. etcd reports
-/// nothing, and kvd reports only to users with the root role.
-pub(crate) async fn load(client: &Client, contacts: &[Contact]) -> Load {
+/// Sums the request rates that the members report. A member starts measuring when it is first asked. etcd
+/// reports no rates, and kvd reports them only to users with the root role.
+pub(crate) async fn fetch_cluster_load(client: &Client, contacts: &[Contact]) -> Load {
     let answering = contacts.iter().filter(|it| it.status().is_some());
-    let answers = tasks::join_all(answering.map(|it| it.busiest(client))).await;
+    let answers = tasks::join_all(answering.map(|it| it.fetch_load_report(client))).await;
     Load::sum(answers.into_iter().flatten(), excerpt)
 }
 
-async fn probe(client: &Client, url: &str) -> Probe {
+async fn probe_status(client: &Client, url: &str) -> ProbeResult {
     (url.to_owned(), client.status(url).await)
 }
 
-async fn locate(client: &Client, member: Member, cluster_id: u64, endpoints: &[Probe]) -> Contact {
+async fn locate_member(
+    client: &Client,
+    member: Member,
+    cluster_id: u64,
+    endpoints: &[ProbeResult],
+) -> Contact {
     let (direct, inspection) = {
         let mut direct = pin!(find_url(client, &member, cluster_id, endpoints));
         let mut inspecting = pin!(client.inspect(member.id));
@@ -127,7 +140,7 @@ async fn find_url(
     client: &Client,
     member: &Member,
     cluster_id: u64,
-    endpoints: &[Probe],
+    endpoints: &[ProbeResult],
 ) -> Result<(String, StatusResponse), String> {
     if let Some(response) =
         endpoints.iter().find_map(|it| check_identity(cluster_id, member, it).ok())
@@ -137,16 +150,16 @@ async fn find_url(
     let url = member.client_ur_ls.first().ok_or("it has no client URL")?;
     match endpoints.iter().find(|(endpoint, _)| endpoint == url) {
         Some(endpoint) => check_identity(cluster_id, member, endpoint),
-        None => check_identity(cluster_id, member, &probe(client, url).await),
+        None => check_identity(cluster_id, member, &probe_status(client, url).await),
     }
 }
 
 fn check_identity(
     cluster_id: u64,
     member: &Member,
-    (url, response): &Probe,
+    (url, response): &ProbeResult,
 ) -> Result<(String, StatusResponse), String> {
-    let status = response.as_ref().map_err(failure::reason)?;
+    let status = response.as_ref().map_err(failure::describe_cause)?;
     let header = status.header.unwrap_or_default();
     if (header.cluster_id, header.member_id) == (cluster_id, member.id) {
         Ok((url.clone(), status.clone()))
@@ -159,7 +172,8 @@ fn check_identity(
 /// report.
 async fn infer_presence_from_peers(client: &Client, contacts: &mut [Contact]) {
     let metrics = tasks::join_all(contacts.iter().map(|it| it.metrics(client))).await;
-    let views: Vec<_> = (metrics.iter().map(|it| it.by(ACTIVE_PEERS, "Remote"))).collect();
+    let views: Vec<_> =
+        (metrics.iter().map(|it| it.sums_by_label(ACTIVE_PEERS, "Remote"))).collect();
     for contact in contacts {
         let Presence::Unknown(reason) = &contact.presence else {
             continue;
@@ -196,9 +210,9 @@ impl Contact {
         (self.url.as_ref()).is_some_and(|url| self.member.client_ur_ls.contains(url))
     }
 
-    /// Explains why the member was not reached. Returns `None` if it responded, or if no other member reports
-    /// on it.
-    pub(crate) fn absence(&self) -> Option<String> {
+    /// Explains why kvctl could not reach the member. Returns `None` if the member responded, was never
+    /// started, or if its peers have no information about it.
+    pub(crate) fn explain_unreachable(&self) -> Option<String> {
         let name = self.name();
         match &self.presence {
             Presence::Down(reason) | Presence::Refuses(_, reason) => Some(format!(
@@ -216,10 +230,10 @@ impl Contact {
         }
     }
 
-    /// Returns the URL for direct requests, or `None` to relay them through the endpoints. Relaying is
-    /// preferred, because it reaches the right member even behind a load balancer.
+    /// Returns the URL at which to send requests to the member, or `None` if one of the endpoints should
+    /// relay them. Relaying is preferred, because it reaches the right member even behind a load balancer.
     fn direct_url(&self) -> Option<&str> {
-        // The versions that include metrics in an inspection also support Relay.
+        // Every version of kvd that includes metrics in an inspection also supports the Relay RPC.
         let supports_relay = (self.inspection.as_ref()).is_some_and(|it| !it.metrics.is_empty());
         if supports_relay { None } else { self.url.as_deref() }
     }
@@ -234,7 +248,7 @@ impl Contact {
     }
 
     /// Returns the member's report of its busiest prefixes, users and addresses.
-    async fn busiest(&self, client: &Client) -> Result<String, Error> {
+    async fn fetch_load_report(&self, client: &Client) -> Result<String, Error> {
         match self.direct_url() {
             Some(url) => client.only(url)?.report(Subject::Busiest).await,
             None => (client.relay(self.member.id, Task::Busiest(ReportRequest {}))).await,

@@ -39,7 +39,7 @@ pub(crate) async fn upgrade(
         });
         return Ok(writeln!(to.out, "{fields}")?);
     }
-    writeln!(to.out, "{}", describe(&status))?;
+    writeln!(to.out, "{}", describe_upgrade_status(&status))?;
     if status.finalized && status.protocol_level < PROTOCOL_LEVEL {
         let note = format!(
             "The member that responded runs an older release than kvctl, so this refers to the previous \
@@ -50,7 +50,7 @@ pub(crate) async fn upgrade(
     Ok(())
 }
 
-fn describe(status: &UpgradeStatus) -> String {
+fn describe_upgrade_status(status: &UpgradeStatus) -> String {
     if status.finalized {
         return format!(
             "finalized: only releases that support protocol level {} can run in this cluster",

@@ -12,21 +12,23 @@ use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
 
 /// The metric that holds the storage quota, for etcd versions whose status omits it.
-pub(super) const QUOTA: &str = "etcd_server_quota_backend_bytes";
-/// kvd 0.1's backup counts as failing if a change has been missing from it for this many seconds.
-const BACKUP_AGE_MAX: f64 = 300.0;
+pub(super) const QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
+/// For kvd 0.1, which does not judge its own backup: the backup counts as failing if it lags by more than
+/// this many seconds.
+const BACKUP_AGE_MAX_SECONDS: f64 = 300.0;
 
 /// Returns the conditions of a member that has answered with `status` and `metrics`.
-pub(crate) async fn of(
+pub(crate) async fn member_conditions(
     client: &Client,
     contact: &Contact,
     members: &[Member],
     status: &StatusResponse,
     metrics: &Metrics,
 ) -> Vec<Condition> {
-    if let Some(mut conditions) = reported(client, contact).await {
-        // An older member would advise disarming an alarm that is a migration's fence, so replace that
-        // condition.
+    if let Some(mut conditions) = fetch_reported_conditions(client, contact).await {
+        // A migration makes the source cluster read-only by raising an alarm. Older members report that alarm
+        // as a fault and advise disarming it, so replace their condition with one that explains the
+        // migration.
         if conditions.iter().any(|it| it.name == "alarms" && it.state() == State::Bad)
             && let Ok(listed) = client.alarm_list().await
             && let Some(fence) = fence(&listed.alarms, members)
@@ -38,11 +40,11 @@ pub(crate) async fn of(
     }
     let alarms = client.alarm_list().await.ok();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let expiries = metrics.each("kvd_tls_certificate_not_after_seconds", "port");
-    let lagging = metrics.by("kvd_watch_lagging_watchers", "revisions");
+    let expiries = metrics.samples_with_label("kvd_tls_certificate_not_after_seconds", "port");
+    let lagging = metrics.sums_by_label("kvd_watch_lagging_watchers", "revisions");
     let mut status = status.clone();
     if status.db_size_quota == 0 {
-        status.db_size_quota = metrics.sum(QUOTA) as i64;
+        status.db_size_quota = metrics.sum(QUOTA_METRIC) as i64;
     }
     let figures = Figures {
         name: &contact.name(),
@@ -58,12 +60,12 @@ pub(crate) async fn of(
             .collect(),
     };
     let mut conditions = figures.conditions();
-    conditions.extend(feature_conditions(figures.name, metrics));
+    conditions.extend(backup_and_migration_conditions(figures.name, metrics));
     conditions
 }
 
 /// Returns the conditions that the member reports, or `None` if it reports none.
-async fn reported(client: &Client, contact: &Contact) -> Option<Vec<Condition>> {
+async fn fetch_reported_conditions(client: &Client, contact: &Contact) -> Option<Vec<Condition>> {
     if let Some(inspection) = &contact.inspection {
         return Some(inspection.conditions.clone()).filter(|it| !it.is_empty());
     }
@@ -72,9 +74,13 @@ async fn reported(client: &Client, contact: &Contact) -> Option<Vec<Condition>> 
     serde_json::from_str::<ConditionsReport>(&report).ok().map(Vec::from)
 }
 
-/// Derives the bad backup and migration conditions of a kvd member that reports only metrics.
-fn feature_conditions(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
-    let is_late = metrics.sum("kvd_backup_age_seconds") > BACKUP_AGE_MAX;
+/// Derives failing `backup` and `migration` health conditions from the metrics of an older kvd member, which
+/// does not report conditions itself.
+fn backup_and_migration_conditions(
+    name: &str,
+    metrics: &Metrics,
+) -> impl Iterator<Item = Condition> {
+    let is_late = metrics.sum("kvd_backup_age_seconds") > BACKUP_AGE_MAX_SECONDS;
     let has_failed = metrics.sum("kvd_backup_last_proof_timestamp_seconds") > 0.0
         && metrics.sum("kvd_backup_last_proof_ok") == 0.0;
     let backup = (is_late || has_failed).then(|| {

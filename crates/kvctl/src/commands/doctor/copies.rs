@@ -20,10 +20,10 @@ use kvd_client::{Client, Subject};
 
 use crate::commands::cluster::metrics::Metrics;
 
-const END_REVISION: &str = "kvd_backup_end_revision";
-const LAST_INDEX: &str = "kvd_log_last_index";
-const NO_CHOICE: &str = "No copy of the data is known to contain all the writes in the other copies. \
-    Keep them all, and choose the one to recover from yourself.";
+const BACKUP_END_REVISION_METRIC: &str = "kvd_backup_end_revision";
+const LOG_LAST_INDEX_METRIC: &str = "kvd_log_last_index";
+const NO_NEWEST_COPY_ADVICE: &str = "No copy of the data is known to contain all the writes in the other \
+    copies. Keep them all, and choose the one to recover from yourself.";
 
 /// A member that is still running after the quorum loss.
 pub(super) struct Survivor {
@@ -34,32 +34,32 @@ pub(super) struct Survivor {
 }
 
 impl Survivor {
-    fn number(&self, metric: &str) -> u64 {
+    fn metric_value(&self, metric: &str) -> u64 {
         self.metrics.sum(metric) as u64
     }
 
-    fn committed(&self) -> u64 {
+    fn commit_index(&self) -> u64 {
         let reported = self.status.as_ref().map_or(0, |status| status.raft_index);
-        reported.max(self.number("etcd_server_proposals_committed_total"))
+        reported.max(self.metric_value("etcd_server_proposals_committed_total"))
     }
 
     fn last_index(&self) -> u64 {
-        self.number(LAST_INDEX).max(self.committed())
+        self.metric_value(LOG_LAST_INDEX_METRIC).max(self.commit_index())
     }
 
     /// Returns true for an older kvd, which does not report the end of its log.
     fn is_older_kvd(&self) -> bool {
-        self.number("kvd_build_info") > 0 && self.number(LAST_INDEX) == 0
+        self.metric_value("kvd_build_info") > 0 && self.metric_value(LOG_LAST_INDEX_METRIC) == 0
     }
 
     fn is_etcd(&self) -> bool {
-        self.number("etcd_server_version") > 0 && self.number("kvd_build_info") == 0
+        self.metric_value("etcd_server_version") > 0 && self.metric_value("kvd_build_info") == 0
     }
 
     fn describe(&self) -> String {
         let name = &self.name;
         let header = self.status.as_ref().and_then(|status| status.header);
-        let measured = self.number("etcd_debugging_mvcc_current_revision");
+        let measured = self.metric_value("etcd_debugging_mvcc_current_revision");
         let revision = header.map_or(measured, |header| header.revision.unsigned_abs());
         match self.last_index() {
             0 => format!("member {name} cannot be queried from this machine"),
@@ -86,10 +86,11 @@ impl Survivor {
         )
     }
 
-    /// Describes the backup histories that this member sees in the destination.
+    /// Describes the state and last revision of each backup that this member sees in the backup destination.
     fn describe_backups(&self) -> Vec<String> {
-        let histories = self.metrics.each(END_REVISION, "history");
-        let ends = histories.zip(self.metrics.each(END_REVISION, "state"));
+        let histories = self.metrics.samples_with_label(BACKUP_END_REVISION_METRIC, "history");
+        let ends =
+            histories.zip(self.metrics.samples_with_label(BACKUP_END_REVISION_METRIC, "state"));
         ends.map(|((history, revision), (state, _))| {
             let end = match revision as u64 {
                 0 => String::new(),
@@ -105,11 +106,12 @@ fn has_backup(metrics: &Metrics) -> bool {
     metrics.sum("kvd_backup_enabled") > 0.0
 }
 
-/// Returns true if a member without a quorum is still listing its backup, and will soon report where it ends.
-pub(super) fn is_listing(metrics: &Metrics) -> bool {
+/// Returns true if a member that has lost its quorum is still scanning the backup destination, and will soon
+/// report the backup's last revision.
+pub(super) fn is_scanning_backup(metrics: &Metrics) -> bool {
     has_backup(metrics)
-        && metrics.sum(LAST_INDEX) > 0.0
-        && metrics.by(END_REVISION, "state").is_empty()
+        && metrics.sum(LOG_LAST_INDEX_METRIC) > 0.0
+        && metrics.sums_by_label(BACKUP_END_REVISION_METRIC, "state").is_empty()
 }
 
 /// Returns the backup's URL, or `None` if no member reports one.
@@ -119,35 +121,39 @@ pub(super) async fn backup_url(client: &Client) -> Option<String> {
     status.enabled.then_some(status.to)
 }
 
-enum Newest<'a> {
+enum NewestCopy<'a> {
     Survivor(&'a Survivor),
     Backup,
 }
 
-/// Returns the copy that contains every acknowledged write of the other copies, or `None` if that is
-/// uncertain.
-fn newest(survivors: &[Survivor]) -> Option<Newest<'_>> {
+/// Returns the surviving member or backup that contains every acknowledged write found in any of the others,
+/// or `None` if that is uncertain.
+fn find_newest_copy(survivors: &[Survivor]) -> Option<NewestCopy<'_>> {
     if survivors.len() > 1 && survivors.iter().any(|it| it.last_index() == 0 || it.is_older_kvd()) {
         return None;
     }
-    let best =
-        survivors.iter().max_by_key(|it| (it.number("kvd_log_last_term"), it.last_index()))?;
+    let best = survivors
+        .iter()
+        .max_by_key(|it| (it.metric_value("kvd_log_last_term"), it.last_index()))?;
     if !survivors.iter().any(|it| has_backup(&it.metrics)) {
-        return Some(Newest::Survivor(best));
+        return Some(NewestCopy::Survivor(best));
     }
-    let mut states = survivors.iter().flat_map(|it| it.metrics.each(END_REVISION, "state"));
-    let end = survivors.iter().map(|it| it.number("kvd_backup_end_index")).max()?;
+    let mut states = survivors
+        .iter()
+        .flat_map(|it| it.metrics.samples_with_label(BACKUP_END_REVISION_METRIC, "state"));
+    let end = survivors.iter().map(|it| it.metric_value("kvd_backup_end_index")).max()?;
     if end == 0 || states.any(|(state, _)| state != "restorable") {
         None
-    } else if survivors.iter().any(|it| it.committed() >= end) {
-        Some(Newest::Survivor(best))
+    } else if survivors.iter().any(|it| it.commit_index() >= end) {
+        Some(NewestCopy::Survivor(best))
     } else {
-        (end >= best.last_index()).then_some(Newest::Backup)
+        (end >= best.last_index()).then_some(NewestCopy::Backup)
     }
 }
 
-/// Returns the remedy for a quorum loss. `recover-quorum.sh` looks for its sentence about the newest copy.
-pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
+/// Returns the recovery advice for a quorum loss. Keep the phrase "The newest copy is member", because the
+/// script `recover-quorum.sh` searches for it.
+pub(super) fn quorum_loss_remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     let mut copies: Vec<String> = survivors.iter().map(Survivor::describe).collect();
     copies.extend(BTreeSet::from_iter(survivors.iter().flat_map(Survivor::describe_backups)));
     let has_backup = survivors.iter().any(|it| has_backup(&it.metrics));
@@ -155,18 +161,18 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
         copies.push("the backup's last revision is unknown".to_owned());
     }
     let url = shell_word(url.unwrap_or("URL"));
-    let steps = match newest(survivors) {
-        Some(Newest::Survivor(survivor)) => survivor.recovery_steps(),
-        Some(Newest::Backup) => format!(
+    let steps = match find_newest_copy(survivors) {
+        Some(NewestCopy::Survivor(survivor)) => survivor.recovery_steps(),
+        Some(NewestCopy::Backup) => format!(
             "The newest copy is the backup: it is ahead of every surviving member. Stop all members, and \
              keep their data directories. Then start a single member (with autopilot, all members) with an \
              empty data directory and `--restore-from={url}`, the destination in --backup-to."
         ),
         None if has_backup => format!(
-            "{NO_CHOICE} `kvutl backup list {url}` lists the histories: each \
+            "{NO_NEWEST_COPY_ADVICE} `kvutl backup list {url}` lists the histories: each \
             cluster that has backed up there has its own."
         ),
-        None => NO_CHOICE.to_owned(),
+        None => NO_NEWEST_COPY_ADVICE.to_owned(),
     };
     format!(
         "{START_MISSING} Recover from a copy only if their disks are permanently lost. The \
@@ -200,11 +206,11 @@ mod tests {
             status: None,
             metrics: Metrics(format!(
                 "etcd_server_proposals_committed_total {committed}\nkvd_log_last_term {term}\n\
-                 {LAST_INDEX} {last}\nkvd_backup_enabled 1\nkvd_backup_end_index {backup_index}\n\
-                 {END_REVISION}{{history=\"h\",state=\"{backup_state}\"}} 5\n"
+                 {LOG_LAST_INDEX_METRIC} {last}\nkvd_backup_enabled 1\nkvd_backup_end_index {backup_index}\n\
+                 {BACKUP_END_REVISION_METRIC}{{history=\"h\",state=\"{backup_state}\"}} 5\n"
             )),
         });
-        remedy(&Vec::from_iter(survivors), None)
+        quorum_loss_remedy(&Vec::from_iter(survivors), None)
     }
 
     #[test]
@@ -215,7 +221,7 @@ mod tests {
                 status: None,
                 metrics: Metrics(format!("etcd_server_version 1\n{metrics}")),
             };
-            let text = remedy(&[survivor], None);
+            let text = quorum_loss_remedy(&[survivor], None);
             assert!(text.contains("--force-new-cluster"), "{text}");
             assert_eq!(text.contains("bump"), has_bump, "{text}");
         }

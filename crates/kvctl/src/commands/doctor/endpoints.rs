@@ -1,15 +1,15 @@
 //! Checks that all endpoints answer, and that they belong to one cluster.
 //!
-//! IDs alone cannot show that. They are hashes of peer URLs and the token, so members that were started alone
-//! with the same settings have the same cluster ID and member ID. Two endpoints belong to separate clusters
-//! if any of these holds:
+//! Equal IDs do not prove that. IDs are hashes of the peer URLs and the cluster token, so members that were
+//! started separately with the same settings have the same cluster ID and member ID. Two endpoints belong to
+//! separate clusters if any of these holds:
 //!
 //! - Their cluster IDs differ.
 //! - The quorum behind one of them does not list the member behind the other.
 //! - They lead to different processes with the same member ID.
 //!
-//! Addresses are never compared, and each fact comes from a single answer. A second address of a member, a
-//! forwarded port and a load balancer therefore pass.
+//! Addresses are never compared, and each fact is taken from a single response. That way, a member's second
+//! address, a forwarded port or a load balancer is not mistaken for a separate cluster.
 
 use std::collections::BTreeMap;
 
@@ -23,74 +23,80 @@ use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
 use crate::failure;
 
-const RUNBOOK: &str = "docs/runbooks.md#the-members-form-separate-clusters";
-const LOG_IN: &str =
+const SEPARATE_CLUSTERS_RUNBOOK: &str = "docs/runbooks.md#the-members-form-separate-clusters";
+const LOG_IN_REMEDY: &str =
     "Authentication is on: run this command again with --user NAME, or set KVCTL_USER.";
-/// The remedy if only one of the clusters is serving, as after a restore of one member with another token.
-const REPLACE_STRAY: &str = "If a member without a leader belongs to the serving cluster, replace it: point \
-    --endpoints at the serving cluster, and run `kvctl member replace NAME`. Keep its data directory, \
-    because it may hold writes that the cluster lacks.";
-const CHOOSE_DATA: &str = "If these members were meant to form one cluster, stop the clients, and save a \
+/// The remedy if the endpoints lead to several clusters and only one has a leader. This happens, for example,
+/// after one member is restored with a different cluster token.
+const REPLACE_STRAY_MEMBER_REMEDY: &str = "If a member without a leader belongs to the serving cluster, \
+    replace it: point --endpoints at the serving cluster, and run `kvctl member replace NAME`. Keep its \
+    data directory, because it may hold writes that the cluster lacks.";
+const CHOOSE_DATA_REMEDY: &str = "If these members were meant to form one cluster, stop the clients, and save a \
     snapshot of each cluster: any of them may hold the only copy of some writes. Then follow \"The members \
     form separate clusters\" in docs/runbooks.md. If a serving cluster already lists the member that \
     split off, you only need to run `kvctl member replace NAME` against that cluster.";
 
-/// The responses of all endpoints. Empty if there is only one, which the examination itself covers.
-pub(super) struct Endpoints(Vec<Answer>);
+/// The responses of all endpoints. Empty if there is only one endpoint, because there is then nothing to
+/// compare.
+pub(super) struct Endpoints(Vec<EndpointProbe>);
 
-struct Answer {
+struct EndpointProbe {
     endpoint: String,
     status: Result<StatusResponse, Error>,
     /// True if the endpoint serves metrics, which need neither a login nor a quorum.
     is_running: bool,
-    /// The member IDs that a quorum has confirmed. Empty without such a response.
+    /// The member IDs from a linearizable member list request to this endpoint. Empty if the request was
+    /// skipped or failed.
     members: Vec<u64>,
-    /// The processes that the endpoint leads to, by member ID.
-    processes: BTreeMap<String, Process>,
+    /// The identities of the server processes reachable through this endpoint, by member ID.
+    processes: BTreeMap<String, ProcessIdentity>,
 }
 
-/// Tells processes apart.
+/// A value that distinguishes two processes with the same member ID.
 #[derive(PartialEq)]
-enum Process {
+enum ProcessIdentity {
     Nonce(f64),
-    /// For etcd and kvd up to 0.4.0. It is less reliable: under an emulator, it differs between threads.
+    /// The process's start time, used for etcd and for kvd up to 0.4.0, which report no nonce. It is less
+    /// reliable: under a CPU emulator, the threads of one process report different start times.
     StartTime(f64),
 }
 
-impl Process {
+impl ProcessIdentity {
     /// Returns the member ID and the process that has reported `metrics`.
-    fn identify(metrics: &Metrics) -> Option<(String, Process)> {
+    fn identify(metrics: &Metrics) -> Option<(String, ProcessIdentity)> {
         let nonce = metrics.sum("kvd_process_nonce");
         let process = if nonce == 0.0 {
-            Process::StartTime(metrics.sum("process_start_time_seconds"))
+            ProcessIdentity::StartTime(metrics.sum("process_start_time_seconds"))
         } else {
-            Process::Nonce(nonce)
+            ProcessIdentity::Nonce(nonce)
         };
         Some((metrics.member_id()?, process))
     }
 }
 
 impl Endpoints {
-    /// Queries each endpoint. A problem must show twice, because a member may restart between two answers.
+    /// Queries each endpoint. If the responses show a problem, queries them again, because a member may have
+    /// restarted between two responses.
     pub(super) async fn query(client: &Client) -> Result<Endpoints, Error> {
         if client.endpoints().count() < 2 {
             return Ok(Endpoints(Vec::new()));
         }
         let first = Endpoints::query_once(client).await?;
         let answering = first.0.iter().filter(|it| it.status.is_ok()).count();
-        if first.groups().len() > 1 || (1..first.0.len()).contains(&answering) {
+        if first.group_by_cluster().len() > 1 || (1..first.0.len()).contains(&answering) {
             return Endpoints::query_once(client).await;
         }
         Ok(first)
     }
 
     async fn query_once(client: &Client) -> Result<Endpoints, Error> {
-        let answers = tasks::join_all(client.endpoints().map(|it| Answer::query(client, it))).await;
+        let answers =
+            tasks::join_all(client.endpoints().map(|it| EndpointProbe::query(client, it))).await;
         answers.into_iter().collect::<Result<_, _>>().map(Endpoints)
     }
 
-    /// Returns the endpoints that have a leader, if only some have one. A member without a leader may be
-    /// cut off or outdated, and would take the others for lost.
+    /// Returns the endpoints that have a leader, or `None` if all or none of them do. A member without a
+    /// leader may be partitioned or outdated, and would report the other members as lost.
     pub(super) fn serving_subset(&self) -> Option<Vec<String>> {
         let serving = Vec::from_iter(
             self.0.iter().filter(|it| it.is_serving()).map(|it| it.endpoint.clone()),
@@ -98,51 +104,53 @@ impl Endpoints {
         (1..self.0.len()).contains(&serving.len()).then_some(serving)
     }
 
-    /// Returns a finding for each endpoint that has not answered, unless its member has a finding of its own.
-    pub(super) fn unreachable(&self, contacts: &[Contact]) -> Vec<Finding> {
+    /// Reports a problem for each endpoint that did not respond, unless its member is already reported as not
+    /// running.
+    pub(super) fn find_unreachable(&self, contacts: &[Contact]) -> Vec<Finding> {
         let absent = contacts.iter().filter(|it| !it.is_running());
         let reported = Vec::from_iter(absent.flat_map(|it| &it.member.client_ur_ls));
         self.0
             .iter()
             .filter(|response| {
-                !reported.iter().any(|url| address(url) == address(&response.endpoint))
+                !reported.iter().any(|url| strip_scheme(url) == strip_scheme(&response.endpoint))
             })
-            .filter_map(Answer::failure)
+            .filter_map(EndpointProbe::diagnose_failure)
             .collect()
     }
 
-    /// Returns the finding of endpoints that belong to different clusters.
-    pub(super) fn separate_clusters(&self) -> Option<Finding> {
-        let groups = self.groups();
+    /// Reports a problem if the endpoints belong to different clusters.
+    pub(super) fn find_separate_clusters(&self) -> Option<Finding> {
+        let groups = self.group_by_cluster();
         if groups.len() < 2 {
             return None;
         }
-        let clusters = Vec::from_iter(groups.iter().map(|group| describe(group)));
+        let clusters = Vec::from_iter(groups.iter().map(|group| describe_group(group)));
         let mut problem = format!(
             "the endpoints belong to different clusters, each with its own data: {}",
             clusters.join("; ")
         );
-        for failure in self.0.iter().filter_map(Answer::failure) {
+        for failure in self.0.iter().filter_map(EndpointProbe::diagnose_failure) {
             problem = format!("{problem}; {}", failure.problem);
         }
         let serving = groups.iter().filter(|group| group.iter().any(|it| it.is_serving()));
-        // A member that serves alone may be the stray one, for example after it was reinstalled.
+        // Advise replacing the leaderless members only if the working cluster has several members. A single
+        // member may itself be the one that split off, for example after a reinstall.
         let remedy = match Vec::from_iter(serving)[..] {
-            [group] if group.iter().any(|it| it.members.len() > 1) => REPLACE_STRAY,
-            _ => CHOOSE_DATA,
+            [group] if group.iter().any(|it| it.members.len() > 1) => REPLACE_STRAY_MEMBER_REMEDY,
+            _ => CHOOSE_DATA_REMEDY,
         };
         let mut remedy = format!(
             "If --endpoints lists the wrong addresses, correct it. Start any stopped members first. {remedy}"
         );
-        if self.0.iter().any(Answer::needs_login) {
-            remedy = format!("{LOG_IN} {remedy}");
+        if self.0.iter().any(EndpointProbe::needs_login) {
+            remedy = format!("{LOG_IN_REMEDY} {remedy}");
         }
-        Some(Finding { problem, remedy, runbook: Some(RUNBOOK.to_owned()) })
+        Some(Finding { problem, remedy, runbook: Some(SEPARATE_CLUSTERS_RUNBOOK.to_owned()) })
     }
 
-    /// Groups the endpoints that have told anything about themselves by cluster.
-    fn groups(&self) -> Vec<Vec<&Answer>> {
-        let mut groups: Vec<Vec<&Answer>> = Vec::new();
+    /// Groups the endpoints by cluster. Omits those that returned neither a status nor metrics.
+    fn group_by_cluster(&self) -> Vec<Vec<&EndpointProbe>> {
+        let mut groups: Vec<Vec<&EndpointProbe>> = Vec::new();
         for response in self.0.iter().filter(|it| it.status.is_ok() || it.is_running) {
             match groups
                 .iter_mut()
@@ -156,18 +164,18 @@ impl Endpoints {
     }
 }
 
-impl Answer {
-    async fn query(client: &Client, endpoint: &str) -> Result<Answer, Error> {
+impl EndpointProbe {
+    async fn query(client: &Client, endpoint: &str) -> Result<EndpointProbe, Error> {
         let client = client.only(endpoint)?;
         let (status, metrics) = tokio::join!(client.any_status(), client.metrics(endpoint));
-        let mut response = Answer {
+        let mut response = EndpointProbe {
             endpoint: endpoint.to_owned(),
             status,
             is_running: metrics.is_ok(),
             members: Vec::new(),
             processes: BTreeMap::new(),
         };
-        // A response that is missing below only leaves less to compare.
+        // The remaining requests only gather more evidence of separate clusters, so their errors are ignored.
         let mut pages = Vec::from_iter(metrics.ok());
         if response.is_serving()
             && let Ok(list) = client.member_list(true).await
@@ -178,7 +186,7 @@ impl Answer {
             pages.extend(inspections.await.into_iter().flatten().map(|it| it.metrics));
         }
         let processes = pages.into_iter().map(Metrics);
-        response.processes = processes.filter_map(|it| Process::identify(&it)).collect();
+        response.processes = processes.filter_map(|it| ProcessIdentity::identify(&it)).collect();
         Ok(response)
     }
 
@@ -186,7 +194,8 @@ impl Answer {
         self.status.as_ref().ok()?.header
     }
 
-    /// Returns true for a voter with a leader. A learner cannot list the members.
+    /// Returns true if the endpoint is a voter that has a leader. Learners are excluded, because they reject
+    /// member list requests.
     fn is_serving(&self) -> bool {
         (self.status.as_ref()).is_ok_and(|status| status.leader != 0 && !status.is_learner)
     }
@@ -195,7 +204,7 @@ impl Answer {
         self.status.as_ref().is_err_and(|error| error.wire() == Some(WireError::UserNameIsEmpty))
     }
 
-    fn is_separate_from(&self, other: &Answer) -> bool {
+    fn is_separate_from(&self, other: &EndpointProbe) -> bool {
         if self
             .processes
             .iter()
@@ -206,7 +215,8 @@ impl Answer {
         let (Some(ours), Some(theirs)) = (self.header(), other.header()) else {
             return false;
         };
-        // A proxy may list itself in place of the members.
+        // A proxy may list itself instead of the members, so trust a list only if it contains the responding
+        // member.
         let excludes =
             |members: &[u64], own_id, id| members.contains(own_id) && !members.contains(id);
         ours.cluster_id != theirs.cluster_id
@@ -214,12 +224,12 @@ impl Answer {
             || excludes(&other.members, &theirs.member_id, &ours.member_id)
     }
 
-    fn failure(&self) -> Option<Finding> {
-        let reason = failure::reason(self.status.as_ref().err()?);
+    fn diagnose_failure(&self) -> Option<Finding> {
+        let reason = failure::describe_cause(self.status.as_ref().err()?);
         let reason = escape::line(&reason);
         let endpoint = &self.endpoint;
         Some(if self.needs_login() {
-            Finding::new(format!("the endpoint {endpoint} requires a login"), LOG_IN)
+            Finding::new(format!("the endpoint {endpoint} requires a login"), LOG_IN_REMEDY)
         } else if self.is_running {
             Finding::new(
                 format!(
@@ -237,7 +247,7 @@ impl Answer {
     }
 }
 
-fn describe(group: &[&Answer]) -> String {
+fn describe_group(group: &[&EndpointProbe]) -> String {
     let endpoints = Vec::from_iter(group.iter().map(|it| it.endpoint.as_str())).join(", ");
     let Some(header) = group.iter().find_map(|it| it.header()) else {
         return endpoints;
@@ -252,7 +262,7 @@ fn describe(group: &[&Answer]) -> String {
 }
 
 /// Returns a URL or an endpoint without its scheme.
-fn address(url: &str) -> &str {
+fn strip_scheme(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.trim_end_matches('/')
 }

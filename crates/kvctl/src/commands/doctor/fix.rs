@@ -8,7 +8,7 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, Code};
 use kvd_health::fence;
 
-use super::conditions::QUOTA;
+use super::conditions::QUOTA_METRIC;
 use super::{Examination, MemberReport, notify};
 use crate::args::Globals;
 use crate::commands::cluster::roster::{self, Contact};
@@ -17,21 +17,23 @@ use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// Above this share of the quota, a disarmed NOSPACE alarm would return at once.
-const FULL_SHARE: f64 = 0.95;
+/// If a store uses more than this fraction of its quota, NOSPACE stays armed, because it would soon be raised
+/// again.
+const QUOTA_FULL_FRACTION: f64 = 0.95;
 
 /// Asks for confirmation, then applies the remedies. Returns true if there were any.
-pub(super) async fn fix(
+pub(super) async fn apply_remedies(
     globals: &Globals,
     session: &Session,
     examination: &Examination,
-    is_agreed: bool,
+    is_confirmed: bool,
     to: &mut Streams<'_>,
 ) -> Result<bool, Failure> {
     let alarms =
         if examination.has_quorum { session.client.alarm_list().await?.alarms } else { Vec::new() };
     let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
-    // Some releases of etcd lift a fence when another alarm ends.
+    // Leave the cluster alone if a cutover has made it read-only with an alarm. In some etcd releases,
+    // disarming NOSPACE would make it writable again.
     if fence(&alarms, &members).is_some() {
         notify(
             to,
@@ -44,7 +46,9 @@ pub(super) async fn fix(
         alarms.into_iter().filter(|alarm| alarm.alarm() == AlarmType::Nospace).collect();
     let needs_space = |contact: &&Contact| {
         report_of(examination, contact).is_some_and(|report| {
-            !alarms.is_empty() || is_bad(report, "quota") || is_bad(report, "fragmentation")
+            !alarms.is_empty()
+                || is_condition_bad(report, "quota")
+                || is_condition_bad(report, "fragmentation")
         })
     };
     let mut stores: Vec<&Contact> = examination.contacts.iter().filter(needs_space).collect();
@@ -59,24 +63,25 @@ pub(super) async fn fix(
         plan.push_str(", and disarm NOSPACE if that frees enough space");
     }
     notify(to, &format!("{plan}. Keys and history are preserved."))?;
-    if !is_agreed && !confirm(&globals.with_profile("Continue?"), to)? {
+    if !is_confirmed && !confirm(&globals.with_profile("Continue?"), to)? {
         return Err(Failure::error("nothing was changed; use --yes to skip the confirmation"));
     }
-    let patient = session.without_default_timeout(globals);
+    let untimed_client = session.without_default_timeout(globals);
     for (contact, name) in stores.iter().zip(names) {
-        match progress::during("defragmenting", contact.defragment(&patient)).await {
+        match progress::with_spinner("defragmenting", contact.defragment(&untimed_client)).await {
             Ok(()) => notify(to, &format!("defragmented {name}"))?,
-            // A reader pins some history, but the space that was freed may be enough to disarm the alarm.
+            // A slow reader prevented a full defragmentation, but the space that was freed may be enough to
+            // disarm the alarm.
             Err(error) if error.code() == Some(Code::Aborted) => {
                 notify(to, &format!("{name}: {error}"))?;
             }
             Err(error) => {
-                return Err(Failure::because(&format!("cannot defragment {name}"), &error));
+                return Err(Failure::with_context(&format!("cannot defragment {name}"), &error));
             }
         }
     }
     if !alarms.is_empty() {
-        disarm(&session.client, examination, &alarms, to).await?;
+        disarm_alarms(&session.client, examination, &alarms, to).await?;
     }
     Ok(true)
 }
@@ -85,18 +90,18 @@ fn report_of<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e 
     (examination.reports.iter()).find(|report| report.view.member.id == contact.member.id)
 }
 
-fn is_bad(report: &MemberReport, condition: &str) -> bool {
+fn is_condition_bad(report: &MemberReport, condition: &str) -> bool {
     report.view.conditions().iter().any(|it| it.name == condition && it.state() == State::Bad)
 }
 
 /// Disarms the alarms, unless a running member is still full or cannot be checked.
-async fn disarm(
+async fn disarm_alarms(
     client: &Client,
     before: &Examination,
     alarms: &[AlarmMember],
     to: &mut Streams<'_>,
 ) -> Outcome {
-    for contact in roster::contacts(client).await?.iter().filter(|it| it.is_running()) {
+    for contact in roster::contact_members(client).await?.iter().filter(|it| it.is_running()) {
         let name = contact.name();
         let Some((status, report)) = contact.status().zip(report_of(before, contact)) else {
             return notify(
@@ -104,11 +109,11 @@ async fn disarm(
                 &format!("NOSPACE was not disarmed: {name} cannot be checked for free space"),
             );
         };
-        let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA));
+        let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA_METRIC));
         let is_machine_full = (contact.inspection.iter())
             .flat_map(|inspection| &inspection.conditions)
             .any(|it| matches!(&*it.name, "disk_space" | "memory") && it.state() == State::Bad);
-        if is_machine_full || quota > 0.0 && status.db_size as f64 > FULL_SHARE * quota {
+        if is_machine_full || quota > 0.0 && status.db_size as f64 > QUOTA_FULL_FRACTION * quota {
             return notify(to, &format!("NOSPACE was not disarmed: {name} is still too full"));
         }
     }

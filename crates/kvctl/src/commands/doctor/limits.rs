@@ -5,9 +5,12 @@ use kvd_client::{Client, Code, QuotaUsage, RateLimit};
 
 use crate::commands::limits::{limit, quota};
 
-/// Returns the quotas, notes and the rate limits.
-pub(super) async fn examine(client: &Client) -> (Vec<QuotaUsage>, Vec<String>, Vec<RateLimit>) {
-    let (quotas, limits) = tokio::join!(quota::visible(client), client.rate_limit_list(true));
+/// Returns the quotas, informational messages for doctor to print, and the rate limits.
+pub(super) async fn examine_limits(
+    client: &Client,
+) -> (Vec<QuotaUsage>, Vec<String>, Vec<RateLimit>) {
+    let (quotas, limits) =
+        tokio::join!(quota::fetch_visible_quotas(client), client.rate_limit_list(true));
     let mut notes = Vec::new();
     match &quotas {
         Ok(quotas) => {
@@ -20,7 +23,9 @@ pub(super) async fn examine(client: &Client) -> (Vec<QuotaUsage>, Vec<String>, V
     }
     match &limits {
         Ok(limits) => {
-            notes.extend(limits.iter().map(|it| format!("rate limit of {}", limit::describe(it))));
+            notes.extend(
+                limits.iter().map(|it| format!("rate limit of {}", limit::describe_limit(it))),
+            );
         }
         // Only root sees rate limits, and only kvd has them.
         Err(error)

@@ -7,12 +7,13 @@ use kvd_client::Endpoint;
 
 use crate::commands::cluster::roster::{Contact, REQUEST_TIMEOUT};
 
-/// Resolves the hosts of the members that are not running. Failures become notes, because each such member
-/// already has a finding.
-pub(super) async fn find_unresolved(contacts: &[Contact]) -> Vec<String> {
-    let missing = unresolved(list_hosts(contacts, false)).await;
-    // If running members do not resolve either, this machine just uses different DNS from the cluster.
-    if missing.is_empty() || !unresolved(list_hosts(contacts, true)).await.is_empty() {
+/// Returns a message for each host name of a stopped member that DNS cannot resolve. The messages are only
+/// informational, because doctor already reports the stopped member as a problem.
+pub(super) async fn find_unresolved_hosts(contacts: &[Contact]) -> Vec<String> {
+    let missing = unresolvable_hosts(list_hosts(contacts, false)).await;
+    // If the names of running members do not resolve either, this machine simply uses a different DNS from
+    // the cluster.
+    if missing.is_empty() || !unresolvable_hosts(list_hosts(contacts, true)).await.is_empty() {
         return Vec::new();
     }
     missing
@@ -30,11 +31,11 @@ fn list_hosts(contacts: &[Contact], is_running: bool) -> BTreeSet<String> {
         .iter()
         .filter(|it| it.is_running() == is_running)
         .flat_map(|it| it.member.peer_ur_ls.iter().chain(&it.member.client_ur_ls))
-        .filter_map(|url| host(url))
+        .filter_map(|url| host_and_port(url))
         .collect()
 }
 
-async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
+async fn unresolvable_hosts(hosts: BTreeSet<String>) -> Vec<String> {
     let lookups = hosts.into_iter().map(|host| async move {
         let lookup =
             tokio::time::timeout(REQUEST_TIMEOUT, tokio::net::lookup_host(host.clone())).await;
@@ -45,7 +46,7 @@ async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
 }
 
 /// Returns `host:port` of a URL.
-fn host(url: &str) -> Option<String> {
+fn host_and_port(url: &str) -> Option<String> {
     Endpoint::parse(url).ok()?;
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.contains(':').then(|| rest.trim_end_matches('/').to_owned())

@@ -1,7 +1,7 @@
 //! `doctor --production`: checks the cluster against the checklist in `docs/production.md`.
 //!
-//! Members report their settings as metrics. A setting that cannot be read is a finding too, so that exit
-//! code 0 means that every check has passed.
+//! Members report their settings as metrics. A setting that cannot be read counts as a problem too, so that
+//! exit code 0 means that every check has passed.
 
 use std::collections::BTreeSet;
 
@@ -15,15 +15,15 @@ use super::Examination;
 use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
 
-const CHECKLIST: &str = "docs/production.md#checklist";
+const CHECKLIST_DOC_LINK: &str = "docs/production.md#checklist";
 /// kube-apiserver writes this key each time that it compacts the store.
 const KUBERNETES_COMPACTION_KEY: &str = "compact_rev_key";
 
-/// Adds the findings and notes of the checklist to `examination`.
-pub(super) async fn check(client: &Client, examination: &mut Examination) {
+/// Runs the production checklist, and adds the problems and informational notes to `examination`.
+pub(super) async fn run_checklist(client: &Client, examination: &mut Examination) {
     let members =
         Vec::from_iter(examination.contacts.iter().map(|it| MemberSettings::new(it, examination)));
-    let mut findings = Vec::from_iter(check_size(&examination.contacts));
+    let mut findings = Vec::from_iter(check_voter_count(&examination.contacts));
     findings.extend(members.iter().filter_map(check_initial_cluster));
     findings.extend(check_compaction(client, &members, &mut examination.notes).await);
     let authentication = check_authentication(client).await;
@@ -33,13 +33,14 @@ pub(super) async fn check(client: &Client, examination: &mut Examination) {
         findings.extend(check_peer_trust(&members));
     }
     findings.extend(authentication);
-    findings.extend(members.iter().flat_map(check_spelling));
+    findings.extend(members.iter().flat_map(find_misspelled_settings));
     examination.findings.extend(
         findings
             .into_iter()
-            .map(|finding| Finding { runbook: Some(CHECKLIST.to_owned()), ..finding }),
+            .map(|finding| Finding { runbook: Some(CHECKLIST_DOC_LINK.to_owned()), ..finding }),
     );
-    // Members behind one proxy also share a host, so this is not a finding.
+    // A shared host may just be a proxy in front of separate machines, so print a note instead of reporting a
+    // problem.
     if let Some(host) = shared_host(&examination.contacts) {
         examination.notes.push(format!(
             "several members share the host {}: make sure that they run on separate machines",
@@ -62,7 +63,8 @@ impl MemberSettings {
     fn new(contact: &Contact, examination: &Examination) -> MemberSettings {
         let report = examination.reports.iter().find(|it| it.view.member.id == contact.member.id);
         let metrics = match report {
-            // The client URL serves only gRPC.
+            // The member's metrics could not be fetched over HTTP, so use the metrics from its Inspect RPC
+            // response.
             Some(report) if report.metrics.0.is_empty() => {
                 Metrics(report.view.inspection.metrics.clone())
             }
@@ -72,9 +74,10 @@ impl MemberSettings {
         MemberSettings { name: contact.name(), metrics }
     }
 
-    /// Returns false for etcd, kvd up to 0.3.0, and a member that has not answered.
-    fn are_known(&self) -> bool {
-        self.metrics.each("kvd_setting_enabled", "setting").next().is_some()
+    /// Returns true if the member reports its settings. etcd, kvd up to 0.3.0, and unreachable members do
+    /// not.
+    fn reports_settings(&self) -> bool {
+        self.metrics.samples_with_label("kvd_setting_enabled", "setting").next().is_some()
     }
 
     fn is_off(&self, setting: &str) -> bool {
@@ -83,12 +86,16 @@ impl MemberSettings {
 
     /// Returns `None` if the member does not report the setting.
     fn setting(&self, name: &str) -> Option<bool> {
-        self.metrics.by("kvd_setting_enabled", "setting").get(name).map(|value| *value > 0.0)
+        self.metrics
+            .sums_by_label("kvd_setting_enabled", "setting")
+            .get(name)
+            .map(|value| *value > 0.0)
     }
 }
 
-/// Returns one finding that names all affected members, or `None` if there are none.
-fn check_each(
+/// Reports `problem` once, naming all members for which `is_affected` is true. Returns `None` if there are
+/// none.
+fn report_affected_members(
     members: &[MemberSettings],
     is_affected: impl Fn(&MemberSettings) -> bool,
     problem: &str,
@@ -98,7 +105,7 @@ fn check_each(
     (!names.is_empty()).then(|| Finding::new(format!("{}: {problem}", names.join(", ")), remedy))
 }
 
-fn check_size(contacts: &[Contact]) -> Option<Finding> {
+fn check_voter_count(contacts: &[Contact]) -> Option<Finding> {
     let voters = contacts.iter().filter(|it| !it.member.is_learner && !it.lacks_vote).count();
     let consequence = match voters {
         0..3 => "so it cannot survive a member failure".to_owned(),
@@ -114,7 +121,7 @@ fn check_size(contacts: &[Contact]) -> Option<Finding> {
 }
 
 fn check_initial_cluster(member: &MemberSettings) -> Option<Finding> {
-    let names = member.metrics.each("kvd_setting_unknown_member", "name");
+    let names = member.metrics.samples_with_label("kvd_setting_unknown_member", "name");
     let names = Vec::from_iter(names.map(|(name, _)| name)).join(", ");
     (!names.is_empty()).then(|| {
         Finding::new(
@@ -131,13 +138,14 @@ fn check_initial_cluster(member: &MemberSettings) -> Option<Finding> {
     })
 }
 
-/// Only the leader compacts, but any member can become the leader.
+/// Checks that automatic compaction is on for every member. Only the leader compacts, but any member can
+/// become the leader.
 async fn check_compaction(
     client: &Client,
     members: &[MemberSettings],
     notes: &mut Vec<String>,
 ) -> Option<Finding> {
-    let finding = check_each(
+    let finding = report_affected_members(
         members,
         |it| it.is_off("auto_compaction"),
         "automatic compaction is off",
@@ -165,20 +173,20 @@ fn check_settings(
     has_authentication: bool,
 ) -> impl Iterator<Item = Finding> {
     let findings = [
-        check_each(
+        report_affected_members(
             members,
-            |it| !it.are_known(),
+            |it| !it.reports_settings(),
             "the compaction, backup and TLS settings cannot be checked",
             "Only running kvd members newer than 0.3.0 report their settings. Start or upgrade these \
              members, or check their settings by hand.",
         ),
-        check_each(
+        report_affected_members(
             members,
-            |it| it.are_known() && it.metrics.sum("kvd_backup_enabled") == 0.0,
+            |it| it.reports_settings() && it.metrics.sum("kvd_backup_enabled") == 0.0,
             "continuous backup is off",
             "Set --backup-to to the same destination on every member.",
         ),
-        check_each(
+        report_affected_members(
             members,
             // Passwords over TLS can replace client certificates.
             |it| {
@@ -189,7 +197,7 @@ fn check_settings(
             "Listen only on https:// client URLs, and set --cert-file, --key-file, --trusted-ca-file and \
              --client-cert-auth. `kvctl certs member NAME HOST` creates the files.",
         ),
-        check_each(
+        report_affected_members(
             members,
             |it| it.is_off("peer_mtls"),
             "the peer port accepts connections without mTLS",
@@ -200,17 +208,18 @@ fn check_settings(
     findings.into_iter().flatten()
 }
 
-/// The peer port checks no permissions, so it must not accept users' certificates.
+/// Checks that the peer port rejects client certificates. That port enforces no permissions, so a client that
+/// could connect to it would have access to all data.
 fn check_peer_trust(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
     let findings = [
-        check_each(
+        report_affected_members(
             members,
             |it| it.setting("peer_trusts_clients") == Some(true),
             "the peer port admits client certificates, whose holders can read and write all data there",
             "Set --peer-cert-allowed-cn to the common names in the members' peer certificates, and restart \
              one member at a time. Or give the peers a CA of their own.",
         ),
-        check_each(
+        report_affected_members(
             members,
             |it| {
                 it.setting("peer_mtls") == Some(true) && it.setting("peer_trusts_clients").is_none()
@@ -237,9 +246,9 @@ async fn check_authentication(client: &Client) -> Option<Finding> {
     }
 }
 
-fn check_spelling(member: &MemberSettings) -> impl Iterator<Item = Finding> {
-    let names = member.metrics.each("kvd_setting_misspelled", "name");
-    let corrections = member.metrics.each("kvd_setting_misspelled", "correct");
+fn find_misspelled_settings(member: &MemberSettings) -> impl Iterator<Item = Finding> {
+    let names = member.metrics.samples_with_label("kvd_setting_misspelled", "name");
+    let corrections = member.metrics.samples_with_label("kvd_setting_misspelled", "correct");
     names.zip(corrections).map(|((name, _), (correct, _))| {
         Finding::new(
             format!("{} ignores the setting {}", member.name, escape::line(&name)),

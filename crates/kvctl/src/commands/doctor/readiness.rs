@@ -7,15 +7,17 @@ use kvd_health::{ClusterView, Finding, MemberView};
 
 use crate::commands::cluster::roster::Contact;
 
-/// The conditions whose own findings explain why a member is not ready.
-const CAUSES: [&str; 7] =
+/// The health conditions that make a member unready. If one of them is bad, doctor already reports it, and
+/// does not also report the member as not ready.
+const UNREADY_CONDITIONS: [&str; 7] =
     ["leader", "log", "disk_hang", "disk_space", "alarms", "same_data", "migration"];
-const REMEDY: &str = "It may be catching up, so run `kvctl doctor` again. If it stays unready, read its \
+const UNREADY_REMEDY: &str = "It may be catching up, so run `kvctl doctor` again. If it stays unready, read its \
     log and the leader's. Do not restart other members meanwhile.";
 
-/// Returns a finding for each unready voter, unless `view` already explains it. `view` must be old enough
-/// that a healthy member has applied everything that was committed when it was taken.
-pub(super) async fn find_unready(
+/// Reports a problem for each voter that is not ready, unless a bad health condition already explains why.
+/// `view` must be old enough that a healthy member has since applied all entries that were committed in
+/// `view`.
+pub(super) async fn find_unready_members(
     client: &Client,
     contacts: &[Contact],
     view: &ClusterView,
@@ -31,8 +33,11 @@ pub(super) async fn find_unready(
     let committed = leader.map_or(0, |status| status.raft_applied_index);
     let suspects = contacts.iter().zip(&view.members).filter(|(_, member)| should_be_ready(member));
     let checks = suspects.map(|(contact, _)| async move {
-        let reason = find_reason(client, contact, committed).await?;
-        Some(Finding::new(format!("member {} is not ready: {reason}", contact.name()), REMEDY))
+        let reason = find_unready_reason(client, contact, committed).await?;
+        Some(Finding::new(
+            format!("member {} is not ready: {reason}", contact.name()),
+            UNREADY_REMEDY,
+        ))
     });
     tasks::join_all(checks).await.into_iter().flatten().collect()
 }
@@ -41,11 +46,11 @@ fn should_be_ready(member: &MemberView) -> bool {
     let mut bad_conditions = member.conditions().iter().filter(|it| it.state() == State::Bad);
     member.votes()
         && member.presence.status().is_some()
-        && !bad_conditions.any(|it| CAUSES.contains(&&*it.name))
+        && !bad_conditions.any(|it| UNREADY_CONDITIONS.contains(&&*it.name))
 }
 
 /// Returns why the member is not ready, or `None` if it is ready or there is no way to tell.
-async fn find_reason(client: &Client, contact: &Contact, committed: u64) -> Option<String> {
+async fn find_unready_reason(client: &Client, contact: &Contact, committed: u64) -> Option<String> {
     if let Some(percent) = contact.inspection.as_ref().and_then(|it| it.received_percent) {
         return Some(format!("it has received {percent} % of a snapshot"));
     }
@@ -60,7 +65,7 @@ async fn find_reason(client: &Client, contact: &Contact, committed: u64) -> Opti
             Err(Error::DeadlineExceeded) if contact.inspection.is_some() => {
                 return Some("/readyz does not respond in time".to_owned());
             }
-            // The member may serve HTTP on another port, or be an etcd without this probe.
+            // The member may serve HTTP on another port, or be an etcd version without `/readyz`.
             _ => {}
         }
     }

@@ -19,42 +19,44 @@ use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
 use crate::failure::{Diagnosis, Failure};
 
-const REFUSING_PEERS: &str = "kvd_network_refusing_peers";
-const TLS_FAILURES: &str = "kvd_tls_peer_failing";
-const ASK_ANOTHER: &str =
+const REFUSING_PEERS_METRIC: &str = "kvd_network_refusing_peers";
+const TLS_FAILURES_METRIC: &str = "kvd_tls_peer_failing";
+const ASK_ANOTHER_MEMBER_ADVICE: &str =
     "To see the state of the cluster, specify another member with --endpoints.";
 
-/// Explains why listing the members ended in `failure`. Returns no findings if no endpoint is in such a
-/// state.
-pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
+/// Returns the problems that explain why the member list request ended in `failure`. The result is empty
+/// unless some endpoint is running without serving clients.
+pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
     let findings =
         tasks::join_all(client.endpoints().map(|it| find_refused_member(client, it))).await;
     if let Some(finding) = findings.into_iter().flatten().next() {
         return vec![finding];
     }
-    let is_unreached = failure.diagnosis == Some(Diagnosis::Unreached);
-    let questions = client.endpoints().map(|endpoint| async move {
+    let is_unreachable = failure.diagnosis == Some(Diagnosis::Unreachable);
+    let checks = client.endpoints().map(|endpoint| async move {
         let member = async {
-            if is_unreached { find_unjoined_member(client, endpoint).await } else { None }
+            if is_unreachable { find_unjoined_member(client, endpoint).await } else { None }
         };
         let (process, member) = tokio::join!(find_bootstrap_or_repair(client, endpoint), member);
         process.or(member)
     });
-    let mut findings: Vec<Finding> =
-        tasks::join_all(questions).await.into_iter().flatten().collect();
-    if findings.is_empty() || !is_unreached {
+    let mut findings: Vec<Finding> = tasks::join_all(checks).await.into_iter().flatten().collect();
+    if findings.is_empty() || !is_unreachable {
         findings.extend(find_quorum_loss(client).await);
     }
-    if findings.is_empty() && !is_unreached {
-        findings.extend(find_locked_copy(client).await);
+    if findings.is_empty() && !is_unreachable {
+        findings.extend(find_standby_without_users(client).await);
     }
     findings
 }
 
-/// Finds a member without a leader that its peers refuse, or whose TLS connections to them fail.
+/// Reports a problem if the member at `endpoint` has no leader, and either its peers refuse its connections
+/// or its TLS connections to them fail.
 async fn find_refused_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
-    let failures = metrics.each(TLS_FAILURES, "url").zip(metrics.each(TLS_FAILURES, "reason"));
+    let failures = metrics
+        .samples_with_label(TLS_FAILURES_METRIC, "url")
+        .zip(metrics.samples_with_label(TLS_FAILURES_METRIC, "reason"));
     let failures = Vec::from_iter(
         failures
             .map(|((url, _), (reason, _))| format!("its TLS connections to {url} fail: {reason}")),
@@ -66,8 +68,8 @@ async fn find_refused_member(client: &Client, endpoint: &str) -> Option<Finding>
             runbook: Some("docs/runbooks.md#peer_certificates".to_owned()),
         });
     }
-    let peers = metrics.each(REFUSING_PEERS, "Remote");
-    let refusals = peers.zip(metrics.each(REFUSING_PEERS, "reason"));
+    let peers = metrics.samples_with_label(REFUSING_PEERS_METRIC, "Remote");
+    let refusals = peers.zip(metrics.samples_with_label(REFUSING_PEERS_METRIC, "reason"));
     let refusals = Vec::from_iter(refusals.filter_map(|((peer, _), (label, _))| {
         let refusal = PeerRefusal::ALL.into_iter().find(|it| it.label() == label)?;
         Some((escape::line(&peer).into_owned(), refusal))
@@ -78,9 +80,9 @@ async fn find_refused_member(client: &Client, endpoint: &str) -> Option<Finding>
     })
 }
 
-/// Finds a cluster that follows a source cluster but has not copied its users, and so answers only
-/// `follow status`.
-async fn find_locked_copy(client: &Client) -> Option<Finding> {
+/// Reports a problem if the cluster is replicating a source cluster (`--follow`) but has not copied the
+/// source's users. Such a cluster rejects every request except `follow status`.
+async fn find_standby_without_users(client: &Client) -> Option<Finding> {
     let report = client.with_token(None).report(Subject::Follow).await.ok()?;
     let status: kvd_api::follow::Status = serde_json::from_str(&report).ok()?;
     (!status.trouble.is_empty()).then(|| Finding {
@@ -93,20 +95,20 @@ async fn find_locked_copy(client: &Client) -> Option<Finding> {
     })
 }
 
-/// Detects a quorum loss from the endpoints' metrics. Reading them requires no login, which would need a
-/// quorum.
+/// Detects a quorum loss from the endpoints' metrics. Metrics are used because they can be read without a
+/// login, and logging in needs a quorum.
 async fn find_quorum_loss(client: &Client) -> Option<Finding> {
     let began = Instant::now();
     let mut survivors = leaderless_members(client).await?;
-    while survivors.iter().any(|it| copies::is_listing(&it.metrics))
+    while survivors.iter().any(|it| copies::is_scanning_backup(&it.metrics))
         && began.elapsed() < BACKUP_WAIT
     {
         tokio::time::sleep(REEXAMINE_PAUSE).await;
         survivors = leaderless_members(client).await?;
     }
-    let members = list_ids(&survivors, KNOWN_PEERS, "Remote");
-    let mut reached = list_ids(&survivors, ACTIVE_PEERS, "Remote");
-    reached.extend(list_ids(&survivors, "etcd_server_id", "server_id"));
+    let members = member_ids_in_metric(&survivors, KNOWN_PEERS, "Remote");
+    let mut reached = member_ids_in_metric(&survivors, ACTIVE_PEERS, "Remote");
+    reached.extend(member_ids_in_metric(&survivors, "etcd_server_id", "server_id"));
     let down = Vec::from_iter(members.difference(&reached).cloned()).join(", ");
     let all = members.len();
     let running = members.intersection(&reached).count();
@@ -142,25 +144,26 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
             format!(
                 "First run this command with all members in --endpoints: if the others have a leader, they \
                  are serving, and a recovery would lose their writes. {}",
-                copies::remedy(&survivors, None)
+                copies::quorum_loss_remedy(&survivors, None)
             )
         } else {
-            copies::remedy(&survivors, None)
+            copies::quorum_loss_remedy(&survivors, None)
         },
     })
 }
 
-/// Returns the member IDs in `label` for which `metric` is 1 at any survivor.
-fn list_ids(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
+/// Returns the values of `label`, which are member IDs, from the positive samples of `metric` at any
+/// surviving member.
+fn member_ids_in_metric(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
     survivors
         .iter()
-        .flat_map(|it| it.metrics.each(metric, label))
+        .flat_map(|it| it.metrics.samples_with_label(metric, label))
         .filter(|(_, value)| *value > 0.0)
         .map(|(id, _)| id)
         .collect()
 }
 
-/// Returns the members at the endpoints, each once, or `None` if one has a leader.
+/// Returns the distinct members behind the client's endpoints, or `None` if any of them has a leader.
 async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
     let pages = tasks::join_all(client.endpoints().map(|endpoint| client.metrics(endpoint))).await;
     let mut by_id = BTreeMap::new();
@@ -180,8 +183,8 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
     Some(by_id.into_values().collect())
 }
 
-/// Finds a process that is searching for its cluster or repairing its store. It gives that reason on most
-/// HTTP paths.
+/// Finds a process that is searching for its cluster or repairing its store. Such a process answers most HTTP
+/// requests with status 503 and the reason.
 async fn find_bootstrap_or_repair(client: &Client, endpoint: &str) -> Option<Finding> {
     let (code, body) = client.page(endpoint, "/version").await.ok()?;
     if code != StatusCode::SERVICE_UNAVAILABLE {
@@ -198,7 +201,7 @@ async fn find_bootstrap_or_repair(client: &Client, endpoint: &str) -> Option<Fin
     Some(Finding {
         runbook: None,
         problem: format!("{endpoint} is running, but is not serving clients: {reason}"),
-        remedy: format!("{steps} {ASK_ANOTHER}"),
+        remedy: format!("{steps} {ASK_ANOTHER_MEMBER_ADVICE}"),
     })
 }
 
@@ -222,6 +225,6 @@ async fn find_unjoined_member(client: &Client, endpoint: &str) -> Option<Finding
     Some(Finding {
         runbook: None,
         problem: format!("{endpoint} is running, but has not joined the cluster: {cause}"),
-        remedy: format!("{steps} {ASK_ANOTHER}"),
+        remedy: format!("{steps} {ASK_ANOTHER_MEMBER_ADVICE}"),
     })
 }

@@ -23,18 +23,18 @@ pub(super) const ETCD_FENCED_REMEDY: &str = "If this etcd has the addresses of t
     migrated from, kvd has fenced it: run `kvctl follow finish` on kvd, and then `etcdctl alarm disarm` on \
     etcd. Otherwise restore etcd again from a snapshot of kvd that has no alarm.";
 
-/// The reason why a step ended early.
+/// The error of a mirror operation, classified by whether a retry can succeed.
 pub(super) enum StepError {
     /// The same step may succeed later.
     Retry(String),
-    /// The step can succeed once the operator has followed the advice, so the mirror waits for that.
+    /// The operator must fix the cause first. The mirror prints the remedy, and keeps retrying.
     Blocked(Failure),
     Fatal(Failure),
 }
 
 pub(super) type StepResult<T = ()> = Result<T, StepError>;
 
-/// Returns the error for a `cause` that ends the mirror.
+/// Returns the error for a `cause` that stops the mirror.
 pub(super) fn fatal(cause: impl Into<String>, remedy: &str) -> StepError {
     StepError::Fatal(Failure::error(cause).with_details(format!("{remedy}\n")))
 }
@@ -96,8 +96,8 @@ pub(super) struct Cluster {
     /// True once the cluster has accepted the credentials. Before that, an authentication error is fatal.
     /// Afterwards, the mirror keeps retrying.
     pub(super) has_accepted_login: Rc<Cell<bool>>,
-    /// The leases granted since the last round of renewals. Their cached TTLs are invalid, because an ID may
-    /// have been reused.
+    /// The IDs of the leases that the mirror has granted since it last renewed leases. The renewal loop
+    /// discards its cached TTLs for these IDs, because an ID may have been reused with a different TTL.
     pub(super) new_leases: RefCell<BTreeSet<i64>>,
 }
 
@@ -133,7 +133,7 @@ impl Cluster {
     }
 
     fn classify_error(&self, error: &Error) -> StepError {
-        let cause = format!("{self}: {}", failure::reason(error));
+        let cause = format!("{self}: {}", failure::describe_cause(error));
         match (self.role, error.wire()) {
             (Role::Etcd, Some(WireError::NoSpace)) => blocked(
                 cause,
@@ -202,10 +202,9 @@ impl Cluster {
         })
     }
 
-    /// Limits `client` to the endpoints that have reported their cluster ID. Fails if they belong to
-    /// different clusters. Checking the response to a write would be too late, because the write has been
-    /// applied.
-    pub(super) async fn verify_endpoints(&self) -> Result<(), Failure> {
+    /// Restricts `client` to the endpoints that have reported their cluster ID, and fails if the IDs differ.
+    /// This check must precede any write, because a write to the wrong cluster cannot be undone.
+    pub(super) async fn restrict_to_verified_endpoints(&self) -> Result<(), Failure> {
         let probes = self.members.iter().map(|member| async move {
             let endpoint: String = member.endpoints().collect();
             let is_known = self.cluster_ids.borrow().contains_key(&endpoint);
@@ -227,8 +226,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Connects to the members' advertised URLs, because a load balancer drops members that are fenced.
-    /// Returns `None` unless a majority of the members answer there.
+    /// Connects directly to the members' advertised URLs, because a load balancer stops routing to kvd
+    /// members that a handover has made read-only. Returns `None` unless a majority of the members answer
+    /// there.
     pub(super) async fn bypass_load_balancer(&self, identity: &ClusterIdentity) -> Option<Cluster> {
         let probes = identity.urls.iter().map(|urls| async move {
             let meets_tls_requirement =
@@ -259,8 +259,8 @@ async fn cluster_id_of(member: &Client) -> Option<u64> {
     Some(status.header?.cluster_id)
 }
 
-/// Checks that the endpoints lead to a kvd that owns its data, and to one other cluster. Returns kvd's
-/// migration status.
+/// Checks that `kvd` is a kvd cluster that is not replicating another cluster (`--follow`), and that `etcd`
+/// is a single, different cluster. Returns kvd's migration status.
 pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepResult<Status> {
     let report = match kvd.client.report(Subject::Follow).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
@@ -284,6 +284,6 @@ pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepRes
             "Pass kvd's members in --endpoints, and etcd's members as the argument.",
         ));
     }
-    etcd.verify_endpoints().await.map_err(StepError::Fatal)?;
+    etcd.restrict_to_verified_endpoints().await.map_err(StepError::Fatal)?;
     Ok(migration_status)
 }

@@ -1,9 +1,9 @@
-//! Connects to both clusters, and starts the subcommand.
+//! Connects to the kvd and etcd clusters, and starts `mirror run` or `mirror go-back`.
 
 use super::cluster::{Cluster, Role};
 use super::go_back::go_back;
 use super::run::mirror;
-use crate::args::{Files, Globals, MirrorCommand};
+use crate::args::{Globals, MirrorCommand, TlsFiles};
 use crate::commands::child::Signals;
 use crate::commands::session::{Identity, Session};
 use crate::failure::{Failure, Outcome};
@@ -37,7 +37,7 @@ pub(crate) async fn run(
         }
         (None, None, _) => None,
     };
-    let tls_files = Files {
+    let tls_files = TlsFiles {
         cert: args.dest_cert.as_deref(),
         key: args.dest_key.as_deref(),
         cacert: args.dest_cacert.as_deref(),
@@ -46,7 +46,7 @@ pub(crate) async fn run(
     let mut unlimited_globals = globals.clone();
     unlimited_globals.max_request_bytes = i32::MAX.into();
     unlimited_globals.max_recv_bytes = 0;
-    let etcd = session.another_cluster(
+    let etcd = session.client_for_cluster(
         &unlimited_globals,
         endpoints.split(',').map(str::to_owned).collect(),
         identity.as_ref(),

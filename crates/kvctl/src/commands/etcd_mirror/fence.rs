@@ -1,7 +1,8 @@
-//! Fences kvd during a handover to etcd, and protects the leases of clients that have not moved.
+//! Fences kvd (makes it read-only) while its clients move to etcd, and keeps etcd's copies of leases alive
+//! for the clients that have not moved.
 //!
-//! As in a migration, the fence is a CORRUPT alarm of a member that does not exist. The first half of that
-//! member's ID comes from etcd's cluster ID, and the second half is the [`Stage`] of the handover.
+//! The fence is a CORRUPT alarm, which blocks writes, raised for a member ID that does not exist. The ID's
+//! upper 32 bits come from etcd's cluster ID, and its lower 32 bits are the [`HandoverStage`].
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -13,27 +14,29 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, warning};
 use super::leases;
-use crate::commands::silence::notify;
+use crate::commands::outage::notify;
 use crate::failure::Failure;
 
-/// The interval between fence checks. Lease checks add `INTERVAL_PER_LEASE` for each lease.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between checks that kvd still has the alarm that makes it read-only. The interval between
+/// lease checks is this plus `INTERVAL_PER_LEASE` for each lease.
+const FENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
 /// How long a lease is kept alive at etcd beyond its TTL at kvd, to allow for rounding and slow responses.
-const LEASE_MARGIN: Duration = Duration::from_secs(2);
+const LEASE_EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
 #[repr(u32)]
-pub(super) enum Stage {
-    /// etcd is catching up. No client has been told to move, so this alarm may be disarmed.
+pub(super) enum HandoverStage {
+    /// kvd is read-only while etcd catches up. No client has been told to move to etcd, so the alarm for this
+    /// stage may safely be disarmed.
     Pausing = PAUSING_FENCE,
-    /// Clients may have moved to etcd, so the mirror commands never disarm this alarm. An operator can disarm
-    /// it with `kvctl alarm disarm`, but a running mirror raises it again.
+    /// Clients may have moved to etcd, so kvd must stay read-only. If an operator disarms the alarm for this
+    /// stage, a running mirror raises it again.
     HandedOver,
 }
 
-/// Returns the alarm for a handover to the etcd with `cluster_id`.
-pub(super) fn alarm(cluster_id: u64, stage: Stage) -> AlarmMember {
+/// Returns the alarm that makes kvd read-only at `stage` of a handover to the etcd with `cluster_id`.
+pub(super) fn handover_alarm(cluster_id: u64, stage: HandoverStage) -> AlarmMember {
     AlarmMember {
         member_id: ((cluster_id >> 32).max(1) << 32) | stage as u64,
         alarm: AlarmType::Corrupt.into(),
@@ -41,16 +44,17 @@ pub(super) fn alarm(cluster_id: u64, stage: Stage) -> AlarmMember {
 }
 
 /// Returns true if kvd has `alarm`.
-pub(super) async fn is_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepResult<bool> {
+pub(super) async fn is_alarm_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepResult<bool> {
     let answer = kvd.client.alarm_list().await.error_from(kvd)?;
     Ok(answer.alarms.contains(alarm))
 }
 
-/// Keeps kvd fenced after the handover, and renews each lease in etcd for as long as the lease exists in kvd.
+/// Keeps kvd read-only after etcd has taken over, and renews each lease in etcd for as long as the lease
+/// exists in kvd.
 ///
-/// A fenced kvd accepts renewals, so a lock holder that is still connected to kvd would not notice if its
-/// lease expired in etcd. Returns only on a fatal error.
-pub(super) async fn guard(
+/// A read-only kvd still accepts lease renewals, so a lock holder that is connected to kvd would not notice
+/// if its lease expired in etcd. This function returns only on a fatal error.
+pub(super) async fn maintain_fence(
     kvd: &Cluster,
     etcd: &Cluster,
     cluster_id: u64,
@@ -76,20 +80,21 @@ pub(super) async fn guard(
     };
     tokio::select! {
         failure = leases::keep_alive(etcd, should_renew) => failure,
-        failure = guard.watch_fence() => failure,
-        failure = guard.watch_leases() => failure,
+        failure = guard.keep_restoring_fence() => failure,
+        failure = guard.keep_tracking_leases() => failure,
     }
 }
 
 struct FenceGuard<'s> {
     kvd: &'s Cluster,
     etcd: &'s Cluster,
-    /// kvd's cluster ID. It is checked before fencing, because kvd's endpoints may have been redirected to
-    /// etcd.
+    /// kvd's cluster ID. It is checked before the write-blocking alarm is raised, because kvd's endpoints may
+    /// have been redirected to etcd.
     cluster_id: u64,
     alarm: AlarmMember,
     started_at: Instant,
-    /// For each lease, the time until which a kvd client may consider it valid. `None` until the first check.
+    /// For each lease ID, the time until which a kvd client may consider the lease valid. `None` until kvd's
+    /// leases have been checked once.
     lease_deadlines: RefCell<Option<HashMap<i64, Instant>>>,
     /// The messages from the last lease check. Each starts with a space, so that they can be appended to the
     /// status line.
@@ -97,12 +102,12 @@ struct FenceGuard<'s> {
 }
 
 impl FenceGuard<'_> {
-    async fn watch_fence(&self) -> Failure {
+    async fn keep_restoring_fence(&self) -> Failure {
         let mut final_revision = None;
         let mut last_report = String::new();
         loop {
             let started = Instant::now();
-            let report = match self.check_fence(&mut final_revision).await {
+            let report = match self.restore_fence_and_report(&mut final_revision).await {
                 Ok(report) => report,
                 Err(StepError::Retry(reason)) => format!(
                     "Cannot reach {reason}. If you have stopped kvd, it is expected to be unreachable: stop \
@@ -116,13 +121,13 @@ impl FenceGuard<'_> {
                 notify(&report);
                 last_report = report;
             }
-            sleep_until(started + CHECK_INTERVAL).await;
+            sleep_until(started + FENCE_CHECK_INTERVAL).await;
         }
     }
 
-    async fn watch_leases(&self) -> Failure {
+    async fn keep_tracking_leases(&self) -> Failure {
         loop {
-            let report = match self.check_leases().await {
+            let report = match self.refresh_lease_deadlines().await {
                 Ok(report) => report,
                 Err(StepError::Retry(reason)) => {
                     format!(" The leases cannot be checked: {reason}.")
@@ -145,8 +150,12 @@ impl FenceGuard<'_> {
         Ok(())
     }
 
-    /// Raises the fence if it is gone. Returns a description of kvd's state.
-    async fn check_fence(&self, final_revision: &mut Option<i64>) -> StepResult<String> {
+    /// If kvd's write-blocking alarm has been disarmed, raises it again. Returns a status line for the
+    /// operator.
+    async fn restore_fence_and_report(
+        &self,
+        final_revision: &mut Option<i64>,
+    ) -> StepResult<String> {
         let kvd = self.kvd;
         let answer = kvd.client.alarm_list().await.error_from(kvd)?;
         let header = answer.header.unwrap_or_default();
@@ -171,13 +180,13 @@ impl FenceGuard<'_> {
         Ok(report)
     }
 
-    /// Records which leases are alive at kvd. Returns a description of the leases that clients have renewed
-    /// at kvd since the handover.
-    async fn check_leases(&self) -> StepResult<String> {
+    /// Updates `lease_deadlines` from kvd's live leases. Returns a message about the leases that clients have
+    /// renewed at kvd since etcd took over.
+    async fn refresh_lease_deadlines(&self) -> StepResult<String> {
         let kvd = self.kvd;
         self.check_cluster_id(kvd.identity().await?.cluster_id)?;
-        let ids = leases::list(kvd, &kvd.client).await?;
-        let grace_period = lease_check_interval(ids.len()) + LEASE_MARGIN;
+        let ids = leases::list_leases(kvd, &kvd.client).await?;
+        let grace_period = lease_check_interval(ids.len()) + LEASE_EXPIRY_MARGIN;
         let answers = leases::for_each(ids, |id| async move {
             kvd.client.lease_time_to_live(id, false).await.error_from(kvd)
         });
@@ -185,7 +194,8 @@ impl FenceGuard<'_> {
         let mut renewed_ids = Vec::new();
         for lease in answers.await?.iter().filter(|lease| lease.ttl >= 0) {
             let ttl = Duration::from_secs(lease.granted_ttl.unsigned_abs());
-            // Assume the full TTL, because the holder may renew just before kvd is stopped.
+            // Use the lease's granted TTL, not its remaining time, because its holder may renew it just
+            // before kvd is stopped.
             deadlines.insert(lease.id, Instant::now() + ttl + grace_period);
             let since_renewal = ttl.saturating_sub(Duration::from_secs(lease.ttl.unsigned_abs()));
             if self.started_at.elapsed() > since_renewal + grace_period {
@@ -200,7 +210,8 @@ impl FenceGuard<'_> {
                 " Leases renewed at kvd since the handover: {lease_count}, such as {id:016x}."
             );
         }
-        let etcd_leases = leases::list(self.etcd, self.etcd.up_to_date_member().await?).await?;
+        let etcd_leases =
+            leases::list_leases(self.etcd, self.etcd.up_to_date_member().await?).await?;
         renewed_ids.retain(|id| !etcd_leases.contains(id));
         if let Some(id) = renewed_ids.iter().min() {
             let lease_count = renewed_ids.len();
@@ -214,5 +225,5 @@ impl FenceGuard<'_> {
 }
 
 fn lease_check_interval(leases: usize) -> Duration {
-    CHECK_INTERVAL + INTERVAL_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
+    FENCE_CHECK_INTERVAL + INTERVAL_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
 }

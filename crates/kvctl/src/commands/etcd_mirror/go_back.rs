@@ -1,4 +1,5 @@
-//! mirror go-back: fences kvd, waits until etcd has everything, and tells the clients to move.
+//! `mirror go-back`: makes kvd read-only ("fences" it), waits until etcd has all of kvd's data, and tells the
+//! operator to move the clients to etcd.
 //!
 //! To keep the write pause short, both histories are hashed and compared before kvd is fenced. Later
 //! revisions are compared change by change as they arrive. Comparing only revision numbers would miss a write
@@ -13,23 +14,24 @@ use super::cluster::{
     Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, StepError, StepResult, check_cluster_pair,
     fatal,
 };
-use super::fence::{self, Stage};
+use super::fence::{self, HandoverStage};
 use super::history::{self, Comparison, OnDisconnect, RevisionFeed};
 use super::leases;
-use super::users::{self, Passwords};
+use super::users::{self, PasswordComparison};
 use crate::args::GoBackArgs;
 use crate::commands::child::Signals;
-use crate::commands::silence::notify;
+use crate::commands::outage::notify;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// If a handover takes longer than this, it is aborted and kvd's fence is lifted.
+/// The time that etcd gets to catch up once kvd is read-only. After that, the handover is aborted and kvd
+/// accepts writes again.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// kvd is fenced only once etcd lags by no more than this.
-const LAG_MAX: Duration = Duration::from_millis(500);
+/// kvd is made read-only only once etcd lags behind it by no more than this.
+const ETCD_LAG_MAX: Duration = Duration::from_millis(500);
 /// The total time allowed for `mirror run` to show that it is running and to bring etcd up to date.
-const MIRROR_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a step is repeated while a cluster is unavailable.
+const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a failed operation is retried while a cluster is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
@@ -48,22 +50,22 @@ pub(super) async fn go_back(
     let handover = Handover {
         kvd: direct_kvd.as_ref().unwrap_or(kvd),
         etcd,
-        pausing_alarm: fence::alarm(cluster_id, Stage::Pausing),
-        handed_over_alarm: fence::alarm(cluster_id, Stage::HandedOver),
+        pausing_alarm: fence::handover_alarm(cluster_id, HandoverStage::Pausing),
+        handed_over_alarm: fence::handover_alarm(cluster_id, HandoverStage::HandedOver),
     };
-    let revision = if fence::is_raised(handover.kvd, &handover.handed_over_alarm).await? {
-        // An earlier run completed the handover. Verify it again, because the fence may since have been
-        // lifted for a while, or etcd may have been replaced.
+    let revision = if fence::is_alarm_raised(handover.kvd, &handover.handed_over_alarm).await? {
+        // An earlier `go-back` command has completed the handover to etcd. Verify that etcd has all of kvd's
+        // data, because kvd may since have accepted writes, or etcd may have been replaced.
         handover.check_alarms().await?;
         history::check_handover(handover.kvd, etcd).await?
     } else {
-        let was_fenced = fence::is_raised(handover.kvd, &handover.pausing_alarm).await?;
-        match handover.prepare(args).await {
+        let was_fenced = fence::is_alarm_raised(handover.kvd, &handover.pausing_alarm).await?;
+        match handover.prepare_handover(args).await {
             Ok(comparison) => handover.hand_over(comparison).await?,
             Err(error) if was_fenced => {
-                return Err(Failure::from(error).with_more(STILL_FENCED_ADVICE));
+                return Err(Failure::from(error).append_details(STILL_FENCED_ADVICE));
             }
-            Err(error) => return Err(Failure::from(error).with_more("kvd was not fenced.\n")),
+            Err(error) => return Err(Failure::from(error).append_details("kvd was not fenced.\n")),
         }
     };
     notify(
@@ -84,25 +86,27 @@ struct Handover<'s> {
     handed_over_alarm: AlarmMember,
 }
 
-/// Compares both clusters' revisions as they arrive, starting after the revision whose hashes matched.
+/// Watches kvd and etcd, and checks that each new revision contains the same changes in both clusters.
 struct LiveComparison {
     kvd: RevisionFeed,
     etcd: RevisionFeed,
     /// The last revision that is known to be identical in kvd and etcd.
     equal_through: i64,
-    /// The revision of kvd's users and roles before they were compared.
+    /// kvd's auth revision, read before users and roles were compared with etcd's. It reveals later changes
+    /// to them.
     auth_revision: u64,
 }
 
 impl LiveComparison {
-    /// Waits until both clusters have `revision`, and compares the revisions on the way. Safe to cancel.
+    /// Waits until kvd and etcd have both reached `revision`, and fails if any revision up to it differs
+    /// between them. Safe to cancel.
     async fn compare_through(&mut self, revision: i64) -> StepResult {
         while self.equal_through < revision {
-            self.kvd.fill().await?;
-            self.etcd.fill().await?;
+            self.kvd.wait_for_revision().await?;
+            self.etcd.wait_for_revision().await?;
             let next_revision = self.equal_through + 1;
             if self.kvd.peek() != self.etcd.peek() {
-                return Err(history::diverged(format!("revision {next_revision} differs")));
+                return Err(history::divergence_error(format!("revision {next_revision} differs")));
             }
             self.kvd.pop();
             self.etcd.pop();
@@ -113,8 +117,9 @@ impl LiveComparison {
 }
 
 impl Handover<'_> {
-    /// Runs the checks that need no fence. Returns when etcd is close behind kvd.
-    async fn prepare(&self, args: &GoBackArgs) -> StepResult<LiveComparison> {
+    /// Runs the checks that are possible while kvd still accepts writes. Returns once etcd has nearly caught
+    /// up with kvd.
+    async fn prepare_handover(&self, args: &GoBackArgs) -> StepResult<LiveComparison> {
         let Handover { kvd, etcd, .. } = *self;
         if check_cluster_pair(kvd, etcd).await?.can_give_back {
             return Err(fatal(
@@ -125,11 +130,15 @@ impl Handover<'_> {
         }
         self.check_alarms().await?;
         let auth_revision = self.auth_revision().await?;
-        let password_mode =
-            if args.ignore_passwords { Passwords::Ignore } else { Passwords::Compare };
-        users::compare(kvd, etcd, password_mode).await?;
+        let password_mode = if args.ignore_passwords {
+            PasswordComparison::Ignore
+        } else {
+            PasswordComparison::Compare
+        };
+        users::compare_users_and_roles(kvd, etcd, password_mode).await?;
         notify("Comparing the histories.");
-        let mut comparison = with_retries(async || self.compare(auth_revision).await).await?;
+        let mut comparison =
+            with_retries(async || self.start_live_comparison(auth_revision).await).await?;
         self.check_lease_ttls().await?;
         notify("Waiting for the mirror.");
         let catch_up = async {
@@ -137,12 +146,12 @@ impl Handover<'_> {
             loop {
                 let started = Instant::now();
                 comparison.compare_through(kvd.revision().await?).await?;
-                if started.elapsed() <= LAG_MAX {
+                if started.elapsed() <= ETCD_LAG_MAX {
                     return Ok(());
                 }
             }
         };
-        match timeout(MIRROR_TIMEOUT, catch_up).await {
+        match timeout(MIRROR_CATCH_UP_TIMEOUT, catch_up).await {
             Ok(catch_up_result) => catch_up_result.map(|()| comparison),
             Err(_) => Err(fatal(
                 format!(
@@ -155,7 +164,8 @@ impl Handover<'_> {
         }
     }
 
-    /// Fails if etcd has an alarm, or if kvd has been fenced by a cutover to a cluster other than this etcd.
+    /// Fails if etcd has an alarm, or if kvd has been made read-only for a cutover to a cluster other than
+    /// this etcd.
     async fn check_alarms(&self) -> StepResult {
         let answer = self.etcd.client.alarm_list().await.error_from(self.etcd)?;
         if let Some(alarm) = answer.alarms.first() {
@@ -186,9 +196,9 @@ impl Handover<'_> {
         Ok(status.auth_revision)
     }
 
-    async fn compare(&self, auth_revision: u64) -> StepResult<LiveComparison> {
+    async fn start_live_comparison(&self, auth_revision: u64) -> StepResult<LiveComparison> {
         let revision = self.etcd.revision().await?;
-        match history::compare(self.kvd, self.etcd, revision).await? {
+        match history::compare_histories(self.kvd, self.etcd, revision).await? {
             Comparison::Equal => Ok(LiveComparison {
                 kvd: RevisionFeed::after(self.kvd, revision, OnDisconnect::Reconnect).await?,
                 etcd: RevisionFeed::after(self.etcd, revision, OnDisconnect::Reconnect).await?,
@@ -205,25 +215,29 @@ impl Handover<'_> {
     /// expects.
     async fn check_lease_ttls(&self) -> StepResult {
         let Handover { kvd, etcd, .. } = *self;
-        let checks = leases::for_each(leases::list(kvd, &kvd.client).await?, |id| async move {
-            let kvd_ttl = leases::granted_ttl(kvd, id).await?;
-            match kvd_ttl.zip(leases::granted_ttl(etcd, id).await?) {
-                Some((kvd_ttl, etcd_ttl)) if etcd_ttl < kvd_ttl => Err(fatal(
-                    format!(
-                        "lease {id:016x} has a TTL of {kvd_ttl} s in kvd, but {etcd_ttl} s in etcd"
-                    ),
-                    "The same lease ID was granted twice. Revoke the lease in kvd, or restore etcd again.",
-                )),
-                _ => Ok(()),
-            }
-        });
+        let checks = leases::for_each(
+            leases::list_leases(kvd, &kvd.client).await?,
+            |id| async move {
+                let kvd_ttl = leases::granted_ttl(kvd, id).await?;
+                match kvd_ttl.zip(leases::granted_ttl(etcd, id).await?) {
+                    Some((kvd_ttl, etcd_ttl)) if etcd_ttl < kvd_ttl => Err(fatal(
+                        format!(
+                            "lease {id:016x} has a TTL of {kvd_ttl} s in kvd, but {etcd_ttl} s in etcd"
+                        ),
+                        "The same lease ID was granted twice. Revoke the lease in kvd, or restore etcd \
+                         again.",
+                    )),
+                    _ => Ok(()),
+                }
+            },
+        );
         checks.await.map(drop)
     }
 
     /// Checks that the mirror is running: grants a lease only in etcd, and waits for the mirror to revoke it.
     async fn wait_for_mirror(&self) -> StepResult {
         let etcd = self.etcd;
-        let ttl = 2 * MIRROR_TIMEOUT.as_secs().cast_signed();
+        let ttl = 2 * MIRROR_CATCH_UP_TIMEOUT.as_secs().cast_signed();
         let probe_lease = etcd.client.lease_grant(ttl, 0).await.error_from(etcd)?;
         while leases::granted_ttl(etcd, probe_lease.id).await?.is_some() {
             sleep(POLL_PAUSE).await;
@@ -231,28 +245,29 @@ impl Handover<'_> {
         Ok(())
     }
 
-    /// Fences kvd and completes the handover. Returns kvd's last revision.
+    /// Makes kvd read-only, waits for etcd to catch up, and commits the handover to etcd. Returns kvd's last
+    /// revision.
     async fn hand_over(&self, mut comparison: LiveComparison) -> Result<i64, Failure> {
         let mut signals = Signals::new()?;
         let started = Instant::now();
-        // Do not let a signal cancel this request: an alarm in flight could take effect after it was
-        // disarmed.
+        // Do not let a signal cancel the request that raises the alarm. A cancelled request could still take
+        // effect after the cleanup has disarmed the alarm, and leave kvd read-only.
         let fence_result = self.raise_alarm(&self.pausing_alarm).await;
-        let final_copy = async {
+        let final_sync = async {
             fence_result?;
-            timeout(HANDOVER_TIMEOUT, self.finish_copy(&mut comparison)).await.unwrap_or_else(
-                |_| {
+            timeout(HANDOVER_TIMEOUT, self.finish_syncing_etcd(&mut comparison))
+                .await
+                .unwrap_or_else(|_| {
                     Err(StepError::Retry(format!(
                         "etcd did not catch up within {HANDOVER_TIMEOUT:?}"
                     )))
-                },
-            )
+                })
         };
-        let copy_result = tokio::select! {
-            copy_result = final_copy => copy_result,
+        let sync_result = tokio::select! {
+            sync_result = final_sync => sync_result,
             _ = signals.next() => Err(StepError::Retry("interrupted".to_owned())),
         };
-        if let Err(error) = copy_result {
+        if let Err(error) = sync_result {
             let fence_advice = match with_retries(async || self.lift_fence(&mut comparison).await)
                 .await
             {
@@ -265,15 +280,15 @@ impl Handover<'_> {
                     Failure::from(lift_error).message
                 ),
             };
-            return Err(Failure::from(error).with_more(&fence_advice));
+            return Err(Failure::from(error).append_details(&fence_advice));
         }
-        // This alarm commits the handover. The mirror commands never lift the fence after it; only an
-        // operator's `kvctl alarm disarm` does.
+        // Raising `handed_over_alarm` commits the handover to etcd. From then on, kvd stays read-only unless
+        // an operator runs `kvctl alarm disarm`.
         let commit_result = self.raise_alarm(&self.handed_over_alarm).await;
-        commit_result.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))?;
+        commit_result.map_err(|error| Failure::from(error).append_details(STILL_FENCED_ADVICE))?;
         // Check that kvd has accepted no further writes, in case somebody disarmed `pausing_alarm` meanwhile.
         let revision = with_retries(async || self.kvd.revision().await).await;
-        match revision.map_err(|error| Failure::from(error).with_more(STILL_FENCED_ADVICE))? {
+        match revision.map_err(|error| Failure::from(error).append_details(STILL_FENCED_ADVICE))? {
             revision if revision == comparison.equal_through => {
                 notify(&format!("kvd has been fenced for {} ms.", started.elapsed().as_millis()));
                 Ok(revision)
@@ -290,15 +305,15 @@ impl Handover<'_> {
         with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).error_from(kvd)).await
     }
 
-    /// Waits until etcd has all revisions and leases of the fenced kvd, and nothing else.
-    async fn finish_copy(&self, comparison: &mut LiveComparison) -> StepResult {
+    /// Waits until etcd has exactly the revisions of the read-only kvd, and makes etcd's leases match kvd's.
+    async fn finish_syncing_etcd(&self, comparison: &mut LiveComparison) -> StepResult {
         let Handover { kvd, etcd, .. } = *self;
         let kvd_revision = kvd.revision().await?;
         comparison.compare_through(kvd_revision).await?;
-        let kvd_leases = leases::list(kvd, kvd.up_to_date_member().await?).await?;
-        let etcd_leases = leases::list(etcd, etcd.up_to_date_member().await?).await?;
+        let kvd_leases = leases::list_leases(kvd, kvd.up_to_date_member().await?).await?;
+        let etcd_leases = leases::list_leases(etcd, etcd.up_to_date_member().await?).await?;
         let missing_leases = kvd_leases.difference(&etcd_leases).copied();
-        leases::for_each(missing_leases, |id| leases::copy(kvd, etcd, id)).await?;
+        leases::for_each(missing_leases, |id| leases::copy_lease(kvd, etcd, id)).await?;
         // Revoke the leases that have ended in kvd. `mirror run` revokes them only after a delay, and not at
         // all after the handover.
         let ended_leases = etcd_leases.difference(&kvd_leases).copied();
@@ -308,14 +323,14 @@ impl Handover<'_> {
             let reason = "kvd's users or roles have changed since they were compared";
             return Err(StepError::Retry(reason.to_owned()));
         }
-        self.check_no_direct_etcd_write(comparison).await
+        self.check_etcd_has_no_client_writes(comparison).await
     }
 
-    async fn check_no_direct_etcd_write(&self, comparison: &mut LiveComparison) -> StepResult {
+    async fn check_etcd_has_no_client_writes(&self, comparison: &mut LiveComparison) -> StepResult {
         let revision = self.etcd.revision().await?;
         let kvd_revision = self.kvd.revision().await?;
         if revision > kvd_revision {
-            return Err(history::diverged(format!(
+            return Err(history::divergence_error(format!(
                 "etcd is at revision {revision}, but kvd only at {kvd_revision}"
             )));
         }
@@ -329,12 +344,12 @@ impl Handover<'_> {
         })
     }
 
-    /// Lets kvd accept writes again. Fails if a client has written directly to etcd, or another run has
-    /// completed the handover.
+    /// Cancels the handover by disarming the alarm that makes kvd read-only. Fails if clients may already be
+    /// using etcd: one has written to it directly, or another `go-back` command has completed the handover.
     async fn lift_fence(&self, comparison: &mut LiveComparison) -> StepResult {
         let kvd = self.kvd;
-        self.check_no_direct_etcd_write(comparison).await?;
-        if fence::is_raised(kvd, &self.handed_over_alarm).await? {
+        self.check_etcd_has_no_client_writes(comparison).await?;
+        if fence::is_alarm_raised(kvd, &self.handed_over_alarm).await? {
             return Err(fatal(
                 "another run of `kvctl mirror go-back` has already completed the handover, and has told the \
                  clients to move to etcd. Run this command again to confirm that",

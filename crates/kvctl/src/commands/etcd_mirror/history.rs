@@ -19,10 +19,10 @@ use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, bloc
 const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
     clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \
     snapshot of etcd first, because it may hold the only copy of some writes.";
-/// Time limit of a request that reads the whole store.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
-/// kvd stores its v2 keys after this key. kvd hides the v2 keys from v3 clients, but an etcd restored from
-/// kvd's snapshot returns them.
+/// The timeout of a request that reads the whole store.
+const STORE_SCAN_TIMEOUT: Duration = Duration::from_secs(600);
+/// The upper bound for key comparisons, which excludes the v2 API's keys. kvd stores v2 keys above this bound
+/// and hides them from v3 clients, but an etcd restored from kvd's snapshot returns them.
 const V3_KEYSPACE_END: [u8; 16] = [0xff; 16];
 /// How many keys are compared before the mirror compacts etcd, as a check that etcd really is a copy of kvd.
 const SAMPLE_KEY_COUNT: i64 = 8;
@@ -30,13 +30,13 @@ const SAMPLE_KEY_COUNT: i64 = 8;
 const KEYS_PER_PAGE: i64 = 500;
 
 /// Returns the error for an etcd that can no longer catch up, and must be restored again.
-pub(super) fn needs_restore(cause: String) -> StepError {
+pub(super) fn needs_restore_error(cause: String) -> StepError {
     fatal(cause, RESTORE_REMEDY)
 }
 
 /// Returns the error for an etcd with a change that kvd did not make.
-pub(super) fn diverged(evidence: String) -> StepError {
-    needs_restore(format!(
+pub(super) fn divergence_error(evidence: String) -> StepError {
+    needs_restore_error(format!(
         "{evidence}: a client wrote to etcd, a lease expired there while the mirror was down or \
          disconnected, or one of the clusters was restored from different data"
     ))
@@ -49,7 +49,7 @@ pub(super) struct Revision {
     pub(super) changes: Vec<(EventType, KeyValue)>,
 }
 
-/// What a [`RevisionFeed`] does when its connection breaks.
+/// The behaviour of a [`RevisionFeed`] when its connection breaks.
 #[derive(Clone, Copy)]
 pub(super) enum OnDisconnect {
     Reconnect,
@@ -90,7 +90,7 @@ impl RevisionFeed {
     }
 
     /// Waits until [`RevisionFeed::pop`] has a revision. Safe to cancel.
-    pub(super) async fn fill(&mut self) -> StepResult {
+    pub(super) async fn wait_for_revision(&mut self) -> StepResult {
         while self.queue.is_empty() {
             let update = self.watch.next_update().await.error_from(&self.cluster)?;
             let response = match (update, self.on_disconnect) {
@@ -128,13 +128,13 @@ impl RevisionFeed {
         self.queue.pop_front()
     }
 
-    /// Makes [`RevisionFeed::fill`] notice a skipped revision even if no event follows it.
+    /// Makes [`RevisionFeed::wait_for_revision`] notice a skipped revision even if no event follows it.
     pub(super) async fn request_progress(&self) -> StepResult {
         self.stream.request_progress().await.error_from(&self.cluster)
     }
 
     fn skipped_revision_error(&self) -> StepError {
-        needs_restore(format!(
+        needs_restore_error(format!(
             "{} skipped revision {}: it was written through the v2 API, which cannot be mirrored, or \
              the revision was bumped",
             self.cluster,
@@ -172,25 +172,26 @@ pub(super) async fn compact(etcd: &Cluster, revision: i64, physical: bool) -> St
     }
 }
 
-/// The result of a comparison that found no difference.
+/// The result of comparing kvd's and etcd's history hashes. A mismatch is reported as an error instead.
 #[derive(PartialEq, Eq)]
 pub(super) enum Comparison {
     Equal,
     /// The hashes could not be compared, for example because of a compaction. Try again at a later revision.
     Postponed,
-    /// kvd has already compacted the requested revision. This is the oldest revision that it has.
+    /// kvd has already compacted the requested revision. The value is kvd's oldest readable revision.
     Compacted(i64),
 }
 
-/// Compares the histories up to `revision`, which etcd has reached.
-pub(super) async fn compare(
+/// Compares kvd's and etcd's history hashes at `revision`, which etcd must have reached. First compacts etcd
+/// at kvd's compacted revision, so that the hashes are comparable.
+pub(super) async fn compare_histories(
     kvd: &Cluster,
     etcd: &Cluster,
     revision: i64,
 ) -> StepResult<Comparison> {
     let kvd_revision = kvd.revision().await?;
     if kvd_revision < revision {
-        return Err(diverged(format!(
+        return Err(divergence_error(format!(
             "etcd is at revision {revision}, but kvd only at {kvd_revision}"
         )));
     }
@@ -198,8 +199,9 @@ pub(super) async fn compare(
     if oldest_readable > revision {
         return Ok(Comparison::Compacted(oldest_readable));
     }
-    // Compare a sample first, so that the compaction below cannot destroy an unrelated cluster's history.
-    let key_count = compare_samples(kvd, etcd, revision).await?;
+    // Compare a few keys first. If `etcd` is an unrelated cluster, this fails before its history is
+    // compacted.
+    let key_count = compare_sample_keys(kvd, etcd, revision).await?;
     let etcd_oldest = oldest_revision(etcd, oldest_readable).await?;
     if etcd_oldest > oldest_revision(kvd, oldest_readable).await? {
         return Err(blocked(
@@ -223,7 +225,7 @@ pub(super) async fn compare(
         return Ok(Comparison::Postponed);
     }
     let (kvd_hash, etcd_hash) =
-        tokio::try_join!(hash(kvd, hash_revision), hash(etcd, hash_revision))?;
+        tokio::try_join!(fetch_kv_hash(kvd, hash_revision), fetch_kv_hash(etcd, hash_revision))?;
     // A compaction or a write during the hashing would make equal histories look different.
     let is_comparable = [&kvd_hash, &etcd_hash].iter().all(|answer| {
         let has_new_writes =
@@ -235,24 +237,24 @@ pub(super) async fn compare(
     } else if kvd_hash.hash == etcd_hash.hash {
         Ok(Comparison::Equal)
     } else {
-        Err(diverged(format!("the hashes differ at revision {revision}")))
+        Err(divergence_error(format!("the hashes differ at revision {revision}")))
     }
 }
 
 /// Compares the number of keys at `revision`, and the first few keys. Returns the key count.
-async fn compare_samples(kvd: &Cluster, etcd: &Cluster, revision: i64) -> StepResult<i64> {
+async fn compare_sample_keys(kvd: &Cluster, etcd: &Cluster, revision: i64) -> StepResult<i64> {
     let (kvd_keys, etcd_keys) = tokio::try_join!(
         read_page(kvd, revision, b"\0", SAMPLE_KEY_COUNT),
         read_page(etcd, revision, b"\0", SAMPLE_KEY_COUNT)
     )?;
     if kvd_keys != etcd_keys {
-        return Err(diverged(format!("the keys differ at revision {revision}")));
+        return Err(divergence_error(format!("the keys differ at revision {revision}")));
     }
     Ok(kvd_keys.0)
 }
 
-/// Checks after a handover that etcd has everything that kvd has, and returns kvd's revision. Unlike
-/// [`compare`], it does not compact etcd, because clients may be using it.
+/// Checks that etcd, which has taken over from kvd, contains all of kvd's writes. Returns kvd's revision.
+/// Unlike [`compare_histories`], this does not compact etcd, because clients may be using it.
 pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<i64> {
     let kvd_revision = kvd.revision().await?;
     let etcd_revision = etcd.revision().await?;
@@ -276,7 +278,7 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
     let mut hashes_differ = false;
     if oldest_readable < kvd_revision && oldest_readable == oldest_revision(kvd, 1).await? {
         let (kvd_hash, etcd_hash) =
-            tokio::try_join!(hash(kvd, kvd_revision), hash(etcd, kvd_revision))?;
+            tokio::try_join!(fetch_kv_hash(kvd, kvd_revision), fetch_kv_hash(etcd, kvd_revision))?;
         if kvd_hash.hash == etcd_hash.hash {
             return Ok(kvd_revision);
         }
@@ -292,7 +294,8 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
     }
 }
 
-/// Builds the error which reports that kvd, fenced at revision `last`, contains writes that etcd lacks.
+/// Returns the error for a kvd that stopped accepting writes at revision `last`, but has writes that etcd
+/// lacks.
 pub(super) fn lost_writes_error(last: i64, evidence: &str) -> StepError {
     fatal(
         format!(
@@ -337,13 +340,13 @@ async fn read_page(
     limit: i64,
 ) -> StepResult<(i64, Vec<KeyValue>)> {
     let options = GetOptions::new().range(V3_KEYSPACE_END).revision(revision);
-    let client = cluster.client.with_timeout(SCAN_TIMEOUT);
+    let client = cluster.client.with_timeout(STORE_SCAN_TIMEOUT);
     let page = client.get(start_key, options.limit(limit)).await.error_from(cluster)?;
     Ok((page.count, page.kvs))
 }
 
-async fn hash(cluster: &Cluster, revision: i64) -> StepResult<HashKvResponse> {
-    let member = cluster.up_to_date_member().await?.with_timeout(SCAN_TIMEOUT);
+async fn fetch_kv_hash(cluster: &Cluster, revision: i64) -> StepResult<HashKvResponse> {
+    let member = cluster.up_to_date_member().await?.with_timeout(STORE_SCAN_TIMEOUT);
     let endpoint: String = member.endpoints().collect();
     member.hash_kv(&endpoint, revision).await.error_from(cluster)
 }

@@ -1,7 +1,8 @@
 //! Copies leases to etcd, and keeps them alive there.
 //!
-//! A lease must never expire at etcd, because the deletion of its keys would be a revision that kvd does not
-//! have. So the mirror renews it until kvd's deletion of the keys has been replayed.
+//! A lease must never expire in etcd, because deleting its keys would create a revision that kvd does not
+//! have. The mirror therefore renews each lease until kvd's deletion of the lease's keys has been copied to
+//! etcd.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -18,8 +19,8 @@ const CONCURRENT_REQUESTS: usize = 64;
 /// The TTL in seconds for a lease that is granted in etcd but does not exist in kvd. That applies to
 /// [`MARKER_LEASE`], and to a lease that expired or was revoked before its keys were replayed.
 const FALLBACK_TTL_SECONDS: i64 = 60;
-/// The ID of a lease without keys that marks etcd as a mirror until the handover. Unlike a marker key, it
-/// creates no revision.
+/// The ID of a keyless lease whose presence shows that etcd is still a mirror of kvd and has not taken over.
+/// A lease is used instead of a key because granting it creates no revision.
 pub(super) const MARKER_LEASE: i64 = i64::from_be_bytes(*b"kvmirror");
 /// The interval between rounds of renewals. The shortest TTL is normally 2 s.
 const RENEWAL_ROUND_PAUSE: Duration = Duration::from_millis(250);
@@ -30,7 +31,7 @@ const RENEWALS_PER_ROUND: usize = 1000;
 const RENEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Renewals are ordered by expiry time. A lease that the mirror has never renewed has no known expiry time,
 /// so it is assumed to expire after this long.
-const ASSUMED_TIME_LEFT: Duration = Duration::from_secs(10);
+const ASSUMED_REMAINING_TTL: Duration = Duration::from_secs(10);
 
 /// Runs `request` for each lease, with limited concurrency. Returns the results in no particular order.
 pub(super) async fn for_each<T, F: Future<Output = StepResult<T>>>(
@@ -42,7 +43,7 @@ pub(super) async fn for_each<T, F: Future<Output = StepResult<T>>>(
 }
 
 /// Lists the leases that `member` of `cluster` knows.
-pub(super) async fn list(cluster: &Cluster, member: &Client) -> StepResult<HashSet<i64>> {
+pub(super) async fn list_leases(cluster: &Cluster, member: &Client) -> StepResult<HashSet<i64>> {
     let answer = member.leases().await.error_from(cluster)?;
     Ok(answer.leases.iter().map(|lease| lease.id).collect())
 }
@@ -54,7 +55,7 @@ pub(super) async fn granted_ttl(cluster: &Cluster, id: i64) -> StepResult<Option
 }
 
 /// Makes sure that etcd has the lease `id`.
-pub(super) async fn copy(kvd: &Cluster, etcd: &Cluster, id: i64) -> StepResult {
+pub(super) async fn copy_lease(kvd: &Cluster, etcd: &Cluster, id: i64) -> StepResult {
     let (kvd_ttl, etcd_ttl) = tokio::try_join!(granted_ttl(kvd, id), granted_ttl(etcd, id))?;
     if etcd_ttl.is_some() {
         // A client may have granted the same ID again with another TTL.
@@ -85,9 +86,9 @@ pub(super) async fn revoke_if_empty(etcd: &Cluster, id: i64) -> StepResult<bool>
     }
 }
 
-/// Waits until etcd has the [`MARKER_LEASE`]. Errors are ignored, because the mirror's later requests report
-/// them.
-pub(super) async fn wait_for_marker(etcd: &Cluster) {
+/// Waits until etcd has the [`MARKER_LEASE`], which shows that etcd is still a mirror of kvd. Errors are
+/// ignored, because the mirror's later requests report them.
+pub(super) async fn wait_for_marker_lease(etcd: &Cluster) {
     while !matches!(granted_ttl(etcd, MARKER_LEASE).await, Ok(Some(_))) {
         sleep(RENEWAL_ROUND_PAUSE).await;
     }
@@ -103,7 +104,7 @@ struct Renewal {
 pub(super) async fn keep_alive(etcd: &Cluster, should_renew: impl Fn(i64) -> bool) -> Failure {
     let mut renewals = HashMap::new();
     loop {
-        match renew_due(etcd, &should_renew, &mut renewals).await {
+        match renew_due_leases(etcd, &should_renew, &mut renewals).await {
             Ok(count) if count == RENEWALS_PER_ROUND => {}
             // Retry silently. The caller sends its own requests to etcd, and reports an outage when they
             // fail.
@@ -116,7 +117,7 @@ pub(super) async fn keep_alive(etcd: &Cluster, should_renew: impl Fn(i64) -> boo
 
 /// Renews the leases that have used a third of their TTL or that the mirror has never renewed, earliest
 /// expiry first. Returns the number of renewals attempted, at most [`RENEWALS_PER_ROUND`].
-async fn renew_due(
+async fn renew_due_leases(
     etcd: &Cluster,
     should_renew: impl Fn(i64) -> bool,
     renewals: &mut HashMap<i64, Renewal>,
@@ -141,7 +142,7 @@ async fn renew_due(
     for id in etcd_leases.iter().map(|lease| lease.id).filter(|id| should_renew(*id)) {
         match renewals.get(&id) {
             None if new_leases.contains(&id) => due_leases.push((now + RENEW_TIMEOUT, id)),
-            None => due_leases.push((now + ASSUMED_TIME_LEFT, id)),
+            None => due_leases.push((now + ASSUMED_REMAINING_TTL, id)),
             Some(last) if now >= last.sent_at + last.ttl / 3 => {
                 due_leases.push((last.sent_at + last.ttl, id));
             }

@@ -1,9 +1,10 @@
 //! Writes one revision of kvd to etcd, so that etcd stores the same records in the same order.
 //!
-//! A revision normally becomes a transaction with one operation per change. If that is too large for etcd,
-//! the deletions are turned back into what caused them: the end of a lease, or range deletes.
+//! A revision normally becomes a transaction with one operation per change. If etcd would reject that many
+//! operations, the deletions are replayed as the lease revocation or range deletes that caused them.
 //!
-//! A transaction that timed out may be applied after its retry, so each one has a [`duplicate_guard`].
+//! A transaction that timed out may still be applied after its retry, so each transaction has conditions that
+//! prevent it from being applied twice ([`duplicate_guard`]).
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -14,7 +15,7 @@ use kvd_client::{
 };
 
 use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, blocked};
-use super::history::{Revision, diverged, needs_restore};
+use super::history::{Revision, divergence_error, needs_restore_error};
 use super::leases;
 
 /// etcd's default for `--max-txn-ops`.
@@ -23,7 +24,7 @@ const TXN_OPS_MAX: usize = 128;
 /// Whether etcd accepted a revision.
 pub(super) enum ReplayOutcome {
     Applied,
-    /// etcd was not at the preceding revision, and nothing was written.
+    /// Nothing was written, because etcd was not at the revision just before the one being replayed.
     UnexpectedRevision,
 }
 
@@ -33,7 +34,7 @@ pub(super) async fn replay(
     revision: &Revision,
 ) -> StepResult<ReplayOutcome> {
     let number = revision.number;
-    let header = if let Some(lease) = ended_lease(kvd, etcd, revision).await? {
+    let header = if let Some(lease) = find_ended_lease(kvd, etcd, revision).await? {
         match etcd.client.lease_revoke(lease).await {
             Err(error) if error.is_lease_not_found() => {
                 return Ok(ReplayOutcome::UnexpectedRevision);
@@ -43,7 +44,7 @@ pub(super) async fn replay(
     } else {
         let lease_ids = revision.changes.iter().map(|(_, pair)| pair.lease);
         let lease_ids: BTreeSet<i64> = lease_ids.filter(|id| *id != 0).collect();
-        leases::for_each(lease_ids, |id| leases::copy(kvd, etcd, id)).await?;
+        leases::for_each(lease_ids, |id| leases::copy_lease(kvd, etcd, id)).await?;
         let operations = build_operations(etcd, revision).await?;
         let operation_count = operations.len();
         let txn = Txn::new().when(duplicate_guard(revision)).and_then(operations);
@@ -55,9 +56,9 @@ pub(super) async fn replay(
     };
     match header.unwrap_or_default().revision {
         stored_revision if stored_revision == number => Ok(ReplayOutcome::Applied),
-        stored_revision => {
-            Err(diverged(format!("etcd stored revision {number} as revision {stored_revision}")))
-        }
+        stored_revision => Err(divergence_error(format!(
+            "etcd stored revision {number} as revision {stored_revision}"
+        ))),
     }
 }
 
@@ -91,7 +92,7 @@ fn explain_rejection(
         || error.wire().is_none() && error.code() == Some(Code::ResourceExhausted);
     let required_flag = match error.wire() {
         Some(WireError::TooManyOps) => format!("--max-txn-ops={}", operations.max(2)),
-        Some(WireError::DuplicateKey) => return Err(needs_restore(cause)),
+        Some(WireError::DuplicateKey) => return Err(needs_restore_error(cause)),
         Some(WireError::RequestedLeaseNotFound) => return Err(StepError::Retry(cause)),
         _ if is_too_large => {
             // Estimate the request's size generously: a key appears once in its operation and up to twice in
@@ -107,7 +108,7 @@ fn explain_rejection(
 
 /// If `revision` deleted its keys because a lease expired or was revoked, returns that lease's ID. Returns
 /// `None` without checking if the revision is small enough to replay as one transaction.
-async fn ended_lease(
+async fn find_ended_lease(
     kvd: &Cluster,
     etcd: &Cluster,
     revision: &Revision,
@@ -146,10 +147,10 @@ async fn build_operations(etcd: &Cluster, revision: &Revision) -> StepResult<Vec
         }
         let mut keys: &[&KeyValue] = &Vec::from_iter(run.iter().map(|(_, pair)| pair));
         while let Some(first) = keys.first() {
-            // Merge deletions into ranges only while that can keep the transaction within etcd's limit,
-            // because the search is slow.
+            // Finding ranges to merge deletions into is slow. Do it only if the revision exceeds etcd's
+            // operation limit, and the operations built so far are still below that limit.
             let should_merge = changes.len() > TXN_OPS_MAX && operations.len() < TXN_OPS_MAX;
-            let (length, span) = next_deletion(etcd, keys, &put_keys, should_merge).await?;
+            let (length, span) = plan_next_deletion(etcd, keys, &put_keys, should_merge).await?;
             operations.push(Op::delete(&first.key, DeleteOptions::new().span(span)));
             keys = &keys[length..];
         }
@@ -159,7 +160,7 @@ async fn build_operations(etcd: &Cluster, revision: &Revision) -> StepResult<Vec
 
 /// Plans one delete operation that starts at `keys[0]`. Returns how many of `keys` it deletes, and its key
 /// range.
-async fn next_deletion(
+async fn plan_next_deletion(
     etcd: &Cluster,
     keys: &[&KeyValue],
     put_keys: &BTreeSet<&Bytes>,
@@ -174,8 +175,8 @@ async fn next_deletion(
     }
     let span_of_first_keys =
         |length: usize| Span::Range([&keys[length - 1].key[..], b"\0"].concat().into());
-    // A binary search for the longest range that contains no other key. The first attempt covers all of
-    // `keys`.
+    // Binary search for the most leading `keys` that one range delete can remove without touching any other
+    // key. The first attempt covers all of `keys`.
     let mut valid_length = 1;
     let mut invalid_length = if should_merge { keys.len() + 1 } else { 2 };
     let mut length = keys.len();

@@ -13,43 +13,46 @@ use super::cluster::{
     Cluster, ClusterIdentity, ClusterResultExt as _, StepError, StepResult, check_cluster_pair,
     fatal, warning,
 };
-use super::fence::{self, Stage};
+use super::fence::{self, HandoverStage};
 use super::history::{self, Comparison, OnDisconnect, RevisionFeed};
 use super::leases;
 use super::replay::{ReplayOutcome, replay};
-use crate::commands::silence::notify;
+use crate::commands::outage::notify;
 use crate::failure::Failure;
 
-const LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and compactions. It cannot copy v2 keys, \
-    quotas, rate limits, or changes to users and roles after the snapshot. A v2 write stops the mirror.";
+const MIRROR_LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and compactions. It cannot copy \
+    v2 keys, quotas, rate limits, or changes to users and roles after the snapshot. A v2 write stops the \
+    mirror.";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// The shortest and longest retry pause while the mirror waits for the operator. Each attempt hashes both
-/// stores, so the pause is [`BLOCKED_PAUSE_FACTOR`] times the duration of the last comparison.
+/// The shortest and longest pause between retries after an error that only the operator can fix. Each retry
+/// hashes both stores, so the pause is [`BLOCKED_PAUSE_FACTOR`] times the duration of the last hashing.
 const BLOCKED_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 const BLOCKED_PAUSE_FACTOR: u32 = 10;
 /// For this long after etcd becomes unreachable, the mirror assumes that etcd may be one revision ahead of
 /// its last confirmed revision, because a transaction may have been in flight.
 const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The interval between checks of leases, compactions and alarms.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Shortest time between two comparisons. etcd may apply no writes while it hashes, so the time is also at
-/// least [`VERIFY_INTERVAL_FACTOR`] times the duration of the last comparison.
+const LEASE_SYNC_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum interval between comparisons of kvd's and etcd's hashes. Hashing may block etcd's writes, so
+/// the interval is also at least [`VERIFY_INTERVAL_FACTOR`] times the duration of the last comparison.
 const VERIFY_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const VERIFY_INTERVAL_FACTOR: u32 = 100;
-/// If etcd's revision advances unexpectedly this many times, a second mirror must be running. A delayed
-/// transaction can explain only one occurrence.
+/// If etcd's revision advances unexpectedly this many times, the mirror concludes that a second mirror is
+/// writing to etcd. A single unexpected advance may just be this mirror's own delayed transaction.
 const UNEXPECTED_REVISIONS_MAX: u32 = 3;
 
-/// Mirrors kvd to etcd until the handover, and then keeps kvd fenced. Returns only on a fatal error.
+/// Copies kvd's writes to etcd until etcd takes over, and then keeps kvd read-only. Returns only on a fatal
+/// error.
 pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure> {
-    notify(LIMITATIONS_NOTICE);
+    notify(MIRROR_LIMITATIONS_NOTICE);
     let mut printer = StatusPrinter::default();
-    // Renew no lease until kvd answers, or etcd's marker lease shows that etcd is still a mirror. Otherwise a
-    // forgotten mirror would keep all leases alive in an etcd that has taken over.
+    // Before renewing etcd's leases, wait until kvd answers or etcd shows that it is still a mirror.
+    // Otherwise a process left running after etcd has taken over would keep all of etcd's leases alive
+    // forever.
     let identity = tokio::select! {
         identity = wait_for_identity(kvd, &mut printer) => identity?,
-        () = leases::wait_for_marker(etcd) => ClusterIdentity::default(),
+        () = leases::wait_for_marker_lease(etcd) => ClusterIdentity::default(),
     };
     let mut mirror = Mirror {
         kvd: kvd.clone(),
@@ -73,8 +76,8 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
         handover = mirror.run(kvd) => handover?,
     };
     let recheck = async {
-        // If this process started after the handover, it has compared nothing yet. Check that kvd has
-        // accepted no writes that etcd lacks.
+        // If this process started after etcd took over, it has never compared the clusters. Check that kvd
+        // has no writes that etcd lacks.
         if mirror.verify_duration.is_none()
             && let Err(error) = history::check_handover(&mirror.kvd, etcd).await
         {
@@ -83,7 +86,7 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
         std::future::pending().await
     };
     tokio::select! {
-        failure = fence::guard(&mirror.kvd, etcd, mirror.identity.cluster_id, alarm) => Err(failure),
+        failure = fence::maintain_fence(&mirror.kvd, etcd, mirror.identity.cluster_id, alarm) => Err(failure),
         never = recheck => never,
     }
 }
@@ -108,7 +111,7 @@ async fn wait_for_identity(
 
 async fn keep_verifying_endpoints(etcd: &Cluster) -> Failure {
     loop {
-        if let Err(failure) = etcd.verify_endpoints().await {
+        if let Err(failure) = etcd.restrict_to_verified_endpoints().await {
             return failure;
         }
         sleep(RETRY_PAUSE).await;
@@ -138,35 +141,35 @@ impl StatusPrinter {
 struct Mirror<'s> {
     kvd: Cluster,
     etcd: &'s Cluster,
-    /// kvd's members, as last seen. Empty until kvd has answered.
+    /// kvd's cluster ID and member URLs, as last seen. Empty until kvd has answered.
     identity: ClusterIdentity,
     printer: StatusPrinter,
     /// The revision that etcd is known to have. 0 until etcd has answered.
     revision: i64,
-    /// The last revision at which the hashes were equal.
+    /// The last revision at which kvd's and etcd's history hashes were equal.
     verified_revision: Option<i64>,
     next_verify_at: Instant,
     /// The revision of kvd's last compaction that was repeated in etcd.
     compacted_revision: i64,
     /// The number of times that etcd's revision has changed unexpectedly since the last outage.
     unexpected_revision_count: u32,
-    /// True if a go-back has fenced kvd, but has not completed the handover.
+    /// True if `mirror go-back` has made kvd read-only, but has not completed the handover to etcd.
     is_handing_over: bool,
     /// Set by an error that the operator must fix, and cleared when the mirror makes progress again.
     is_blocked: bool,
-    /// The duration of the last comparison.
+    /// The duration of the last comparison of kvd's and etcd's hashes, or `None` before the first comparison.
     verify_duration: Option<Duration>,
     /// While etcd is unreachable: when the outage began, and an upper bound on the last revision that etcd
     /// confirmed.
     outage: Option<(Instant, i64)>,
-    /// A kvd revision, and the leases that etcd had but kvd no longer had at that revision. They can be
-    /// revoked once etcd reaches the revision, because their keys are then deleted.
+    /// A kvd revision, and the IDs of etcd's leases that had already ended in kvd at that revision. Once etcd
+    /// reaches the revision, these leases have no keys left and can be revoked.
     ended_leases: (i64, Vec<i64>),
 }
 
 impl Mirror<'_> {
-    /// Mirrors, restarting after each interruption, until the handover is complete. Returns the alarm that
-    /// marks the handover.
+    /// Copies kvd's writes to etcd until etcd has taken over, resuming after each interruption. Returns the
+    /// kvd alarm that records the handover.
     async fn run(&mut self, configured_kvd: &Cluster) -> Result<AlarmMember, Failure> {
         loop {
             let session = async {
@@ -211,11 +214,13 @@ impl Mirror<'_> {
         &mut self,
         configured_kvd: &Cluster,
     ) -> StepResult<Option<AlarmMember>> {
-        // Read etcd's revision before kvd's alarms. In the opposite order, a handover between the two reads
-        // would make a client's write to etcd look like a divergence.
+        // Read etcd's revision before kvd's alarms. Otherwise etcd could take over between the two reads, and
+        // a client's legitimate write to etcd would be reported as a divergence from kvd.
         let revision = match self.etcd.revision().await {
             Ok(revision) => revision,
-            Err(error) => return Err(self.detect_compacted_gap().await.unwrap_or(error)),
+            Err(error) => {
+                return Err(self.detect_compacted_missing_revisions().await.unwrap_or(error));
+            }
         };
         self.outage = None;
         if self.revision == 0 {
@@ -225,10 +230,11 @@ impl Mirror<'_> {
             Ok(_) => configured_kvd.clone(),
             Err(error) => match configured_kvd.bypass_load_balancer(&self.identity).await {
                 Some(direct_kvd) => direct_kvd,
-                // A transaction that was in flight explains one extra revision. If there are more, clients
-                // are writing to etcd, probably because kvd is lost.
+                // etcd may be one revision ahead, if the mirror's last transaction was applied but not
+                // confirmed. If it is further ahead, clients are writing to etcd, probably because kvd is
+                // lost.
                 None if revision > self.revision + 1 => {
-                    return Err(history::diverged(format!(
+                    return Err(history::divergence_error(format!(
                         "etcd went from revision {} to {revision} while kvd was unreachable",
                         self.revision
                     )));
@@ -237,8 +243,11 @@ impl Mirror<'_> {
             },
         };
         self.identity = self.kvd.identity().await?;
-        let alarm = fence::alarm(self.etcd.identity().await?.cluster_id, Stage::HandedOver);
-        if fence::is_raised(&self.kvd, &alarm).await? {
+        let alarm = fence::handover_alarm(
+            self.etcd.identity().await?.cluster_id,
+            HandoverStage::HandedOver,
+        );
+        if fence::is_alarm_raised(&self.kvd, &alarm).await? {
             return Ok(Some(alarm));
         }
         check_cluster_pair(&self.kvd, self.etcd).await?;
@@ -248,7 +257,7 @@ impl Mirror<'_> {
 
     /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None`
     /// otherwise, or if kvd does not respond.
-    async fn detect_compacted_gap(&mut self) -> Option<StepError> {
+    async fn detect_compacted_missing_revisions(&mut self) -> Option<StepError> {
         // If etcd has never answered, use kvd's revision as an upper bound on etcd's.
         let etcd_revision_max =
             if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
@@ -266,21 +275,22 @@ impl Mirror<'_> {
         let oldest_readable = history::oldest_revision(&self.kvd, etcd_revision_max).await.ok()?;
         let in_flight_count = i64::from(outage_start.elapsed() < IN_FLIGHT_GRACE_PERIOD);
         (oldest_readable > etcd_revision_max + in_flight_count).then(|| {
-            history::needs_restore(format!(
+            history::needs_restore_error(format!(
                 "etcd is unavailable and has confirmed no revision after {etcd_revision_max}, but kvd has \
                  compacted the revisions before {oldest_readable}"
             ))
         })
     }
 
-    /// Replays revisions. Returns when the state of the clusters must be read again.
+    /// Copies kvd's revisions to etcd. Returns `Ok` if either cluster is at an unexpected revision or etcd
+    /// has taken over, so that the caller reads the state of both clusters again.
     async fn replay_revisions(&mut self) -> StepResult {
         self.verified_revision = None;
         self.next_verify_at = Instant::now();
         self.compacted_revision = 1;
         self.ended_leases = (0, Vec::new());
-        if let Comparison::Compacted(oldest_readable) = self.verify().await? {
-            return Err(history::needs_restore(format!(
+        if let Comparison::Compacted(oldest_readable) = self.compare_hashes().await? {
+            return Err(history::needs_restore_error(format!(
                 "etcd is at revision {}, but kvd has compacted the revisions before {oldest_readable}",
                 self.revision
             )));
@@ -306,12 +316,12 @@ impl Mirror<'_> {
                 }
                 if Instant::now() >= next_report_at && !self.is_blocked {
                     self.print_progress(kvd_revision);
-                    next_report_at = Instant::now() + REPORT_INTERVAL;
+                    next_report_at = Instant::now() + PROGRESS_REPORT_INTERVAL;
                 }
-                next_upkeep_at = Instant::now() + UPKEEP_INTERVAL;
+                next_upkeep_at = Instant::now() + LEASE_SYNC_INTERVAL;
             }
             tokio::select! {
-                fill_result = feed.fill() => fill_result?,
+                wait_result = feed.wait_for_revision() => wait_result?,
                 () = sleep_until(next_upkeep_at) => {}
             }
             if let Some(revision) = feed.pop() {
@@ -322,14 +332,14 @@ impl Mirror<'_> {
                 self.is_blocked = false;
             }
             if Instant::now() >= self.next_verify_at {
-                self.verify().await?;
+                self.compare_hashes().await?;
             }
         }
     }
 
-    async fn verify(&mut self) -> StepResult<Comparison> {
+    async fn compare_hashes(&mut self) -> StepResult<Comparison> {
         let started = Instant::now();
-        let comparison = history::compare(&self.kvd, self.etcd, self.revision).await?;
+        let comparison = history::compare_histories(&self.kvd, self.etcd, self.revision).await?;
         self.verify_duration = Some(started.elapsed());
         self.kvd.has_accepted_login.set(true);
         self.etcd.has_accepted_login.set(true);
@@ -358,13 +368,13 @@ impl Mirror<'_> {
         self.printer.print(status_line);
     }
 
-    /// Copies leases and compactions. Returns kvd's revision, or `None` if the state of the clusters must be
-    /// read again.
+    /// Copies kvd's leases and compactions to etcd, and returns kvd's revision. Returns `None` instead if
+    /// either cluster is at an unexpected revision, or if etcd has taken over.
     async fn sync_leases_and_compactions(&mut self) -> StepResult<Option<i64>> {
         let kvd = &self.kvd;
         let etcd = self.etcd;
-        let etcd_leases = leases::list(etcd, &etcd.client).await?;
-        let mut kvd_leases = leases::list(kvd, &kvd.client).await?;
+        let etcd_leases = leases::list_leases(etcd, &etcd.client).await?;
+        let mut kvd_leases = leases::list_leases(kvd, &kvd.client).await?;
         let kvd_revision = kvd.revision().await?;
         if etcd.revision().await? != self.revision || kvd_revision < self.revision {
             return Ok(None);
@@ -377,20 +387,21 @@ impl Mirror<'_> {
         if errors.iter().any(|error| error.contains(corrupt_alarm_name)) {
             let cluster_id = etcd.identity().await?.cluster_id;
             let alarms = kvd.client.alarm_list().await.error_from(kvd)?.alarms;
-            if alarms.contains(&fence::alarm(cluster_id, Stage::HandedOver)) {
+            if alarms.contains(&fence::handover_alarm(cluster_id, HandoverStage::HandedOver)) {
                 return Ok(None);
             }
-            self.is_handing_over = alarms.contains(&fence::alarm(cluster_id, Stage::Pausing));
+            self.is_handing_over =
+                alarms.contains(&fence::handover_alarm(cluster_id, HandoverStage::Pausing));
         }
-        // Keep the marker lease in etcd, except during a handover. `mirror go-back` revokes it then, and it
-        // must not be granted again.
+        // The marker lease shows that etcd is still a mirror, so grant it if it is missing. Skip that while
+        // etcd is taking over, because `mirror go-back` revokes the lease then.
         if !self.is_handing_over {
             kvd_leases.insert(leases::MARKER_LEASE);
         }
         let missing_leases = kvd_leases.difference(&etcd_leases).copied();
-        leases::for_each(missing_leases, |id| leases::copy(kvd, etcd, id)).await?;
-        // Revoke only leases found in an earlier round. A newer lease could belong to a client that has just
-        // moved to etcd.
+        leases::for_each(missing_leases, |id| leases::copy_lease(kvd, etcd, id)).await?;
+        // Revoke only the etcd-only leases that an earlier call found. A lease first seen in this call could
+        // belong to a client that has just moved to etcd.
         let (ended_by_revision, ended_ids) = &self.ended_leases;
         if self.revision >= *ended_by_revision {
             leases::for_each(ended_ids.iter().copied(), |id| async move {

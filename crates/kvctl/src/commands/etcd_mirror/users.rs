@@ -1,4 +1,5 @@
-//! Compares the users and roles of both clusters. It reads snapshots, because no RPC returns password hashes.
+//! Compares the users and roles of kvd and etcd. They are read from snapshots, because no RPC returns
+//! password hashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -10,11 +11,11 @@ use kvd_bbolt::Reader;
 use prost::Message;
 
 use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, fatal};
-use crate::commands::silence::notify;
+use crate::commands::outage::notify;
 
 /// Whether users with different password hashes count as different.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Passwords {
+pub(super) enum PasswordComparison {
     Compare,
     Ignore,
 }
@@ -23,7 +24,11 @@ pub(super) enum Passwords {
 type AuthSettings = BTreeMap<String, Vec<Vec<u8>>>;
 
 /// Compares the users and roles of kvd and etcd. If they differ, fails with a list of the differences.
-pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords) -> StepResult {
+pub(super) async fn compare_users_and_roles(
+    kvd: &Cluster,
+    etcd: &Cluster,
+    passwords: PasswordComparison,
+) -> StepResult {
     if has_no_users_or_roles(kvd).await? && has_no_users_or_roles(etcd).await? {
         return Ok(());
     }
@@ -37,7 +42,7 @@ pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords)
             (Some(one), Some(other)) if one == other => continue,
             (Some(_), Some(_)) => "differs",
             // The missing user is already reported, so do not report its password too.
-            _ if name.starts_with(PASSWORD_LABEL) => continue,
+            _ if name.starts_with(PASSWORD_SETTING_PREFIX) => continue,
             (Some(_), None) => "is missing in etcd",
             (None, _) => "exists only in etcd",
         };
@@ -55,7 +60,7 @@ pub(super) async fn compare(kvd: &Cluster, etcd: &Cluster, passwords: Passwords)
     ))
 }
 
-const PASSWORD_LABEL: &str = "the password of user";
+const PASSWORD_SETTING_PREFIX: &str = "the password of user";
 
 async fn has_no_users_or_roles(cluster: &Cluster) -> StepResult<bool> {
     let users = cluster.client.user_list().await.error_from(cluster)?.users;
@@ -74,21 +79,22 @@ async fn download_snapshot(cluster: &Cluster) -> StepResult<Reader> {
     Reader::open(file).map_err(snapshot_error)
 }
 
-fn read_auth_settings(file: &Reader, passwords: Passwords) -> StepResult<AuthSettings> {
+fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> StepResult<AuthSettings> {
     let mut settings = AuthSettings::new();
     let enabled_value = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
     let is_enabled = enabled_value.is_some_and(|value| value[..] == [1]);
     let name = "whether authentication is on".to_owned();
     settings.insert(name, vec![vec![is_enabled.into()]]);
-    for user in records::<User>(file, b"authUsers")? {
+    for user in read_bucket_records::<User>(file, b"authUsers")? {
         let name = quote(&user.name);
-        if passwords == Passwords::Compare {
-            settings.insert(format!("{PASSWORD_LABEL} {name}"), vec![user.password.to_vec()]);
+        if passwords == PasswordComparison::Compare {
+            settings
+                .insert(format!("{PASSWORD_SETTING_PREFIX} {name}"), vec![user.password.to_vec()]);
         }
         let roles = user.roles.into_iter().map(String::into_bytes);
         settings.insert(format!("user {name}"), roles.collect());
     }
-    for role in records::<Role>(file, b"authRoles")? {
+    for role in read_bucket_records::<Role>(file, b"authRoles")? {
         let permissions = role.key_permission.iter().map(Message::encode_to_vec);
         settings.insert(format!("role {}", quote(&role.name)), permissions.collect());
     }
@@ -96,7 +102,7 @@ fn read_auth_settings(file: &Reader, passwords: Passwords) -> StepResult<AuthSet
     Ok(settings)
 }
 
-fn records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> StepResult<Vec<T>> {
+fn read_bucket_records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> StepResult<Vec<T>> {
     let mut records = Vec::new();
     if let Some(mut cursor) = file.bucket(bucket).map_err(snapshot_error)? {
         while let Some((_, record)) = cursor.next_pair().map_err(snapshot_error)? {

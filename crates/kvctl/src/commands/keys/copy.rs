@@ -1,7 +1,7 @@
 //! cp and mv: copy or move a key, or all keys of a folder.
 //!
-//! Up to [`KEYS_MAX`] keys are handled in one transaction, so other clients see all of the change or none. A
-//! larger folder takes several transactions, and `mv` deletes the old keys at the end.
+//! Up to [`BATCH_KEYS_MAX`] keys are handled in one transaction, so other clients see all of the change or
+//! none. A larger folder takes several transactions, and `mv` deletes the old keys at the end.
 
 use bytes::Bytes;
 use kvd_base::amounts::counted;
@@ -20,9 +20,9 @@ use crate::print::Streams;
 
 /// Maximum number of keys per transaction. Servers allow 128 conditions by default, and two are needed for
 /// the source and destination folders.
-const KEYS_MAX: usize = 126;
-/// A transaction takes no more keys once its values total this many bytes.
-const BYTES_MAX: usize = 512 << 10;
+const BATCH_KEYS_MAX: usize = 126;
+/// A batch is complete once its values total this many bytes.
+const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// Copies or moves keys.
 pub(crate) async fn copy(
@@ -36,32 +36,37 @@ pub(crate) async fn copy(
         let message = format!("{name} requires two keys, or two folders (names that end with /)");
         return Err(Failure::bad_args(message));
     };
-    let (from, into) = names(bytes(from), bytes(into)).map_err(Failure::bad_args)?;
+    let (from, into) =
+        resolve_source_and_destination(bytes(from), bytes(into)).map_err(Failure::bad_args)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let (pairs, revision) = progress::during("reading the keys", read(client, &from)).await?;
+    let (pairs, revision) =
+        progress::with_spinner("reading the keys", read_source_pairs(client, &from)).await?;
     if pairs.is_empty() {
         let missing = Failure::error(format!("{} does not exist", excerpt(&from)));
         return Err(missing.with_details(folder_hint(client, &from).await));
     }
-    let job = Job { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
-    let parts = parts(&pairs);
+    let job = CopyJob { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
+    let batches = split_into_batches(&pairs);
     let mut unleased = Vec::new();
     let outcome =
-        progress::during("writing the keys", job.run(client, &parts, &mut unleased)).await;
+        progress::with_spinner("writing the keys", job.run(client, &batches, &mut unleased)).await;
     notify_of_keys(to, &unleased, "had a lease, and will no longer expire")?;
     outcome?;
     let keys = counted(pairs.len() as u64, "key");
     let done = if is_move { "moved" } else { "copied" };
-    let how = match parts.len() {
+    let how = match batches.len() {
         1 => String::new(),
-        parts => format!(" in {parts} transactions"),
+        batches => format!(" in {batches} transactions"),
     };
     Ok(writeln!(to.out, "{done} {keys}{how}")?)
 }
 
 /// Returns the source and the destination. A key that is copied into a folder keeps its last path segment.
-fn names(from: Vec<u8>, mut into: Vec<u8>) -> Result<(Vec<u8>, Vec<u8>), String> {
+fn resolve_source_and_destination(
+    from: Vec<u8>,
+    mut into: Vec<u8>,
+) -> Result<(Vec<u8>, Vec<u8>), String> {
     if is_folder(&from) && !is_folder(&into) {
         return Err("the source is a folder, so the destination must also end with /".to_owned());
     }
@@ -79,8 +84,8 @@ fn is_folder(name: &[u8]) -> bool {
     name.ends_with(b"/")
 }
 
-/// Returns the pairs of a key or folder, and their revision.
-async fn read(client: &Client, from: &[u8]) -> Result<(Vec<KeyValue>, i64), Failure> {
+/// Reads the key `from`, or all keys under it if it ends with `/`. Also returns the revision of the read.
+async fn read_source_pairs(client: &Client, from: &[u8]) -> Result<(Vec<KeyValue>, i64), Failure> {
     if !is_folder(from) {
         let response = client.get(from, GetOptions::new()).await?;
         let revision = response.header.map_or(0, |header| header.revision);
@@ -98,23 +103,23 @@ async fn read(client: &Client, from: &[u8]) -> Result<(Vec<KeyValue>, i64), Fail
 }
 
 /// Splits the pairs into one batch per transaction.
-fn parts(pairs: &[KeyValue]) -> Vec<&[KeyValue]> {
-    let mut parts = Vec::new();
+fn split_into_batches(pairs: &[KeyValue]) -> Vec<&[KeyValue]> {
+    let mut batches = Vec::new();
     let mut first = 0;
     let mut bytes = 0;
     for (position, pair) in pairs.iter().enumerate() {
         bytes += pair.value.len();
         let is_last = position + 1 == pairs.len();
-        if is_last || position + 1 - first == KEYS_MAX || bytes >= BYTES_MAX {
-            parts.push(&pairs[first..=position]);
+        if is_last || position + 1 - first == BATCH_KEYS_MAX || bytes >= BATCH_BYTES_MAX {
+            batches.push(&pairs[first..=position]);
             (first, bytes) = (position + 1, 0);
         }
     }
-    parts
+    batches
 }
 
 /// The keys to copy or move.
-struct Job<'j> {
+struct CopyJob<'j> {
     from: &'j [u8],
     into: &'j [u8],
     /// The revision at which the keys were read.
@@ -123,19 +128,20 @@ struct Job<'j> {
     overwrite: bool,
 }
 
-impl Job<'_> {
-    /// Runs the transactions. Adds a key to `unleased` if it had a lease and was overwritten without one.
+impl CopyJob<'_> {
+    /// Copies or moves the batches. Adds to `unleased` each destination key that lost its lease by being
+    /// overwritten.
     async fn run(
         &self,
         client: &Client,
-        parts: &[&[KeyValue]],
+        batches: &[&[KeyValue]],
         unleased: &mut Vec<Bytes>,
     ) -> Outcome {
-        let is_whole = parts.len() == 1;
-        for (number, part) in parts.iter().enumerate() {
-            let txn = self.copy(part, is_whole, number == 0);
+        let is_single_batch = batches.len() == 1;
+        for (number, batch) in batches.iter().enumerate() {
+            let txn = self.copy_txn(batch, is_single_batch, number == 0);
             let response = client.txn(txn).await?;
-            for (pair, response) in part.iter().zip(response.responses) {
+            for (pair, response) in batch.iter().zip(response.responses) {
                 if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
                     unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
                 }
@@ -143,7 +149,7 @@ impl Job<'_> {
             if !response.succeeded {
                 let done = match number {
                     0 => "nothing was written".to_owned(),
-                    _ => format!("{number} of {} batches were copied", parts.len()),
+                    _ => format!("{number} of {} batches were copied", batches.len()),
                 };
                 let message = format!(
                     "{} already exists, or another client changed a key: {done}",
@@ -153,11 +159,11 @@ impl Job<'_> {
                 return Err(Failure::error(message).with_details(hint));
             }
         }
-        if !self.is_move || is_whole {
+        if !self.is_move || is_single_batch {
             return Ok(());
         }
-        for part in parts {
-            if !client.txn(Job::delete(part)).await?.succeeded {
+        for batch in batches {
+            if !client.txn(CopyJob::delete_txn(batch)).await?.succeeded {
                 let message = "another client changed a key: all keys were copied, but some \
                     source keys were not deleted";
                 return Err(Failure::error(message));
@@ -168,8 +174,8 @@ impl Job<'_> {
 
     /// Returns the transaction that copies one batch. For a move with only one batch, it also deletes the old
     /// keys.
-    fn copy(&self, part: &[KeyValue], is_whole: bool, is_first: bool) -> Txn {
-        let mut conditions = unchanged(part);
+    fn copy_txn(&self, batch: &[KeyValue], is_single_batch: bool, is_first: bool) -> Txn {
+        let mut conditions = unchanged_conditions(batch);
         if !self.overwrite && is_first {
             let mut is_free = Compare::create_revision(self.into).equal(0);
             if is_folder(self.into) {
@@ -177,16 +183,17 @@ impl Job<'_> {
             }
             conditions.push(is_free);
         }
-        let puts = part.iter().map(|pair| {
+        let puts = batch.iter().map(|pair| {
             let key = [self.into, &pair.key[self.from.len()..]].concat();
             Op::put(key, &pair.value, PutOptions::new().lease(pair.lease).prev_kv())
         });
         let mut operations: Vec<Op> = puts.collect();
-        if self.is_move && is_whole {
+        if self.is_move && is_single_batch {
             let mut all = DeleteOptions::new();
             if is_folder(self.from) {
                 all = all.prefix();
-                // A key that another client has added must not be deleted.
+                // Abort if any key under the source prefix was written after our read, because the prefix
+                // delete would remove it without a copy.
                 let is_old = Compare::mod_revision(self.from).less(self.revision + 1);
                 conditions.push(is_old.range_end(prefix_end(self.from)));
             }
@@ -195,15 +202,15 @@ impl Job<'_> {
         Txn::new().when(conditions).and_then(operations)
     }
 
-    /// Returns the transaction that deletes the old keys of a part.
-    fn delete(part: &[KeyValue]) -> Txn {
-        let deletions = part.iter().map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
-        Txn::new().when(unchanged(part)).and_then(deletions)
+    /// Returns the transaction that deletes the source keys of a batch.
+    fn delete_txn(batch: &[KeyValue]) -> Txn {
+        let deletions = batch.iter().map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
+        Txn::new().when(unchanged_conditions(batch)).and_then(deletions)
     }
 }
 
-fn unchanged(part: &[KeyValue]) -> Vec<Compare> {
-    part.iter().map(|pair| Compare::mod_revision(&pair.key).equal(pair.mod_revision)).collect()
+fn unchanged_conditions(batch: &[KeyValue]) -> Vec<Compare> {
+    batch.iter().map(|pair| Compare::mod_revision(&pair.key).equal(pair.mod_revision)).collect()
 }
 
 #[cfg(test)]
@@ -213,7 +220,7 @@ mod tests {
     #[test]
     fn names_are_two_keys_or_two_folders() {
         let named = |from: &str, into: &str| {
-            let names = names(from.into(), into.into());
+            let names = resolve_source_and_destination(from.into(), into.into());
             names.map(|(_, into)| String::from_utf8_lossy(&into).into_owned())
         };
         assert_eq!(named("app/a", "app/b").as_deref(), Ok("app/b"));

@@ -13,49 +13,49 @@ use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// A format that an edited value should keep.
+/// The detected format of a value. After editing, the value is checked for syntax errors in this format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Format {
+enum ValueFormat {
     Json,
     Yaml,
     Other,
 }
 
-impl Format {
+impl ValueFormat {
     /// Detects a value's format. A bare word or number counts as plain text.
-    fn of(value: &[u8]) -> Format {
+    fn detect(value: &[u8]) -> ValueFormat {
         if serde_json::from_slice::<serde_json::Value>(value)
             .is_ok_and(|json| json.is_object() || json.is_array())
         {
-            return Format::Json;
+            return ValueFormat::Json;
         }
         if serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
             .is_ok_and(|yaml| yaml.is_mapping() || yaml.is_sequence())
         {
-            Format::Yaml
+            ValueFormat::Yaml
         } else {
-            Format::Other
+            ValueFormat::Other
         }
     }
 
     /// Returns the parser's error if `value` is not valid in this format.
     fn syntax_error(self, value: &[u8]) -> Option<String> {
         match self {
-            Format::Json => serde_json::from_slice::<serde_json::Value>(value)
+            ValueFormat::Json => serde_json::from_slice::<serde_json::Value>(value)
                 .err()
                 .map(|err| format!("invalid JSON: {err}")),
-            Format::Yaml => serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
+            ValueFormat::Yaml => serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
                 .err()
                 .map(|err| format!("invalid YAML: {err}")),
-            Format::Other => None,
+            ValueFormat::Other => None,
         }
     }
 
     fn suffix(self) -> &'static str {
         match self {
-            Format::Json => ".json",
-            Format::Yaml => ".yaml",
-            Format::Other => ".txt",
+            ValueFormat::Json => ".json",
+            ValueFormat::Yaml => ".yaml",
+            ValueFormat::Other => ".txt",
         }
     }
 }
@@ -68,7 +68,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let session = Session::open(globals, to).await?;
     let before = session.client.get(&key, GetOptions::new()).await?.kvs.into_iter().next();
     let old = before.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
-    let format = Format::of(&old);
+    let format = ValueFormat::detect(&old);
     let mut file = tempfile::Builder::new().prefix("kvctl-").suffix(format.suffix()).tempfile()?;
     file.write_all(&old)?;
     file.flush()?;
@@ -95,7 +95,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     if let Some(syntax_error) = format.syntax_error(&new)
         && !confirm(&format!("{syntax_error}. Save it anyway?"), to)?
     {
-        return Err(kept(file, &syntax_error)?);
+        return Err(keep_file(file, &syntax_error)?);
     }
     let old_revision = before.as_ref().map_or(0, |kv| kv.mod_revision);
     let options = match before {
@@ -106,15 +106,15 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
         .when([Compare::mod_revision(&key).equal(old_revision)])
         .and_then([Op::put(&key, new, options)]);
     // The old connection may be gone after a long edit.
-    let client = session.another(globals, session.endpoints())?;
+    let client = session.new_client(globals, session.endpoints())?;
     let response = client.txn(txn).await;
     match response {
         Ok(response) if response.succeeded => Ok(writeln!(to.out, "OK")?),
-        Ok(_) => Err(kept(file, "another client changed the key while you were editing it")?),
+        Ok(_) => Err(keep_file(file, "another client changed the key while you were editing it")?),
         Err(error) => {
             let failure = Failure::from(error);
-            let advice = kept(file, "")?;
-            Err(failure.with_more(&advice.details))
+            let advice = keep_file(file, "")?;
+            Err(failure.append_details(&advice.details))
         }
     }
 }
@@ -138,7 +138,7 @@ fn run_editor(file: &NamedTempFile) -> Outcome {
 }
 
 /// Keeps the edited file instead of deleting it, and returns a failure that tells the user its path.
-fn kept(file: NamedTempFile, why: &str) -> Result<Failure, Failure> {
+fn keep_file(file: NamedTempFile, why: &str) -> Result<Failure, Failure> {
     let (_, path) = file.keep().map_err(|error| Failure::from(error.error))?;
     let details = format!("Nothing was written. Your text is in {}\n", path.display());
     Ok(Failure::error(why).with_details(details))
@@ -146,16 +146,16 @@ fn kept(file: NamedTempFile, why: &str) -> Result<Failure, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::Format;
+    use super::ValueFormat;
 
     #[test]
     fn formats_are_kept() {
-        assert_eq!(Format::of(b"{\"a\": 1}"), Format::Json);
-        assert_eq!(Format::of(b"a: 1\nb: 2\n"), Format::Yaml);
-        assert_eq!(Format::of(b"just words"), Format::Other);
-        assert!(Format::Json.syntax_error(b"{\"a\": }").is_some());
-        assert!(Format::Json.syntax_error(b"{}").is_none());
-        assert!(Format::Yaml.syntax_error(b"a: [1").is_some());
-        assert!(Format::Other.syntax_error(b"{").is_none());
+        assert_eq!(ValueFormat::detect(b"{\"a\": 1}"), ValueFormat::Json);
+        assert_eq!(ValueFormat::detect(b"a: 1\nb: 2\n"), ValueFormat::Yaml);
+        assert_eq!(ValueFormat::detect(b"just words"), ValueFormat::Other);
+        assert!(ValueFormat::Json.syntax_error(b"{\"a\": }").is_some());
+        assert!(ValueFormat::Json.syntax_error(b"{}").is_none());
+        assert!(ValueFormat::Yaml.syntax_error(b"a: [1").is_some());
+        assert!(ValueFormat::Other.syntax_error(b"{").is_none());
     }
 }

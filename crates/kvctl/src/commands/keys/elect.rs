@@ -14,7 +14,7 @@ use crate::args::{ElectArgs, Globals};
 use crate::commands::child::Signals;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
-use crate::print::{Streams, ranged};
+use crate::print::{Streams, to_range_response};
 
 pub(crate) async fn run(globals: &Globals, args: &ElectArgs, to: &mut Streams<'_>) -> Outcome {
     let (name, proposal) = match &args.words[..] {
@@ -38,7 +38,7 @@ pub(crate) async fn run(globals: &Globals, args: &ElectArgs, to: &mut Streams<'_
         None => observe(&session, &election, &mut signals, to).await,
         Some(value) => campaign(&session, &lease, &mut election, &mut signals, value, to).await,
     };
-    ownership::revoke(lease).await;
+    ownership::revoke_lease(lease).await;
     outcome
 }
 
@@ -54,7 +54,7 @@ async fn observe(
             _ = signals.next() => return Ok(()),
             next = observer.next() => match next {
                 Ok(leader) => {
-                    session.printer.get(to, &ranged(leader))?;
+                    session.printer.get(to, &to_range_response(leader))?;
                     to.out.flush()?;
                 }
                 Err(error) => {
@@ -81,7 +81,7 @@ async fn campaign(
     election.campaign_unless(bytes(value), stop).await?;
     let key = election.key().cloned().unwrap_or_default();
     let leader = session.client.get(key, GetOptions::new()).await?;
-    session.printer.get(to, &ranged(leader))?;
+    session.printer.get(to, &to_range_response(leader))?;
     to.out.flush()?;
     tokio::select! {
         _ = signals.next() => Ok(election.resign().await?),

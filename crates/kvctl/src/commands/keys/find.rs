@@ -26,7 +26,7 @@ pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_
     if args.keys_only {
         pages = pages.keys_only();
     }
-    let bar = progress::of_keys();
+    let bar = progress::key_progress_bar();
     let mut count = 0;
     loop {
         let page = pages.next().await?;
@@ -55,8 +55,8 @@ fn write_matches(
 ) -> Result<u64, Failure> {
     let mut count = 0;
     for kv in page {
-        match line_with(&viewer.text(&kv.value), text) {
-            None if line_with(&kv.key, text).is_none() => continue,
+        match find_matching_line(&viewer.text(&kv.value), text) {
+            None if find_matching_line(&kv.key, text).is_none() => continue,
             _ if json => {
                 let key = as_json(&kv.key);
                 let value = as_json(&kv.value);
@@ -72,7 +72,7 @@ fn write_matches(
 }
 
 /// Returns the first line that contains `text`, ignoring ASCII case. The line is trimmed.
-fn line_with<'v>(value: &'v [u8], text: &[u8]) -> Option<&'v [u8]> {
+fn find_matching_line<'v>(value: &'v [u8], text: &[u8]) -> Option<&'v [u8]> {
     let mut lines = value.split(|byte| *byte == b'\n');
     lines
         .find(|line| {
@@ -83,13 +83,13 @@ fn line_with<'v>(value: &'v [u8], text: &[u8]) -> Option<&'v [u8]> {
 
 #[cfg(test)]
 mod tests {
-    use super::line_with;
+    use super::find_matching_line;
 
     #[test]
     fn the_line_of_a_text_is_found_in_any_case() {
         let value = b"a: 1\n  Color: Blue\n";
-        assert_eq!(line_with(value, b"color"), Some(&b"Color: Blue"[..]));
-        assert_eq!(line_with(value, b"red"), None);
-        assert_eq!(line_with(b"", b"red"), None);
+        assert_eq!(find_matching_line(value, b"color"), Some(&b"Color: Blue"[..]));
+        assert_eq!(find_matching_line(value, b"red"), None);
+        assert_eq!(find_matching_line(b"", b"red"), None);
     }
 }

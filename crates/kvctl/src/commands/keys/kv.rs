@@ -19,7 +19,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Time in which the user can interrupt a range delete.
-const DELETE_GRACE: Duration = Duration::from_secs(2);
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>) -> Outcome {
     let (key, options) = get_request(args)?;
@@ -41,7 +41,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         None => {
             if !args.at.is_empty() {
                 request.revision =
-                    past::times::revision(&session.client, &request.key, &args.at).await?;
+                    past::times::resolve_revision(&session.client, &request.key, &args.at).await?;
             }
             if args.stream {
                 session.client.range_streamed(request).await?
@@ -57,13 +57,13 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
     if args.pretty {
-        prettify(&mut response, &args.view.viewer()?)?;
+        render_kubernetes_values(&mut response, &args.view.viewer()?)?;
     }
     session.printer.get(to, &response)
 }
 
 /// Replaces each value that is a Kubernetes object with its YAML.
-fn prettify(response: &mut RangeResponse, viewer: &Viewer) -> Outcome {
+fn render_kubernetes_values(response: &mut RangeResponse, viewer: &Viewer) -> Outcome {
     let pairs = response.decode_kvs().map_err(|error| Failure::error(error.to_string()))?;
     for (encoded, mut kv) in response.kvs.iter_mut().zip(pairs) {
         if let Some(yaml) = viewer.yaml(&kv.value) {
@@ -81,7 +81,7 @@ pub(crate) fn get_request(args: &GetArgs) -> Result<(Bytes, GetOptions), Failure
             "get command needs one argument as key and an optional argument as range_end",
         ));
     };
-    only_one(args.prefix, args.from_key)?;
+    check_exclusive_flags(args.prefix, args.from_key)?;
     if args.keys_only && args.count_only {
         return Err(Failure::bad_args(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
@@ -91,8 +91,8 @@ pub(crate) fn get_request(args: &GetArgs) -> Result<(Bytes, GetOptions), Failure
     if is_serializable(&args.consistency)? {
         options = options.serializable();
     }
-    let span = span(args.keys.get(1), args.prefix, args.from_key)?;
-    // etcdctl checks the order before the target.
+    let span = span_from_flags(args.keys.get(1), args.prefix, args.from_key)?;
+    // Parse `--order` before `--sort-by`, so that if both are invalid, the error is the same as etcdctl's.
     let order = sort_order(&args.order)?;
     options = options
         .span(span)
@@ -142,7 +142,7 @@ fn sort_target(target: &str) -> Result<SortTarget, Failure> {
     }
 }
 
-fn only_one(prefix: bool, from_key: bool) -> Outcome {
+fn check_exclusive_flags(prefix: bool, from_key: bool) -> Outcome {
     if prefix && from_key {
         return Err(Failure::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
@@ -151,7 +151,7 @@ fn only_one(prefix: bool, from_key: bool) -> Outcome {
     Ok(())
 }
 
-fn span(end: Option<&OsString>, prefix: bool, from_key: bool) -> Result<Span, Failure> {
+fn span_from_flags(end: Option<&OsString>, prefix: bool, from_key: bool) -> Result<Span, Failure> {
     match (end, prefix, from_key) {
         (Some(_), true, _) | (Some(_), _, true) => Err(Failure::bad_args(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
@@ -242,8 +242,8 @@ pub(crate) fn del_request(args: &DelArgs) -> Result<(Bytes, DeleteOptions), Fail
             "del command needs one argument as key and an optional argument as range_end",
         ));
     };
-    only_one(args.prefix, args.from_key)?;
-    let span = span(args.keys.get(1), args.prefix, args.from_key)?;
+    check_exclusive_flags(args.prefix, args.from_key)?;
+    let span = span_from_flags(args.keys.get(1), args.prefix, args.from_key)?;
     let mut options = DeleteOptions::new().span(span);
     if args.prev_kv {
         options = options.prev_kv();
@@ -261,7 +261,7 @@ pub(crate) async fn warn_of_range(args: &DelArgs, to: &mut Streams<'_>) -> Outco
             quote(&bytes(from)),
             quote(&bytes(end)),
         )?;
-        tokio::time::sleep(DELETE_GRACE).await;
+        tokio::time::sleep(RANGE_DELETE_DELAY).await;
     }
     Ok(())
 }
@@ -275,7 +275,7 @@ pub(crate) async fn compaction(
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
     let word = revision.to_string_lossy();
-    let revision = match args::revision(&word) {
+    let revision = match args::parse_revision(&word) {
         Ok(revision) => revision,
         Err(_) if past::times::is_time(&word) => return compact_until(globals, &word, to).await,
         Err(why) => return Err(Failure::error(why)),
@@ -286,7 +286,7 @@ pub(crate) async fn compaction(
     } else {
         session.client.clone()
     };
-    let bar = progress::busy(format!("compacting up to revision {revision}"));
+    let bar = progress::elapsed_time_spinner(format!("compacting up to revision {revision}"));
     client.compact(revision, args.physical).await?;
     drop(bar);
     writeln!(to.out, "compacted revision {revision}")?;
@@ -301,7 +301,7 @@ async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> O
     };
     let client = session.without_default_timeout(globals);
     let what = format!("compacting up to revision {revision}");
-    match progress::during(&what, client.compact(revision, true)).await {
+    match progress::with_spinner(&what, client.compact(revision, true)).await {
         Ok(_) => writeln!(to.out, "compacted revision {revision}")?,
         Err(error) if error.wire() == Some(WireError::Compacted) => {
             writeln!(to.out, "revision {revision} is compacted already")?;

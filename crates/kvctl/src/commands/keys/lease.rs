@@ -24,27 +24,27 @@ pub(crate) async fn run(
 }
 
 async fn grant(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let word = only(words, "lease grant command needs TTL argument")?;
+    let word = single_arg(words, "lease grant command needs TTL argument")?;
     let ttl = number::parse_int(&word, 10)
-        .or_else(|why| crate::args::time_to_live(&word).map_err(|_| why))
+        .or_else(|why| crate::args::parse_time_to_live(&word).map_err(|_| why))
         .map_err(|why| Failure::bad_args(format!("bad TTL ({why})")))?;
     let session = Session::open(globals, to).await?;
     let response = session
         .client
         .lease_grant(ttl, 0)
         .await
-        .map_err(|error| failed("failed to grant lease", error))?;
+        .map_err(|error| lease_failure("failed to grant lease", error))?;
     session.printer.lease_grant(to, &response)
 }
 
 async fn revoke(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let id = lease_id(&only(words, "lease revoke command needs 1 argument")?)?;
+    let id = lease_id(&single_arg(words, "lease revoke command needs 1 argument")?)?;
     let session = Session::open(globals, to).await?;
     let response = session
         .client
         .lease_revoke(id)
         .await
-        .map_err(|error| failed("failed to revoke lease", error))?;
+        .map_err(|error| lease_failure("failed to revoke lease", error))?;
     session.printer.lease_revoke(to, id, &response)
 }
 
@@ -54,7 +54,7 @@ async fn time_to_live(
     keys: bool,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let word = only(words, "lease timetolive command needs lease ID as argument")?;
+    let word = single_arg(words, "lease timetolive command needs lease ID as argument")?;
     let id = lease_id(&word)?;
     let session = Session::open(globals, to).await?;
     let response = session.client.lease_time_to_live(id, keys).await;
@@ -73,7 +73,7 @@ async fn keep_alive(
     once: bool,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let word = only(words, "lease keep-alive command needs lease ID as argument")?;
+    let word = single_arg(words, "lease keep-alive command needs lease ID as argument")?;
     let id = lease_id(&word)?;
     let session = Session::open(globals, to).await?;
     if once {
@@ -91,10 +91,10 @@ async fn keep_alive(
     Ok(())
 }
 
-fn only(words: &[OsString], otherwise: &str) -> Result<String, Failure> {
+fn single_arg(words: &[OsString], usage_error: &str) -> Result<String, Failure> {
     match words {
         [word] => Ok(word.to_string_lossy().into_owned()),
-        _ => Err(Failure::bad_args(otherwise)),
+        _ => Err(Failure::bad_args(usage_error)),
     }
 }
 
@@ -104,7 +104,7 @@ fn lease_id(word: &str) -> Result<i64, Failure> {
 }
 
 /// Formats an error as `what (error)`, as etcdctl does for leases.
-fn failed(what: &str, error: kvd_client::Error) -> Failure {
+fn lease_failure(what: &str, error: kvd_client::Error) -> Failure {
     if failure::is_refused_login(&error) {
         return error.into();
     }
@@ -112,7 +112,8 @@ fn failed(what: &str, error: kvd_client::Error) -> Failure {
     Failure { code: failure::ERROR, message: format!("{what} ({})", failure.message), ..failure }
 }
 
-/// etcdctl reports every error of these commands as a connection failure.
+/// Converts any error to a failure with the exit code `BAD_CONNECTION`, as etcdctl does for `lease
+/// timetolive`, `list` and `keep-alive`.
 fn bad_connection(error: kvd_client::Error) -> Failure {
     Failure { code: failure::BAD_CONNECTION, ..Failure::from(error) }
 }

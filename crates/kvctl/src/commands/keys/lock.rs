@@ -21,10 +21,10 @@ use super::ownership;
 use super::process_tree::{self, ProcessTree};
 use crate::args::{Globals, LockArgs};
 use crate::commands::child::{self, Signals};
-use crate::commands::silence::notify;
+use crate::commands::outage::notify;
 use crate::commands::{Session, bytes};
 use crate::failure::{self, Failure, Outcome};
-use crate::print::{Streams, ranged};
+use crate::print::{Streams, to_range_response};
 
 /// How long to wait for the lock before telling the user who holds it.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
@@ -58,14 +58,14 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
         }
     };
     let outcome = match locked {
-        Ok(_) => hold(&session, &lease, &mut mutex, &mut signals, command, to).await,
+        Ok(_) => hold_lock(&session, &lease, &mut mutex, &mut signals, command, to).await,
         Err(Error::Locked) => Err(Failure::new(
             failure::LOCKED,
             "the lock is held by another client: try again later, or omit --no-wait",
         )),
         Err(error) => Err(error.into()),
     };
-    ownership::revoke(lease).await;
+    ownership::revoke_lease(lease).await;
     outcome
 }
 
@@ -91,7 +91,7 @@ async fn report_holder(client: &Client, name: &[u8]) {
     }
 }
 
-async fn hold(
+async fn hold_lock(
     session: &Session,
     lease: &Lease,
     mutex: &mut Mutex<'_>,
@@ -100,9 +100,9 @@ async fn hold(
     to: &mut Streams<'_>,
 ) -> Outcome {
     if !command.is_empty() {
-        return execute(lease, mutex, signals, command).await;
+        return run_under_lock(lease, mutex, signals, command).await;
     }
-    show(&session.client, mutex, session, to).await?;
+    print_lock_key(&session.client, mutex, session, to).await?;
     tokio::select! {
         _ = signals.next() => Ok(mutex.unlock().await?),
         () = mutex.lost() => {
@@ -112,7 +112,7 @@ async fn hold(
     }
 }
 
-async fn show(
+async fn print_lock_key(
     client: &Client,
     mutex: &Mutex<'_>,
     session: &Session,
@@ -123,13 +123,13 @@ async fn show(
     if response.kvs.is_empty() {
         return Err(Failure::error("lock lost on init"));
     }
-    session.printer.get(to, &ranged(response))?;
+    session.printer.get(to, &to_range_response(response))?;
     to.out.flush()?;
     Ok(())
 }
 
 /// Runs the command and releases the lock. Fails if the lock was lost, whatever the command's exit code.
-async fn execute(
+async fn run_under_lock(
     lease: &Lease,
     mutex: &mut Mutex<'_>,
     signals: &mut Signals,
@@ -138,7 +138,7 @@ async fn execute(
     // By default these signals would kill kvctl, and leave the command running without the lock.
     signals.catch_unless_ignored(Signal::HUP)?;
     signals.catch_unless_ignored(Signal::QUIT)?;
-    let status = match spawn(mutex, command) {
+    let status = match spawn_command(mutex, command) {
         Ok(mut running) => tokio::select! {
             status = wait_forwarding_signals(&mut running, signals) => status,
             () = mutex.lost() => return stop_command(lease, &mut running).await,
@@ -154,12 +154,12 @@ async fn execute(
     Ok(unlocked?)
 }
 
-fn spawn(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessTree> {
+fn spawn_command(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessTree> {
     use std::os::unix::ffi::OsStringExt as _;
     let key = mutex.key().cloned().unwrap_or_default();
     let revision = mutex.header().map_or(0, |header| header.revision);
     let token = mutex.fencing_token().unwrap_or_default();
-    let mut command = child::command(command);
+    let mut command = child::build_command(command);
     command
         .env("ETCD_LOCK_KEY", OsString::from_vec(key.to_vec()))
         .env("ETCD_LOCK_REV", revision.to_string())
@@ -167,10 +167,10 @@ fn spawn(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessTree> {
     ProcessTree::spawn(command.as_std_mut())
 }
 
-/// Waits until the lock may be released, and returns the command's status.
+/// Waits for the command to exit, forwarding signals to it, and returns its status.
 ///
-/// A command that ends by itself may leave a daemon behind on purpose. After a signal, its descendants are
-/// unfinished work, so they are waited for too.
+/// After a signal, also waits for the command's descendants, which may still be doing work that needs the
+/// lock. After a normal exit it does not, because the command may have started a daemon on purpose.
 async fn wait_forwarding_signals(
     running: &mut ProcessTree,
     signals: &mut Signals,
@@ -178,12 +178,12 @@ async fn wait_forwarding_signals(
     let mut is_signalled = false;
     let status = loop {
         tokio::select! {
-            // Check signals first, so that one which also killed the command through its process group is not
-            // missed.
+            // Poll for signals first. Ctrl-C reaches both kvctl and the command, and kvctl must notice the
+            // signal even if the command has already exited.
             biased;
             signal = signals.next() => {
                 is_signalled = true;
-                // The terminal has already sent Ctrl-C to the whole process group.
+                // Do not forward SIGINT: on Ctrl-C, the terminal has already sent it to the command.
                 if signal != Signal::INT {
                     running.signal(signal);
                 }
@@ -225,7 +225,7 @@ async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) 
 /// Stops the command after the loss of the lock. Always fails.
 async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
     let failure = lost_lock(lease);
-    let seconds = process_tree::GRACE_PERIOD.as_secs();
+    let seconds = process_tree::SIGTERM_GRACE_PERIOD.as_secs();
     notify(&format!(
         "Lost the lock: sending SIGTERM to the command, and SIGKILL after {seconds} s."
     ));
@@ -235,7 +235,8 @@ async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
     }
 }
 
-/// Asks the cluster whether the lock's key is gone. Without a response, the state of the lease decides.
+/// Asks the cluster whether the lock's key is gone. If the cluster does not respond, returns whether the
+/// lease has expired.
 async fn is_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
     let key = mutex.key().cloned().unwrap_or_default();
     match lease.client().get(key, GetOptions::new()).await {

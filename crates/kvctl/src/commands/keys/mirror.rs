@@ -17,16 +17,16 @@ use kvd_client::{
 };
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
-use super::lasting_watch::Follow;
+use super::resuming_watch::ResumingWatch;
 use crate::args::{Globals, MirrorArgs};
 use crate::commands::child::Signals;
+use crate::commands::outage::Outage;
 use crate::commands::session::{self, Session};
-use crate::commands::silence::Outage;
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
-/// Pairs in one page.
-const PAGE_PAIRS: i64 = 1000;
+/// Number of key-value pairs per range request during the initial copy.
+const KEYS_PER_PAGE: i64 = 1000;
 /// Interval at which the number of copied keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a write to an unavailable destination is retried.
@@ -39,7 +39,7 @@ pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'
     };
     let destination = destination.to_string_lossy().into_owned();
     let session = Session::open(globals, to).await?;
-    let target = session::destination(globals, args, destination, to).await?;
+    let target = session::mirror_destination_client(globals, args, destination, to).await?;
     if args.no_dest_prefix && !args.dest_prefix.is_empty() {
         return Err(Failure::bad_args(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
@@ -68,7 +68,7 @@ struct Mirror {
     prefix: Vec<u8>,
     target_prefix: Vec<u8>,
     ops_max: usize,
-    /// The revision to continue with. `None` until the first copy is complete.
+    /// The next source revision to replicate. `None` until the initial copy of all keys is complete.
     next_revision: Option<i64>,
     copied: u64,
 }
@@ -101,7 +101,7 @@ impl Mirror {
         // Require a leader, or a partitioned member would keep the watch open without sending changes.
         let stream = self.source.with_required_leader().watch_stream();
         let options = WatchOptions::new().prefix();
-        let mut watch = Follow::begin(&stream, &self.prefix, options, from).await?;
+        let mut watch = ResumingWatch::begin(&stream, &self.prefix, options, from).await?;
         loop {
             tokio::select! {
                 _ = reports.tick() => self.report_progress(to)?,
@@ -132,7 +132,8 @@ impl Mirror {
         };
         let mut revision = 0;
         loop {
-            let options = GetOptions::new().range(end.clone()).limit(PAGE_PAIRS).revision(revision);
+            let options =
+                GetOptions::new().range(end.clone()).limit(KEYS_PER_PAGE).revision(revision);
             let page = self.source.get(from, options).await?;
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
@@ -160,7 +161,7 @@ impl Mirror {
         }
     }
 
-    /// Copies changes, one revision after the other.
+    /// Writes the events of a watch response to the destination, in separate transactions for each revision.
     async fn apply(&mut self, response: WatchResponse) -> Outcome {
         let mut ops = Vec::new();
         let mut current = 0;
@@ -201,11 +202,11 @@ impl Mirror {
     /// Writes to the destination, and retries while it is unavailable.
     async fn write(&mut self, ops: &[Op]) -> Outcome {
         let end = Instant::now() + RETRY_TIMEOUT;
-        let mut silence = Outage::default();
-        silence.begins("the destination cluster does not respond");
+        let mut outage = Outage::default();
+        outage.begin("the destination cluster does not respond");
         loop {
             let txn = Txn::new().and_then(ops.to_vec());
-            match silence.during(self.target.txn(txn)).await {
+            match outage.during(self.target.txn(txn)).await {
                 Ok(_) => break,
                 Err(error) if is_transient(&error) && Instant::now() < end => {
                     sleep(RETRY_PAUSE).await;
@@ -213,7 +214,7 @@ impl Mirror {
                 Err(error) => return Err(error.into()),
             }
         }
-        silence.ends();
+        outage.end();
         self.copied += ops.len() as u64;
         Ok(())
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use kvd_client::Session as Lease;
 use tokio::time::timeout;
 
-/// Longest wait for the revocation of a lease that could not be renewed.
-const REVOKE_WAIT: Duration = Duration::from_secs(1);
+/// Time limit for revoking a lease that has probably expired already, because its renewal failed.
+const LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the reason why the owner of `lease` has lost its key.
+/// Describes why the lock or leadership that was held with `lease` was lost.
 pub(super) fn loss_reason(lease: &Lease) -> &'static str {
     if lease.is_expired() {
         "its lease was not renewed in time, or was revoked"
@@ -18,11 +18,11 @@ pub(super) fn loss_reason(lease: &Lease) -> &'static str {
 }
 
 /// Revokes the lease. Ignores a failure, because the lease then expires.
-pub(super) async fn revoke(lease: Lease) {
+pub(super) async fn revoke_lease(lease: Lease) {
     if lease.is_expired() {
-        // Do not wait long: the cluster may be unreachable, and a supervisor learns of the loss only when
-        // kvctl exits.
-        drop(timeout(REVOKE_WAIT, lease.close()).await);
+        // Limit the wait, because the cluster may be unreachable. Whatever started kvctl, such as systemd,
+        // learns that the lock is lost only when kvctl exits.
+        drop(timeout(LEASE_REVOKE_TIMEOUT, lease.close()).await);
     } else {
         drop(lease.close().await);
     }

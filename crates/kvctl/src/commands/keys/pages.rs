@@ -5,7 +5,7 @@ use kvd_client::{Client, GetOptions, KeyValue, Span};
 
 use crate::failure::Failure;
 
-const PAGE_PAIRS: i64 = 2_000;
+const KEYS_PER_PAGE: i64 = 2_000;
 
 pub(crate) struct Pages {
     client: Client,
@@ -18,7 +18,7 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Reads at `revision`, or if that is 0 at the current one.
+    /// Prepares to read the keys under `prefix` at `revision`, or at the current revision if that is 0.
     pub(crate) fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
         let (first, end) = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
         Pages { client: client.clone(), next: Some(first), end, keys_only: false, revision }
@@ -36,7 +36,7 @@ impl Pages {
             return Ok(Vec::new());
         };
         let mut options =
-            GetOptions::new().range(&self.end).limit(PAGE_PAIRS).revision(self.revision);
+            GetOptions::new().range(&self.end).limit(KEYS_PER_PAGE).revision(self.revision);
         if self.keys_only {
             options = options.keys_only();
         }

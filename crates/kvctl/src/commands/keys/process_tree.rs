@@ -16,12 +16,12 @@ use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
-use crate::commands::silence::notify;
+use crate::commands::outage::notify;
 
 /// Time between SIGTERM and SIGKILL.
-pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(super) const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Time between two rounds of SIGKILL, because a process may be forked during a round.
-const KILL_INTERVAL: Duration = Duration::from_secs(1);
+const SIGKILL_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process. The start time distinguishes it from a later process with the same ID.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,8 +58,8 @@ impl ProcessTree {
         })
     }
 
-    /// Returns the running processes. Parents precede their children, so that a script that is signalled in
-    /// this order does not continue with its next line.
+    /// Returns the IDs of the running processes, parents first. Signalling in this order stops a shell script
+    /// before its child exits, so the script cannot start its next line.
     pub(super) fn running(&self) -> Vec<Pid> {
         let descendants = find_descendants(&self.inherited).into_iter();
         let others =
@@ -73,7 +73,7 @@ impl ProcessTree {
         for id in self.running() {
             match kill_process(id, signal) {
                 Ok(()) | Err(Errno::SRCH) => {}
-                // SIGKILL is repeated, and the SIGTERM before it has reported the error.
+                // Do not report this error on every round of SIGKILL: it was already reported for SIGTERM.
                 Err(_) if signal == Signal::KILL => {}
                 Err(error) => notify(&format!("Cannot signal process {id}: {error}")),
             }
@@ -95,29 +95,30 @@ impl ProcessTree {
     pub(super) async fn wait_for_all(&mut self) -> io::Result<()> {
         loop {
             let is_empty = self.running().is_empty();
-            // A process that ended during the search may have left a child that the search missed.
+            // A process that exited while `/proc` was being read may have left a child that the scan missed,
+            // so scan again.
             if self.reap()? > 0 {
                 continue;
             }
             if is_empty {
                 return Ok(());
             }
-            // The last process to exit is always a child of kvctl, which adopts orphans, so this cannot miss
-            // it.
+            // Wait for SIGCHLD. kvctl adopts orphaned descendants, so the last one to exit is always its
+            // direct child, and always causes this signal.
             self.child_exits.recv().await;
         }
     }
 
-    /// Sends SIGTERM, and SIGKILL after [`GRACE_PERIOD`]. Returns when all processes have ended.
+    /// Sends SIGTERM, and SIGKILL after [`SIGTERM_GRACE_PERIOD`]. Returns when all processes have ended.
     pub(super) async fn stop(&mut self) -> io::Result<()> {
         self.signal(Signal::TERM);
-        let mut patience = GRACE_PERIOD;
+        let mut time_limit = SIGTERM_GRACE_PERIOD;
         loop {
-            if let Ok(outcome) = timeout(patience, self.wait_for_all()).await {
+            if let Ok(outcome) = timeout(time_limit, self.wait_for_all()).await {
                 return outcome;
             }
             self.signal(Signal::KILL);
-            patience = KILL_INTERVAL;
+            time_limit = SIGKILL_REPEAT_INTERVAL;
         }
     }
 
@@ -153,8 +154,8 @@ fn find_descendants(excluded: &[Process]) -> Vec<Process> {
     descendants
 }
 
-/// Lists the processes with their parents. Returns none if `/proc` is missing or has the IDs of another
-/// namespace.
+/// Lists the running processes with their parents. The list is empty if `/proc` is missing or belongs to
+/// another PID namespace.
 fn running_processes() -> Vec<(Process, Pid)> {
     let Some(procfs) = kvd_os::procfs() else {
         return Vec::new();
@@ -171,7 +172,7 @@ fn running_processes() -> Vec<(Process, Pid)> {
 /// process has ended.
 fn read_process(id: i32) -> Option<(Process, Pid)> {
     let stat = fs::read(kvd_os::procfs()?.join(format!("{id}/stat"))).ok()?;
-    // The program's name precedes the fields, and may contain any byte.
+    // Skip to the last `)`, because the program's name, which is in parentheses, may contain any byte.
     let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
     let mut fields = fields.split_whitespace();
     if fields.next()? == "Z" {

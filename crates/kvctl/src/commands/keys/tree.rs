@@ -22,11 +22,11 @@ use crate::commands::{Session, prefix};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// Default time limit for one page. Counting a million keys takes less than a second.
+/// Default time limit for each request of `tree`. The server counts a million keys in less than a second.
 const PAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// The keys to count.
-struct Scope<'w> {
+/// The prefix whose keys are counted, the number of folder levels, and whether sizes are summed too.
+struct CountScope<'w> {
     prefix: &'w [u8],
     depth: usize,
     with_sizes: bool,
@@ -44,29 +44,30 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
             )));
         }
     };
-    let scope = Scope {
+    let scope = CountScope {
         prefix: &prefix,
         depth: usize::try_from(args.depth).unwrap_or(0).max(1),
         with_sizes,
     };
     let session = Session::open(globals, to).await?;
-    let patience = globals.given_command_timeout().unwrap_or(PAGE_TIMEOUT);
-    let client = session.client.with_timeout(patience);
+    let time_limit = globals.given_command_timeout().unwrap_or(PAGE_TIMEOUT);
+    let client = session.client.with_timeout(time_limit);
     let counting = async {
         match count_on_server(&client, &scope).await? {
             Some(folders) => Ok(folders),
-            None => read(&client, &scope).await,
+            None => count_locally(&client, &scope).await,
         }
     };
-    let Folders { mut folders, revision, .. } = progress::during("counting", counting).await?;
+    let Folders { mut folders, revision, .. } =
+        progress::with_spinner("counting", counting).await?;
     match &args.by[..] {
         "keys" => folders.sort_by_key(|folder| Reverse(folder.keys)),
         "size" => folders.sort_by_key(|folder| Reverse(folder.history_bytes)),
         _ => {}
     }
-    // A folder with only deleted keys still occupies space, so show it only with sizes.
+    // Hide folders whose keys are all deleted, unless sizes are shown: their old revisions still use space.
     folders.retain(|folder| folder.keys > 0 || with_sizes);
-    let quotas = quota::visible(&session.client).await?;
+    let quotas = quota::fetch_visible_quotas(&session.client).await?;
     if json {
         write_json(&folders, &quotas, with_sizes, to)?
     } else {
@@ -85,7 +86,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
     notify(to, &format!("{keys}{bytes} at revision {revision}"))
 }
 
-/// Mentions the quotas that apply below `prefix` but do not match any printed folder.
+/// Prints to standard error the quotas that overlap `prefix`, except those already shown beside a folder.
 fn notify_of_other_quotas(
     prefix: &[u8],
     folders: &[Folder],
@@ -96,7 +97,7 @@ fn notify_of_other_quotas(
         let name = quota.prefix();
         let overlaps = name.starts_with(prefix) || prefix.starts_with(name);
         if overlaps && folders.iter().all(|folder| folder.name != name) {
-            notify(to, &format!("quota of {}: {}", key_text(name), quota::describe(quota)))?;
+            notify(to, &format!("quota of {}: {}", key_text(name), quota::describe_quota(quota)))?;
         }
     }
     Ok(())
@@ -106,17 +107,17 @@ fn quota_of<'q>(folder: &Folder, quotas: &'q [QuotaUsage]) -> Option<&'q QuotaUs
     quotas.iter().find(|quota| quota.prefix() == folder.name)
 }
 
-/// A page of `/v1/folders`.
+/// One page of the response from kvd's HTTP route `/v1/folders`, which counts the keys in each folder.
 #[derive(Deserialize)]
-struct Page {
+struct FoldersResponse {
     revision: i64,
-    folders: Vec<Line>,
+    folders: Vec<FolderEntry>,
     next: Option<String>,
 }
 
-/// A folder in a page. Its name is Base64.
+/// The key count and sizes of one folder, as the server reports them. `name` is base64-encoded.
 #[derive(Deserialize)]
-struct Line {
+struct FolderEntry {
     name: String,
     keys: u64,
     bytes: u64,
@@ -124,7 +125,10 @@ struct Line {
 }
 
 /// Asks the server to count. Returns `None` if it cannot, because it is an etcd or an older kvd.
-async fn count_on_server(client: &Client, scope: &Scope<'_>) -> Result<Option<Folders>, Failure> {
+async fn count_on_server(
+    client: &Client,
+    scope: &CountScope<'_>,
+) -> Result<Option<Folders>, Failure> {
     let mut counted = Folders::default();
     let mut from = Some(Vec::new());
     while let Some(first) = from {
@@ -135,17 +139,19 @@ async fn count_on_server(client: &Client, scope: &Scope<'_>) -> Result<Option<Fo
             counted.revision,
             percent_encode(&first),
         );
-        // etcd may abort this request. If the server is really unreachable, the fallback will report that.
+        // etcd lacks this route and may abort the request, so on any error let the caller count the keys
+        // itself.
         let Ok((status, body)) = client.user_page(&path).await else {
             return Ok(None);
         };
         if !status.is_success() {
             return Ok(None);
         }
-        let page: Page = serde_json::from_slice(&body).map_err(unreadable)?;
+        let page: FoldersResponse =
+            serde_json::from_slice(&body).map_err(invalid_response_failure)?;
         for line in page.folders {
             counted.folders.push(Folder {
-                name: STANDARD.decode(line.name).map_err(unreadable)?.into(),
+                name: STANDARD.decode(line.name).map_err(invalid_response_failure)?.into(),
                 keys: line.keys,
                 bytes: line.bytes,
                 history_bytes: line.history_bytes,
@@ -153,12 +159,16 @@ async fn count_on_server(client: &Client, scope: &Scope<'_>) -> Result<Option<Fo
             });
         }
         counted.revision = page.revision;
-        from = page.next.map(|next| STANDARD.decode(next)).transpose().map_err(unreadable)?;
+        from = page
+            .next
+            .map(|next| STANDARD.decode(next))
+            .transpose()
+            .map_err(invalid_response_failure)?;
     }
     Ok(Some(counted))
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Failure {
+fn invalid_response_failure(error: impl std::fmt::Display) -> Failure {
     Failure::error(format!("cannot parse the response from /v1/folders: {error}"))
 }
 
@@ -168,7 +178,7 @@ fn percent_encode(bytes: &[u8]) -> String {
 }
 
 /// Reads all keys, and counts them in kvctl.
-async fn read(client: &Client, scope: &Scope<'_>) -> Result<Folders, Failure> {
+async fn count_locally(client: &Client, scope: &CountScope<'_>) -> Result<Folders, Failure> {
     let mut pages = Pages::new(client, scope.prefix, 0);
     if !scope.with_sizes {
         pages = pages.keys_only();
@@ -236,7 +246,7 @@ fn write_text(
             line.push_str(&format!("  {:>10}  {history}", size(folder.bytes)));
         }
         if let Some(quota) = quota_of(folder, quotas) {
-            line = format!("{}  quota: {}", line.trim_end(), quota::describe(quota));
+            line = format!("{}  quota: {}", line.trim_end(), quota::describe_quota(quota));
         }
         writeln!(to.out, "{}", line.trim_end())?;
     }

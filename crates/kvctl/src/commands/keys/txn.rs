@@ -21,7 +21,7 @@ use kvd_client::pb::compare::CompareResult;
 use kvd_client::{Compare, CompareBuilder, Op, Txn};
 
 use super::kv;
-use crate::args::{Globals, LineOp, TxnArgs, line_op};
+use crate::args::{Globals, TxnArgs, TxnLineOp, parse_txn_line};
 use crate::commands::Session;
 use crate::failure::{Failure, Outcome};
 use crate::go_text::argify::argify;
@@ -40,9 +40,9 @@ pub(crate) async fn txn(globals: &Globals, args: &TxnArgs, to: &mut Streams<'_>)
         conditions.push(parse_compare(&line).map_err(Failure::invalid_input)?);
     }
     prompt(args, to, "success requests (get, put, del):")?;
-    let success = ops(&mut input, to).await?;
+    let success = read_ops(&mut input, to).await?;
     prompt(args, to, "failure requests (get, put, del):")?;
-    let failure = ops(&mut input, to).await?;
+    let failure = read_ops(&mut input, to).await?;
 
     let txn = Txn::new().when(conditions).and_then(success).or_else(failure);
     let answer = session.client.txn(txn).await?;
@@ -68,7 +68,7 @@ fn next_line(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, Failure> {
     Ok(if line.is_empty() { None } else { Some(line) })
 }
 
-async fn ops(input: &mut impl BufRead, to: &mut Streams<'_>) -> Result<Vec<Op>, Failure> {
+async fn read_ops(input: &mut impl BufRead, to: &mut Streams<'_>) -> Result<Vec<Op>, Failure> {
     let mut ops = Vec::new();
     while let Some(line) = next_line(input)? {
         ops.push(parse_op(&line, to).await?);
@@ -82,30 +82,30 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
     if words.len() < 2 {
         return Err(Failure::invalid_input(format!("invalid txn compare request: {text}")));
     }
-    let op = line_op(words).map_err(|why| {
+    let op = parse_txn_line(words).map_err(|why| {
         Failure::invalid_input(format!("invalid txn request: {text}"))
             .with_details(format!("{why}\n"))
     })?;
     Ok(match op {
-        LineOp::Put(args) if args.ttl.is_some() => {
+        TxnLineOp::Put(args) if args.ttl.is_some() => {
             return Err(Failure::invalid_input(
                 "a transaction cannot grant a lease: run `kvctl lease grant TTL` first, and use --lease",
             ));
         }
-        LineOp::Put(args) => {
+        TxnLineOp::Put(args) => {
             let (key, value, options) = kv::put_request(&args, false)?;
             Op::put(key, value, options)
         }
-        LineOp::Get(args) if args.backup.from_backup.is_some() || !args.at.is_empty() => {
+        TxnLineOp::Get(args) if args.backup.from_backup.is_some() || !args.at.is_empty() => {
             return Err(Failure::invalid_input(
                 "--at and --from-backup are not supported in a transaction: use --rev",
             ));
         }
-        LineOp::Get(args) => {
+        TxnLineOp::Get(args) => {
             let (key, options) = kv::get_request(&args)?;
             Op::get(key, options)
         }
-        LineOp::Del(args) => {
+        TxnLineOp::Del(args) => {
             let (key, options) = kv::del_request(&args)?;
             kv::warn_of_range(&args, to).await?;
             Op::delete(key, options)
@@ -122,7 +122,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
     let target = &line[..paren];
     let rest = &line[paren + 1..];
     let target = String::from_utf8_lossy(target);
-    let (key, operator, value) = scan(rest).map_err(|(key, operator)| {
+    let (key, operator, value) = scan_comparison(rest).map_err(|(key, operator)| {
         let key = quote(&key);
         let operator = String::from_utf8_lossy(&operator).into_owned();
         format!("malformed comparison: {text}; got {target}({key}) {operator} \"\"")
@@ -166,10 +166,11 @@ fn lease_id(text: &str) -> Result<i64, String> {
     }
 }
 
-type Scanned = (Vec<u8>, Vec<u8>, Vec<u8>);
+type ComparisonParts = (Vec<u8>, Vec<u8>, Vec<u8>);
 
-/// Go's `Sscanf` with `%q) %s %q`. The error holds the key and the operator that could be read.
-fn scan(text: &[u8]) -> Result<Scanned, (Vec<u8>, Vec<u8>)> {
+/// Parses `"key") operator "value"`, as Go's `Sscanf` does with `%q) %s %q`. The error contains the key and
+/// the operator, as far as they could be parsed.
+fn scan_comparison(text: &[u8]) -> Result<ComparisonParts, (Vec<u8>, Vec<u8>)> {
     let (key, rest) =
         unquote_prefix(text.trim_ascii_start()).ok_or_else(|| (Vec::new(), Vec::new()))?;
     let only_key = || (key.clone(), Vec::new());

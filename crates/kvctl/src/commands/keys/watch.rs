@@ -13,17 +13,17 @@ use kvd_client::{Error, EventType, WatchOptions, WatchResponse};
 use kvd_viewer::Viewer;
 use tokio::sync::{OnceCell, mpsc};
 
-use super::lasting_watch::Follow;
-use crate::args::{Globals, WatchArgs, watch_line};
+use super::resuming_watch::ResumingWatch;
+use crate::args::{Globals, WatchArgs, parse_watch_line};
 use crate::commands::child;
 use crate::commands::past::times::EventTimes;
 use crate::commands::{Session, bytes, past};
 use crate::failure::{self, Failure, Outcome};
 use crate::go_text::argify::argify;
-use crate::print::{Streams, Watched};
+use crate::print::{Streams, WatchOutput};
 
 /// Maximum number of responses that wait to be printed, across all watches.
-const UNPRINTED_MAX: usize = 16;
+const PENDING_RESPONSES_MAX: usize = 16;
 
 pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
     if args.env_key.is_none()
@@ -34,19 +34,19 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         return Err(Failure::bad_args(message));
     }
     if args.interactive {
-        return interactive(globals, args, to).await;
+        return run_interactive(globals, args, to).await;
     }
     if args.is_separated && args.command.is_empty() {
         let message = "bad number of arguments (found separator --, but no commands)";
         return Err(Failure::bad_args(message));
     }
-    let (key, options) = watched(args)?;
+    let (key, options) = key_and_options(args)?;
     if args.diff && globals.write_out != "simple" {
         let message = "--diff is only for `--write-out=simple`";
         return Err(Failure::bad_args(message));
     }
     let session = Session::open(globals, to).await?;
-    let display = Display {
+    let display = EventPrinter {
         session: &session,
         by_line: args.diff,
         viewer: args.view.viewer()?,
@@ -54,11 +54,11 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         times: OnceCell::new(),
     };
     let client = session.client.with_required_leader();
-    let begun = Follow::begin(&client.watch_stream(), &key, options, args.rev).await;
-    let mut events = match begun {
-        Ok(watch) => Events::On(Box::new(watch)),
+    let started = ResumingWatch::begin(&client.watch_stream(), &key, options, args.rev).await;
+    let mut events = match started {
+        Ok(watch) => EventSource::On(Box::new(watch)),
         Err(error) if failure::is_refused_login(&error) => return Err(error.into()),
-        Err(error) => Events::Refused(error),
+        Err(error) => EventSource::Refused(error),
     };
     loop {
         let next = events.next().await;
@@ -73,8 +73,9 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     }
 }
 
-/// Returns the key and the options from the words, or else from the environment.
-fn watched(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure> {
+/// Returns the key to watch and the watch's options. The key comes from the arguments or from the
+/// environment.
+fn key_and_options(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure> {
     let mut keys: Vec<&OsString> = args.keys.iter().collect();
     if let Some(key) = &args.env_key {
         if !keys.is_empty() {
@@ -110,32 +111,32 @@ fn watched(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure> {
 }
 
 /// A running watch, or the response with which the server refused to create it.
-enum Events {
-    On(Box<Follow>),
+enum EventSource {
+    On(Box<ResumingWatch>),
     Refused(Error),
 }
 
-impl Events {
+impl EventSource {
     async fn next(&mut self) -> Result<WatchResponse, Error> {
         match self {
-            Events::On(watch) => watch.next().await,
-            Events::Refused(error) => Err(error.clone()),
+            EventSource::On(watch) => watch.next().await,
+            EventSource::Refused(error) => Err(error.clone()),
         }
     }
 }
 
 /// Formats and prints events.
-struct Display<'s> {
+struct EventPrinter<'s> {
     session: &'s Session,
     /// True to print one line per event, as `--diff` does.
     by_line: bool,
     viewer: Viewer,
-    /// True if a watch may begin in the past.
+    /// True if a watch may start at a past revision, and so replay old events.
     replays: bool,
     times: OnceCell<EventTimes>,
 }
 
-impl Display<'_> {
+impl EventPrinter<'_> {
     /// Prints a response and runs the command for its events. Returns true if it was the last response.
     async fn show(
         &self,
@@ -144,56 +145,58 @@ impl Display<'_> {
         to: &mut Streams<'_>,
     ) -> Result<bool, Failure> {
         let printer = &self.session.printer;
-        let watched = match next {
-            Ok(response) => {
-                Watched { header: response.header, events: response.events, ..Watched::default() }
-            }
+        let output = match next {
+            Ok(response) => WatchOutput {
+                header: response.header,
+                events: response.events,
+                ..WatchOutput::default()
+            },
             Err(error) => {
-                writeln!(to.err, "watch was canceled ({})", failure::text(&error))?;
-                printer.watch(to, &canceled(error))?;
+                writeln!(to.err, "watch was canceled ({})", failure::etcdctl_error_text(&error))?;
+                printer.watch(to, &canceled_response(error))?;
                 to.out.flush()?;
                 return Ok(true);
             }
         };
-        if watched.events.is_empty() {
-            writeln!(to.out, "progress notify: {}", watched.header.revision)?;
+        if output.events.is_empty() {
+            writeln!(to.out, "progress notify: {}", output.header.revision)?;
         }
         if self.by_line {
-            // Events up to the revision in the first response are replayed history, so their times must be
-            // looked up.
-            let until = if self.replays { watched.header.revision } else { 0 };
+            // `--diff` prints each event's time. With `--rev`, events up to the first response's revision
+            // happened in the past, so their times must be fetched from the server.
+            let until = if self.replays { output.header.revision } else { 0 };
             let reading = EventTimes::until(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
-            past::changes::write_events(&watched.events, times, &self.viewer, to)?;
+            past::changes::write_events(&output.events, times, &self.viewer, to)?;
         } else {
-            printer.watch(to, &watched)?;
+            printer.watch(to, &output)?;
         }
         to.out.flush()?;
         if !command.is_empty() {
-            execute(command, &watched).await?;
+            run_command_for_events(command, &output).await?;
         }
         Ok(false)
     }
 }
 
-fn canceled(error: Error) -> Watched {
+fn canceled_response(error: Error) -> WatchOutput {
     let (header, compact_revision, cancel_reason) = match error {
         Error::WatchCanceled { header, compact_revision, reason } => {
             (header, compact_revision, reason)
         }
         _ => (ResponseHeader::default(), 0, String::new()),
     };
-    Watched { header, events: Vec::new(), compact_revision, is_canceled: true, cancel_reason }
+    WatchOutput { header, events: Vec::new(), compact_revision, is_canceled: true, cancel_reason }
 }
 
-async fn execute(command: &[OsString], response: &Watched) -> Outcome {
+async fn run_command_for_events(command: &[OsString], response: &WatchOutput) -> Outcome {
     for event in &response.events {
         let kind = match event.r#type() {
             EventType::Put => "PUT",
             EventType::Delete => "DELETE",
         };
         let kv = event.kv.clone().unwrap_or_default();
-        let mut child = child::command(command);
+        let mut child = child::build_command(command);
         child
             .env("ETCD_WATCH_REVISION", response.header.revision.to_string())
             .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
@@ -208,13 +211,14 @@ async fn execute(command: &[OsString], response: &Watched) -> Outcome {
     Ok(())
 }
 
-/// A response of one watch, and the command to run for it.
-type Next = (Result<WatchResponse, Error>, Vec<OsString>);
+/// A watch response that is waiting to be printed, and the user's command to run for each of its events.
+type PendingResponse = (Result<WatchResponse, Error>, Vec<OsString>);
 
-/// Reads lines with `watch` and `progress`. All watches share one stream.
-async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
+/// Runs an interactive watch, which reads `watch` and `progress` commands from standard input. All watches
+/// share one stream.
+async fn run_interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let display = Display {
+    let display = EventPrinter {
         session: &session,
         by_line: args.diff,
         viewer: args.view.viewer()?,
@@ -223,8 +227,8 @@ async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) 
     };
     let client = session.client.with_required_leader();
     let stream = client.watch_stream();
-    let (responses, mut printed) = mpsc::channel::<Next>(UNPRINTED_MAX);
-    let mut lines = lines();
+    let (responses, mut printed) = mpsc::channel::<PendingResponse>(PENDING_RESPONSES_MAX);
+    let mut lines = read_stdin_lines();
     loop {
         tokio::select! {
             next = printed.recv() => if let Some((next, command)) = next {
@@ -234,25 +238,25 @@ async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) 
                 let line = line.unwrap_or_else(|| Err("EOF".to_owned())).map_err(|why| {
                     Failure::invalid_input(format!("error reading watch request line: {why}"))
                 })?;
-                match interpret(&line, args)? {
+                match parse_instruction(&line, args)? {
                     Instruction::Watch(key, options, revision, command) => {
                         let mut begin =
-                            std::pin::pin!(Follow::begin(&stream, &key, options, revision));
+                            std::pin::pin!(ResumingWatch::begin(&stream, &key, options, revision));
                         // Wait until the watch exists, because the server would ignore a `progress` request
                         // before that. Keep printing the other watches' responses in the meantime.
-                        let begun = loop {
+                        let started = loop {
                             tokio::select! {
-                                begun = &mut begin => break begun,
+                                started = &mut begin => break started,
                                 next = printed.recv() => if let Some((next, command)) = next {
                                     display.show(next, &command, to).await?;
                                 },
                             }
                         };
-                        let events = match begun {
-                            Ok(watch) => Events::On(Box::new(watch)),
-                            Err(error) => Events::Refused(error),
+                        let events = match started {
+                            Ok(watch) => EventSource::On(Box::new(watch)),
+                            Err(error) => EventSource::Refused(error),
                         };
-                        tasks::spawn(forward(events, command, responses.clone()));
+                        tasks::spawn(forward_responses(events, command, responses.clone()));
                     }
                     Instruction::Progress => stream.request_progress().await?,
                     Instruction::Nothing(refusal) => writeln!(to.err, "{refusal}")?,
@@ -262,8 +266,12 @@ async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) 
     }
 }
 
-/// Passes the responses of a watch on until it ends.
-async fn forward(mut events: Events, command: Vec<OsString>, responses: mpsc::Sender<Next>) {
+/// Forwards the responses of a watch to `responses` until the watch ends.
+async fn forward_responses(
+    mut events: EventSource,
+    command: Vec<OsString>,
+    responses: mpsc::Sender<PendingResponse>,
+) {
     loop {
         let next = events.next().await;
         let is_last = next.is_err();
@@ -278,11 +286,11 @@ enum Instruction {
     /// The key, the options, the first revision, and the command for each event.
     Watch(Vec<u8>, WatchOptions, i64, Vec<OsString>),
     Progress,
-    /// An unknown request, with the text for stderr.
+    /// An invalid line. Contains the error message for standard error.
     Nothing(String),
 }
 
-fn interpret(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
+fn parse_instruction(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
     let text = String::from_utf8_lossy(line);
     let words = argify(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
     let Some(first) = words.first() else {
@@ -301,7 +309,7 @@ fn interpret(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
         let refusal = format!("Invalid command {text} (command type or key is not provided)");
         return Ok(Instruction::Nothing(refusal));
     }
-    let mut watch_args = watch_line(words).map_err(Failure::bad_args)?;
+    let mut watch_args = parse_watch_line(words).map_err(Failure::bad_args)?;
     if watch_args.is_separated && watch_args.command.is_empty() {
         let message = "bad number of arguments (found separator --, but no commands)";
         return Err(Failure::bad_args(message));
@@ -317,13 +325,13 @@ fn interpret(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
             format!("Invalid command {text} (`range_end` and `--prefix` are mutually exclusive)");
         return Ok(Instruction::Nothing(refusal));
     }
-    let (key, options) = watched(&watch_args)?;
+    let (key, options) = key_and_options(&watch_args)?;
     Ok(Instruction::Watch(key, options, watch_args.rev, watch_args.command))
 }
 
 /// Returns the lines of standard input. A read cannot be cancelled, so it runs on a separate thread, which
 /// ends with the process.
-fn lines() -> mpsc::Receiver<Result<Vec<u8>, String>> {
+fn read_stdin_lines() -> mpsc::Receiver<Result<Vec<u8>, String>> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut input = std::io::stdin().lock();

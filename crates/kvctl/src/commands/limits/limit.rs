@@ -7,8 +7,8 @@ use kvd_client::{Client, Code, RateLimit};
 use kvd_health::operator_caveat;
 use serde_json::json;
 
-use super::quota::needs_newer;
-use crate::args::{Globals, LimitCommand, Limited};
+use super::quota::explain_unsupported;
+use crate::args::{Globals, LimitCommand, LimitedClient};
 use crate::commands::Session;
 use crate::commands::output::{key_text, notify, wants_json};
 use crate::failure::{Failure, Outcome};
@@ -24,26 +24,26 @@ pub(crate) async fn limit(
         LimitCommand::Set(args) => {
             let requests = args.requests;
             let bytes = args.bytes;
-            let limit = RateLimit { requests, bytes, ..named(&args.limited)? };
+            let limit = RateLimit { requests, bytes, ..limit_for_client(&args.limited)? };
             if requests.or(bytes).is_none() {
                 return Err(Failure::bad_args("specify a rate with --requests or --bytes"));
             }
             let client = Session::open(globals, to).await?.client;
-            let limit = client.rate_limit_set(limit).await.map_err(needs_newer)?;
-            if let Some(warning) = warning(globals, &client, &limit).await {
+            let limit = client.rate_limit_set(limit).await.map_err(explain_unsupported)?;
+            if let Some(warning) = self_limit_warning(globals, &client, &limit).await {
                 notify(to, &warning)?;
             }
             vec![limit]
         }
         LimitCommand::List(_) => {
             let client = Session::open(globals, to).await?.client;
-            client.rate_limit_list(false).await.map_err(needs_newer)?
+            client.rate_limit_list(false).await.map_err(explain_unsupported)?
         }
         LimitCommand::Delete(args) => {
-            let limit = named(args)?;
-            let name = name(&limit);
+            let limit = limit_for_client(args)?;
+            let name = limited_client_name(&limit);
             let client = Session::open(globals, to).await?.client;
-            return if client.rate_limit_delete(limit).await.map_err(needs_newer)? {
+            return if client.rate_limit_delete(limit).await.map_err(explain_unsupported)? {
                 notify(to, &format!("deleted the rate limit of {name}"))
             } else {
                 Err(Failure::error(format!("{name} has no rate limit: see `kvctl limit list`")))
@@ -61,21 +61,26 @@ pub(crate) async fn limit(
             }
             writeln!(to.out, "{line}")?;
         } else {
-            writeln!(to.out, "{}", describe(limit))?
+            writeln!(to.out, "{}", describe_limit(limit))?
         }
     }
     if limits.is_empty() { notify(to, "no rate limits") } else { Ok(()) }
 }
 
 /// Returns a warning if the limit that was just set may apply to the operator.
-async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Option<String> {
+async fn self_limit_warning(
+    globals: &Globals,
+    client: &Client,
+    limit: &RateLimit,
+) -> Option<String> {
     let login = globals.user().and_then(|user| user.split(':').next());
-    // Send a request to find out, because only the member knows the caller's address and certificate name.
+    // Send a test request to see whether the limit blocks us. Only the server knows which address and
+    // certificate name it sees for this client.
     let is_refused = async {
         let response = client.member_list(false).await;
         response.is_err_and(|error| error.code() == Some(Code::ResourceExhausted))
     };
-    let effect = if is_shut_out(limit) && is_refused.await {
+    let effect = if blocks_all_requests(limit) && is_refused.await {
         "This limit blocks your own requests."
     } else if login == Some(limit.user.as_str()) {
         "This limit also applies to you."
@@ -94,12 +99,12 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
 }
 
 /// Returns true if a rate of 0 blocks all of the client's requests.
-pub(crate) fn is_shut_out(limit: &RateLimit) -> bool {
+pub(crate) fn blocks_all_requests(limit: &RateLimit) -> bool {
     [limit.requests, limit.bytes].contains(&Some(0))
 }
 
-/// Returns a `RateLimit` that identifies the client in the flags, with no rates set.
-fn named(args: &Limited) -> Result<RateLimit, Failure> {
+/// Returns a `RateLimit` for the user or address that `--user` or `--address` names. Its rates are unset.
+fn limit_for_client(args: &LimitedClient) -> Result<RateLimit, Failure> {
     if args.limited_user.is_some() == args.address.is_some() {
         return Err(Failure::bad_args(
             "specify the client with either --user or --address, after the subcommand; a --user before \
@@ -113,7 +118,7 @@ fn named(args: &Limited) -> Result<RateLimit, Failure> {
     })
 }
 
-fn name(limit: &RateLimit) -> String {
+fn limited_client_name(limit: &RateLimit) -> String {
     if limit.user.is_empty() {
         format!("address {}", key_text(limit.address.as_bytes()))
     } else {
@@ -121,10 +126,10 @@ fn name(limit: &RateLimit) -> String {
     }
 }
 
-/// Returns `user batch: 100 requests and 5.0 MB a second`.
-pub(crate) fn describe(limit: &RateLimit) -> String {
+/// Formats a rate limit, for example as `user batch: 100 requests and 5.0 MB a second`.
+pub(crate) fn describe_limit(limit: &RateLimit) -> String {
     let requests = limit.requests.map(|rate| counted(rate, "request"));
     let rates: Vec<String> = requests.into_iter().chain(limit.bytes.map(go::size)).collect();
-    let note = if is_shut_out(limit) { " (shut out)" } else { "" };
-    format!("{}: {} a second{note}", name(limit), rates.join(" and "))
+    let note = if blocks_all_requests(limit) { " (shut out)" } else { "" };
+    format!("{}: {} a second{note}", limited_client_name(limit), rates.join(" and "))
 }

@@ -34,7 +34,7 @@ pub(crate) async fn quota(
             let client = Session::open(globals, to).await?.client;
             let client =
                 client.with_timeout(globals.given_command_timeout().unwrap_or(QUOTA_TIMEOUT));
-            let usage = client.quota_set(quota).await.map_err(needs_newer)?;
+            let usage = client.quota_set(quota).await.map_err(explain_unsupported)?;
             if let Some(warning) = star_warning(usage.prefix()) {
                 notify(to, &format!("warning: {warning}"))?;
             }
@@ -45,13 +45,13 @@ pub(crate) async fn quota(
         }
         QuotaCommand::List(_) => {
             let client = Session::open(globals, to).await?.client;
-            client.quota_list(false).await.map_err(needs_newer)?
+            client.quota_list(false).await.map_err(explain_unsupported)?
         }
         QuotaCommand::Delete(args) => {
             let prefix = only_prefix(&args.words)?;
             let name = key_text(&prefix);
             let client = Session::open(globals, to).await?.client;
-            return if client.quota_delete(&prefix).await.map_err(needs_newer)? {
+            return if client.quota_delete(&prefix).await.map_err(explain_unsupported)? {
                 notify(to, &format!("deleted the quota of {name}"))
             } else {
                 Err(Failure::error(format!("{name} has no quota: see `kvctl quota list`")))
@@ -64,7 +64,7 @@ pub(crate) async fn quota(
         if json {
             writeln!(to.out, "{}", quota_json(quota))?
         } else {
-            writeln!(to.out, "{name:width$}  {}", describe(quota))?
+            writeln!(to.out, "{name:width$}  {}", describe_quota(quota))?
         }
     }
     if quotas.is_empty() { notify(to, "no quotas") } else { Ok(()) }
@@ -81,7 +81,7 @@ fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
 }
 
 /// Returns the quotas that the user may see. etcd and older versions of kvd have none.
-pub(crate) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
+pub(crate) async fn fetch_visible_quotas(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
     match client.quota_list(true).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Vec::new()),
         quotas => quotas,
@@ -89,7 +89,7 @@ pub(crate) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
 }
 
 /// Explains the error from a server that does not support quotas and rate limits.
-pub(crate) fn needs_newer(error: Error) -> Failure {
+pub(crate) fn explain_unsupported(error: Error) -> Failure {
     match error.code() {
         Some(Code::Unimplemented) => Failure::error(
             "this server does not support quotas or rate limits: it needs a newer kvd",
@@ -98,8 +98,8 @@ pub(crate) fn needs_newer(error: Error) -> Failure {
     }
 }
 
-/// Returns `12 MB of 200 MB, 7 of 10 keys`.
-pub(crate) fn describe(quota: &QuotaUsage) -> String {
+/// Formats a quota's usage, for example as `12 MB of 200 MB, 7 of 10 keys`.
+pub(crate) fn describe_quota(quota: &QuotaUsage) -> String {
     let levels: Vec<String> = quota.levels().iter().map(ToString::to_string).collect();
     let note = if quota.is_warn_only() { " (warn only)" } else { "" };
     format!("{}{note}", levels.join(", "))

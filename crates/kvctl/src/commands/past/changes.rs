@@ -13,7 +13,7 @@ use similar::TextDiff;
 
 use super::from_backup::{BACKUP_HINT, Backup, Cluster};
 use super::hunks::hunks;
-use super::times::{EventTimes, past_or_oldest_revision, revision};
+use super::times::{EventTimes, past_or_oldest_revision, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::Pages;
 use crate::commands::output::{as_json, excerpt, is_short, key_text, notify, wants_json};
@@ -23,18 +23,19 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Number of keys whose values are read at the same time.
-const READS_AT_ONCE: usize = 32;
+const CONCURRENT_READS_MAX: usize = 32;
 
 /// A key that differs between two revisions. It exists in at least one of them.
 pub(crate) struct Change {
     pub(crate) key: Bytes,
-    /// The pair at the older revision. Its value is empty until [`Differences::with_values`] loads it.
+    /// The key-value pair at the older revision, or `None` if the key did not exist. The value may be empty
+    /// until [`Differences::with_values`] loads it.
     pub(crate) before: Option<KeyValue>,
-    /// The pair at the newer revision.
+    /// The key-value pair at the newer revision, or `None` if the key did not exist.
     pub(crate) after: Option<KeyValue>,
 }
 
-/// The differences, and the revisions that were compared.
+/// The keys that differ between the revisions `from` and `to`.
 pub(crate) struct Differences {
     pub(crate) changes: Vec<Change>,
     pub(crate) from: i64,
@@ -64,7 +65,7 @@ impl KeyCursor {
 }
 
 /// Compares the keys below a prefix at two revisions.
-pub(crate) async fn compare(
+pub(crate) async fn compare_revisions(
     client: &Client,
     prefix: &[u8],
     from: i64,
@@ -72,20 +73,20 @@ pub(crate) async fn compare(
     with_values: bool,
 ) -> Result<Differences, Failure> {
     let comparing = async {
-        let differences = between(client, prefix, from, to).await?;
+        let differences = compare_mod_revisions(client, prefix, from, to).await?;
         if with_values { differences.with_values(client).await } else { Ok(differences) }
     };
-    progress::during("comparing", comparing).await
+    progress::with_spinner("comparing", comparing).await
 }
 
-/// The pairs of a range at one revision.
-pub(crate) struct State {
+/// The key-value pairs in a key range at one revision.
+pub(crate) struct RangeState {
     pub(crate) pairs: BTreeMap<Bytes, KeyValue>,
     pub(crate) revision: i64,
 }
 
-/// Compares the keys below a prefix at a point of a backup with the current ones.
-pub(crate) async fn since_backup(
+/// Compares the current keys under a prefix with those in a backup at `point`, which is a revision or a time.
+pub(crate) async fn changes_since_backup(
     client: &Client,
     backup: &Backup,
     prefix: &[u8],
@@ -93,21 +94,21 @@ pub(crate) async fn since_backup(
     to: &mut Streams<'_>,
 ) -> Result<Differences, Failure> {
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-    let older = backup.state(point, bounds, to).await?;
+    let older = backup.read_range_at(point, bounds, to).await?;
     let mut pages = Pages::new(client, prefix, 0);
     let mut pairs = BTreeMap::new();
     loop {
         let page = pages.next().await?;
         if page.is_empty() {
             let revision = pages.revision;
-            return Ok(Differences::of(older, State { pairs, revision }));
+            return Ok(Differences::between_states(older, RangeState { pairs, revision }));
         }
         pairs.extend(page.into_iter().map(|kv| (kv.key.clone(), kv)));
     }
 }
 
 /// Returns the changes that one revision has made below a prefix.
-pub(crate) async fn of_revision(
+pub(crate) async fn changes_in_revision(
     client: &Client,
     backup: Option<&Backup>,
     prefix: &[u8],
@@ -115,15 +116,18 @@ pub(crate) async fn of_revision(
     to: &mut Streams<'_>,
 ) -> Result<Differences, Failure> {
     let Some(backup) = backup else {
-        return compare(client, prefix, revision - 1, revision, true).await;
+        return compare_revisions(client, prefix, revision - 1, revision, true).await;
     };
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-    let older = backup.state(&(revision - 1).to_string(), bounds.clone(), to).await?;
-    Ok(Differences::of(older, backup.state(&revision.to_string(), bounds, to).await?))
+    let older = backup.read_range_at(&(revision - 1).to_string(), bounds.clone(), to).await?;
+    Ok(Differences::between_states(
+        older,
+        backup.read_range_at(&revision.to_string(), bounds, to).await?,
+    ))
 }
 
 /// Compares two revisions without reading values: pairs with the same `mod_revision` are equal.
-async fn between(
+async fn compare_mod_revisions(
     client: &Client,
     prefix: &[u8],
     from: i64,
@@ -160,9 +164,9 @@ async fn between(
 }
 
 impl Differences {
-    /// Compares two states by value. Revisions cannot be used, because a backup may come from another
-    /// cluster.
-    fn of(older: State, mut newer: State) -> Differences {
+    /// Compares the values in two states of a key range. Comparing `mod_revision` would not work, because one
+    /// state may come from another cluster's backup.
+    fn between_states(older: RangeState, mut newer: RangeState) -> Differences {
         let mut changes = Vec::new();
         for (key, before) in older.pairs {
             let after = newer.pairs.remove(&key);
@@ -180,8 +184,8 @@ impl Differences {
         Differences { changes, from: older.revision, to: newer.revision }
     }
 
-    /// Replaces each `after` with the key's current pair. Removes and returns the changes whose key has since
-    /// changed its value again.
+    /// Removes and returns the changes whose key no longer has the value in `after`, because of a later
+    /// write. In the remaining changes, updates `after` to the current key-value pair.
     pub(crate) async fn take_superseded(
         &mut self,
         client: &Client,
@@ -190,7 +194,7 @@ impl Differences {
             let current = client.get(&change.key, GetOptions::new()).await?.kvs.pop();
             Ok::<_, Failure>((change, current))
         });
-        let mut reads = reads.buffered(READS_AT_ONCE);
+        let mut reads = reads.buffered(CONCURRENT_READS_MAX);
         let mut superseded = Vec::new();
         while let Some((change, after)) = reads.try_next().await? {
             if after.as_ref().map(|kv| &kv.value) == change.after.as_ref().map(|kv| &kv.value) {
@@ -213,7 +217,7 @@ impl Differences {
             }
             Ok::<_, Failure>(change)
         });
-        self.changes = reads.buffered(READS_AT_ONCE).try_collect().await?;
+        self.changes = reads.buffered(CONCURRENT_READS_MAX).try_collect().await?;
         self.changes.retain(|change| {
             change.before.as_ref().map(|kv| &kv.value) != change.after.as_ref().map(|kv| &kv.value)
         });
@@ -242,26 +246,26 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     let client = &Session::open(globals, to).await?.client;
     let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
     if let Some(backup) = &backup {
-        backup.warn(client, to).await?;
+        backup.warn_if_foreign(client, to).await?;
     }
     let mut remark = None;
     let difference = match backup {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
             let bounds = Span::Prefix.bounds(prefix.into());
-            let older = backup.state(&args.from, bounds.clone(), to).await?;
-            Differences::of(older, backup.state(&args.to, bounds, to).await?)
+            let older = backup.read_range_at(&args.from, bounds.clone(), to).await?;
+            Differences::between_states(older, backup.read_range_at(&args.to, bounds, to).await?)
         }
-        Some(backup) => since_backup(client, &backup, &prefix, &args.from, to).await?,
+        Some(backup) => changes_since_backup(client, &backup, &prefix, &args.from, to).await?,
         None => {
             let from;
             (from, remark) = past_or_oldest_revision(client, &prefix, &args.from).await?;
-            let until = revision(client, &prefix, &args.to).await?;
-            compare(client, &prefix, from, until, with_values).await?
+            let until = resolve_revision(client, &prefix, &args.to).await?;
+            compare_revisions(client, &prefix, from, until, with_values).await?
         }
     };
     for change in &difference.changes {
         if json {
-            let mut line = json!({ "key": as_json(&change.key), "change": name(change) });
+            let mut line = json!({ "key": as_json(&change.key), "change": change_kind(change) });
             if with_values {
                 line["before"] = json!(change.before.as_ref().map(|kv| as_json(&kv.value)));
                 line["after"] = json!(change.after.as_ref().map(|kv| as_json(&kv.value)));
@@ -274,12 +278,12 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     if let Some(remark) = remark {
         notify(to, &format!("{remark}\n{}", BACKUP_HINT.trim_end()))?;
     }
-    let summary = summary(&difference.changes);
+    let summary = summarize_changes(&difference.changes);
     notify(to, &format!("{summary} from revision {} to {}", difference.from, difference.to))
 }
 
 /// Returns what happened to the key: `added`, `removed` or `changed`.
-fn name(change: &Change) -> &'static str {
+fn change_kind(change: &Change) -> &'static str {
     match (&change.before, &change.after) {
         (None, _) => "added",
         (_, None) => "removed",
@@ -288,19 +292,20 @@ fn name(change: &Change) -> &'static str {
 }
 
 /// Returns the number of keys for each kind of change.
-fn summary(changes: &[Change]) -> String {
-    let added = count_kind(changes, "added");
-    let removed = count_kind(changes, "removed");
-    let changed = count_kind(changes, "changed");
+fn summarize_changes(changes: &[Change]) -> String {
+    let added = count_changes_of_kind(changes, "added");
+    let removed = count_changes_of_kind(changes, "removed");
+    let changed = count_changes_of_kind(changes, "changed");
     format!("{} added, {removed} removed, {changed} changed", counted(added, "key"))
 }
 
-fn count_kind(changes: &[Change], kind: &str) -> u64 {
-    changes.iter().filter(|change| name(change) == kind).count() as u64
+fn count_changes_of_kind(changes: &[Change], kind: &str) -> u64 {
+    changes.iter().filter(|change| change_kind(change) == kind).count() as u64
 }
 
-/// Colours a part of a line by its sign, on a terminal whose user has not set `NO_COLOR`.
-fn coloured(sign: char, text: &str) -> String {
+/// Colours `text` green if `sign` is `+`, and red if it is `-`. Does nothing unless standard output is a
+/// terminal and `NO_COLOR` is unset.
+fn colour_by_sign(sign: char, text: &str) -> String {
     let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     match (has_colour, sign) {
         (true, '+') => format!("\x1b[32m{text}\x1b[0m"),
@@ -309,7 +314,7 @@ fn coloured(sign: char, text: &str) -> String {
     }
 }
 
-/// Prints a change, and with a `viewer` its values.
+/// Prints the changed key. If `viewer` is given, also prints the key's old and new values.
 fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) -> Outcome {
     let key = key_text(&change.key);
     let (sign, kv) = match (&change.before, &change.after) {
@@ -324,8 +329,13 @@ fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) 
         (None, None) => return Ok(()),
     };
     let value = viewer.map(|viewer| format!(" = {}", excerpt(&viewer.title(&kv.value))));
-    writeln!(to.out, "{}", coloured(sign, &format!("{sign} {key}{}", value.unwrap_or_default())))?;
-    // For an encrypted value, the title line is all there is to show.
+    writeln!(
+        to.out,
+        "{}",
+        colour_by_sign(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
+    )?;
+    // Print a Kubernetes object as YAML below its key. Skip one-line YAML, which describes an encrypted value
+    // and would only repeat the summary printed above.
     match viewer.and_then(|viewer| viewer.yaml(&kv.value)) {
         Some(yaml) if yaml.lines().count() > 1 => write_indented(&yaml, to),
         _ => Ok(()),
@@ -339,8 +349,8 @@ pub(crate) fn write_indented(text: &str, to: &mut Streams<'_>) -> Outcome {
     Ok(())
 }
 
-/// Prints one line for each event, with the time on this machine. The changed lines of a Kubernetes object
-/// follow it.
+/// Prints one line for each watch event, with its time in the local time zone. For an updated Kubernetes
+/// object, also prints the YAML lines that changed.
 pub(crate) fn write_events(
     events: &[Event],
     times: &EventTimes,
@@ -349,11 +359,11 @@ pub(crate) fn write_events(
 ) -> Outcome {
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
-        let time = times.of(kv.mod_revision);
+        let time = times.format_time(kv.mod_revision);
         let key = key_text(&kv.key);
         let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
         let whole = |sign, value| {
-            coloured(sign, &format!("{sign} {key} = {}", excerpt(&viewer.title(value))))
+            colour_by_sign(sign, &format!("{sign} {key} = {}", excerpt(&viewer.title(value))))
         };
         let line = match (event.r#type(), before) {
             (EventType::Put, Some(before)) => {
@@ -377,11 +387,11 @@ pub(crate) fn write_events(
 fn format_hunks(before: &[u8], after: &[u8]) -> Vec<String> {
     hunks(before, after)
         .into_iter()
-        .map(|(old, new)| format!("{} -> {}", coloured('-', &old), coloured('+', &new)))
+        .map(|(old, new)| format!("{} -> {}", colour_by_sign('-', &old), colour_by_sign('+', &new)))
         .collect()
 }
 
-/// Prints the changed lines of a text, or the changed parts of a single line or of other bytes.
+/// Prints a diff of two values: line by line for multi-line text, and otherwise as `old -> new` excerpts.
 pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
         (Ok(old), Ok(new)) if is_multiline(old) || is_multiline(new) => (old, new),
@@ -394,13 +404,13 @@ pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
             let line = change.value().trim_end_matches('\n');
             let line = format!("{}{}", change.tag(), kvd_base::escape::json(line));
             let sign = line.chars().next().unwrap_or(' ');
-            writeln!(to.out, "  {}", coloured(sign, &line))?;
+            writeln!(to.out, "  {}", colour_by_sign(sign, &line))?;
         }
     }
     Ok(())
 }
 
 fn is_multiline(text: &str) -> bool {
-    // In a long value, a trailing newline alone does not count as a second line.
+    // A long value counts as one line if its only newline is at the end.
     if is_short(text.as_bytes()) { text.contains('\n') } else { text.trim_end().contains('\n') }
 }

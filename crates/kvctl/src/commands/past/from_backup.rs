@@ -1,4 +1,5 @@
-//! Reads keys from a continuous backup, without a server: their changes, or their state at one point.
+//! Reads a continuous backup directly, to get the changes to keys, or their values at a given revision or
+//! time.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,8 @@ use kvd_client::{Client, Event, EventType, KeyValue, RangeResponse, Subject, Wir
 use prost::Message;
 use tokio::runtime::Handle;
 
-use super::changes::State;
-use super::times::{Point, Times, current_revision};
+use super::changes::RangeState;
+use super::times::{HistoryPoint, RevisionTimes, current_revision};
 use crate::args::{BackupSource, Globals};
 use crate::commands::Session;
 use crate::commands::output::notify;
@@ -24,64 +25,73 @@ use crate::failure::Failure;
 use crate::print::Streams;
 
 /// The byte that follows an encoded revision if the record is a deletion.
-const TOMBSTONE: u8 = b't';
+const TOMBSTONE_MARKER: u8 = b't';
 /// Length of an encoded revision, without the tombstone byte.
-const REVISION_LEN: usize = 17;
+const ENCODED_REVISION_LEN: usize = 17;
 
 /// The hint for a revision or time that the server has compacted.
 pub(crate) const BACKUP_HINT: &str = "A continuous backup may have that revision: add \
     --from-backup=URL, using the URL from kvd's --backup-to.\n";
 
-/// The changes of a key or folder, as a server would return them.
+/// The change events of a key or prefix, read from a server or from a backup.
 pub(crate) struct Changes {
     pub(crate) events: Vec<Event>,
     pub(crate) compacted: Option<i64>,
-    pub(crate) times: Times,
+    pub(crate) times: RevisionTimes,
 }
 
-/// The chosen history of a backup.
+/// An opened continuous backup. A destination can contain several *histories*, one per cluster that has
+/// backed up there, and this reads one of them.
 pub(crate) struct Backup {
     history: History,
     destination: String,
-    /// The command's client, if it has one.
+    /// The client for the running cluster, or `None` if the command has not connected to it.
     client: Option<Client>,
 }
 
-/// The cluster that can say which of the destination's histories it writes.
+/// Access to the running cluster. If the destination contains the backups of several clusters, the running
+/// cluster is asked which backup is its own.
 pub(crate) enum Cluster<'a> {
     /// The command is already connected.
     Open(&'a Client),
-    /// The command needs no server, so it connects only if that question arises.
+    /// The command is not connected. It connects only if the destination contains the backups of several
+    /// clusters.
     Unopened(&'a Globals),
 }
 
-fn failed(error: kvd_backup::Error) -> Failure {
+fn backup_failure(error: kvd_backup::Error) -> Failure {
     // The message mentions kvutl's `--revision`, but each kvctl command has a different flag for that.
     Failure::error(error.to_string().replace(" with --revision", " as the revision"))
 }
 
-/// Returns the name of the history that a cluster writes, or the reason why it is not known.
-async fn own_history(client: &Client) -> Result<String, Failure> {
+/// Returns the name under which the cluster stores its backups (its *history*), or the reason why it is not
+/// known.
+async fn cluster_history(client: &Client) -> Result<String, Failure> {
     let status: Report = read_report(&client.report(Subject::Backup).await?)?;
     status.history.ok_or_else(|| Failure::error("the cluster has written no continuous backup"))
 }
 
-/// If the destination contains several histories, returns the one that the cluster writes.
+/// If the destination contains backups (*histories*) of several clusters, returns the name of the running
+/// cluster's history. Returns `None` if there is no choice to make, or if the user must choose.
 async fn default_history(
     repository: &Repository,
     cluster: Cluster<'_>,
     to: &mut Streams<'_>,
 ) -> Result<Option<String>, Failure> {
-    let mut names =
-        progress::during("listing the backup", repository.histories()).await.map_err(failed)?;
+    let mut names = progress::with_spinner("listing the backup", repository.histories())
+        .await
+        .map_err(backup_failure)?;
     if names.len() < 2 {
         return Ok(None);
     }
     let name = match cluster {
-        Cluster::Open(client) => own_history(client).await,
-        Cluster::Unopened(globals) => own_history(&Session::open(globals, to).await?.client).await,
+        Cluster::Open(client) => cluster_history(client).await,
+        Cluster::Unopened(globals) => {
+            cluster_history(&Session::open(globals, to).await?.client).await
+        }
     };
-    // If the cluster does not say, the user must choose.
+    // If the running cluster's backup is not in this destination, the user must choose one with
+    // `--backup-history`.
     let Some(name) = name.ok().filter(|name| names.contains(name)) else {
         return Ok(None);
     };
@@ -98,7 +108,7 @@ async fn default_history(
 }
 
 impl Backup {
-    /// Lists the backup in `--from-backup`. Returns `None` without that flag.
+    /// Opens the backup at the URL in `--from-backup`. Returns `None` if that flag is not given.
     pub(crate) async fn open(
         source: &BackupSource,
         cluster: Cluster<'_>,
@@ -107,10 +117,10 @@ impl Backup {
         let Some(url) = &source.from_backup else {
             return Ok(None);
         };
-        let keys = Keyring::read(&source.backup_key_file).map_err(failed)?;
-        let destination = Location::parse(url).map_err(failed)?;
+        let keys = Keyring::read(&source.backup_key_file).map_err(backup_failure)?;
+        let destination = Location::parse(url).map_err(backup_failure)?;
         let repository = Repository::new(
-            destination.open().map_err(failed)?,
+            destination.open().map_err(backup_failure)?,
             keys.allow_unencrypted(source.allow_unencrypted),
         );
         let client = match cluster {
@@ -126,36 +136,45 @@ impl Backup {
             branch: source.backup_branch.as_deref(),
             flag_prefix: "backup-",
         };
-        let history = progress::during("listing the backup", History::open(&repository, choice))
-            .await
-            .map_err(failed)?;
+        let history =
+            progress::with_spinner("listing the backup", History::open(&repository, choice))
+                .await
+                .map_err(backup_failure)?;
         Ok(Some(Backup { history, destination: destination.to_string(), client }))
     }
 
-    /// Returns a line that names the history, and a warning unless the cluster of `client` writes it.
-    pub(crate) async fn origin(&self, client: &Client) -> Vec<String> {
-        [self.source()].into_iter().chain(self.warning(client).await).collect()
+    /// Returns a line that says which backup is being read, followed by a warning if that backup may come
+    /// from a cluster other than `client`'s.
+    pub(crate) async fn describe_origin(&self, client: &Client) -> Vec<String> {
+        [self.describe_source()]
+            .into_iter()
+            .chain(self.foreign_backup_warning(client).await)
+            .collect()
     }
 
-    /// Prints the origin of the history, unless the cluster of `client` writes it.
-    pub(crate) async fn warn(&self, client: &Client, to: &mut Streams<'_>) -> Result<(), Failure> {
-        match self.warning(client).await {
-            Some(warning) => notify(to, &format!("{}\n{warning}", self.source())),
+    /// Prints the backup's name and a warning if the backup may come from a cluster other than `client`'s.
+    pub(crate) async fn warn_if_foreign(
+        &self,
+        client: &Client,
+        to: &mut Streams<'_>,
+    ) -> Result<(), Failure> {
+        match self.foreign_backup_warning(client).await {
+            Some(warning) => notify(to, &format!("{}\n{warning}", self.describe_source())),
             None => Ok(()),
         }
     }
 
-    fn source(&self) -> String {
+    fn describe_source(&self) -> String {
         let name = &self.history.name;
         format!("The source is the history {name} in {}.", self.destination)
     }
 
-    /// Returns a warning unless the cluster of `client` writes this history.
-    async fn warning(&self, client: &Client) -> Option<String> {
-        match own_history(client).await {
-            Ok(own) if own == self.history.name => None,
-            Ok(own) => Some(format!(
-                "Warning: this cluster writes the backup history {own}, but you are reading a different \
+    /// Returns a warning unless `client`'s cluster confirms that this backup is the one it writes to.
+    async fn foreign_backup_warning(&self, client: &Client) -> Option<String> {
+        match cluster_history(client).await {
+            Ok(name) if name == self.history.name => None,
+            Ok(name) => Some(format!(
+                "Warning: this cluster writes the backup history {name}, but you are reading a different \
                  one. That backup is from another cluster, or from before a restore."
             )),
             Err(failure) => Some(format!(
@@ -166,9 +185,9 @@ impl Backup {
         }
     }
 
-    /// Refuses a time after the end of the backup, unless the cluster confirms that nothing was written in
-    /// between. From the backup alone, an idle cluster looks the same as failing uploads. `key` is any key
-    /// that the user may read.
+    /// Fails if the Unix time `seconds` is after the backup's last change, unless the cluster confirms that
+    /// it wrote nothing in between. The backup alone cannot show whether the cluster was idle or its uploads
+    /// failed. `key` is any key that the user may read.
     async fn check_covers_time(&self, seconds: i64, key: &[u8]) -> Result<(), Failure> {
         let Some(end) = self.history.planner.ranges().pop().filter(|end| end.until < seconds)
         else {
@@ -187,30 +206,30 @@ impl Backup {
         )))
     }
 
-    /// Returns the cluster's revision at a time, or a later one. Returns `None` if the cluster does not
-    /// answer, or writes another history.
+    /// Returns an upper bound on the cluster's revision at the Unix time `seconds`. Returns `None` if the
+    /// cluster does not respond, or if this backup is not the cluster's own.
     async fn cluster_revision_at(&self, seconds: i64, key: &[u8]) -> Option<i64> {
         let client = self.client.as_ref()?;
-        if own_history(client).await.ok()? != self.history.name {
+        if cluster_history(client).await.ok()? != self.history.name {
             return None;
         }
         let current = current_revision(client, key).await.ok()?;
-        let earlier = Times::of(client).await.revision(seconds);
+        let earlier = RevisionTimes::fetch(client).await.revision(seconds);
         Some(earlier.filter(|revision| *revision > 0).unwrap_or(current))
     }
 
-    /// Returns the pairs in a key range at a revision or time. It reads everything that a restore to that
-    /// point would read, but keeps only these pairs in memory.
-    pub(crate) async fn state(
+    /// Returns the key-value pairs within `bounds` at `point`, a revision or a time. This reads as much of
+    /// the backup as a full restore would, but keeps only those pairs in memory.
+    pub(crate) async fn read_range_at(
         &self,
         point: &str,
         bounds: (Bytes, Bytes),
         to: &mut Streams<'_>,
-    ) -> Result<State, Failure> {
-        let target = match Point::of(point)? {
-            Point::Revision(0) => Target::Newest,
-            Point::Revision(revision) => Target::Revision(revision),
-            Point::Time(time) => {
+    ) -> Result<RangeState, Failure> {
+        let target = match HistoryPoint::from_argument(point)? {
+            HistoryPoint::Revision(0) => Target::Newest,
+            HistoryPoint::Revision(revision) => Target::Revision(revision),
+            HistoryPoint::Time(time) => {
                 self.check_covers_time(time.timestamp(), &bounds.0).await?;
                 Target::Time(time.timestamp())
             }
@@ -218,22 +237,23 @@ impl Backup {
         let history = self.history.clone();
         let runtime = Handle::current();
         let reading = tasks::spawn_blocking(move || {
-            let read = |plan| runtime.block_on(pairs(&history, plan, &bounds));
+            let read = |plan| runtime.block_on(restore_pairs(&history, plan, &bounds));
             history.restore(target, &runtime, |error| Some(error), read)
         });
-        let restored = progress::during("reading the backup", reading)
+        let restored = progress::with_spinner("reading the backup", reading)
             .await
             .map_err(|error| Failure::error(error.to_string()))?
-            .map_err(failed)?;
+            .map_err(backup_failure)?;
         for warning in &restored.warnings {
             notify(to, &format!("Warning: {warning}"))?;
         }
-        Ok(State { pairs: restored.output, revision: restored.revision })
+        Ok(RangeState { pairs: restored.output, revision: restored.revision })
     }
 }
 
-/// Replays the records of a plan.
-async fn pairs(
+/// Replays the backup segments that the restore `plan` lists, and returns the resulting pairs within
+/// `bounds`.
+async fn restore_pairs(
     history: &History,
     plan: Plan,
     bounds: &(Bytes, Bytes),
@@ -243,8 +263,8 @@ async fn pairs(
     let mut pages = Pages::new(&history.repository, &history.name, plan.segments);
     while let Some(entries) = pages.next().await? {
         for (revision, record) in entries.into_iter().filter_map(|entry| replay.apply(entry)) {
-            // Decode from a slice, which copies. Sharing the `Bytes` would keep the pair's whole chunk in
-            // memory.
+            // Decode from a slice, so that the key and value are copied. Decoding from `Bytes` would keep the
+            // whole downloaded chunk in memory.
             let kv = KeyValue::decode(&record[..]).map_err(|error| {
                 kvd_backup::Error::Unrestorable(format!("a record is damaged: {error}"))
             })?;
@@ -291,11 +311,11 @@ pub(crate) async fn range_in_backup(
     let Some(backup) = Backup::open(source, Cluster::Open(client), to).await? else {
         return Ok(None);
     };
-    backup.warn(client, to).await?;
+    backup.warn_if_foreign(client, to).await?;
     let revision = request.revision.to_string();
     let point = if at.is_empty() { &revision } else { at };
     let bounds = (request.key.clone(), request.range_end.clone());
-    let State { pairs, revision } = backup.state(point, bounds, to).await?;
+    let RangeState { pairs, revision } = backup.read_range_at(point, bounds, to).await?;
     let count = pairs.len();
     let limit = match usize::try_from(request.limit) {
         _ if request.count_only => 0,
@@ -322,14 +342,14 @@ pub(crate) async fn range_in_backup(
 /// Adds a hint about `--from-backup` if the server no longer has the requested revision or time.
 pub(crate) fn with_backup_hint(failure: Failure) -> Failure {
     if failure.message == WireError::Compacted.message() || failure.is_before_history {
-        failure.with_more(BACKUP_HINT)
+        failure.append_details(BACKUP_HINT)
     } else {
         failure
     }
 }
 
-/// Reads all records of a backup. `is_wanted` selects keys.
-pub(crate) async fn changes(
+/// Scans the whole backup, and returns the changes to the keys that `is_wanted` selects.
+pub(crate) async fn read_changes(
     Backup { history, .. }: &Backup,
     is_wanted: impl Fn(&[u8]) -> bool,
     to: &mut Streams<'_>,
@@ -345,17 +365,17 @@ pub(crate) async fn changes(
     let mut events = Vec::new();
     let mut times = Vec::new();
     let mut last = Vec::new();
-    let _sign = progress::busy("reading the backup".to_owned());
-    while let Some(entries) = pages.next().await.map_err(failed)? {
+    let _spinner = progress::elapsed_time_spinner("reading the backup".to_owned());
+    while let Some(entries) = pages.next().await.map_err(backup_failure)? {
         for entry in entries {
             match entry {
-                // Segments may overlap.
+                // Segments may overlap, so skip the records that were already seen.
                 Entry::Record { key, value } if key[..] > last[..] => {
                     last = key.to_vec();
                     let kv = KeyValue::decode(value)
                         .map_err(|error| Failure::error(format!("a record is damaged: {error}")))?;
                     if is_wanted(&kv.key) {
-                        events.push(event(&key, kv));
+                        events.push(record_to_event(&key, kv));
                     }
                 }
                 Entry::Time { revision, seconds } => times.push((revision, seconds)),
@@ -366,16 +386,16 @@ pub(crate) async fn changes(
     Ok(Changes {
         events,
         compacted: ranges.first().map(|(first, _)| *first).filter(|first| *first > 1),
-        times: Times::new(times),
+        times: RevisionTimes::new(times),
     })
 }
 
 fn is_deletion(revision: &[u8]) -> bool {
-    revision.get(REVISION_LEN) == Some(&TOMBSTONE)
+    revision.get(ENCODED_REVISION_LEN) == Some(&TOMBSTONE_MARKER)
 }
 
 /// Converts a record to an event. A deletion's record contains only the key.
-fn event(revision: &[u8], kv: KeyValue) -> Event {
+fn record_to_event(revision: &[u8], kv: KeyValue) -> Event {
     if !is_deletion(revision) {
         return Event { kv: Some(kv), ..Event::default() };
     }

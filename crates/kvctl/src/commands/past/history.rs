@@ -1,4 +1,4 @@
-//! history: every change of a key or folder that is not compacted, newest first.
+//! `history`: lists the changes to a key, or to all keys under a prefix that ends in `/`, newest first.
 
 use std::collections::HashMap;
 
@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::changes::{write_difference, write_indented};
 use super::from_backup::{self, Backup, Changes, Cluster};
-use super::replay::{replay, span};
-use super::times::Times;
+use super::replay::{key_or_folder_span, replay};
+use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
     as_json, excerpt, folder_hint, key_text, name_keys, notify, wants_json,
@@ -20,9 +20,9 @@ use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// A change to a key, with the pair that it replaced.
+/// A change to a key, with the key-value pair that the change replaced.
 struct PastEvent {
-    /// The time when it was written, if the server knows it.
+    /// The time of the change, if the server or backup recorded it.
     time: Option<String>,
     event: Event,
     before: Option<KeyValue>,
@@ -45,9 +45,11 @@ pub(crate) async fn history(
             Some(backup) => {
                 let is_wanted =
                     |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
-                from_backup::changes(&backup, is_wanted, to).await?
+                from_backup::read_changes(&backup, is_wanted, to).await?
             }
-            None => from_server(&Session::open(globals, to).await?.client, &key).await?,
+            None => {
+                fetch_changes_from_server(&Session::open(globals, to).await?.client, &key).await?
+            }
         };
     let count = usize::try_from(args.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     if args.deleted {
@@ -71,13 +73,13 @@ pub(crate) async fn history(
         changes.push(PastEvent { time, event, before });
     }
     if changes.is_empty() {
-        return Err(no_changes(&key, compacted));
+        return Err(no_changes_error(&key, compacted));
     }
     for change in changes.iter().rev().take(count) {
         if json {
             writeln!(to.out, "{}", to_json(change, is_folder))?
         } else {
-            show(change, is_folder, args.diff, &viewer, to)?
+            print_events(change, is_folder, args.diff, &viewer, to)?
         }
     }
     notify_of_compaction(compacted, to)
@@ -86,7 +88,7 @@ pub(crate) async fn history(
 /// Prints a line for each of the last `count` revisions that have deleted keys.
 fn show_deletions(
     events: &[Event],
-    times: &Times,
+    times: &RevisionTimes,
     count: usize,
     json: bool,
     to: &mut Streams<'_>,
@@ -118,33 +120,35 @@ fn notify_of_compaction(compacted: Option<i64>, to: &mut Streams<'_>) -> Outcome
     }
 }
 
-fn no_changes(key: &[u8], compacted: Option<i64>) -> Failure {
+fn no_changes_error(key: &[u8], compacted: Option<i64>) -> Failure {
     let since = compacted.map_or_else(String::new, |at| format!(" since revision {at}"));
     Failure::error(format!("{}: no changes{since}", excerpt(key)))
 }
 
-async fn from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
-    let (events, compacted) = progress::during("reading the history", events(client, key)).await?;
+async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
+    let (events, compacted) =
+        progress::with_spinner("reading the history", fetch_events(client, key)).await?;
     if events.is_empty() {
-        let failure = no_changes(key, compacted).with_details(folder_hint(client, key).await);
-        return Err(failure.with_more(compacted.map_or("", |_| from_backup::BACKUP_HINT)));
+        let failure = no_changes_error(key, compacted).with_details(folder_hint(client, key).await);
+        return Err(failure.append_details(compacted.map_or("", |_| from_backup::BACKUP_HINT)));
     }
-    Ok(Changes { events, compacted, times: Times::of(client).await })
+    Ok(Changes { events, compacted, times: RevisionTimes::fetch(client).await })
 }
 
-/// Returns the events of a key or folder in order, and the compacted revision. After a compaction, the first
-/// events represent the keys that existed at that revision.
-async fn events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>), Failure> {
+/// Returns the events of a key (or of a prefix that ends in `/`), oldest first, and the compacted revision,
+/// if any. After a compaction, the list starts with a put event for each key that existed at that revision.
+async fn fetch_events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>), Failure> {
     let at = match replay(client, key, 1).await {
         Err(Error::WatchCanceled { compact_revision: at, .. }) if at > 0 => at,
         replayed => return Ok((replayed?, None)),
     };
-    let all = GetOptions::new().span(span(key)).revision(at);
-    let mut left = client.get(key, all).await?.kvs;
-    left.sort_by_key(|kv| kv.mod_revision);
+    let all = GetOptions::new().span(key_or_folder_span(key)).revision(at);
+    let mut surviving_pairs = client.get(key, all).await?.kvs;
+    surviving_pairs.sort_by_key(|kv| kv.mod_revision);
     let mut events: Vec<Event> =
-        left.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect();
-    // The range above covers the puts at the compacted revision, so take only its deletions from the replay.
+        surviving_pairs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect();
+    // The `get` has already returned the puts made at the compacted revision. From the replayed events, keep
+    // only deletions and later puts.
     let later = replay(client, key, at).await?.into_iter();
     events.extend(later.filter(|event| {
         event.r#type() == EventType::Delete
@@ -153,7 +157,7 @@ async fn events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>)
     Ok((events, Some(at)))
 }
 
-fn show(
+fn print_events(
     change: &PastEvent,
     is_folder: bool,
     diff: bool,

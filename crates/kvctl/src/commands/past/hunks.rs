@@ -13,15 +13,16 @@ use similar::{Algorithm, DiffTag, capture_diff_slices_deadline};
 use crate::commands::output::{excerpt, excerpt_of, is_short};
 
 /// Number of equal bytes that are shown before and after a difference.
-const CONTEXT: usize = 24;
-/// Number of characters that one side of a hunk shows.
-const HUNK_CHARACTERS: usize = 200;
-/// Number of hunks that are shown.
+const CONTEXT_BYTES: usize = 24;
+/// The maximum number of characters shown of the old or the new text of one difference.
+const HUNK_CHARACTERS_MAX: usize = 200;
+/// The maximum number of differences shown for one pair of values.
 const HUNKS_MAX: usize = 10;
 /// After this time, the diff algorithm gives up on a minimal result and returns larger hunks.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Returns the two sides of each difference. Short values are one hunk.
+/// Returns the old and the new text of each difference between two values. Two short values are returned
+/// whole.
 pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
     if before == after || is_short(before) && is_short(after) {
         return vec![(excerpt(before), excerpt(after))];
@@ -30,7 +31,7 @@ pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
     let mut hunks: Vec<_> = ranges
         .iter()
         .take(HUNKS_MAX)
-        .map(|(old, new)| (with_context(before, old), with_context(after, new)))
+        .map(|(old, new)| (excerpt_with_context(before, old), excerpt_with_context(after, new)))
         .collect();
     if let Some(more @ 1..) = ranges.len().checked_sub(HUNKS_MAX) {
         let rest = |value: &[u8]| format!("… ({more} more in {})", size(value.len() as u64));
@@ -41,8 +42,8 @@ pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
 
 /// Returns the byte ranges that differ. Nearby ranges are merged as long as they fit into one hunk.
 fn differing_ranges(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usize>)> {
-    let old = words(before);
-    let new = words(after);
+    let old = split_into_words(before);
+    let new = split_into_words(after);
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);
     let mut ranges = Vec::<(Range<usize>, Range<usize>)>::new();
     let mut old_at = 0;
@@ -55,9 +56,9 @@ fn differing_ranges(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usi
         match ranges.last_mut() {
             _ if tag == DiffTag::Equal => {}
             Some((old, new))
-                if old_range.start - old.end <= 2 * CONTEXT
-                    && (old_at - old.start).max(new_at - new.start) + 2 * CONTEXT
-                        <= HUNK_CHARACTERS =>
+                if old_range.start - old.end <= 2 * CONTEXT_BYTES
+                    && (old_at - old.start).max(new_at - new.start) + 2 * CONTEXT_BYTES
+                        <= HUNK_CHARACTERS_MAX =>
             {
                 (old.end, new.end) = (old_at, new_at);
             }
@@ -73,26 +74,26 @@ fn count_bytes(words: &[&[u8]]) -> usize {
 
 /// Splits a value into tokens: runs of letters and digits, and single other bytes. Long runs are split
 /// further.
-fn words(value: &[u8]) -> Vec<&[u8]> {
+fn split_into_words(value: &[u8]) -> Vec<&[u8]> {
     value
-        .chunk_by(|left, right| is_letter(left) && is_letter(right))
-        .flat_map(|run| run.chunks(CONTEXT))
+        .chunk_by(|left, right| is_word_byte(left) && is_word_byte(right))
+        .flat_map(|run| run.chunks(CONTEXT_BYTES))
         .collect()
 }
 
-fn is_letter(byte: &u8) -> bool {
+fn is_word_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || !byte.is_ascii()
 }
 
-/// Returns a part of a value with its context.
-fn with_context(value: &[u8], part: &Range<usize>) -> String {
-    let mut start = part.start.saturating_sub(CONTEXT);
-    let mut end = (part.end + CONTEXT).min(value.len());
+/// Returns the bytes of `value` in `part` as text, with up to [`CONTEXT_BYTES`] of context on each side.
+fn excerpt_with_context(value: &[u8], part: &Range<usize>) -> String {
+    let mut start = part.start.saturating_sub(CONTEXT_BYTES);
+    let mut end = (part.end + CONTEXT_BYTES).min(value.len());
     if let Ok(text) = std::str::from_utf8(value) {
         start = (0..=start).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
         end = (end..value.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(value.len());
     }
-    let text = excerpt_of(&value[start..end], HUNK_CHARACTERS);
+    let text = excerpt_of(&value[start..end], HUNK_CHARACTERS_MAX);
     let opening = if start > 0 { "…" } else { "" };
     let closing = if end < value.len() { "…" } else { "" };
     format!("{opening}{text}{closing}")

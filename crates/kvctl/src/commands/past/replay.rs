@@ -11,18 +11,20 @@ use tokio::time::{Instant, timeout};
 
 /// Interval at which the progress request is repeated, because a server ignores it until the watch has caught
 /// up.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of revisions in each of etcd's batches except the last (`watchBatchMaxRevs`).
+const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_millis(200);
+/// etcd sends past events to a watch in batches of this many revisions (`watchBatchMaxRevs`). Only the last
+/// batch is smaller.
 const ETCD_BATCH_REVISIONS: usize = 1000;
-/// How long etcd may take to start on a batch. It checks for lagging watches every 100 ms.
+/// How long to wait for etcd's next batch of past events. etcd serves lagging watches every 100 ms.
 const ETCD_BATCH_WAIT: Duration = Duration::from_millis(500);
 
-/// Selects a key, or all keys of a folder.
-pub(crate) fn span(key: &[u8]) -> Span {
+/// Returns a prefix span if `key` ends in `/`, and otherwise a span for that key alone.
+pub(crate) fn key_or_folder_span(key: &[u8]) -> Span {
     if key.ends_with(b"/") { Span::Prefix } else { Span::Key }
 }
 
-/// Returns the events of a key or folder from a revision up to the current one.
+/// Returns the events of a key (or of a prefix that ends in `/`) from the revision `from` up to the current
+/// one.
 pub(crate) async fn replay(
     client: &Client,
     key: &[u8],
@@ -35,17 +37,17 @@ pub(crate) async fn replay(
     }
     let is_progress_early = match client.any_status().await {
         Ok(status) => reports_progress_early(&status.version),
-        // Only newer versions require a permission for Status.
+        // Only newer versions require a permission for the Status RPC, and they report progress correctly.
         Err(error) if error.code() == Some(Code::PermissionDenied) => false,
         Err(error) => return Err(error),
     };
     let stream = client.watch_stream();
-    let options = WatchOptions::new().span(span(key)).revision(from);
+    let options = WatchOptions::new().span(key_or_folder_span(key)).revision(from);
     let watch = stream.watch(key, options).await?;
     if is_progress_early {
-        until_last_batch(client, key, watch, end).await
+        read_until_last_batch(client, key, watch, end).await
     } else {
-        until_progress(client, &stream, watch, end).await
+        read_until_progress(client, &stream, watch, end).await
     }
 }
 
@@ -55,9 +57,9 @@ fn reports_progress_early(version: &str) -> bool {
     matches!(numbers.collect::<Vec<u32>>()[..], [3, ..=3, ..] | [3, 4, ..31, ..] | [3, 5, ..13, ..])
 }
 
-/// Reads an older etcd's events until a batch is not full. etcd sends no empty batch, so only a timeout shows
-/// that none is left.
-async fn until_last_batch(
+/// Reads past events from an older etcd, which sends them in fixed-size batches. Stops at the first partial
+/// batch, or after a timeout, because etcd sends no empty batch to mark the end.
+async fn read_until_last_batch(
     client: &Client,
     key: &[u8],
     mut watch: Watch,
@@ -67,8 +69,8 @@ async fn until_last_batch(
     loop {
         let mut next = timeout(ETCD_BATCH_WAIT, watch.next()).await;
         if next.is_err() {
-            // etcd may still be reading a large batch. It cannot create a watch meanwhile, so creating one
-            // waits for that.
+            // etcd may still be reading a large batch of events, which blocks the creation of watches. Create
+            // a throwaway watch to wait until that read has finished.
             drop(client.watch(key, WatchOptions::new()).await?);
             next = timeout(ETCD_BATCH_WAIT, watch.next()).await;
         }
@@ -91,26 +93,26 @@ fn revision_of(event: &Event) -> i64 {
 }
 
 /// Reads events until the server reports progress up to the revision `end`.
-async fn until_progress(
+async fn read_until_progress(
     client: &Client,
     stream: &WatchStream,
     mut watch: Watch,
     end: i64,
 ) -> kvd_client::Result<Vec<Event>> {
     let mut events = Vec::new();
-    let mut answered = Instant::now();
+    let mut last_response_at = Instant::now();
     loop {
         // The progress response arrives after all earlier events.
         stream.request_progress().await?;
-        while let Ok(response) = timeout(PROGRESS_INTERVAL, watch.next()).await {
+        while let Ok(response) = timeout(PROGRESS_REQUEST_INTERVAL, watch.next()).await {
             let response = response?;
-            answered = Instant::now();
+            last_response_at = Instant::now();
             if response.is_progress_notify() && response.header.revision >= end {
                 return Ok(events);
             }
             events.extend(response.events);
         }
-        if answered.elapsed() > client.request_timeout() {
+        if last_response_at.elapsed() > client.request_timeout() {
             return Err(Error::DeadlineExceeded);
         }
     }

@@ -1,9 +1,9 @@
 //! `revert`: restores the keys and values of an earlier revision, or undoes one revision.
 //!
-//! Each key is written only if it has not changed since it was compared.
+//! Each key is written only if no other client has changed it since the revert was planned.
 //!
-//! Keys with a lease are skipped, because they belong to a running program such as a lock holder. Restored
-//! without its lease, such a key would never expire, and deleting it would release the lock.
+//! By default, keys with a lease are skipped, because they belong to a running program such as a lock holder.
+//! Restoring such a key without its lease would make it permanent, and deleting it would release the lock.
 
 use std::collections::hash_map::{Entry, HashMap};
 
@@ -11,10 +11,10 @@ use kvd_base::amounts::counted;
 use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
 use kvd_viewer::Viewer;
 
-use super::changes::{Change, compare, of_revision, since_backup};
+use super::changes::{Change, changes_in_revision, changes_since_backup, compare_revisions};
 use super::from_backup::{Backup, Cluster};
 use super::hunks::hunks;
-use super::times::Point;
+use super::times::HistoryPoint;
 use super::times::past_revision;
 use crate::args::{Globals, RevertArgs};
 use crate::commands::output::{confirm, excerpt, key_text};
@@ -24,50 +24,56 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Maximum number of keys in a transaction. The usual limit of a server is 128 operations.
-const KEYS_MAX: usize = 100;
+const TXN_KEYS_MAX: usize = 100;
 /// Maximum number of bytes of values in a transaction with several keys.
-const BYTES_MAX: usize = 512 << 10;
-/// Number of keys of each kind that are listed before the confirmation prompt.
-const LISTED: usize = 20;
+const TXN_BYTES_MAX: usize = 512 << 10;
+/// The maximum number of keys listed per action (delete, overwrite, restore, leave out) before the
+/// confirmation prompt.
+const LISTED_KEYS_MAX: usize = 20;
 
-/// The changes to undo, by what will happen to their keys.
+/// The changes to undo, grouped by what the revert does to their keys.
 #[derive(Default)]
 struct Plan {
     deleted: Vec<Change>,
     overwritten: Vec<Change>,
     restored: Vec<Change>,
-    /// Keys that stay as they are because of a lease, with the reason.
-    left_out: Vec<(Change, &'static str)>,
+    /// The changes that are not undone because the key has or had a lease, each with the reason to print.
+    skipped: Vec<(Change, &'static str)>,
 }
 
 pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Streams<'_>) -> Outcome {
-    check_target(args)?;
+    check_to_and_undo_flags(args)?;
     let prefix = prefix(&args.words)?;
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
     let mut difference = match (args.undo, &backup) {
-        (Some(revision), _) => of_revision(client, backup.as_ref(), &prefix, revision, to).await?,
-        (None, Some(backup)) => since_backup(client, backup, &prefix, &args.to, to).await?,
+        (Some(revision), _) => {
+            changes_in_revision(client, backup.as_ref(), &prefix, revision, to).await?
+        }
+        (None, Some(backup)) => changes_since_backup(client, backup, &prefix, &args.to, to).await?,
         (None, None) => {
-            let then = past_revision(client, &prefix, &args.to).await?;
-            compare(client, &prefix, then, 0, true).await?
+            let old_revision = past_revision(client, &prefix, &args.to).await?;
+            compare_revisions(client, &prefix, old_revision, 0, true).await?
         }
     };
-    let then = difference.from;
+    let old_revision = difference.from;
     let mut remarks = Vec::new();
     let (period, action) = match args.undo {
         Some(revision) => {
             (format!("at revision {revision}"), format!("Undoing revision {revision}"))
         }
         None => {
-            remarks.extend(Point::of(&args.to)?.explain(&args.to, then));
-            (format!("since revision {then}"), format!("Reverting to revision {then}"))
+            remarks.extend(HistoryPoint::from_argument(&args.to)?.explain(&args.to, old_revision));
+            (
+                format!("since revision {old_revision}"),
+                format!("Reverting to revision {old_revision}"),
+            )
         }
     };
     if let Some(backup) = &backup {
-        remarks.extend(backup.origin(client).await);
+        remarks.extend(backup.describe_origin(client).await);
     }
     let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
     if args.only_deleted {
@@ -79,7 +85,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     }
     if args.undo.is_some() {
         let superseded = difference.take_superseded(client).await?;
-        list(to, "leave out", &superseded, |it| {
+        print_list(to, "leave out", &superseded, |it| {
             format!("{}: a later revision has changed it", key_text(&it.key))
         })?;
     }
@@ -89,7 +95,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     confirm_and_write(client, plan, globals, args.yes, to).await
 }
 
-fn check_target(args: &RevertArgs) -> Outcome {
+fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
     Err(Failure::bad_args(match (args.undo, args.to.is_empty()) {
         (None, true) => {
             "revert needs --to=REVISION or --to=TIME, such as 10m, or --undo=REVISION; `kvctl history KEY` \
@@ -117,7 +123,7 @@ async fn confirm_and_write(
     if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
         return Err(Failure::error("nothing was written; add --yes to confirm"));
     }
-    progress::during("writing the keys", write(client, &changes)).await?;
+    progress::with_spinner("writing the keys", undo_changes(client, &changes)).await?;
     Ok(writeln!(to.out, "reverted {keys}")?)
 }
 
@@ -138,21 +144,21 @@ impl Plan {
         let mut plan = Plan::default();
         let mut is_alive = HashMap::from([(0, true)]);
         for change in changes {
-            let then = lease_of(&change.before);
-            let now = lease_of(&change.after);
-            if let Entry::Vacant(unknown) = is_alive.entry(then) {
-                unknown.insert(client.lease_time_to_live(then, false).await?.ttl >= 0);
+            let old_lease = lease_of(&change.before);
+            let current_lease = lease_of(&change.after);
+            if let Entry::Vacant(unknown) = is_alive.entry(old_lease) {
+                unknown.insert(client.lease_time_to_live(old_lease, false).await?.ttl >= 0);
             }
-            let reason = match (&change.before, now) {
-                _ if !is_alive[&then] => Some("its lease has expired or was revoked"),
-                (None, _) if now != 0 => {
+            let reason = match (&change.before, current_lease) {
+                _ if !is_alive[&old_lease] => Some("its lease has expired or was revoked"),
+                (None, _) if current_lease != 0 => {
                     Some("it is new, and will be deleted when its lease expires")
                 }
-                _ if with_leases || (then, now) == (0, 0) => None,
+                _ if with_leases || (old_lease, current_lease) == (0, 0) => None,
                 _ => Some("it has a lease; use --with-leases to restore it"),
             };
             match (reason, &change.before, &change.after) {
-                (Some(reason), ..) => plan.left_out.push((change, reason)),
+                (Some(reason), ..) => plan.skipped.push((change, reason)),
                 (_, None, _) => plan.deleted.push(change),
                 (_, _, None) => plan.restored.push(change),
                 _ => plan.overwritten.push(change),
@@ -163,17 +169,17 @@ impl Plan {
 
     /// Prints the plan, starting with the changes that lose data.
     fn show(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
-        list(to, "delete", &self.deleted, |it| {
+        print_list(to, "delete", &self.deleted, |it| {
             format!("{} = {}", key_text(&it.key), excerpt(&viewer.title(value_of(&it.after))))
         })?;
-        list(to, "overwrite", &self.overwritten, |it| {
+        print_list(to, "overwrite", &self.overwritten, |it| {
             let hunks =
                 hunks(&viewer.text(value_of(&it.after)), &viewer.text(value_of(&it.before)));
             let arrows: Vec<String> =
                 hunks.iter().map(|(now, then)| format!("{now} -> {then}")).collect();
             format!("{}: {}{}", key_text(&it.key), arrows.join("; "), describe_lease(it))
         })?;
-        list(to, "restore", &self.restored, |it| {
+        print_list(to, "restore", &self.restored, |it| {
             format!(
                 "{} = {}{}",
                 key_text(&it.key),
@@ -181,16 +187,16 @@ impl Plan {
                 describe_lease(it)
             )
         })?;
-        list(to, "leave out", &self.left_out, |(it, reason)| {
+        print_list(to, "leave out", &self.skipped, |(it, reason)| {
             format!("{}: {reason}", key_text(&it.key))
         })?;
-        let left_out = match self.left_out.len() {
+        let skipped = match self.skipped.len() {
             0 => String::new(),
             count => format!(" It skips {} with a lease.", counted(count as u64, "key")),
         };
         Ok(writeln!(
             to.err,
-            "{action} deletes {}, overwrites {} and restores {}.{left_out}",
+            "{action} deletes {}, overwrites {} and restores {}.{skipped}",
             counted(self.deleted.len() as u64, "key"),
             self.overwritten.len(),
             self.restored.len()
@@ -206,24 +212,29 @@ fn describe_lease(change: &Change) -> String {
     }
 }
 
-fn list<T>(to: &mut Streams<'_>, verb: &str, items: &[T], text: impl Fn(&T) -> String) -> Outcome {
-    for item in items.iter().take(LISTED) {
+fn print_list<T>(
+    to: &mut Streams<'_>,
+    verb: &str,
+    items: &[T],
+    text: impl Fn(&T) -> String,
+) -> Outcome {
+    for item in items.iter().take(LISTED_KEYS_MAX) {
         writeln!(to.err, "{verb} {}", text(item))?;
     }
-    if let Some(more @ 1..) = items.len().checked_sub(LISTED) {
+    if let Some(more @ 1..) = items.len().checked_sub(LISTED_KEYS_MAX) {
         writeln!(to.err, "… and {verb} {more} more")?;
     }
     Ok(())
 }
 
 /// Undoes all changes, in as few transactions as the limits allow.
-async fn write(client: &Client, changes: &[Change]) -> Outcome {
+async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
     let mut written = 0;
     while written < changes.len() {
         let mut bytes = 0;
-        let fitting = changes[written..].iter().take(KEYS_MAX).take_while(|change| {
+        let fitting = changes[written..].iter().take(TXN_KEYS_MAX).take_while(|change| {
             bytes += 2 * change.key.len() + value_of(&change.before).len();
-            bytes <= BYTES_MAX
+            bytes <= TXN_BYTES_MAX
         });
         let part = &changes[written..written + fitting.count().max(1)];
         let txn = Txn::new().when(part.iter().map(|change| {
@@ -231,10 +242,10 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
             Compare::mod_revision(&change.key).equal(revision)
         }));
         let done = format!("{written} of {} keys were written", changes.len());
-        let response = client
-            .txn(txn.and_then(part.iter().map(undo)))
-            .await
-            .map_err(|error| Failure::from(error).with_more(&format!("Before that, {done}.\n")))?;
+        let response =
+            client.txn(txn.and_then(part.iter().map(undo_op))).await.map_err(|error| {
+                Failure::from(error).append_details(&format!("Before that, {done}.\n"))
+            })?;
         if !response.succeeded {
             return Err(Failure::error(format!(
                 "another client changed a key; {done}: run the command again"
@@ -246,7 +257,7 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
 }
 
 /// Returns the operation that undoes a change.
-fn undo(change: &Change) -> Op {
+fn undo_op(change: &Change) -> Op {
     match &change.before {
         Some(before) => Op::put(&change.key, &before.value, PutOptions::new().lease(before.lease)),
         None => Op::delete(&change.key, DeleteOptions::new()),

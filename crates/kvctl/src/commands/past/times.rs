@@ -9,25 +9,25 @@ use crate::args;
 use crate::failure::Failure;
 
 /// The revision of a new store, before its first write.
-const EMPTY_REVISION: i64 = 1;
+const EMPTY_STORE_REVISION: i64 = 1;
 /// Part of the message for a time that precedes the server's history.
-const BEGINS_LATER: &str = "the history begins later";
+const HISTORY_BEGINS_LATER_TEXT: &str = "the history begins later";
 
-/// Sorted pairs of a revision and its time in seconds since 1970. kvd keeps one-second resolution for a day.
-/// etcd records no times, so its list is empty.
-pub(crate) struct Times(Vec<(i64, i64)>);
+/// Sorted `(revision, Unix time in seconds)` pairs that say when revisions were written. kvd keeps one-second
+/// resolution for a day. etcd records no such times, so the list is empty for etcd.
+pub(crate) struct RevisionTimes(Vec<(i64, i64)>);
 
-impl Times {
+impl RevisionTimes {
     /// Accepts `(revision, seconds)` pairs in any order.
-    pub(crate) fn new(mut times: Vec<(i64, i64)>) -> Times {
+    pub(crate) fn new(mut times: Vec<(i64, i64)>) -> RevisionTimes {
         times.sort_unstable();
         times.dedup();
-        Times(times)
+        RevisionTimes(times)
     }
 
     /// Fetches the times from the server. They are empty for etcd, and after an error.
-    pub(crate) async fn of(client: &Client) -> Times {
-        Times(client.revision_times().await.unwrap_or_default())
+    pub(crate) async fn fetch(client: &Client) -> RevisionTimes {
+        RevisionTimes(client.revision_times().await.unwrap_or_default())
     }
 
     /// Returns the time when a revision was written, as `2026-05-04T12:00:00Z`.
@@ -37,15 +37,15 @@ impl Times {
 
     /// Returns when a revision was written, in seconds since 1970.
     fn seconds(&self, revision: i64) -> Option<i64> {
-        let next = self.0.partition_point(|(noted, _)| *noted <= revision);
+        let next = self.0.partition_point(|(recorded, _)| *recorded <= revision);
         let (_, seconds) = self.0.get(next.checked_sub(1)?)?;
         Some(*seconds)
     }
 
-    /// Returns the last revision that was written up to a time, or 0 for the current one. Returns `None`
-    /// before the first known time.
+    /// Returns the revision that was current at the Unix time `seconds`, or 0 if that is the latest revision.
+    /// Returns `None` if `seconds` precedes the first recorded time.
     pub(crate) fn revision(&self, seconds: i64) -> Option<i64> {
-        let next = self.0.partition_point(|(_, noted)| *noted <= seconds);
+        let next = self.0.partition_point(|(_, recorded)| *recorded <= seconds);
         match (next, self.0.get(next)) {
             (0, _) => None,
             (_, Some((revision, _))) => Some(revision - 1),
@@ -56,22 +56,23 @@ impl Times {
 
 /// Timestamps for watch events: the recorded time for replayed events, and the current time for live ones.
 pub(crate) struct EventTimes {
-    past: Times,
+    past: RevisionTimes,
     until: i64,
 }
 
 impl EventTimes {
-    /// Treats events up to the revision `until` as replayed. With 0, all events are live.
+    /// Creates timestamps that use the server's recorded times for events up to the revision `until`, and the
+    /// current time for later events. If `until` is 0, all events get the current time.
     pub(crate) async fn until(until: i64, client: &Client) -> EventTimes {
         let past = match until {
-            0 => Times(Vec::new()),
-            _ => Times::of(client).await,
+            0 => RevisionTimes(Vec::new()),
+            _ => RevisionTimes::fetch(client).await,
         };
         EventTimes { past, until }
     }
 
     /// Formats an event's time in the local time zone, with the date unless it is today.
-    pub(crate) fn of(&self, revision: i64) -> String {
+    pub(crate) fn format_time(&self, revision: i64) -> String {
         let now = Local::now();
         if revision > self.until {
             return now.format("%H:%M:%S").to_string();
@@ -89,26 +90,27 @@ impl EventTimes {
 
 /// A revision or a time, as the user specified it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Point {
+pub(crate) enum HistoryPoint {
     /// A revision; 0 is the current one.
     Revision(i64),
     Time(DateTime<Utc>),
 }
 
-impl Point {
+impl HistoryPoint {
     /// Parses a command-line argument.
-    pub(crate) fn of(text: &str) -> Result<Point, Failure> {
-        Point::read(text, Local::now()).map_err(|why| Failure::bad_args(format!("{text}: {why}")))
+    pub(crate) fn from_argument(text: &str) -> Result<HistoryPoint, Failure> {
+        HistoryPoint::parse(text, Local::now())
+            .map_err(|why| Failure::bad_args(format!("{text}: {why}")))
     }
 
-    /// Explains how `text` was interpreted, or returns `None` if it is a revision. `revision` is the one that
-    /// was current at that time.
+    /// If the argument `text` is a time, returns a sentence that shows it as a full local date and time.
+    /// Returns `None` if it is a revision. `revision` must be the revision that was current at that time.
     pub(crate) fn explain(&self, text: &str, revision: i64) -> Option<String> {
-        let Point::Time(time) = self else {
+        let HistoryPoint::Time(time) = self else {
             return None;
         };
         let time = time.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S %:z");
-        let emptiness = if revision <= EMPTY_REVISION {
+        let emptiness = if revision <= EMPTY_STORE_REVISION {
             " That is before the store's first revision, so it had no keys."
         } else {
             ""
@@ -118,9 +120,9 @@ impl Point {
 
     /// Parses a revision, a duration before `now`, a time of day within the last 24 hours, or a date and
     /// time.
-    fn read(text: &str, now: DateTime<Local>) -> Result<Point, String> {
+    fn parse(text: &str, now: DateTime<Local>) -> Result<HistoryPoint, String> {
         if text.parse::<i64>().is_ok() {
-            return args::revision(text).map(Point::Revision);
+            return args::parse_revision(text).map(HistoryPoint::Revision);
         }
         if text.starts_with('-') {
             return Err("a duration counts back from now: omit the minus sign".to_owned());
@@ -131,86 +133,96 @@ impl Point {
         if time > now {
             Err("this time is in the future".to_owned())
         } else {
-            Ok(Point::Time(time))
+            Ok(HistoryPoint::Time(time))
         }
     }
 }
 
 /// Returns true if `text` is a time rather than a revision.
 pub(crate) fn is_time(text: &str) -> bool {
-    matches!(Point::of(text), Ok(Point::Time(_)))
+    matches!(HistoryPoint::from_argument(text), Ok(HistoryPoint::Time(_)))
 }
 
-/// Where a [`Point`] lies in the server's history.
+/// The position of a [`HistoryPoint`] in the server's history.
 enum Position {
     /// A revision; 0 is the current one.
     At(i64),
-    /// Before the first recorded time. Holds the oldest readable revision, and its description for messages.
+    /// The requested time precedes the server's history. Contains the oldest readable revision, and a
+    /// description of that revision for messages.
     Before(i64, String),
 }
 
-/// Locates `text` in the server's history. `key` is any key that the user may read.
-async fn find(client: &Client, key: &[u8], text: &str) -> Result<Position, Failure> {
-    let time = match Point::of(text)? {
-        Point::Revision(revision) => return Ok(Position::At(revision)),
-        Point::Time(_) if text == "now" => return Ok(Position::At(0)),
-        Point::Time(time) => time,
+/// Finds the revision that `text`, a revision or a time, refers to. `key` is any key that the user may read;
+/// it is needed for the requests that fetch the current and the compacted revision.
+async fn locate_in_history(client: &Client, key: &[u8], text: &str) -> Result<Position, Failure> {
+    let time = match HistoryPoint::from_argument(text)? {
+        HistoryPoint::Revision(revision) => return Ok(Position::At(revision)),
+        HistoryPoint::Time(_) if text == "now" => return Ok(Position::At(0)),
+        HistoryPoint::Time(time) => time,
     };
-    let times = Times::of(client).await;
+    let times = RevisionTimes::fetch(client).await;
     if let Some(revision) = times.revision(time.timestamp()) {
         return Ok(Position::At(revision));
     }
-    // Distinguishes a server without times from one that does not answer, and from an empty store.
-    if current_revision(client, key).await? <= EMPTY_REVISION {
-        return Ok(Position::At(EMPTY_REVISION));
+    // The server has no recorded time that early. Read the current revision, which reveals an unreachable
+    // server or an empty store.
+    if current_revision(client, key).await? <= EMPTY_STORE_REVISION {
+        return Ok(Position::At(EMPTY_STORE_REVISION));
     }
     let Some((first, _)) = times.0.first() else {
         let message =
             "this server does not record the time of each revision: specify a revision instead";
         return Err(Failure::error(message));
     };
-    let oldest = match oldest(client, non_empty(key)).await {
+    let oldest = match oldest_readable_revision(client, non_empty_key(key)).await {
         // The times go back to the very first write, so the store was empty at the requested time.
-        None if *first <= EMPTY_REVISION + 1 => return Ok(Position::At(EMPTY_REVISION)),
+        None if *first <= EMPTY_STORE_REVISION + 1 => {
+            return Ok(Position::At(EMPTY_STORE_REVISION));
+        }
         compacted => compacted.unwrap_or(*first),
     };
-    // A restored store lacks the times of its first revisions.
+    // The oldest revision may have no recorded time, for example in a restored store.
     let since = times.at(oldest).map(|time| format!(" of {time}"));
     Ok(Position::Before(oldest, format!("revision {oldest}{}", since.unwrap_or_default())))
 }
 
 /// Replaces the empty prefix with the smallest key, because requests cannot have an empty key.
-fn non_empty(key: &[u8]) -> &[u8] {
+fn non_empty_key(key: &[u8]) -> &[u8] {
     if key.is_empty() { b"\0" } else { key }
 }
 
 pub(crate) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
-    let response = client.get(non_empty(key), GetOptions::new().keys_only()).await?;
+    let response = client.get(non_empty_key(key), GetOptions::new().keys_only()).await?;
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
-/// Returns the revision of a point in the history of `key`, which may be a prefix. 0 is the current one.
-pub(crate) async fn revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
-    match find(client, key, text).await? {
+/// Resolves `text`, a revision or a time, to a revision, where 0 means the current one. `key` is any key or
+/// prefix that the user may read.
+pub(crate) async fn resolve_revision(
+    client: &Client,
+    key: &[u8],
+    text: &str,
+) -> Result<i64, Failure> {
+    match locate_in_history(client, key, text).await? {
         Position::At(revision) => Ok(revision),
         Position::Before(_, oldest) => Err(Failure {
             is_before_history: true,
             ..Failure::error(format!(
-                "{text}: {BEGINS_LATER}, with {oldest}: specify that revision or a later one"
+                "{text}: {HISTORY_BEGINS_LATER_TEXT}, with {oldest}: specify that revision or a later one"
             ))
         }),
     }
 }
 
-/// Like [`revision`], for a point that will be compared with the current state. Refuses the argument `0`, and
-/// never returns 0.
+/// Like [`resolve_revision`], but rejects the argument `0`, and returns the current revision's actual number
+/// instead of 0.
 pub(crate) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
     if text.parse::<i64>() == Ok(0) {
         return Err(Failure::bad_args(
             "0 means the current revision: specify an earlier revision, or a time such as 10m",
         ));
     }
-    match revision(client, key, text).await? {
+    match resolve_revision(client, key, text).await? {
         0 => current_revision(client, key).await,
         revision => Ok(revision),
     }
@@ -225,26 +237,30 @@ pub(crate) async fn past_or_oldest_revision(
     if !is_time(text) {
         return Ok((past_revision(client, key, text).await?, None));
     }
-    let (first, name) = match find(client, key, text).await? {
+    let (first, name) = match locate_in_history(client, key, text).await? {
         Position::Before(first, name) => (first, name),
         Position::At(0) => return Ok((current_revision(client, key).await?, None)),
-        // The server may know the time of a compacted revision.
-        Position::At(revision) => match oldest(client, non_empty(key)).await {
-            Some(first) if first > revision => (first, format!("revision {first}")),
-            _ => return Ok((revision, None)),
-        },
+        // The server may have compacted a revision whose time it still knows, so check that the revision is
+        // readable.
+        Position::At(revision) => {
+            match oldest_readable_revision(client, non_empty_key(key)).await {
+                Some(first) if first > revision => (first, format!("revision {first}")),
+                _ => return Ok((revision, None)),
+            }
+        }
     };
-    let remark =
-        format!("{text}: {BEGINS_LATER}, so these are the changes since the oldest {name}.");
+    let remark = format!(
+        "{text}: {HISTORY_BEGINS_LATER_TEXT}, so these are the changes since the oldest {name}."
+    );
     Ok((first, Some(remark)))
 }
 
-/// Returns the revision that was current at a time, or `None` if the history begins later.
+/// Returns the revision that was current at `time`, or `None` if `time` precedes the server's history.
 pub(crate) async fn revision_to_compact(
     client: &Client,
     time: &str,
 ) -> Result<Option<i64>, Failure> {
-    Ok(match find(client, b"", time).await? {
+    Ok(match locate_in_history(client, b"", time).await? {
         Position::At(0) => Some(current_revision(client, b"").await?),
         Position::At(revision) => Some(revision),
         Position::Before(..) => None,
@@ -253,10 +269,10 @@ pub(crate) async fn revision_to_compact(
 
 /// Returns the compacted revision, which is the oldest that can be read. Returns `None` if the store was
 /// never compacted, or if the revision cannot be determined.
-async fn oldest(client: &Client, key: &[u8]) -> Option<i64> {
-    let first = GetOptions::new().keys_only().revision(EMPTY_REVISION);
+async fn oldest_readable_revision(client: &Client, key: &[u8]) -> Option<i64> {
+    let first = GetOptions::new().keys_only().revision(EMPTY_STORE_REVISION);
     client.get(key, first).await.err()?;
-    match replay(client, key, EMPTY_REVISION).await {
+    match replay(client, key, EMPTY_STORE_REVISION).await {
         Err(Error::WatchCanceled { compact_revision, .. }) if compact_revision > 0 => {
             Some(compact_revision)
         }
@@ -272,7 +288,7 @@ mod tests {
 
     #[test]
     fn times_and_revisions_are_translated() {
-        let times = Times(vec![(5, 1000), (9, 1020)]);
+        let times = RevisionTimes(vec![(5, 1000), (9, 1020)]);
         assert_eq!(times.revision(999), None);
         assert_eq!(times.revision(1000), Some(8));
         assert_eq!(times.revision(1019), Some(8));
@@ -283,26 +299,26 @@ mod tests {
 
     #[test]
     fn old_events_have_the_time_of_their_revision() {
-        let times = EventTimes { past: Times(vec![(5, 1000), (9, 1020)]), until: 9 };
+        let times = EventTimes { past: RevisionTimes(vec![(5, 1000), (9, 1020)]), until: 9 };
         let old = DateTime::from_timestamp(1000, 0)
             .expect("a time")
             .with_timezone(&Local)
             .format("%Y-%m-%d %H:%M:%S");
-        assert_eq!(times.of(8), old.to_string());
-        assert_eq!(times.of(4), "--:--:--");
-        assert_eq!(times.of(10).len(), "07:00:00".len());
+        assert_eq!(times.format_time(8), old.to_string());
+        assert_eq!(times.format_time(4), "--:--:--");
+        assert_eq!(times.format_time(10).len(), "07:00:00".len());
     }
 
     #[test]
     fn points_are_revisions_durations_and_times() {
         let now = Local.with_ymd_and_hms(2026, 5, 4, 12, 0, 0).unwrap();
-        let read = |text| Point::read(text, now);
+        let read = |text| HistoryPoint::parse(text, now);
         let local = |day, hour| {
             let time = Local.with_ymd_and_hms(2026, 5, day, hour, 0, 0).unwrap();
-            Ok(Point::Time(time.to_utc()))
+            Ok(HistoryPoint::Time(time.to_utc()))
         };
-        assert_eq!(read("0"), Ok(Point::Revision(0)));
-        assert_eq!(read("12"), Ok(Point::Revision(12)));
+        assert_eq!(read("0"), Ok(HistoryPoint::Revision(0)));
+        assert_eq!(read("12"), Ok(HistoryPoint::Revision(12)));
         assert_eq!(read("2h"), local(4, 10));
         assert_eq!(read("2h ago"), local(4, 10));
         assert_eq!(read("3d"), local(1, 12));
@@ -316,7 +332,7 @@ mod tests {
             "2026-05-01 06:00:00",
             "2026-05-01T08:00:00+02:00",
         ] {
-            assert_eq!(read(text), Ok(Point::Time(utc)), "{text}");
+            assert_eq!(read(text), Ok(HistoryPoint::Time(utc)), "{text}");
         }
         for text in ["-1", "-10m", "2099-01-01T00:00:00", "yesterday", ""] {
             assert!(read(text).is_err(), "{text}");

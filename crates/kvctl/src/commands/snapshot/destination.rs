@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The destination of a snapshot.
 pub(super) enum Destination {
-    /// A file that is replaced by its complete `part`.
+    /// A regular file. The snapshot is written to `part`, which is then renamed to `path`.
     File { path: PathBuf, part: PathBuf },
     /// A named pipe, whose reader may open it later.
     Pipe(PathBuf),
@@ -37,7 +37,7 @@ impl Destination {
     /// Returns the destination that a path names.
     ///
     /// Fails if the path is a folder, a disk or a socket.
-    pub(super) fn of(path: &Path) -> Result<Destination, String> {
+    pub(super) fn from_path(path: &Path) -> Result<Destination, String> {
         let refused = |why: &str| Err(format!("{} is {why}: specify a file", path.display()));
         // If the path cannot be examined, opening it will report the reason.
         let Ok(metadata) = blocking::metadata(path) else {
@@ -46,7 +46,7 @@ impl Destination {
         let kind = metadata.file_type();
         if kind.is_fifo() {
             Ok(Destination::Pipe(path.to_owned()))
-        } else if is_output(&metadata) {
+        } else if is_stdout(&metadata) {
             Ok(Destination::Output)
         } else if kind.is_dir() {
             refused("a folder")
@@ -74,24 +74,24 @@ impl Destination {
     }
 
     /// Opens the destination. Waits for the reader of a pipe.
-    pub(super) async fn open(&self) -> Result<Opened, String> {
+    pub(super) async fn open(&self) -> Result<Sink, String> {
         let mut options = OpenOptions::new();
         options.write(true);
         let (path, opened) = match self {
             Destination::File { part, .. } => {
                 options.create(true).truncate(true).mode(0o600);
-                (part.as_path(), options.open(part).await.map(Opened::File))
+                (part.as_path(), options.open(part).await.map(Sink::File))
             }
             Destination::Device(path) => {
-                (path.as_path(), options.open(path).await.map(Opened::stream))
+                (path.as_path(), options.open(path).await.map(Sink::stream))
             }
-            Destination::Pipe(path) => (path.as_path(), open_pipe(path).await.map(Opened::stream)),
+            Destination::Pipe(path) => (path.as_path(), open_pipe(path).await.map(Sink::stream)),
             Destination::Output => {
                 let output = io::stdout()
                     .as_fd()
                     .try_clone_to_owned()
                     .map(|output| File::from_std(output.into()));
-                (Path::new("standard output"), output.map(Opened::stream))
+                (Path::new("standard output"), output.map(Sink::stream))
             }
         };
         opened.map_err(|error| {
@@ -125,7 +125,7 @@ impl Destination {
     }
 }
 
-fn is_output(metadata: &Metadata) -> bool {
+fn is_stdout(metadata: &Metadata) -> bool {
     io::stdout()
         .as_fd()
         .try_clone_to_owned()
@@ -146,28 +146,28 @@ async fn open_pipe(path: &Path) -> io::Result<pipe::Sender> {
 }
 
 /// An open destination.
-pub(super) enum Opened {
+pub(super) enum Sink {
     File(File),
     Stream(Box<dyn AsyncWrite + Unpin>),
 }
 
-impl Opened {
-    fn stream(stream: impl AsyncWrite + Unpin + 'static) -> Opened {
-        Opened::Stream(Box::new(stream))
+impl Sink {
+    fn stream(stream: impl AsyncWrite + Unpin + 'static) -> Sink {
+        Sink::Stream(Box::new(stream))
     }
 
     pub(super) async fn write(&mut self, piece: &[u8]) -> io::Result<()> {
         match self {
-            Opened::File(file) => file.write_all(piece).await,
-            Opened::Stream(stream) => stream.write_all(piece).await,
+            Sink::File(file) => file.write_all(piece).await,
+            Sink::Stream(stream) => stream.write_all(piece).await,
         }
     }
 
     /// Waits until everything is written, and for a file until it is on disk.
     pub(super) async fn finish(mut self) -> io::Result<()> {
         match &mut self {
-            Opened::File(file) => file.sync_all().await,
-            Opened::Stream(stream) => stream.flush().await,
+            Sink::File(file) => file.sync_all().await,
+            Sink::Stream(stream) => stream.flush().await,
         }
     }
 }

@@ -16,13 +16,13 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 use super::Session;
-use super::destination::{Destination, Opened};
+use super::destination::{Destination, Sink};
 use crate::args::Globals;
 use crate::commands::progress;
 use crate::failure::{self, Diagnosis, Failure, Outcome};
 use crate::print::Streams;
 
-/// The hint for a member that has lost its quorum, where logging in is impossible.
+/// The hint after a timeout. The cluster may have lost its quorum, which makes logging in impossible.
 const OFFLINE_HINT: &str =
     "To save a stopped member without a login, run `kvutl snapshot save FILE --data-dir=DIR`.\n";
 
@@ -36,22 +36,22 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
         let endpoints = endpoints.join(" ");
         let message =
             format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
-        return Err(interrupted(message));
+        return Err(interrupted_failure(message));
     }
-    let destination = Destination::of(Path::new(path)).map_err(interrupted)?;
-    let saving = fetch(&session.client, &destination);
+    let destination = Destination::from_path(Path::new(path)).map_err(interrupted_failure)?;
+    let saving = fetch_snapshot(&session.client, &destination);
     let saved = match globals.given_command_timeout() {
         None => saving.await,
-        Some(limit) => timed(limit, saving).await,
+        Some(limit) => with_time_limit(limit, saving).await,
     };
     let version = match saved {
         Ok(version) => version,
         Err(mut failure) => {
-            if failure.diagnosis == Some(Diagnosis::Silent) {
+            if failure.diagnosis == Some(Diagnosis::Timeout) {
                 failure.details.insert_str(0, OFFLINE_HINT);
             }
-            let left = destination.discard().await;
-            return Err(failure.with_more(&left.unwrap_or_default()));
+            let cleanup_error = destination.discard().await;
+            return Err(failure.append_details(&cleanup_error.unwrap_or_default()));
         }
     };
     let messages: &mut dyn Write = if destination.is_stream() { to.err } else { to.out };
@@ -62,37 +62,37 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
     Ok(())
 }
 
-async fn timed(
+async fn with_time_limit(
     limit: Duration,
     saving: impl Future<Output = Result<String, Failure>>,
 ) -> Result<String, Failure> {
     timeout(limit, saving)
         .await
-        .unwrap_or_else(|_| Err(interrupted("context deadline exceeded".to_owned())))
+        .unwrap_or_else(|_| Err(interrupted_failure("context deadline exceeded".to_owned())))
 }
 
 /// Fetches a snapshot into `destination`. Returns the server's version.
-async fn fetch(client: &Client, destination: &Destination) -> Result<String, Failure> {
-    let opened = destination.open().await.map_err(interrupted)?;
-    let snapshot = client.snapshot().await.map_err(lost)?;
+async fn fetch_snapshot(client: &Client, destination: &Destination) -> Result<String, Failure> {
+    let sink = destination.open().await.map_err(interrupted_failure)?;
+    let snapshot = client.snapshot().await.map_err(transfer_failure)?;
     let version = snapshot.version().to_owned();
-    write(snapshot, opened).await?;
-    destination.complete().map_err(interrupted)?;
+    write_and_verify(snapshot, sink).await?;
+    destination.complete().map_err(interrupted_failure)?;
     Ok(version)
 }
 
 /// Writes the snapshot and checks the hash at its end.
-async fn write(mut snapshot: Snapshot, mut opened: Opened) -> Outcome {
-    let bar = progress::of_bytes(snapshot.size());
+async fn write_and_verify(mut snapshot: Snapshot, mut sink: Sink) -> Outcome {
+    let bar = progress::byte_progress_bar(snapshot.size());
     let mut hasher = Sha256::new();
-    // The last bytes may be the hash, so they are hashed only when more bytes follow.
+    // The stream ends with its own SHA-256, which must not be hashed. `tail` holds back the last `HASH_BYTES`
+    // bytes received.
     let mut tail: Vec<u8> = Vec::new();
     let mut bytes = 0;
-    while let Some(piece) = snapshot.next().await.map_err(lost)? {
-        opened
-            .write(&piece)
+    while let Some(piece) = snapshot.next().await.map_err(transfer_failure)? {
+        sink.write(&piece)
             .await
-            .map_err(|err| interrupted(format!("could not write snapshot: {err}")))?;
+            .map_err(|err| interrupted_failure(format!("could not write snapshot: {err}")))?;
         bytes += piece.len() as u64;
         bar.set_position(bytes);
         tail.extend_from_slice(&piece);
@@ -103,20 +103,22 @@ async fn write(mut snapshot: Snapshot, mut opened: Opened) -> Outcome {
     bar.finish_and_clear();
     if !has_hash(bytes) {
         let message = format!("sha256 checksum not found [bytes: {bytes}]");
-        return Err(interrupted(message));
+        return Err(interrupted_failure(message));
     }
     let hash = hasher.finalize();
     if hash[..] != tail[..] {
-        let differ = kvd_bbolt::Error::hash(&tail, &hash);
-        return Err(interrupted(differ.to_string()));
+        let mismatch = kvd_bbolt::Error::hash(&tail, &hash);
+        return Err(interrupted_failure(mismatch.to_string()));
     }
-    opened.finish().await.map_err(|err| interrupted(format!("could not fsync snapshot: {err}")))
+    sink.finish()
+        .await
+        .map_err(|err| interrupted_failure(format!("could not fsync snapshot: {err}")))
 }
 
-fn lost(error: kvd_client::Error) -> Failure {
+fn transfer_failure(error: kvd_client::Error) -> Failure {
     Failure { code: failure::INTERRUPTED, ..Failure::from(error) }
 }
 
-fn interrupted(message: String) -> Failure {
+fn interrupted_failure(message: String) -> Failure {
     Failure::new(failure::INTERRUPTED, message)
 }

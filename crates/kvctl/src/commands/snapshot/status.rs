@@ -10,7 +10,7 @@ use kvd_bbolt::{Error, SnapshotFile, SnapshotStatus};
 
 use crate::failure::Failure;
 
-/// Reads the whole file, which takes a while for a large one.
+/// Returns a snapshot file's statistics. Blocks while it reads the whole file.
 pub(super) fn status(path: &str) -> Result<SnapshotStatus, Failure> {
     read_status(Path::new(path)).map_err(|error| match error {
         Error::File { source, .. } => Failure::error(format!("stat {path}: {}", os_error(&source))),

@@ -13,20 +13,20 @@ use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::{self, Contact};
 use crate::failure::Failure;
 
-const STARTED: &str = "grpc_server_started_total";
-const METHOD: &str = "grpc_method";
-const EVENTS: &str = "etcd_debugging_mvcc_events_total";
-const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
-const KEYS: &str = "etcd_debugging_mvcc_keys_total";
+const CALLS_STARTED_METRIC: &str = "grpc_server_started_total";
+const METHOD_LABEL: &str = "grpc_method";
+const EVENTS_METRIC: &str = "etcd_debugging_mvcc_events_total";
+const WATCHERS_METRIC: &str = "etcd_debugging_mvcc_watcher_total";
+const KEYS_METRIC: &str = "etcd_debugging_mvcc_keys_total";
 
 /// The responses of all members at one time.
 pub(super) struct Sample {
     at: Instant,
-    members: Vec<(Contact, Option<Figures>)>,
+    members: Vec<(Contact, Option<MemberSample>)>,
     load: Load,
 }
 
-struct Figures {
+struct MemberSample {
     status: StatusResponse,
     metrics: Metrics,
 }
@@ -34,17 +34,17 @@ struct Figures {
 impl Sample {
     /// Takes a sample from all members.
     pub(super) async fn take(client: &Client) -> Result<Sample, Failure> {
-        let contacts = roster::contacts(client).await?;
-        let questions = contacts.iter().map(|contact| async {
-            Some(Figures {
+        let contacts = roster::contact_members(client).await?;
+        let requests = contacts.iter().map(|contact| async {
+            Some(MemberSample {
                 status: contact.status()?.clone(),
                 metrics: contact.metrics(client).await,
             })
         });
-        let figures = tasks::join_all(questions).await;
+        let figures = tasks::join_all(requests).await;
         Ok(Sample {
             at: Instant::now(),
-            load: roster::load(client, &contacts).await,
+            load: roster::fetch_cluster_load(client, &contacts).await,
             members: contacts.into_iter().zip(figures).collect(),
         })
     }
@@ -58,7 +58,7 @@ pub(super) struct Overview {
     pub(super) keys: u64,
     pub(super) watchers: u64,
     pub(super) members: Vec<MemberRow>,
-    /// Calls by RPC, busiest first.
+    /// Calls per second for each gRPC method, busiest first.
     pub(super) calls: Vec<(String, f64)>,
     #[serde(flatten)]
     pub(super) load: Load,
@@ -68,7 +68,7 @@ pub(super) struct Overview {
 pub(super) struct MemberRow {
     pub(super) name: String,
     pub(super) role: &'static str,
-    /// Why the member does not respond, or the errors that it reports.
+    /// The reason why the member does not respond, or the errors that it reports.
     pub(super) problem: Option<String>,
     pub(super) lag: u64,
     pub(super) store_bytes: i64,
@@ -106,8 +106,8 @@ impl Overview {
             let status = &response.status;
             let revision = status.header.as_ref().map_or(0, |header| header.revision);
             overview.revision = overview.revision.max(revision);
-            overview.keys = overview.keys.max(response.metrics.sum(KEYS) as u64);
-            overview.watchers += response.metrics.sum(WATCHERS) as u64;
+            overview.keys = overview.keys.max(response.metrics.sum(KEYS_METRIC) as u64);
+            overview.watchers += response.metrics.sum(WATCHERS_METRIC) as u64;
         }
         overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
         overview.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
@@ -137,19 +137,19 @@ fn unreachable_row(contact: &Contact) -> MemberRow {
 
 /// A member's previous sample, and the time since then.
 struct Rates<'a> {
-    earlier: Option<&'a Figures>,
+    earlier: Option<&'a MemberSample>,
     seconds: f64,
 }
 
 impl Rates<'_> {
     /// Returns a counter's increase per second, or 0 without a previous sample or after a restart.
-    fn of(&self, now: f64, before: Option<f64>) -> f64 {
+    fn per_second(&self, now: f64, before: Option<f64>) -> f64 {
         before.map_or(0.0, |before| (now - before).max(0.0) / self.seconds)
     }
 }
 
-impl Figures {
-    /// Returns a member's row, and adds its calls to the cluster's totals.
+impl MemberSample {
+    /// Returns the member's table row, and adds its per-method call rates to the cluster totals in `calls`.
     fn row(
         &self,
         member: &Member,
@@ -161,10 +161,11 @@ impl Figures {
         let status = &self.status;
         let mut all = 0.0;
         let earlier = rates.earlier.map(|earlier| &earlier.metrics);
-        let counts = earlier.map(|metrics| metrics.by(STARTED, METHOD));
-        for (method, count) in self.metrics.by(STARTED, METHOD) {
+        let counts =
+            earlier.map(|metrics| metrics.sums_by_label(CALLS_STARTED_METRIC, METHOD_LABEL));
+        for (method, count) in self.metrics.sums_by_label(CALLS_STARTED_METRIC, METHOD_LABEL) {
             let before = counts.as_ref().map(|counts| counts.get(&method).copied().unwrap_or(0.0));
-            let rate = rates.of(count, before);
+            let rate = rates.per_second(count, before);
             all += rate;
             *calls.entry(method).or_default() += rate;
         }
@@ -180,7 +181,10 @@ impl Figures {
             store_bytes: status.db_size,
             quota_bytes: status.db_size_quota,
             calls: all,
-            events: rates.of(self.metrics.sum(EVENTS), earlier.map(|metrics| metrics.sum(EVENTS))),
+            events: rates.per_second(
+                self.metrics.sum(EVENTS_METRIC),
+                earlier.map(|metrics| metrics.sum(EVENTS_METRIC)),
+            ),
         }
     }
 }

@@ -16,75 +16,76 @@ use ratatui::widgets::{Row, Table, Widget};
 use super::cluster::{MemberRow, Overview};
 
 /// The width of output that is not for a terminal, and the minimum width for side-by-side tables.
-const WIDTH: u16 = 120;
-const ROWS_MAX: usize = 10;
+const WIDE_LAYOUT_COLUMNS: u16 = 120;
+const LOAD_ROWS_MAX: usize = 10;
 /// Lines of a table besides its rows: the header and a blank line.
 const TABLE_MARGIN: usize = 2;
 /// Numeric columns are hidden to make room for names of up to this width, which fits an IPv6 address.
 const NAME_WIDTH_MAX: usize = 40;
-/// The columns of figures in a load table, with their widths.
-const FIGURES: [(&str, u16); 6] =
+/// The titles and widths of the numeric columns in the prefix, client and user tables.
+const LOAD_COLUMNS: [(&str, u16); 6] =
     [("READS/S", 8), ("WRITES/S", 9), ("EVENTS/S", 9), ("BYTES/S", 10), ("MS", 6), ("ERRORS/S", 8)];
 /// The columns that a narrow terminal may hide, the least important first.
-const OPTIONAL_FIGURES: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
+const OPTIONAL_LOAD_COLUMNS: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
 
-/// Draws into `area`.
+/// Draws the summary line and all tables into `area`.
 pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     let [summary_area, members, rest] = Layout::vertical([
         Constraint::Length(2),
-        fit_rows(overview.members.len()),
+        table_height(overview.members.len()),
         Constraint::Fill(1),
     ])
     .areas(area);
-    summary(overview).render(summary_area, buffer);
+    summary_line(overview).render(summary_area, buffer);
     members_table(&overview.members, area.width).render(members, buffer);
     let loads = [
         ("PREFIX", &overview.load.prefixes),
         ("CLIENT", &overview.load.addresses),
         ("USER", &overview.load.users),
     ];
-    let [prefixes, addresses, users] = loads.map(|(_, rows)| rows.len().clamp(1, ROWS_MAX));
-    let (calls, load_areas, hidden) = if area.width >= WIDTH {
+    let [prefixes, addresses, users] = loads.map(|(_, rows)| rows.len().clamp(1, LOAD_ROWS_MAX));
+    let (calls, load_areas, hidden) = if area.width >= WIDE_LAYOUT_COLUMNS {
         let [calls, right] =
             Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(rest);
-        (calls, stack([prefixes, addresses, users], right), &[][..])
+        (calls, stack_tables([prefixes, addresses, users], right), &[][..])
     } else {
         let [load_areas @ .., calls] =
-            stack([prefixes, addresses, users, overview.calls.len()], rest);
-        let rows = loads.iter().flat_map(|(_, rows)| rows.iter().take(ROWS_MAX));
-        (calls, load_areas, hidden_figures(rows, area.width))
+            stack_tables([prefixes, addresses, users, overview.calls.len()], rest);
+        let rows = loads.iter().flat_map(|(_, rows)| rows.iter().take(LOAD_ROWS_MAX));
+        (calls, load_areas, hidden_load_columns(rows, area.width))
     };
     calls_table(&overview.calls).render(calls, buffer);
     for ((kind, rows), mut area) in loads.into_iter().zip(load_areas) {
         if usize::from(area.height) > TABLE_MARGIN {
-            // Keeps the blank line below a table that was shortened.
+            // Keep the blank line below a table even if its rows do not all fit.
             area.height -= 1;
         }
         load_table(kind, rows, hidden).render(area, buffer);
     }
 }
 
-/// Stacks tables with these numbers of rows, and shortens the longest until all fit.
-fn stack<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
+/// Splits `area` vertically among tables whose row counts are `rows`. Shortens the longest table until all
+/// fit.
+fn stack_tables<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
     let room = usize::from(area.height).saturating_sub(N * TABLE_MARGIN);
     while rows.iter().sum::<usize>() > room
         && let Some(longest) = rows.iter_mut().max()
     {
         *longest -= 1;
     }
-    Layout::vertical(rows.map(fit_rows)).areas(area)
+    Layout::vertical(rows.map(table_height)).areas(area)
 }
 
-fn fit_rows(count: usize) -> Constraint {
-    length(count + TABLE_MARGIN)
+fn table_height(count: usize) -> Constraint {
+    length_constraint(count + TABLE_MARGIN)
 }
 
-fn length(cells: usize) -> Constraint {
+fn length_constraint(cells: usize) -> Constraint {
     Constraint::Length(u16::try_from(cells).unwrap_or(u16::MAX))
 }
 
 /// Returns the columns to hide so that the names of `rows` fit into a table of this `width`.
-fn hidden_figures<'r>(
+fn hidden_load_columns<'r>(
     rows: impl Iterator<Item = &'r LoadRow>,
     width: u16,
 ) -> &'static [&'static str] {
@@ -92,9 +93,9 @@ fn hidden_figures<'r>(
         .map(|row| Line::raw(&row.name).width())
         .fold("PREFIX".len(), usize::max)
         .min(NAME_WIDTH_MAX);
-    for count in 0..OPTIONAL_FIGURES.len() {
-        let hidden = &OPTIONAL_FIGURES[..count];
-        let figures_width: u16 = FIGURES
+    for count in 0..OPTIONAL_LOAD_COLUMNS.len() {
+        let hidden = &OPTIONAL_LOAD_COLUMNS[..count];
+        let figures_width: u16 = LOAD_COLUMNS
             .iter()
             .filter(|(title, _)| !hidden.contains(title))
             .map(|(_, width)| width + 1)
@@ -103,16 +104,16 @@ fn hidden_figures<'r>(
             return hidden;
         }
     }
-    &OPTIONAL_FIGURES
+    &OPTIONAL_LOAD_COLUMNS
 }
 
 /// Returns the overview as lines of text.
-pub(super) fn text(overview: &Overview) -> String {
+pub(super) fn overview_text(overview: &Overview) -> String {
     let loads = [&overview.load.prefixes, &overview.load.addresses, &overview.load.users]
-        .map(|rows| rows.len().clamp(1, ROWS_MAX) + TABLE_MARGIN);
+        .map(|rows| rows.len().clamp(1, LOAD_ROWS_MAX) + TABLE_MARGIN);
     let right: usize = loads.iter().sum();
     let height = 2 + overview.members.len() + 2 + right.max(overview.calls.len() + 2);
-    render(overview, WIDTH, u16::try_from(height).unwrap_or(u16::MAX))
+    render(overview, WIDE_LAYOUT_COLUMNS, u16::try_from(height).unwrap_or(u16::MAX))
 }
 
 fn render(overview: &Overview, width: u16, height: u16) -> String {
@@ -127,7 +128,7 @@ fn render(overview: &Overview, width: u16, height: u16) -> String {
     format!("{}\n", text.trim_end())
 }
 
-fn summary(overview: &Overview) -> Line<'_> {
+fn summary_line(overview: &Overview) -> Line<'_> {
     let answering = overview.members.iter().filter(|it| it.role != "unknown");
     let leader = overview.leader.as_deref().unwrap_or("none");
     Line::from(format!(
@@ -167,57 +168,57 @@ fn members_table(members: &[MemberRow], width: u16) -> Table<'_> {
             member.role.to_owned(),
             usage,
             member.lag.to_string(),
-            rate(member.calls),
-            rate(member.events),
+            format_rate(member.calls),
+            format_rate(member.events),
             problem,
         ])
         .style(style)
     });
-    let widths = if width >= WIDTH {
+    let widths = if width >= WIDE_LAYOUT_COLUMNS {
         [16, 10, 22, 8, 9, 9]
     } else {
-        // Leaves room for the problem.
+        // Use narrower columns, to leave room for the description of a member's problem.
         let name_width = members.iter().map(|it| Line::raw(&it.name).width()).max();
         [name_width.unwrap_or(0).clamp(6, 16), 9, 22, 7, 7, 8]
     };
-    let widths = widths.map(length).into_iter().chain([Constraint::Fill(1)]);
+    let widths = widths.map(length_constraint).into_iter().chain([Constraint::Fill(1)]);
     Table::new(rows, widths)
         .header(header_row(["MEMBER", "ROLE", "STORE", "LAG", "CALLS/S", "EVENTS/S", ""]))
 }
 
 fn calls_table(calls: &[(String, f64)]) -> Table<'_> {
-    let rows = calls.iter().map(|(name, calls)| Row::new([name.clone(), rate(*calls)]));
+    let rows = calls.iter().map(|(name, calls)| Row::new([name.clone(), format_rate(*calls)]));
     let widths = [Constraint::Length(18), Constraint::Length(8)];
     Table::new(rows, widths).header(header_row(["CALL", "/S"]))
 }
 
 fn load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
-    let rows = loads.iter().take(ROWS_MAX).map(|load| {
+    let rows = loads.iter().take(LOAD_ROWS_MAX).map(|load| {
         let name = match &load.name[..] {
             "" => "-".to_owned(),
             name => name.to_owned(),
         };
         let bytes = size(load.bytes as u64);
         let figures = [
-            rate(load.reads),
-            rate(load.writes),
-            rate(load.events),
+            format_rate(load.reads),
+            format_rate(load.writes),
+            format_rate(load.events),
             bytes,
-            load.latency_ms.map_or_else(|| "-".to_owned(), rate),
-            rate(load.errors),
+            load.latency_ms.map_or_else(|| "-".to_owned(), format_rate),
+            format_rate(load.errors),
         ];
         let shown =
-            figures.into_iter().zip(FIGURES).filter(|(_, (title, _))| !hidden.contains(title));
+            figures.into_iter().zip(LOAD_COLUMNS).filter(|(_, (title, _))| !hidden.contains(title));
         Row::new(once(name).chain(shown.map(|(figure, _)| figure)))
     });
-    let shown = FIGURES.into_iter().filter(|(title, _)| !hidden.contains(title));
+    let shown = LOAD_COLUMNS.into_iter().filter(|(title, _)| !hidden.contains(title));
     let widths = shown.clone().map(|(_, width)| Constraint::Length(width));
     Table::new(rows, once(Constraint::Fill(1)).chain(widths))
         .header(header_row(once(kind).chain(shown.map(|(title, _)| title))))
 }
 
 /// Formats a rate, with one decimal place if it is below ten.
-fn rate(value: f64) -> String {
+fn format_rate(value: f64) -> String {
     match value {
         0.0 => "0".to_owned(),
         small if small < 9.95 => format!("{small:.1}"),
@@ -268,7 +269,7 @@ mod tests {
                 addresses: vec![load("10.0.0.7", 1.5)],
             },
         };
-        assert_eq!(text(&overview), include_str!("picture.txt"));
+        assert_eq!(overview_text(&overview), include_str!("picture.txt"));
 
         let address = "2001:db8:1111:2222:3333:4444:5555:6666";
         let busy = Overview {
@@ -280,7 +281,7 @@ mod tests {
             },
             ..overview
         };
-        for width in 60..WIDTH {
+        for width in 60..WIDE_LAYOUT_COLUMNS {
             let screen = render(&busy, width, 24);
             for text in ["/registry/pods/", address, "alice", "Range", "WRITES/S"] {
                 assert!(screen.contains(text), "{text} is missing:\n{screen}");

@@ -26,8 +26,11 @@ pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Stream
     let mut leases: HashMap<i64, i64> = HashMap::new();
     let mut keys = 0;
     // On a terminal, the output itself shows the progress.
-    let bar =
-        if std::io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::of_keys() };
+    let bar = if std::io::stdout().is_terminal() {
+        ProgressBar::hidden()
+    } else {
+        progress::key_progress_bar()
+    };
     loop {
         let page = pages.next().await?;
         if page.is_empty() {

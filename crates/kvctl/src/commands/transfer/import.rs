@@ -13,7 +13,7 @@ use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
 
-use super::records::{Record, Records, invalid};
+use super::records::{Record, Records, invalid_line_failure};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
 use crate::commands::output::{confirm, excerpt, notify_of_keys};
@@ -23,51 +23,52 @@ use crate::print::Streams;
 
 const CONCURRENT_REQUESTS: usize = 64;
 
-/// The outcome for one pair.
-enum Written {
-    /// The key was written. Holds the key if it was written without its lease.
+/// The result of importing one key.
+enum WriteOutcome {
+    /// The key did not exist and was written. Contains the key if the input gave it a lease that was not
+    /// imported.
     New(Option<Vec<u8>>),
     Same,
     /// The key exists with a different value, which was kept.
-    Other(Record),
+    Conflict(Record),
 }
 
-/// The outcome for all pairs.
+/// The totals of an import, and the keys that the user must be told about.
 #[derive(Default)]
-struct Tally {
+struct ImportCounts {
     new: u64,
     same: u64,
-    /// Pairs whose keys have another value.
-    others: Vec<Record>,
-    /// Keys that were skipped, because their lease had ended at the export.
+    /// Pairs whose keys already exist with a different value.
+    conflicts: Vec<Record>,
+    /// Keys that were skipped, because their lease had already expired when they were exported.
     expired: Vec<Vec<u8>>,
     /// Keys that had a lease, in the input or in the store, and were written without one.
     unleased: Vec<Vec<u8>>,
-    /// Keys that had flags in Consul.
+    /// Keys that had a non-zero `flags` field in Consul's export, which kvd does not store.
     flagged: Vec<Vec<u8>>,
 }
 
-impl Tally {
-    fn add(&mut self, written: Written) {
+impl ImportCounts {
+    fn add(&mut self, written: WriteOutcome) {
         match written {
-            Written::New(unleased) => {
+            WriteOutcome::New(unleased) => {
                 self.new += 1;
                 self.unleased.extend(unleased);
             }
-            Written::Same => self.same += 1,
-            Written::Other(pair) => self.others.push(pair),
+            WriteOutcome::Same => self.same += 1,
+            WriteOutcome::Conflict(pair) => self.conflicts.push(pair),
         }
     }
 }
 
-type InFlight = JoinSet<kvd_client::Result<Written>>;
+type InFlight = JoinSet<kvd_client::Result<WriteOutcome>>;
 
 pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Streams<'_>) -> Outcome {
-    let input = Records::new(input(&args.words)?, args.encoding)?;
+    let input = Records::new(open_input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let Tally { new, same, others, expired, mut unleased, flagged } =
-        write_new(client, input).await?;
+    let ImportCounts { new, same, conflicts, expired, mut unleased, flagged } =
+        write_absent_keys(client, input).await?;
     notify_of_keys(
         to,
         &expired,
@@ -79,11 +80,11 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
         "had a lease without \"ttl\", and will not expire",
     )?;
     notify_of_keys(to, &flagged, "had Consul flags, which kvd does not store")?;
-    let replaced = others.len();
-    if !others.is_empty() {
-        let keys = counted(others.len() as u64, "key");
+    let replaced = conflicts.len();
+    if !conflicts.is_empty() {
+        let keys = counted(conflicts.len() as u64, "key");
         let examples =
-            others.iter().take(3).map(|pair| excerpt(&pair.key)).collect::<Vec<_>>().join(", ");
+            conflicts.iter().take(3).map(|pair| excerpt(&pair.key)).collect::<Vec<_>>().join(", ");
         let question =
             format!("Found {keys} with a different value, such as {examples}. Overwrite?");
         if !args.overwrite && !confirm(&globals.with_profile(&question), to)? {
@@ -94,7 +95,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
             return Err(Failure::error(message));
         }
     }
-    for pair in others {
+    for pair in conflicts {
         let options = PutOptions::new().lease(pair.lease);
         let before = client.put(&pair.key, &pair.value, options.prev_kv()).await?.prev_kv;
         if pair.has_dropped_lease || pair.lease == 0 && before.is_some_and(|kv| kv.lease != 0) {
@@ -106,8 +107,8 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     Ok(())
 }
 
-/// Opens the file that the words name, or standard input.
-fn input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
+/// Opens the file that the arguments specify, or standard input.
+fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
     match words {
         [] => Ok(Box::new(std::io::stdin().lock())),
         [file] if file == "-" => Ok(Box::new(std::io::stdin().lock())),
@@ -120,12 +121,12 @@ fn input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
 }
 
 /// Writes the pairs whose keys do not exist.
-async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure> {
+async fn write_absent_keys(client: &Client, mut input: Records) -> Result<ImportCounts, Failure> {
     let mut leases = HashSet::new();
     let mut seen = HashSet::new();
     let mut running = InFlight::new();
-    let mut tally = Tally::default();
-    let bar = progress::of_keys();
+    let mut tally = ImportCounts::default();
+    let bar = progress::key_progress_bar();
     loop {
         let batch = input.next_batch()?;
         if batch.is_empty() {
@@ -146,16 +147,20 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
             // Before writing a key a second time, wait for all requests, so that the writes stay in order.
             let in_flight_max =
                 if seen.insert(pair.key.clone()) { CONCURRENT_REQUESTS - 1 } else { 0 };
-            join_until(&mut running, in_flight_max, &mut tally).await?;
-            running.spawn(write(client.clone(), pair));
+            wait_for_writes(&mut running, in_flight_max, &mut tally).await?;
+            running.spawn(write_if_absent(client.clone(), pair));
             bar.inc(1);
         }
-        join_until(&mut running, 0, &mut tally).await?;
+        wait_for_writes(&mut running, 0, &mut tally).await?;
     }
 }
 
 /// Waits until at most `in_flight_max` requests are in flight.
-async fn join_until(running: &mut InFlight, in_flight_max: usize, tally: &mut Tally) -> Outcome {
+async fn wait_for_writes(
+    running: &mut InFlight,
+    in_flight_max: usize,
+    tally: &mut ImportCounts,
+) -> Outcome {
     while running.len() > in_flight_max {
         if let Some(result) = running.join_next().await {
             tally.add(
@@ -168,13 +173,14 @@ async fn join_until(running: &mut InFlight, in_flight_max: usize, tally: &mut Ta
     Ok(())
 }
 
-/// Grants the lease of a pair. Without a time to live, checks that the lease exists.
+/// Grants the record's lease with its original ID. If the record has no TTL, only checks that the lease
+/// already exists.
 async fn prepare_lease(client: &Client, pair: &Record) -> Outcome {
     let id = pair.lease;
     if let Some(ttl) = pair.ttl {
         return match client.lease_grant(ttl, id).await {
             Err(error) if error.wire() != Some(WireError::LeaseAlreadyExists) => {
-                Err(invalid(pair.line, error))
+                Err(invalid_line_failure(pair.line, error))
             }
             _ => Ok(()),
         };
@@ -188,11 +194,11 @@ async fn prepare_lease(client: &Client, pair: &Record) -> Outcome {
          not include its TTL: use `kvctl export`, or remove the field \"lease\" to import the key \
          without a lease"
     );
-    Err(invalid(pair.line, why))
+    Err(invalid_line_failure(pair.line, why))
 }
 
 /// Writes a pair if its key does not exist.
-async fn write(client: Client, pair: Record) -> kvd_client::Result<Written> {
+async fn write_if_absent(client: Client, pair: Record) -> kvd_client::Result<WriteOutcome> {
     let put = Op::put(&pair.key, &pair.value, PutOptions::new().lease(pair.lease));
     let txn = Txn::new()
         .when([Compare::create_revision(&pair.key).equal(0)])
@@ -200,14 +206,15 @@ async fn write(client: Client, pair: Record) -> kvd_client::Result<Written> {
         .or_else([Op::get(&pair.key, GetOptions::new())]);
     let response = client.txn(txn).await?;
     if response.succeeded {
-        return Ok(Written::New(pair.has_dropped_lease.then_some(pair.key)));
+        return Ok(WriteOutcome::New(pair.has_dropped_lease.then_some(pair.key)));
     }
-    let there = match response.responses.into_iter().next().and_then(|response| response.response) {
-        Some(Response::ResponseRange(range)) => GetResponse::try_from(range)?.kvs.pop(),
-        _ => None,
-    };
-    Ok(match there {
-        Some(kv) if kv.value == pair.value => Written::Same,
-        _ => Written::Other(pair),
+    let existing =
+        match response.responses.into_iter().next().and_then(|response| response.response) {
+            Some(Response::ResponseRange(range)) => GetResponse::try_from(range)?.kvs.pop(),
+            _ => None,
+        };
+    Ok(match existing {
+        Some(kv) if kv.value == pair.value => WriteOutcome::Same,
+        _ => WriteOutcome::Conflict(pair),
     })
 }

@@ -21,7 +21,7 @@ use crate::args::Encoding;
 use crate::commands::output::excerpt;
 use crate::failure::Failure;
 
-/// Size of a batch in bytes. A batch is checked before its first key is written.
+/// Approximate size of the records that are parsed and validated together, before any of them is written.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// A key to write.
@@ -34,17 +34,19 @@ pub(crate) struct Record {
     pub(crate) lease: i64,
     /// The lease's time to live in seconds. etcdctl does not print it.
     pub(crate) ttl: Option<i64>,
-    /// True if the input names a lease in the form of `export`, but without a time to live.
+    /// True if the key will be imported without its lease, because the input has a hexadecimal lease ID but
+    /// no TTL.
     pub(crate) has_dropped_lease: bool,
     /// True if Consul stored flags with the key, which kvd cannot represent.
     pub(crate) has_dropped_flags: bool,
     ambiguity: Option<Ambiguity>,
 }
 
-/// A way in which a record could be misread. The input is refused if every record in its first batch has it.
+/// A way in which a record could be misinterpreted. The input is refused if all records in its first batch
+/// have the same ambiguity.
 #[derive(Clone, Copy, PartialEq)]
 enum Ambiguity {
-    /// The record looks like `export`'s output, but its key is also valid base64 for some text.
+    /// The record looks like plain text from `kvctl export`, but its key and value are also valid base64.
     Base64,
     /// The value is missing. etcdctl omits empty values, but with `--keys-only` it omits all values.
     KeysOnly,
@@ -54,7 +56,7 @@ enum Ambiguity {
 #[serde(untagged, expecting = "expected a string or {\"base64\": …}")]
 enum Text {
     Plain(String),
-    Coded { base64: String },
+    Base64 { base64: String },
 }
 
 /// The union of the fields of all supported formats.
@@ -78,24 +80,24 @@ struct Object {
     more: bool,
 }
 
-/// The records of an input.
+/// A reader that parses the input of `import` into batches of records.
 pub(crate) struct Records {
-    input: Lines,
-    /// The encoding that the user has named.
+    input: LineReader,
+    /// The value of `--encoding`, if it was given.
     encoding: Option<Encoding>,
     is_first_batch: bool,
 }
 
 impl Records {
     pub(crate) fn new(mut input: Box<dyn BufRead>, encoding: Option<Encoding>) -> io::Result<Self> {
-        // PowerShell saves output as UTF-16. UTF-8 never has these bytes.
+        // These bytes begin a UTF-16 byte order mark, as PowerShell writes it. They never occur in UTF-8.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
             input.read_to_end(&mut bytes)?;
             input = Box::new(Cursor::new(kvd_base::text_file::decode(bytes)?));
         }
         Ok(Records {
-            input: Lines { input, line: Cursor::default(), number: 0 },
+            input: LineReader { input, line: Cursor::default(), number: 0 },
             encoding,
             is_first_batch: true,
         })
@@ -108,7 +110,8 @@ impl Records {
         while bytes < BATCH_BYTES {
             let first_byte = self.input.skip_white_space();
             let line = self.input.number;
-            let Some(first_byte) = first_byte.map_err(|error| invalid(line, error))? else {
+            let Some(first_byte) = first_byte.map_err(|error| invalid_line_failure(line, error))?
+            else {
                 break;
             };
             let mut json = serde_json::Deserializer::from_reader(&mut self.input);
@@ -118,15 +121,16 @@ impl Records {
             };
             let start = batch.len();
             let mut is_document = first_byte == b'[';
-            for object in objects.map_err(|error| invalid(line, error))? {
+            for object in objects.map_err(|error| invalid_line_failure(line, error))? {
                 is_document |= object.kvs.is_some();
                 let records = object.records(line, self.encoding);
-                for record in records.map_err(|why| invalid(line, why))? {
+                for record in records.map_err(|why| invalid_line_failure(line, why))? {
                     bytes += size_of::<Record>() + record.key.len() + record.value.len();
                     batch.push(record);
                 }
             }
-            // A single key may have an empty value, but a whole document of them points to --keys-only.
+            // One key may have an empty value. But if no key in a JSON array or `kvs` list has a value, the
+            // input probably came from `get --keys-only`.
             let added = &batch[start..];
             let lacks_values =
                 added.iter().all(|record| record.ambiguity == Some(Ambiguity::KeysOnly));
@@ -141,7 +145,7 @@ impl Records {
     }
 }
 
-pub(crate) fn invalid(line: usize, why: impl std::fmt::Display) -> Failure {
+pub(crate) fn invalid_line_failure(line: usize, why: impl std::fmt::Display) -> Failure {
     Failure::invalid_input(format!("line {line}: {why}"))
 }
 
@@ -164,7 +168,7 @@ fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
              --encoding=base64 to write empty values"
         ),
     };
-    Err(invalid(first.line, why))
+    Err(invalid_line_failure(first.line, why))
 }
 
 impl Object {
@@ -193,7 +197,7 @@ impl Object {
     fn record(
         self,
         line: usize,
-        named: Option<Encoding>,
+        encoding: Option<Encoding>,
         is_etcdctl: bool,
     ) -> Result<Record, String> {
         let key = self.key.ok_or(
@@ -202,7 +206,8 @@ impl Object {
         )?;
         let consul_flags = self.flags.as_ref().and_then(Value::as_f64);
         let is_consul = consul_flags.is_some() && !is_etcdctl;
-        let is_base64 = named.map_or(is_etcdctl || is_consul, |named| named == Encoding::Base64);
+        let is_base64 =
+            encoding.map_or(is_etcdctl || is_consul, |encoding| encoding == Encoding::Base64);
         let ambiguity = match (&key, &self.value) {
             (_, None) if is_base64 || is_etcdctl => Some(Ambiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),
@@ -247,7 +252,7 @@ impl Text {
         let (text, remedy) = match self {
             Text::Plain(text) if !is_base64 => return Ok(text.into_bytes()),
             Text::Plain(text) => (text, "; add --encoding=text if it is already decoded"),
-            Text::Coded { base64 } => (base64, ""),
+            Text::Base64 { base64 } => (base64, ""),
         };
         STANDARD
             .decode(&text)
@@ -256,13 +261,13 @@ impl Text {
 }
 
 /// An input that counts its lines, and drops a byte order mark at the start of each.
-struct Lines {
+struct LineReader {
     input: Box<dyn BufRead>,
     line: Cursor<Vec<u8>>,
     number: usize,
 }
 
-impl Lines {
+impl LineReader {
     /// Returns the unread part of the line, or of the next one. It is empty at the end of the input.
     fn rest(&mut self) -> io::Result<&[u8]> {
         if self.line.fill_buf()?.is_empty() {
@@ -287,7 +292,7 @@ impl Lines {
     }
 }
 
-impl Read for Lines {
+impl Read for LineReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.rest()?;
         self.line.read(buffer)

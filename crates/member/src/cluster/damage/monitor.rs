@@ -123,7 +123,7 @@ impl Monitor {
         Some(if (0..RECENT).contains(&(unix_seconds() - time)) {
             Condition::bad("damage", text, remedy)
         } else {
-            Condition::noted("damage", text)
+            Condition::good_with_note("damage", text)
         })
     }
 
@@ -137,7 +137,7 @@ impl Monitor {
             );
         }
         match self.checks.lock().last_scrub {
-            Some(time) => Condition::noted(
+            Some(time) => Condition::good_with_note(
                 "scrub",
                 format!("the last scrub of {name} ended at {}", date(time)),
             ),
@@ -189,7 +189,7 @@ impl Monitor {
                  this happens again. The line \"found damage\" in its log has the details.",
             )
         } else {
-            Condition::noted("damage", text)
+            Condition::good_with_note("damage", text)
         }
     }
 }

@@ -16,7 +16,7 @@ use kvd_mvcc::{RangeOptions, Store};
 use kvd_state::apply::v2::{self, Refusal};
 use kvd_state::apply::{Applied, Pinned, Reply};
 use kvd_state::auth::Caller;
-use kvd_telemetry::metrics::v2::Kind;
+use kvd_telemetry::metrics::v2::OperationKind;
 
 use super::watch::{self, Watch, WatchParams};
 use crate::error::{Error, Result};
@@ -129,7 +129,7 @@ impl V2Keys {
             read_off_thread(&self.member.store, client, move |store| read(store, &path, recursive))
                 .await?;
         let is_found = matches!(reply.outcome, Some(Outcome::Event(_)));
-        self.member.metrics.v2.count(Kind::Get, is_found);
+        self.member.metrics.v2.count(OperationKind::Get, is_found);
         Ok(reply)
     }
 

@@ -9,7 +9,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::authpb::permission::Type;
 use kvd_base::refusal_log::{TARGET, admit_line};
 use kvd_state::auth::{Access, Caller, LeaseKeys, Rule, View};
-use kvd_telemetry::audit::Need;
+use kvd_telemetry::audit::RequiredAccess;
 use tonic::Status;
 
 use super::Call;
@@ -20,7 +20,7 @@ pub(crate) const KEY_BYTES_MAX: usize = 256;
 const HEALTH_PROBE_KEY: &[u8] = b"health";
 
 /// Lists the permissions that a request needs. It runs only after a refusal.
-pub(crate) type Needs<'a> = &'a (dyn Fn() -> Vec<Need> + Sync);
+pub(crate) type Needs<'a> = &'a (dyn Fn() -> Vec<RequiredAccess> + Sync);
 
 /// The permission that a refused caller lacks.
 struct Missing {
@@ -115,7 +115,7 @@ fn find_missing(
     view: &View,
     leases: &impl LeaseKeys,
     caller: Option<&Caller>,
-    needs: Vec<Need>,
+    needs: Vec<RequiredAccess>,
 ) -> Option<Missing> {
     let caller = caller.map(|caller| Caller::lasting(caller.user.clone()));
     let check = |access, key: &[u8], end: &[u8]| {
@@ -130,7 +130,7 @@ fn find_missing(
     let mut first = None;
     for need in needs {
         match need {
-            Need::Keys(access, range) => {
+            RequiredAccess::Keys(access, range) => {
                 let is_refused = check(access, &range.key, &range.end).is_err();
                 let missing = Missing { access, range, lease: None };
                 if is_refused {
@@ -138,7 +138,7 @@ fn find_missing(
                 }
                 first.get_or_insert(missing);
             }
-            Need::Lease(access, id) => {
+            RequiredAccess::Lease(access, id) => {
                 let mut range = KeyRange::ALL;
                 let verdict = leases.check_keys(id, |key| {
                     check(access, key, &[])

@@ -35,7 +35,7 @@ pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<Pa
         skip: request.prefix.len(),
         depth: request.depth as usize,
         containing: request.containing,
-        most: request.limit.unwrap_or(FOLDERS_MAX).clamp(1, FOLDERS_MAX) as usize,
+        folders_max: request.limit.unwrap_or(FOLDERS_MAX).clamp(1, FOLDERS_MAX) as usize,
     };
     let folders =
         read_off_thread(&call.member.store, call.client(), move |store| Ok(store.folders(&query)?))

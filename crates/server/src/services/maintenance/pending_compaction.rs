@@ -11,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvd_api::error::passed_on;
+use kvd_api::error::with_code;
 use kvd_member::admission::reclaim::{Reclaimer, Registration, Resource};
 use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::Store;
@@ -96,5 +96,5 @@ fn blocked_error(reclaimer: &Reclaimer, revision: i64) -> Error {
         "kvd: the defragmentation could not finish, because {reader} is reading compacted data: try again \
          when it has ended"
     );
-    Error::Peer(Box::new(passed_on(Code::Aborted, text)))
+    Error::Peer(Box::new(with_code(Code::Aborted, text)))
 }

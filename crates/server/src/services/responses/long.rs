@@ -17,7 +17,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
-use kvd_api::unread::{Items, keeping};
+use kvd_api::unread::{Items, attach_guard};
 use kvd_member::admission::budget::Reservation;
 use kvd_member::admission::reclaim::{ClientResources, Reclaimable};
 use kvd_member::limits;
@@ -96,7 +96,7 @@ impl Pieces {
             // Yield, because the next piece may be ready at once and this loop would hog the thread.
             tokio::task::yield_now().await;
         }
-        Ok(keeping(whole, self.reservation))
+        Ok(attach_guard(whole, self.reservation))
     }
 }
 

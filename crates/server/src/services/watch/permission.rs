@@ -1,7 +1,7 @@
 //! Decides if a caller may watch a range, and words the refusal as etcd does.
 
 use kvd_api::access::KeyRange;
-use kvd_api::error::{WireError, passed_on};
+use kvd_api::error::{WireError, with_code};
 use kvd_api::pb::etcdserverpb::WatchCreateRequest;
 use kvd_base::log_limit::LogLimit;
 use kvd_state::auth::Held;
@@ -74,8 +74,8 @@ pub(super) fn interrupt(call: &Call, held: &Held, range: &KeyRange, refusal: Wir
     // Until a migration has copied the source cluster's users, new streams are refused as Unavailable. That
     // may need an operator, so use a code that clients report instead of retrying forever.
     if let Err(error) = call.member.upstream.check_users_known() {
-        return passed_on(Code::FailedPrecondition, error.to_string());
+        return with_code(Code::FailedPrecondition, error.to_string());
     }
     let text = format!("kvd: the watch ended because {cause} ({refusal}): log in and watch again");
-    passed_on(Code::Unavailable, text)
+    with_code(Code::Unavailable, text)
 }

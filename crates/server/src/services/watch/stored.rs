@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
-use kvd_api::error::passed_on;
+use kvd_api::error::with_code;
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::Purpose;
@@ -138,7 +138,7 @@ impl Reader {
 /// The error for events that no longer have the length that was sent to the client.
 fn changed_by_compaction() -> Error {
     let text = "kvd: a compaction removed events that were being sent: start the watch again";
-    Error::Peer(Box::new(passed_on(Code::Unavailable, text.to_owned())))
+    Error::Peer(Box::new(with_code(Code::Unavailable, text.to_owned())))
 }
 
 /// The unsent events of one very large revision, for the watcher with ID `id`.

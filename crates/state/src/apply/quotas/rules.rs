@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
 use kvd_api::pb::kvdpb::Quota;
-use kvd_api::quota::{Level, Resource, oversized_write, quoted};
+use kvd_api::quota::{LimitUsage, Resource, oversized_write, quoted};
 use kvd_base::log_limit::LogLimit;
 use kvd_mvcc::{Store, Writer};
 use kvd_telemetry::metrics::Metrics;
@@ -98,7 +98,7 @@ pub(in crate::apply) fn admit(
 
 /// Checks a quota's limits on the number and total size of current keys. A write that does not increase them
 /// always passes. A write that creates no key may exceed the size limit by 10%.
-fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
+fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), LimitUsage> {
     let before = forecast.before;
     let has_new_key = forecast.puts.iter().any(|put| put.size_before.is_none());
     let headroom = if has_new_key { 0 } else { quota.bytes.unwrap_or(0) / 10 };
@@ -109,7 +109,7 @@ fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
         if let Some(limit) = limit
             && after > used.max(limit.saturating_add(headroom))
         {
-            return Err(Level { resource, used, limit });
+            return Err(LimitUsage { resource, used, limit });
         }
     }
     Ok(())
@@ -123,7 +123,7 @@ fn check_history(
     quota: &Quota,
     overdraft: Option<Overdraft>,
     forecast: &Forecast<'_>,
-) -> Result<Option<Overdraft>, Level> {
+) -> Result<Option<Overdraft>, LimitUsage> {
     let written: u64 = forecast.puts.iter().map(estimate_cost).sum();
     let used = forecast.before.history_bytes;
     let Some(limit) = quota.history_bytes.filter(|limit| used + written > *limit) else {
@@ -142,7 +142,7 @@ fn check_history(
     if forecast.puts.iter().all(is_covered) {
         Ok(Some(overdraft))
     } else {
-        Err(Level { resource: Resource::History, used, limit })
+        Err(LimitUsage { resource: Resource::History, used, limit })
     }
 }
 

@@ -7,7 +7,7 @@ use kvd_api::pb::kvdcommandpb::v2_request::Method;
 use kvd_api::pb::kvdcommandpb::{LeaseRecord, V2Event, V2Node, V2Reply, V2Request};
 use kvd_mvcc::{Store, WriteTxn, Writer};
 use kvd_telemetry::metrics::Metrics;
-use kvd_telemetry::metrics::v2::Kind;
+use kvd_telemetry::metrics::v2::OperationKind;
 use prost::Message;
 
 use super::tree::{self, Refusal, code, refused};
@@ -39,7 +39,7 @@ pub(in crate::apply) fn apply_counted(
     metrics: &Metrics,
     request: V2Request,
 ) -> Outcome<Applied> {
-    let kind = Kind::of(&request);
+    let kind = OperationKind::of_write(&request);
     let applied = apply(writer, leases, request)?;
     if let Applied::V2(reply) = &applied {
         let succeeded =

@@ -9,13 +9,13 @@ use std::time::Duration;
 use kvd_client::{Error, Watch, WatchOptions, WatchResponse, WatchStream, WatchUpdate, WireError};
 use tokio::time::sleep;
 
-use crate::commands::silence::{Outage, notify};
+use crate::commands::outage::{Outage, notify};
 
 /// Pause before a retry. Without it the loop would spin, because a leaderless member refuses at once.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// A watch that reconnects by itself.
-pub(crate) struct Follow {
+pub(crate) struct ResumingWatch {
     stream: WatchStream,
     key: Vec<u8>,
     options: WatchOptions,
@@ -23,10 +23,10 @@ pub(crate) struct Follow {
     next: i64,
     /// `None` while the watch is disconnected.
     watch: Option<Watch>,
-    silence: Outage,
+    outage: Outage,
 }
 
-impl Follow {
+impl ResumingWatch {
     /// Starts a watch at `revision`, or at the next change if that is 0. Like etcdctl, it waits for a server
     /// indefinitely.
     ///
@@ -36,22 +36,22 @@ impl Follow {
         key: &[u8],
         options: WatchOptions,
         revision: i64,
-    ) -> Result<Follow, Error> {
-        let mut follow = Follow {
+    ) -> Result<ResumingWatch, Error> {
+        let mut resuming = ResumingWatch {
             stream: stream.clone(),
             key: key.to_vec(),
             options,
             next: revision,
             watch: None,
-            silence: Outage::default(),
+            outage: Outage::default(),
         };
-        follow.silence.begins("no endpoint is reachable yet");
-        let revision = follow.connect().await?;
-        // Without a message, a quiet watch would look like an unresponsive server.
+        resuming.outage.begin("no endpoint is reachable yet");
+        let revision = resuming.connect().await?;
+        // Confirm the connection, so that the user can tell a watch without events from a server that hangs.
         if io::stderr().is_terminal() {
             notify(&format!("Connected at revision {revision}."));
         }
-        Ok(follow)
+        Ok(resuming)
     }
 
     /// Returns the next response. Safe to cancel.
@@ -65,18 +65,18 @@ impl Follow {
             };
             let update = tokio::select! {
                 update = watch.next_update() => update,
-                () = self.silence.tell() => continue,
+                () = self.outage.report_when_due() => continue,
             };
             match update {
                 Ok(WatchUpdate::Response(response)) => {
-                    self.silence.ends();
+                    self.outage.end();
                     self.next = response.next_revision();
                     return Ok(response);
                 }
-                Ok(WatchUpdate::Interrupted(error)) => self.silence.begins(error),
-                Ok(_) => self.silence.ends(),
+                Ok(WatchUpdate::Interrupted(error)) => self.outage.begin(error),
+                Ok(_) => self.outage.end(),
                 Err(error) if is_transient(&error) => {
-                    self.silence.begins(error);
+                    self.outage.begin(error);
                     self.watch = None;
                 }
                 Err(error) => return Err(error),
@@ -88,19 +88,19 @@ impl Follow {
     async fn connect(&mut self) -> Result<i64, Error> {
         loop {
             let options = self.options.clone().revision(self.next);
-            let begun = self.silence.during(self.stream.watch(&self.key, options)).await;
-            match begun {
+            let started = self.outage.during(self.stream.watch(&self.key, options)).await;
+            match started {
                 Ok(watch) => {
                     let revision = watch.created().revision;
                     if self.next == 0 {
                         self.next = revision + 1;
                     }
                     self.watch = Some(watch);
-                    self.silence.ends();
+                    self.outage.end();
                     return Ok(revision);
                 }
                 Err(error) if is_transient(&error) => {
-                    self.silence.begins(error);
+                    self.outage.begin(error);
                     sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => return Err(error),

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 /// The response of `/v1/members`.
 #[derive(Deserialize)]
-struct MembersPage {
+struct MemberListResponse {
     members: Vec<MemberProgress>,
 }
 
@@ -16,33 +16,33 @@ struct MemberProgress {
 }
 
 /// A member, and the percentage of the snapshot that it has received.
-pub(crate) struct Receiving {
+pub(crate) struct SnapshotProgress {
     pub(crate) id: u64,
     pub(crate) percent: u32,
 }
 
-impl std::fmt::Display for Receiving {
+impl std::fmt::Display for SnapshotProgress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Receiving { id, percent } = self;
+        let SnapshotProgress { id, percent } = self;
         write!(f, "member {id:x} receives the store: {percent} %")
     }
 }
 
 /// Returns the members that are receiving a snapshot. etcd does not report them.
-pub(crate) async fn receiving(client: &Client) -> Vec<Receiving> {
+pub(crate) async fn fetch_snapshot_progress(client: &Client) -> Vec<SnapshotProgress> {
     match client.user_page("/v1/members").await {
-        Ok((_, body)) => read(&body),
+        Ok((_, body)) => parse_snapshot_progress(&body),
         Err(_) => Vec::new(),
     }
 }
 
-fn read(body: &[u8]) -> Vec<Receiving> {
+fn parse_snapshot_progress(body: &[u8]) -> Vec<SnapshotProgress> {
     serde_json::from_slice(body)
-        .map(|page: MembersPage| page.members)
+        .map(|page: MemberListResponse| page.members)
         .unwrap_or_default()
         .into_iter()
         .filter_map(|member| {
-            Some(Receiving {
+            Some(SnapshotProgress {
                 id: u64::from_str_radix(&member.id, 16).ok()?,
                 percent: member.received_percent?,
             })
@@ -57,8 +57,11 @@ mod tests {
     #[test]
     fn members_that_receive_the_store_are_named_with_their_part() {
         let body = r#"{"members":[{"id":"a1","name":"m0"},{"id":"b2","received_percent":43}]}"#;
-        let lines: Vec<String> = read(body.as_bytes()).iter().map(Receiving::to_string).collect();
+        let lines: Vec<String> = parse_snapshot_progress(body.as_bytes())
+            .iter()
+            .map(SnapshotProgress::to_string)
+            .collect();
         assert_eq!(lines, ["member b2 receives the store: 43 %"]);
-        assert!(read(b"404 page not found").is_empty());
+        assert!(parse_snapshot_progress(b"404 page not found").is_empty());
     }
 }

@@ -18,12 +18,12 @@ impl Outage {
     /// Shorter outages, such as a leader change, are not reported.
     const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-    pub(crate) fn begins(&mut self, reason: impl ToString) {
+    pub(crate) fn begin(&mut self, reason: impl ToString) {
         self.since.get_or_insert_with(Instant::now);
         self.reason = reason.to_string();
     }
 
-    pub(crate) fn ends(&mut self) {
+    pub(crate) fn end(&mut self) {
         if self.is_reported {
             notify("Connected: no change was missed.");
         }
@@ -36,13 +36,13 @@ impl Outage {
         loop {
             tokio::select! {
                 response = &mut request => return response,
-                () = self.tell() => {}
+                () = self.report_when_due() => {}
             }
         }
     }
 
     /// Waits until the outage has lasted long enough, then reports its reason once. Safe to cancel.
-    pub(crate) async fn tell(&mut self) {
+    pub(crate) async fn report_when_due(&mut self) {
         match self.since {
             Some(since) if !self.is_reported => {
                 sleep_until(since + Self::REPORT_DELAY).await;

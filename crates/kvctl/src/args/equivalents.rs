@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 /// For each kvctl command, its names in redis-cli, consul, kubectl, the shell and etcdctl's API 2.
-const COMMANDS: [(&str, &[&str]); 14] = [
+const COMMAND_EQUIVALENTS: [(&str, &[&str]); 14] = [
     ("kvctl get --prefix --keys-only PREFIX", &["ls", "list", "keys", "scan", "dir"]),
     ("kvctl get KEY", &["cat", "read", "show", "mget"]),
     ("kvctl get KEY --write-out=fields", &["describe", "stat"]),
@@ -21,7 +21,7 @@ const COMMANDS: [(&str, &[&str]); 14] = [
 ];
 
 /// For each kvctl flag or hint, the flags of other tools that correspond to it.
-const FLAGS: [(&str, &[&str]); 5] = [
+const FLAG_EQUIVALENTS: [(&str, &[&str]); 5] = [
     (
         "--write-out=json, or -w json; also simple, table, fields and protobuf",
         &["-o", "--output", "--format", "--json", "--out"],
@@ -35,32 +35,33 @@ const FLAGS: [(&str, &[&str]); 5] = [
     ("--rev=REVISION", &["--revision"]),
 ];
 
-fn find(table: &[(&'static str, &[&str])], word: &str) -> Option<&'static str> {
-    let (ours, _) = table.iter().find(|(_, words)| words.contains(&word))?;
-    Some(ours)
+fn find_equivalent(table: &[(&'static str, &[&str])], word: &str) -> Option<&'static str> {
+    let (equivalent, _) = table.iter().find(|(_, words)| words.contains(&word))?;
+    Some(equivalent)
 }
 
-/// Returns what to type instead of an unknown command.
-pub(super) fn command(word: &str) -> Option<String> {
-    let ours = find(&COMMANDS, word)?;
-    Some(format!("\nDid you mean this?\n\t{ours}\n\n"))
+/// Returns a hint with the kvctl equivalent of an unknown command, if there is one.
+pub(super) fn hint_for_command(word: &str) -> Option<String> {
+    let equivalent = find_equivalent(&COMMAND_EQUIVALENTS, word)?;
+    Some(format!("\nDid you mean this?\n\t{equivalent}\n\n"))
 }
 
-/// Returns a hint to use kvutl if a rejected command line contains `snapshot restore`, which etcdctl had up
-/// to 3.5. kvctl does not know that command's flags, which may appear anywhere.
-pub(super) fn moved_to_kvutl(words: &[OsString]) -> Option<String> {
+/// Returns a hint to use kvutl, the offline tool, if `words` contain `snapshot` and later `restore`. etcdctl
+/// had that command up to 3.5, but kvctl does not.
+pub(super) fn hint_for_restore(words: &[OsString]) -> Option<String> {
     words.iter().skip_while(|word| *word != "snapshot").any(|word| word == "restore").then(|| {
         "\nSnapshots are restored offline, with kvutl:\n\tkvutl snapshot restore FILE --data-dir=DIR\n\n".to_owned()
     })
 }
 
-/// Returns what to type instead of an unknown flag.
-pub(super) fn flag(word: &str) -> Option<String> {
+/// Returns a hint with the kvctl equivalent of an unknown flag, if there is one.
+pub(super) fn hint_for_flag(word: &str) -> Option<String> {
     let name = word.split('=').next().unwrap_or(word);
-    // A short flag may have its value attached.
+    // Also look up the first two characters, because a short flag may include its value, as in `-ojson`.
     let letter = if name.starts_with("--") { None } else { name.get(..2) };
-    let ours = find(&FLAGS, name).or_else(|| find(&FLAGS, letter?))?;
-    Some(format!("Did you mean {ours}?\n\n"))
+    let equivalent = find_equivalent(&FLAG_EQUIVALENTS, name)
+        .or_else(|| find_equivalent(&FLAG_EQUIVALENTS, letter?))?;
+    Some(format!("Did you mean {equivalent}?\n\n"))
 }
 
 #[cfg(test)]
@@ -68,10 +69,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_habit_is_a_command_of_kvctl() {
+    fn no_equivalent_is_a_command_of_kvctl() {
         let root = super::super::command();
         let ours: Vec<&str> = root.get_subcommands().map(clap::Command::get_name).collect();
-        for (_, words) in COMMANDS {
+        for (_, words) in COMMAND_EQUIVALENTS {
             for word in words {
                 let is_ours = ours.iter().any(|name| name.starts_with(word));
                 assert!(!is_ours, "{word} is a command, or short for one");
@@ -84,7 +85,7 @@ mod tests {
                 long.into_iter().chain(arg.get_short().map(|short| format!("-{short}")))
             })
             .collect();
-        for (_, words) in FLAGS {
+        for (_, words) in FLAG_EQUIVALENTS {
             for word in words {
                 assert!(!flags.iter().any(|flag| flag == word), "{word} is a flag");
             }
