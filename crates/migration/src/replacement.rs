@@ -26,11 +26,14 @@ pub(crate) fn find(
     let other_id = match answer {
         // A proxy may reveal the ID only in its responses.
         Ok((_, header)) => Some(header.cluster_id).filter(|id| *id != source_id)?,
-        // Require a majority: one wrong endpoint must not disable a standby whose source is down, and one
-        // machine that is off must not hide a restore.
+        // Before the cutover, require a majority: one wrong endpoint must not disable a standby whose source
+        // is down, and one machine that is off must not hide a restore. Afterwards the finding only warns.
         Err(_) => {
             let other_ids = source.identity.other_cluster_ids();
-            *other_ids.first().filter(|_| 2 * other_ids.len() > source.members.len())?
+            let is_majority = 2 * other_ids.len() > source.members.len();
+            *other_ids
+                .first()
+                .filter(|_| is_majority || !migration.following.owner().is_source())?
         }
     };
     Some(format!(

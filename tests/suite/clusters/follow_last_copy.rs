@@ -208,7 +208,11 @@ async fn a_standby_rejects_reads_while_its_source_is_restored_with_a_new_token()
 async fn a_source_that_is_restored_after_the_cutover_is_reported_but_not_fenced() -> Result<()> {
     let mut source = Cluster::start(1, &[]).await?;
     run(&source, "kvctl put color red; kvctl snapshot save saved.db")?;
-    let copy = copy_of(&source).await?;
+    // The restored member is a minority of these endpoints.
+    let url = source.members[0].client_url();
+    let follow = format!("--follow={url},http://127.0.0.1:1,http://127.0.0.1:2");
+    let copy = Cluster::start(1, &[&follow]).await?;
+    wait_phase(&copy, "following").await?;
     let take_over = || async { run(&copy, "kvctl follow take-over --force") };
     wait::until("the cutover", DEADLINE, take_over).await?;
     restore_with_new_token(&mut source).await?;

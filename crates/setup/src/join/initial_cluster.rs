@@ -142,6 +142,11 @@ pub async fn has_been_bootstrapped(
             let has_own_urls = |member: &&Member| are_same_url_strings(own_urls, &member.peer_urls);
             if let Some(member) = cluster.members.iter().find(has_own_urls) {
                 ensure!(!started_ids.contains(&member.id), already_bootstrapped(member.id, url));
+                bail!(
+                    "the cluster at {url} is already running, and is waiting for this member ({:x}): to \
+                     join it, start with --initial-cluster-state=existing",
+                    member.id
+                );
             }
             bail!(
                 "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the \

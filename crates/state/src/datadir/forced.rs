@@ -69,7 +69,7 @@ pub fn ignore_if_used(config: &mut Config) {
     }
     config.force_new_cluster = false;
     tracing::warn!(
-        "--force-new-cluster is ignored, because it already took effect at an earlier start: remove \
+        "--force-new-cluster is ignored, because an earlier start has already used or ignored it: remove \
          it. To force another new cluster, start once without the flag, and then again with it"
     );
 }
