@@ -27,7 +27,7 @@ const KEYS: usize = 10_000;
 /// Bytes of a value.
 pub const VALUE: usize = 256;
 /// Time before the measurement. Operations in it are not counted.
-const WARM_UP: Duration = Duration::from_secs(1);
+pub const WARM_UP: Duration = Duration::from_secs(1);
 /// Time in which a new cluster comes to rest.
 const SETTLING: Duration = Duration::from_secs(5);
 

@@ -20,6 +20,7 @@ mod load;
 mod neighbours;
 mod nodes;
 mod noop;
+mod peak;
 mod relist;
 mod report;
 mod scale;
@@ -37,6 +38,7 @@ use rustix::process::Signal;
 
 use crate::limits::Limits;
 use crate::load::Workload;
+use crate::peak::Case;
 use crate::report::{Measurement, Report};
 use crate::secure::{Auth, Security};
 use crate::servers::{Cluster, Kind, Start};
@@ -46,13 +48,15 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 22] = [
+const WORKLOADS: [&str; 24] = [
     "put",
     "range",
     "range1000",
     "txn",
     "mixed",
     "k8s",
+    "peak",
+    "http",
     "store",
     "watch",
     "steady",
@@ -285,15 +289,10 @@ async fn one_workload(
             }
         }
         "passed-on" => passed_on(arguments, start, report).await?,
-        "take-over" => {
-            let old = Cluster::start(&followed(arguments), start).await?;
-            let kvd = follow::following(&arguments.kvd, &old);
-            let length = Duration::from_secs(arguments.seconds);
-            report
-                .take_overs
-                .push(follow::measure(&old, &kvd, start, arguments.size.keys, length).await?);
-        }
+        "take-over" => take_over(arguments, start, report).await?,
         "nodes" => node_loads(arguments, start, report).await?,
+        "peak" => peaks(arguments, start, &Case::PEAK, report).await?,
+        "http" => peaks(arguments, start, &Case::HTTP, report).await?,
         "failover" => failovers(arguments, start, report).await?,
         "fleet" => fleets(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
@@ -302,6 +301,34 @@ async fn one_workload(
         "idle" => idle(arguments, start, report).await?,
         "control-plane" => control_plane(arguments, start, report).await?,
         name => loads(arguments, name, start, report).await?,
+    }
+    Ok(())
+}
+
+async fn take_over(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    let old = Cluster::start(&followed(arguments), start).await?;
+    let kvd = follow::following(&arguments.kvd, &old);
+    let length = Duration::from_secs(arguments.seconds);
+    report.take_overs.push(follow::measure(&old, &kvd, start, arguments.size.keys, length).await?);
+    Ok(())
+}
+
+async fn peaks(
+    arguments: &Arguments,
+    start: Start<'_>,
+    cases: &[Case],
+    report: &mut Report,
+) -> Result<()> {
+    let length = Duration::from_secs(arguments.seconds);
+    let kinds = kinds(arguments, false);
+    for _ in 0..arguments.rounds {
+        for &case in cases {
+            for kind in kinds.iter().filter(|kind| case.applies_to(kind, start.members)) {
+                let peak = peak::measure(kind, start, case, length).await?;
+                eprintln!("{peak:?}");
+                report.peaks.push(peak);
+            }
+        }
     }
     Ok(())
 }

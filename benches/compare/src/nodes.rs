@@ -37,8 +37,8 @@ use crate::kubernetes::{open_watch, replace};
 use crate::limits::Limits;
 use crate::relist::{Lister, Relist};
 use crate::secure::Connection;
-use crate::servers::{Cluster, Kind, Start, consensus_seconds, process_cpu_seconds};
-use crate::usage::percentile_ms;
+use crate::servers::{Cluster, Kind, Start};
+use crate::usage::{percentile_ms, with_cpu_usage};
 
 const API_SERVERS: usize = 3;
 const RESOURCES: [&str; 4] = ["leases", "pods", "events", "others"];
@@ -321,35 +321,6 @@ async fn compact(
     }
 }
 
-/// The CPU usage during the writes.
-struct CpuUsage {
-    consensus_seconds: f64,
-    generator_percent: f64,
-}
-
-/// Runs `work` and measures the generator and the process `leader`. Samples every second, because consensus
-/// may move to another thread, and the earlier thread then exits.
-async fn with_cpu_usage<T>(leader: u32, work: impl Future<Output = T>) -> Result<(T, CpuUsage)> {
-    let start = Instant::now();
-    let generator_before = process_cpu_seconds(std::process::id())?;
-    let mut threads = consensus_seconds(leader)?;
-    let before: f64 = threads.values().sum();
-    let mut work = std::pin::pin!(work);
-    loop {
-        let outcome = timeout(Duration::from_secs(1), &mut work).await;
-        // The caller reports a leader that has exited.
-        threads.extend(consensus_seconds(leader).unwrap_or_default());
-        if let Ok(output) = outcome {
-            let generator_seconds = process_cpu_seconds(std::process::id())? - generator_before;
-            let usage = CpuUsage {
-                consensus_seconds: threads.values().sum::<f64>() - before,
-                generator_percent: 100.0 * generator_seconds / start.elapsed().as_secs_f64(),
-            };
-            return Ok((output, usage));
-        }
-    }
-}
-
 /// Fills the store, and returns the resources that change.
 async fn populate(
     cluster: &Cluster,
@@ -461,7 +432,7 @@ pub async fn measure(
         write_p99_ms: percentile_ms(&mut writes, 99),
         event_p99_ms: percentile_ms(&mut events, 99),
         peak_mib: cluster.peak_memory().ok().map(|bytes| bytes >> 20),
-        generator_cpu_percent: usage.generator_percent,
+        generator_cpu_percent: 100.0 * usage.generator_seconds / usage.elapsed.as_secs_f64(),
         generator_lag_p99_ms: percentile_ms(&mut lags, 99),
         relists,
         restart_seconds: downtime.unwrap_or_default(),

@@ -17,6 +17,7 @@ use crate::growth::Growth;
 use crate::leases::ManyLeases;
 use crate::neighbours::{self, Neighbour};
 use crate::nodes::{self, NodeLoad};
+use crate::peak::{self, Peak};
 use crate::scale::Step;
 use crate::usage::Measured;
 
@@ -70,8 +71,17 @@ pub struct Report {
     pub neighbours: Vec<Neighbour>,
     /// The loads of large Kubernetes clusters.
     pub nodes: Vec<NodeLoad>,
+    /// The throughputs under full load.
+    pub peaks: Vec<Peak>,
     /// The costs of maintaining large stores.
     pub scale: Vec<Step>,
+}
+
+/// Returns the median, or 0 if there are no values.
+pub fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
 fn version(program: &Path) -> Result<String> {
@@ -114,6 +124,7 @@ impl Report {
             fleets: Vec::new(),
             neighbours: Vec::new(),
             nodes: Vec::new(),
+            peaks: Vec::new(),
             scale: Vec::new(),
         })
     }
@@ -204,6 +215,7 @@ impl Report {
         self.growth_markdown(&mut text);
         text.push_str(&neighbours::markdown(&self.neighbours));
         text.push_str(&nodes::markdown(&self.nodes));
+        text.push_str(&peak::markdown(&self.peaks));
         text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
         text.extend(self.take_overs.iter().map(|take_over| format!("\n{take_over}\n")));
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
@@ -219,9 +231,7 @@ impl Report {
             .measurements
             .iter()
             .filter(|m| (&m.workload[..], m.members, m.clients, &m.server[..]) == case);
-        let mut values: Vec<f64> = rounds.map(|m| value(&m.measured)).collect();
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied().unwrap_or_default()
+        median(rounds.map(|m| value(&m.measured)))
     }
 
     fn growth_markdown(&self, text: &mut String) {

@@ -15,6 +15,8 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_tests::pki::{Authority, Issued, Leaf};
 use kvd_tests::secure::Identity;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -93,6 +95,19 @@ impl Interceptor for Token {
 /// A connection that sends the client's token.
 pub type Connection = InterceptedService<Channel, Token>;
 
+/// A TCP or TLS stream.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A connection for a client that writes the protocol itself.
+pub struct Socket {
+    pub stream: Box<dyn Stream>,
+    pub scheme: &'static str,
+    pub address: String,
+    pub token: Option<String>,
+}
+
 /// The files that servers are started with, and the certificates of clients.
 pub struct Setup {
     security: Security,
@@ -137,6 +152,19 @@ impl Setup {
         let identity = self.identities.as_ref().map(|(load, _)| load);
         let channel = channel(identity, address).await?;
         Ok(InterceptedService::new(channel, self.token.clone()))
+    }
+
+    /// Opens a socket to `address`. With TLS, it uses the certificate in `folder` and offers `protocol`.
+    pub async fn open(&self, address: String, folder: &Path, protocol: &str) -> Result<Socket> {
+        let tcp = TcpStream::connect(&address).await?;
+        tcp.set_nodelay(true)?;
+        let stream: Box<dyn Stream> = if self.security.tls() {
+            Box::new(load_identity(folder, protocol)?.handshake(tcp).await?)
+        } else {
+            Box::new(tcp)
+        };
+        let token = self.token.0.as_ref().map(|token| token.to_str().map(str::to_owned));
+        Ok(Socket { stream, scheme: self.scheme(), address, token: token.transpose()? })
     }
 
     /// Makes the users and turns auth on. Does nothing if clients do not authenticate.
@@ -225,17 +253,16 @@ pub fn user_name(number: usize) -> String {
     if number == 0 { USER.to_owned() } else { format!("{USER}{number}") }
 }
 
-/// Reads the load's certificate from the folder of a [`Setup`].
-pub fn load_identity(folder: &Path) -> Result<Identity> {
+/// Reads the load's certificate from the folder of a [`Setup`]. The client offers only `protocol` by ALPN.
+pub fn load_identity(folder: &Path, protocol: &str) -> Result<Identity> {
     let certificate = Issued {
         cert: fs::read_to_string(folder.join("load.pem"))?,
         key: fs::read_to_string(folder.join("load.key"))?,
     };
-    // gRPC clients offer only HTTP/2.
     Identity::with_protocols(
         &fs::read_to_string(folder.join("ca.pem"))?,
         Some(&certificate),
-        &[b"h2"],
+        &[protocol.as_bytes()],
     )
 }
 
@@ -273,5 +300,5 @@ fn certificates(
     fs::write(path("load.pem"), &load.cert)?;
     fs::write(path("load.key"), &load.key)?;
     let root = authority.issue(&Leaf::new("root", 3))?;
-    Ok((load_identity(folder)?, Identity::new(&authority.pem(), Some(&root))?))
+    Ok((load_identity(folder, "h2")?, Identity::new(&authority.pem(), Some(&root))?))
 }

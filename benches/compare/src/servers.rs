@@ -24,7 +24,7 @@ use tonic::Code;
 
 use crate::cloud;
 use crate::limits::{self, Limits};
-use crate::secure::{Auth, Connection, Security, Setup};
+use crate::secure::{Auth, Connection, Security, Setup, Socket};
 
 /// Clock ticks in a second, as Linux reports CPU times to programs.
 const TICKS: f64 = 100.0;
@@ -277,9 +277,7 @@ impl Cluster {
     async fn put_leader_last(&mut self) -> Result<()> {
         let last = self.ports.len() - 1;
         for number in 0..last {
-            let mut maintenance = MaintenanceClient::new(self.connect(number).await?);
-            let status = maintenance.status(StatusRequest {}).await?.into_inner();
-            if status.header.map(|header| header.member_id) == Some(status.leader) {
+            if self.is_leader(number).await? {
                 self.ports.swap(number, last);
                 self.processes.swap(number, last);
                 self.commands.swap(number, last);
@@ -287,6 +285,13 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Asks a member whether it is the leader.
+    pub async fn is_leader(&self, number: usize) -> Result<bool> {
+        let mut maintenance = MaintenanceClient::new(self.connect(number).await?);
+        let status = maintenance.status(StatusRequest {}).await?.into_inner();
+        Ok(status.header.map(|header| header.member_id) == Some(status.leader))
     }
 
     /// The folder with the members' data, logs and certificates.
@@ -314,6 +319,11 @@ impl Cluster {
     /// Connects to a member. Numbers beyond the last member start again with the first.
     pub async fn connect(&self, number: usize) -> Result<Connection> {
         self.setup.connect(&self.address(number)).await
+    }
+
+    /// Opens a socket to a member. With TLS, it offers `protocol` by ALPN.
+    pub async fn open(&self, number: usize, protocol: &str) -> Result<Socket> {
+        self.setup.open(self.address(number), self.folder(), protocol).await
     }
 
     /// Returns the CPU seconds, user and system, that all processes have used.
@@ -461,16 +471,23 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the CPU seconds of each thread of the process `leader` that is named `consensus`, by its ID.
-pub fn consensus_seconds(leader: u32) -> Result<HashMap<OsString, f64>> {
+/// A thread of a server.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Thread {
+    id: OsString,
+    pub is_consensus: bool,
+}
+
+/// Returns the CPU seconds of each thread of a process.
+pub fn thread_seconds(process: u32) -> Result<HashMap<Thread, f64>> {
     let mut threads = HashMap::new();
-    for thread in std::fs::read_dir(format!("/proc/{leader}/task"))? {
-        let thread = thread?;
+    for entry in std::fs::read_dir(format!("/proc/{process}/task"))? {
+        let entry = entry?;
         // A thread may have ended since the listing.
-        if let Ok(stat) = std::fs::read_to_string(thread.path().join("stat"))
-            && stat.contains("(consensus)")
-        {
-            threads.insert(thread.file_name(), cpu_seconds(&stat)?);
+        if let Ok(stat) = std::fs::read_to_string(entry.path().join("stat")) {
+            let thread =
+                Thread { id: entry.file_name(), is_consensus: stat.contains("(consensus)") };
+            threads.insert(thread, cpu_seconds(&stat)?);
         }
     }
     Ok(threads)

@@ -14,7 +14,7 @@ use hdrhistogram::Histogram;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
-use crate::servers::Cluster;
+use crate::servers::{Cluster, process_cpu_seconds, thread_seconds};
 
 /// Time in which system calls are counted.
 const TRACED: Duration = Duration::from_secs(1);
@@ -146,6 +146,49 @@ impl Usage {
             memory: self.memory,
         }
     }
+}
+
+/// The CPU time of the leader's threads and of the generator.
+pub struct CpuUsage {
+    pub elapsed: Duration,
+    /// The total of the threads that ran kvd's consensus, one after another. It is 0 for etcd.
+    pub consensus_seconds: f64,
+    /// The time of consensus or of any other single thread, whichever is greater.
+    pub busiest_thread_seconds: f64,
+    pub generator_seconds: f64,
+}
+
+/// Runs `work` and measures the generator and the process `leader`. Samples every second, because consensus
+/// may move to another thread, and the earlier thread then exits.
+pub async fn with_cpu_usage<T>(
+    leader: u32,
+    work: impl Future<Output = T>,
+) -> Result<(T, CpuUsage)> {
+    let start = Instant::now();
+    let generator_before = process_cpu_seconds(std::process::id())?;
+    let before = thread_seconds(leader)?;
+    let mut threads = before.clone();
+    let mut work = std::pin::pin!(work);
+    let output = loop {
+        let outcome = tokio::time::timeout(Duration::from_secs(1), &mut work).await;
+        // The caller reports a leader that has exited.
+        threads.extend(thread_seconds(leader).unwrap_or_default());
+        if let Ok(output) = outcome {
+            break output;
+        }
+    };
+    let mut consensus_seconds = 0.0;
+    let mut busiest_thread_seconds = 0.0_f64;
+    for (thread, seconds) in &threads {
+        let seconds = seconds - before.get(thread).unwrap_or(&0.0);
+        if thread.is_consensus {
+            consensus_seconds += seconds;
+        }
+        busiest_thread_seconds = busiest_thread_seconds.max(seconds).max(consensus_seconds);
+    }
+    let generator_seconds = process_cpu_seconds(std::process::id())? - generator_before;
+    let elapsed = start.elapsed();
+    Ok((output, CpuUsage { elapsed, consensus_seconds, busiest_thread_seconds, generator_seconds }))
 }
 
 /// Returns a percentile below 100 in milliseconds, or infinity if there are no latencies.

@@ -46,7 +46,11 @@ pub fn run(plan: &str) -> Result<()> {
         "the fleet needs {needed} file descriptors: raise ulimit -Hn"
     );
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
-    let identity = plan.certificates.as_deref().map(secure::load_identity).transpose()?;
+    let identity = plan
+        .certificates
+        .as_deref()
+        .map(|folder| secure::load_identity(folder, "h2"))
+        .transpose()?;
     let handshakes = Builder::new_multi_thread().worker_threads(1).build()?;
     let tls = identity.map(|identity| Tls {
         identity: identity.without_resumption(),
