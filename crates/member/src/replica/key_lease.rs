@@ -1,14 +1,15 @@
-//! Looks up the lease that a key had, for `/v1/kv`. Its caller may have no permission to read the key.
+//! Looks up leases for `/v1/kv`, whose caller may have no permission to read their keys.
 
 use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_mvcc::RangeOptions;
+use kvd_mvcc::{RangeOptions, cached_only};
 use kvd_state::error::{Error, Result};
 use prost::Message;
 
 use super::context::MemberContext;
 use super::off_thread::off_thread;
 use super::upstream::Freshness;
+use crate::limits;
 
 impl MemberContext {
     /// Returns the ID of the lease that `key` had at `revision`, or 0 if it had none. This member must
@@ -17,13 +18,24 @@ impl MemberContext {
     pub async fn lease_at(&self, key: Bytes, revision: i64) -> Result<i64> {
         self.wait_readable(Freshness::Serializable).await?;
         let options = RangeOptions { revision, ..RangeOptions::default() };
-        let range =
-            off_thread(&self.store, move |store| Ok(store.range(&key, &[], &options)?)).await?;
+        let short = RangeOptions { bytes_max: limits::SHORT_RESPONSE_BYTES, ..options };
+        let range = match cached_only(|| self.store.range(&key, &[], &short)) {
+            Err(kvd_mvcc::Error::NotCached | kvd_mvcc::Error::TooLong) => {
+                off_thread(&self.store, move |store| Ok(store.range(&key, &[], &options)?)).await?
+            }
+            range => range?,
+        };
         let pair = KeyValue::decode(range.kvs.into_iter().next().unwrap_or_default());
         Ok(pair
             .map_err(|error| {
                 Error::Internal(format!("cannot decode a stored key-value pair: {error}"))
             })?
             .lease)
+    }
+
+    /// Returns true if lease `id` has no keys, as of the last write that this member has acknowledged.
+    /// Returns false during a migration, because only the source cluster can tell.
+    pub fn is_lease_unused(&self, id: i64) -> bool {
+        self.upstream.get().is_none() && self.leases.keys_count(id) == 0
     }
 }
