@@ -15,9 +15,11 @@
 //! A tally also has the lowest revision at which a compaction finds garbage in the node, so a compaction
 //! skips all other nodes.
 
-use std::cmp::Ordering;
+mod search;
+
 use std::ops::Bound;
 
+use self::search::{Abbreviation, abbreviate, child_of, search};
 use crate::index::key_index::KeyIndex;
 
 /// Number of entries at which a node is split.
@@ -76,6 +78,8 @@ struct Child {
     /// The separator key: no key in this child is smaller. Searches ignore it for a node's first child, where
     /// it may be wrong.
     first: Key,
+    /// Derived from the separator keys of this child and its siblings by [`abbreviate`].
+    abbreviation: Abbreviation,
     tally: Tally,
     node: Node,
 }
@@ -163,7 +167,7 @@ impl KeyTree {
         if self.root.len() == WIDTH {
             let mut first = Child::new(Key::default(), std::mem::take(&mut self.root));
             let second = first.split(key);
-            self.root = Node::Inner(vec![first, second]);
+            self.root = Node::inner(vec![first, second]);
         }
         result
     }
@@ -247,7 +251,7 @@ impl TreeLoader {
     fn end_node(&mut self, level: usize) {
         let children = std::mem::take(&mut self.levels[level]);
         let first = children[0].first.clone();
-        self.add(level + 1, Child::new(first, Node::Inner(children)));
+        self.add(level + 1, Child::new(first, Node::inner(children)));
     }
 
     pub(crate) fn finish(mut self) -> KeyTree {
@@ -258,7 +262,7 @@ impl TreeLoader {
             level += 1;
         }
         let root = match self.levels.pop() {
-            Some(children) if children.len() > 1 => Node::Inner(children),
+            Some(children) if children.len() > 1 => Node::inner(children),
             top => top.and_then(|mut it| it.pop()).map_or_else(Node::default, |only| only.node),
         };
         let tally = root.tally();
@@ -273,6 +277,11 @@ impl Default for Node {
 }
 
 impl Node {
+    fn inner(mut children: Vec<Child>) -> Node {
+        abbreviate(&mut children);
+        Node::Inner(children)
+    }
+
     fn len(&self) -> usize {
         match self {
             Node::Leaf(entries) => entries.len(),
@@ -334,6 +343,7 @@ impl Node {
                     let next = child.split(key);
                     make_room(children);
                     children.insert(at + 1, next);
+                    abbreviate(children);
                 }
                 result
             }
@@ -409,7 +419,7 @@ impl Node {
 impl Child {
     fn new(first: Key, node: Node) -> Self {
         let tally = node.tally();
-        Child { first, tally, node }
+        Child { first, abbreviation: Abbreviation::default(), tally, node }
     }
 
     /// Splits a full node and returns the right part. If the `changed` key is the node's last, keys are
@@ -426,7 +436,8 @@ impl Child {
                 let is_last = child_of(children, changed) == children.len() - 1;
                 let end = children.split_off(split_point(is_last));
                 trim(children);
-                (end[0].first.clone(), Node::Inner(end))
+                abbreviate(children);
+                (end[0].first.clone(), Node::inner(end))
             }
         };
         self.tally = self.node.tally();
@@ -441,6 +452,7 @@ impl Child {
                     other.first = next.first; // searches use this bound from now on
                 }
                 children.append(&mut others);
+                abbreviate(children);
             }
             _ => unreachable!("all leaves have the same depth"),
         }
@@ -475,25 +487,6 @@ impl Count {
             }
         }
     }
-}
-
-/// Returns the index of `key`, or the index at which to insert it. The search is linear because the keys are
-/// scattered in memory: a binary search would stall on each one, whereas here the CPU prefetches them.
-fn search(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
-    for (at, (other, _)) in entries.iter().enumerate() {
-        match key.cmp(other) {
-            Ordering::Greater => {}
-            Ordering::Equal => return Ok(at),
-            Ordering::Less => return Err(at),
-        }
-    }
-    Err(entries.len())
-}
-
-/// Returns the index of the child that contains `key`, or would contain it.
-fn child_of(children: &[Child], key: &[u8]) -> usize {
-    let next = children.iter().skip(1).position(|child| *child.first > *key);
-    next.unwrap_or(children.len() - 1)
 }
 
 /// Returns the entries in `span`, which must not be empty.

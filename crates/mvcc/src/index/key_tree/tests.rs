@@ -58,6 +58,7 @@ impl Node {
                     .map(|(place, child)| {
                         assert!(child.node.len() > 0);
                         assert!(place == 0 || last.is_none_or(|last| *last < child.first));
+                        assert!(place == 0 || child_of(children, &child.first) == place);
                         let height = child.node.check(last, shape);
                         assert!(place == 0 || last.is_some_and(|last| *last >= child.first));
                         let exact = child.node.tally();
