@@ -171,9 +171,6 @@ pub trait Member: Send + Sync + 'static {
     /// Returns the lease that a key had at `revision`, or 0 if it had none. Checks no permission.
     fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>>;
 
-    /// Returns true if this member knows that a lease has no keys. Checks no permission.
-    fn is_lease_unused(&self, id: i64) -> bool;
-
     /// Returns the hash of this member's own data at `revision`, or at the current revision if it
     /// is 0. The error has etcd's text.
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, MemberError>>;

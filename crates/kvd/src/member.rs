@@ -165,10 +165,6 @@ impl Member for ServedMember {
         Box::pin(async move { Ok(self.member.lease_at(key, revision).await?) })
     }
 
-    fn is_lease_unused(&self, id: i64) -> bool {
-        self.member.is_lease_unused(id)
-    }
-
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, MemberError>> {
         Box::pin(async move {
             let hashed = self.member.scan(move |store| Ok(store.hash_kv(revision))).await;

@@ -225,12 +225,6 @@ async fn ttl_keeps_one_lease_for_a_key_and_leaves_others_alone() -> Result<()> {
     ensure!(leases.starts_with("found 3 leases"), "{leases}");
 
     let root = Client::new(&production, 0, "root")?;
-    // The member knew that those leases were unused, without the cost of asking the leader.
-    let metrics = root.identity.get(&root.address, "/metrics").await?;
-    let series = "grpc_server_started_total{grpc_method=\"LeaseTimeToLive\"";
-    let lookups = metrics.lines().find(|line| line.starts_with(series)).context(series)?;
-    ensure!(lookups.ends_with(" 0"), "{lookups}");
-
     let list = root.send(200, "GET app/a?prefix", b"").await?.json()?;
     production.run(&format!("kvctl put guest 1 --lease={}", list["kvs"][0]["lease"]))?;
     root.expect(&[(200, "PUT app/a?ttl=5s")]).await?;

@@ -67,16 +67,10 @@ pub(super) async fn release(session: &mut Session, id: i64) {
 }
 
 async fn revoke_if_empty(session: &mut Session, id: i64) -> Result<()> {
-    // Asking the leader would cost as much as the put itself, so the member's own state comes first.
-    if session.member.is_lease_unused(id) || is_empty(session, id).await? {
+    let request = LeaseTimeToLiveRequest { id, keys: true };
+    let lease: LeaseTimeToLiveResponse = session.call_unary(TIME_TO_LIVE, &request).await?;
+    if lease.ttl >= 0 && lease.keys.is_empty() {
         session.call(REVOKE, &LeaseRevokeRequest { id }).await?;
     }
     Ok(())
-}
-
-/// Asks the leader whether a lease exists and has no keys.
-async fn is_empty(session: &mut Session, id: i64) -> Result<bool> {
-    let request = LeaseTimeToLiveRequest { id, keys: true };
-    let lease: LeaseTimeToLiveResponse = session.call_unary(TIME_TO_LIVE, &request).await?;
-    Ok(lease.ttl >= 0 && lease.keys.is_empty())
 }

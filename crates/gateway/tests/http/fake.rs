@@ -94,10 +94,6 @@ impl Member for FakeMember {
         Box::pin(async { Ok(0) })
     }
 
-    fn is_lease_unused(&self, _: i64) -> bool {
-        false
-    }
-
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, MemberError>> {
         Box::pin(async move {
             match revision {

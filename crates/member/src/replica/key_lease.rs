@@ -1,4 +1,4 @@
-//! Looks up leases for `/v1/kv`, whose caller may have no permission to read their keys.
+//! Looks up the lease that a key had, for `/v1/kv`. Its caller may have no permission to read the key.
 
 use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
@@ -31,11 +31,5 @@ impl MemberContext {
                 Error::Internal(format!("cannot decode a stored key-value pair: {error}"))
             })?
             .lease)
-    }
-
-    /// Returns true if lease `id` has no keys, as of the last write that this member has acknowledged.
-    /// Returns false during a migration, because only the source cluster can tell.
-    pub fn is_lease_unused(&self, id: i64) -> bool {
-        self.upstream.get().is_none() && self.leases.keys_count(id) == 0
     }
 }
