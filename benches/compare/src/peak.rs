@@ -11,17 +11,17 @@ mod grpc;
 mod http;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::load::{VALUE, WARM_UP};
 use crate::report::median;
@@ -29,6 +29,8 @@ use crate::servers::{Cluster, Kind, Start};
 use crate::usage::with_cpu_usage;
 
 const CONNECTIONS: usize = 100;
+/// How long the last requests may take after the end of a run.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The key that all gets read.
 const READ_KEY: &[u8] = b"key/read";
 static VALUE_BYTES: [u8; VALUE] = [b'v'; VALUE];
@@ -97,6 +99,8 @@ struct Run {
     begin: Instant,
     end: Instant,
     next_key: AtomicU32,
+    /// The number of requests that were answered between `begin` and `end`.
+    answered_in_time: AtomicU64,
 }
 
 impl Run {
@@ -108,7 +112,8 @@ impl Run {
         key
     }
 
-    /// Records the latency of a request, unless it was answered outside the measured time.
+    /// Records the latency of a request, unless it was answered during the warm-up. Requests that are answered
+    /// after the end count too, so that a final stall shows.
     fn record(
         &self,
         latencies: &mut Histogram<u64>,
@@ -116,6 +121,9 @@ impl Run {
         answered: Instant,
     ) -> Result<()> {
         if (self.begin..self.end).contains(&answered) {
+            self.answered_in_time.fetch_add(1, Ordering::Relaxed);
+        }
+        if answered >= self.begin {
             latencies.record(u64::try_from((answered - sent).as_micros())?)?;
         }
         Ok(())
@@ -126,7 +134,7 @@ impl Run {
 ///
 /// Errors: when a request fails or the leader changes, because such results cannot be compared.
 pub async fn measure(kind: &Kind, start: Start<'_>, case: Case, length: Duration) -> Result<Peak> {
-    let cluster = Cluster::start(kind, start).await?;
+    let mut cluster = Cluster::start(kind, start).await?;
     let pair =
         PutRequest { key: READ_KEY.into(), value: VALUE_BYTES[..].into(), ..Default::default() };
     KvClient::new(cluster.connect(0).await?).put(pair).await?;
@@ -138,7 +146,12 @@ pub async fn measure(kind: &Kind, start: Start<'_>, case: Case, length: Duration
     let sockets = try_join_all(sockets).await?;
 
     let begin = Instant::now() + WARM_UP;
-    let run = Arc::new(Run { begin, end: begin + length, next_key: AtomicU32::new(0) });
+    let run = Arc::new(Run {
+        begin,
+        end: begin + length,
+        next_key: AtomicU32::new(0),
+        answered_in_time: AtomicU64::new(0),
+    });
     let mut clients = JoinSet::new();
     for socket in sockets {
         let run = Arc::clone(&run);
@@ -155,13 +168,16 @@ pub async fn measure(kind: &Kind, start: Start<'_>, case: Case, length: Duration
     let ((), usage) = with_cpu_usage(cluster.process_ids()[leader], sleep_until(run.end)).await?;
     let cpu_seconds = cluster.cpu_seconds()? - cpu_before;
     let mut latencies = Histogram::<u64>::new(3)?;
-    for outcome in clients.join_all().await {
-        latencies.add(outcome?)?;
+    let describe = || format!("{} on {}", case.name(), kind.name());
+    let outcomes = timeout(ANSWER_TIMEOUT, clients.join_all()).await;
+    cluster.check_running()?;
+    for outcome in outcomes.context("a request was never answered").with_context(describe)? {
+        latencies.add(outcome.with_context(describe)?)?;
     }
     ensure!(cluster.is_leader(leader).await?, "the leader has changed under the load");
-    ensure!(!latencies.is_empty(), "no request was answered in the measured time");
 
-    let operations = latencies.len() as f64;
+    let operations = run.answered_in_time.load(Ordering::Relaxed) as f64;
+    ensure!(operations > 0.0, "no request was answered in the measured time");
     Ok(Peak {
         case: format!("{}{}", case.name(), start.security.suffix()),
         members: start.members,

@@ -186,7 +186,10 @@ impl Connection {
 
 /// Fails unless `response` is a complete message with the expected result.
 fn check(rpc: Rpc, response: Bytes) -> Result<()> {
-    ensure!(response.len() > PREFIX_BYTES, "a call failed");
+    ensure!(
+        response.len() > PREFIX_BYTES,
+        "a call failed: to see its status, run the workload `put` or `range` with the same options"
+    );
     let message = response.slice(PREFIX_BYTES..);
     match rpc {
         Rpc::Put => {
