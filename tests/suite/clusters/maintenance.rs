@@ -256,10 +256,14 @@ async fn a_member_with_other_data_does_not_start_and_is_alarmed_if_it_does() -> 
 async fn a_compaction_finds_the_member_that_differs() -> Result<()> {
     let arguments = ["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
     let (mut cluster, victim, id) = with_a_corrupt_member(&arguments).await?;
+    // Both healthy members finish the compaction first. With only one of their hashes, there would be no
+    // majority, and the alarm would name no member. A repeated request waits for the compaction, then fails.
+    let revision = cluster.members[(victim + 1) % 3].put("more", "x").await?;
+    compact(&cluster.members[(victim + 1) % 3], revision).await?;
+    let refusal = compact(&cluster.members[(victim + 2) % 3], revision).await.err();
+    ensure!(format!("{refusal:?}").contains("has been compacted"), "{refusal:?}");
     cluster.restart(victim).await?;
     let member = &cluster.members[(victim + 1) % 3];
-    let revision = member.put("more", "x").await?;
-    compact(member, revision).await?;
     let alarms = wait::until("the CORRUPT alarm", SHORT_DEADLINE, || async {
         let alarms = corrupt_alarms(member).await?;
         ensure!(!alarms.is_empty(), "no alarm");
