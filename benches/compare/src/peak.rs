@@ -112,8 +112,8 @@ impl Run {
         key
     }
 
-    /// Records the latency of a request, unless it was answered during the warm-up. Requests that are answered
-    /// after the end count too, so that a final stall shows.
+    /// Records the latency of a request, unless it was answered during the warm-up. Requests that are
+    /// answered after the end count too, so that a final stall shows.
     fn record(
         &self,
         latencies: &mut Histogram<u64>,
