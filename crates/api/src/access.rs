@@ -19,7 +19,7 @@ use crate::pb::authpb::Permission;
 use crate::pb::authpb::permission::Type;
 
 /// Maximum number of ranges that an explanation lists for each kind of access.
-const RANGES_MAX: usize = 8;
+const LISTED_RANGES_MAX: usize = 8;
 
 /// The key range of a permission or a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,7 +133,7 @@ impl Grants {
     /// Describes the user's permissions. Adds a hint if one of the `requested` ranges differs from a
     /// permitted one only by a slash. The text has no final full stop.
     pub fn explain(&self, access: Type, requested: &[KeyRange]) -> String {
-        match requested.iter().find_map(|range| self.slash_hint(access, range)) {
+        match requested.iter().find_map(|range| self.slash_mismatch_hint(access, range)) {
             Some(hint) => format!("{self}. {hint}"),
             None => self.to_string(),
         }
@@ -141,7 +141,7 @@ impl Grants {
 
     /// Returns a hint if the user lacks `access` to `requested`, but would have it if a slash were added or
     /// removed.
-    pub fn slash_hint(&self, access: Type, requested: &KeyRange) -> Option<String> {
+    pub fn slash_mismatch_hint(&self, access: Type, requested: &KeyRange) -> Option<String> {
         if self.covers(access, requested) {
             return None;
         }
@@ -164,14 +164,14 @@ impl Grants {
     }
 
     /// Lists the ranges that have exactly this access. Returns `None` if there are none.
-    fn list(&self, access: Type) -> Option<String> {
+    fn describe_ranges(&self, access: Type) -> Option<String> {
         let ranges = self.ranges.iter().filter(|(_, granted)| **granted == access);
         let count = ranges.clone().count();
-        let mut names = Vec::from_iter(ranges.take(RANGES_MAX).map(|(range, _)| {
+        let mut names = Vec::from_iter(ranges.take(LISTED_RANGES_MAX).map(|(range, _)| {
             if range.end == b"\0"[..] { range.to_string() } else { format!("the {range}") }
         }));
-        if count > RANGES_MAX {
-            names.push(format!("{} more", count - RANGES_MAX));
+        if count > LISTED_RANGES_MAX {
+            names.push(format!("{} more", count - LISTED_RANGES_MAX));
         }
         let last = names.pop()?;
         Some(if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) })
@@ -186,7 +186,7 @@ impl fmt::Display for Grants {
             [(Type::Readwrite, "read and write"), (Type::Read, "read"), (Type::Write, "write")];
         let clauses: Vec<String> = kinds
             .into_iter()
-            .filter_map(|(access, verb)| Some(format!("may {verb} {}", self.list(access)?)))
+            .filter_map(|(access, verb)| Some(format!("may {verb} {}", self.describe_ranges(access)?)))
             .collect();
         if clauses.is_empty() {
             return write!(f, "{user} has no role that permits any key");

@@ -8,25 +8,25 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// False if the member has no `--backup-to`. It then sends no other field.
+    /// False if the member was started without `--backup-to`. The report then contains no other field.
     pub enabled: bool,
     /// The URL of the destination.
     pub to: String,
     /// The name under which this cluster's series of backups is stored in the destination. `None` before the
     /// first upload.
     pub history: Option<String>,
-    /// The value of `--branch` that restores this cluster. It is set only if a clone of the cluster has added
-    /// its own uploads to the same series of backups.
+    /// The `--branch` value that selects this cluster's uploads for a restore. It is set only if a clone of
+    /// the cluster has uploaded to the same series of backups, so that the series has forked.
     pub branch: Option<String>,
     /// The ID of the encryption key. `None` if the backup is not encrypted.
     pub key: Option<String>,
     /// True while backups are postponed, because this cluster is still copying the data of the cluster that
     /// it migrates from (`--follow`).
     pub waits_for_take_over: bool,
-    /// The age of the oldest change that a restore may lack, or 0 if there is none.
+    /// The age of the oldest change that may not be in the backup yet, or 0 if the backup is up to date.
     pub age_seconds: i64,
-    /// True if a check of the files in the destination has found the backup restorable. Older members omit
-    /// it.
+    /// True if a check of the uploaded files has found the backup restorable. Members that run an older
+    /// release omit this field.
     pub is_checked: Option<bool>,
     /// True if a restore would contain every change that this member has applied.
     pub is_complete: bool,
@@ -36,12 +36,12 @@ pub struct Report {
     /// uploaded.
     #[serde(rename = "full_copy")]
     pub full_backup: Option<FullBackup>,
-    /// The time from which every revision up to the newest can be restored.
+    /// The earliest time, in seconds since 1970, from which the backup can restore every later revision.
     pub restorable_since: Option<i64>,
     /// The revisions that can be restored, oldest first.
-    pub ranges: Vec<Span>,
+    pub ranges: Vec<RevisionSpan>,
     /// The revisions between the restorable `ranges`, which cannot be restored.
-    pub gaps: Vec<Span>,
+    pub gaps: Vec<RevisionSpan>,
     /// The reason why the last upload cannot be restored, if it cannot.
     pub problem: Option<String>,
     /// The last time that any member replayed the backup and compared it with its own data, and the result.
@@ -55,9 +55,9 @@ pub struct Report {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastUpload {
-    /// When it was uploaded.
+    /// The time of the upload, in seconds since 1970.
     pub time: i64,
-    /// The newest revision in it.
+    /// The newest revision that the upload contains.
     pub revision: i64,
     /// The ID of the member that uploaded it, in hexadecimal.
     pub member: String,
@@ -69,16 +69,16 @@ pub struct LastUpload {
 pub struct FullBackup {
     /// When the upload finished.
     pub time: i64,
-    /// The newest revision in it.
+    /// The newest revision that the upload contains.
     pub revision: i64,
-    /// Its size in the destination.
+    /// The size of the full backup in the backup storage.
     pub bytes: u64,
 }
 
 /// A run of consecutive revisions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Span {
+pub struct RevisionSpan {
     /// The first revision, inclusive.
     pub first_revision: i64,
     /// The last revision, inclusive.
@@ -93,7 +93,7 @@ pub struct Span {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Verification {
-    /// When it finished.
+    /// When the verification finished, in seconds since 1970.
     pub time: i64,
     /// The revision that was compared.
     pub revision: i64,
@@ -111,8 +111,9 @@ pub struct FailedAction {
     pub action: String,
     /// The error message.
     pub error: String,
-    /// When it failed.
+    /// When the action failed, in seconds since 1970.
     pub time: i64,
-    /// The member that made the attempt. Older members omit it, and report only their own failures.
+    /// The name of the member on which the action failed. Members that run an older release omit this field,
+    /// and report only their own failures.
     pub member_name: Option<String>,
 }

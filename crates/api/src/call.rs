@@ -19,8 +19,8 @@ pub struct PeerInfo {
     pub tls: bool,
     /// True if the request came through the HTTP gateway.
     pub gateway: bool,
-    /// True if the client's certificate may authenticate a user even though the request came through the HTTP
-    /// gateway. As in etcd, that is not allowed under `/v3`.
+    /// True if the common name of the client's certificate may log a user in, although the request came
+    /// through the HTTP gateway. As in etcd, this is false for gateway paths under `/v3`.
     pub logs_in_by_certificate: bool,
     /// A sequence number that distinguishes connections without an address, such as those on a Unix socket.
     pub serial: u32,
@@ -28,27 +28,27 @@ pub struct PeerInfo {
 
 impl PeerInfo {
     /// Returns the `PeerInfo` for a newly accepted connection from `address`, with a new serial number.
-    pub fn accepted(address: Option<SocketAddr>) -> PeerInfo {
+    pub fn for_new_connection(address: Option<SocketAddr>) -> PeerInfo {
         static SERIAL: AtomicU32 = AtomicU32::new(1);
         PeerInfo { address, serial: SERIAL.fetch_add(1, Ordering::Relaxed), ..PeerInfo::default() }
     }
 }
 
-/// A one-byte marker in a response stream within the process. A large response is split into several pieces,
-/// and this marker is sent before the first and after the last. It cannot be mistaken for a message, because
-/// no protobuf field has the number 0.
+/// Within the process, a large response travels through a stream as several pieces. This one-byte marker is
+/// sent before the first piece and after the last. It cannot be mistaken for a message, because no protobuf
+/// field has the number 0.
 ///
 /// Only a response that ends with a repeated field, such as `kvs`, is split. Each piece is a valid protobuf
 /// message: the first contains all other fields, and each later one contains some items of the repeated
 /// field.
-pub const PIECES_MARK: &[u8] = &[0];
+pub const SPLIT_RESPONSE_MARKER: &[u8] = &[0];
 
 /// Size of the prefix of a gRPC message: one byte for compression and four for the length.
-pub const PREFIX_BYTES: usize = 5;
+pub const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Returns the prefix of an uncompressed gRPC message. Returns `None` if the message is longer than 4 GiB,
 /// which gRPC does not allow.
-pub fn prefix(length: u64) -> Option<[u8; PREFIX_BYTES]> {
+pub fn grpc_prefix(length: u64) -> Option<[u8; GRPC_PREFIX_BYTES]> {
     let [a, b, c, d] = u32::try_from(length).ok()?.to_be_bytes();
     Some([0, a, b, c, d])
 }

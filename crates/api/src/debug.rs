@@ -130,9 +130,9 @@ impl fmt::Debug for kvdpeerpb::snapshot_part::Part {
 }
 
 /// Prints the lengths of encoded messages.
-struct Lengths<'a>(&'a [bytes::Bytes]);
+struct RedactedList<'a>(&'a [bytes::Bytes]);
 
-impl fmt::Debug for Lengths<'_> {
+impl fmt::Debug for RedactedList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lengths = self.0.iter().map(|bytes| Redacted(bytes.len()));
         f.debug_list().entries(lengths).finish()
@@ -143,7 +143,7 @@ impl fmt::Debug for wire::RangeResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RangeResponse")
             .field("header", &self.header)
-            .field("kvs", &Lengths(&self.kvs))
+            .field("kvs", &RedactedList(&self.kvs))
             .field("more", &self.more)
             .field("count", &self.count)
             .finish()
@@ -160,7 +160,7 @@ impl fmt::Debug for wire::WatchResponse {
             .field("compact_revision", &self.compact_revision)
             .field("cancel_reason", &self.cancel_reason)
             .field("fragment", &self.fragment)
-            .field("events", &Lengths(&self.events))
+            .field("events", &RedactedList(&self.events))
             .finish()
     }
 }

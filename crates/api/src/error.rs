@@ -87,7 +87,7 @@ wire_errors! {
     LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
     /// The cluster already has the maximum number of learners.
     TooManyLearnerMembersInCluster => FailedPrecondition, "etcdserver: too many learner members in cluster";
-    /// In etcd, a peer's hash request came from another cluster.
+    /// etcd returns this if a peer from another cluster requests a hash of the store.
     ClusterIdMismatch => FailedPrecondition, "etcdserver: cluster ID mismatch";
     /// The request is larger than `--max-request-bytes`.
     RequestIsTooLarge => InvalidArgument, "etcdserver: request is too large";
@@ -115,9 +115,9 @@ wire_errors! {
     PermissionNotGiven => InvalidArgument, "etcdserver: permission not given";
     /// The user's roles do not permit the request.
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
-    /// The user does not have the role to revoke.
+    /// A request revokes a role that the user does not have.
     RoleIsNotGrantedToTheUser => FailedPrecondition, "etcdserver: role is not granted to the user";
-    /// The role does not have the permission to revoke.
+    /// A request revokes a permission that the role does not have.
     PermissionIsNotGrantedToTheRole => FailedPrecondition, "etcdserver: permission is not granted to the role";
     /// A client tried to log in while authentication is off.
     AuthenticationIsNotEnabled => FailedPrecondition, "etcdserver: authentication is not enabled";
@@ -133,7 +133,7 @@ wire_errors! {
     NotLeader => FailedPrecondition, "etcdserver: not leader";
     /// The leader changed during a linearizable read or a lease's `TimeToLive` request.
     LeaderChanged => Unavailable, "etcdserver: leader changed";
-    /// In etcd, the cluster's version does not support the v3 API.
+    /// etcd returns this if the cluster's version does not support the v3 API.
     NotCapable => FailedPrecondition, "etcdserver: not capable";
     /// The member is shutting down.
     ServerStopped => Unavailable, "etcdserver: server stopped";
@@ -163,7 +163,7 @@ wire_errors! {
     DowngradeInProcess => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
     /// Never returned. etcd defines it for cancelling a downgrade, but does not use it.
     NoInflightDowngrade => FailedPrecondition, "etcdserver: no inflight downgrade job";
-    /// In etcd, the client cancelled the request while its proposal was pending.
+    /// etcd returns this if the client cancelled the request while its proposal was pending.
     RequestCanceled => Cancelled, "etcdserver: request canceled";
     /// Never returned. etcd defines it, but returns Go's plain `context deadline exceeded` instead.
     ContextDeadlineExceeded => DeadlineExceeded, "etcdserver: context deadline exceeded";
@@ -188,15 +188,16 @@ wire_errors! {
     ReservedKey => InvalidArgument, "kvd: the key is in the range that is reserved for the v2 API";
     /// The name of a new user or role is too long to be stored in a snapshot. Only kvd returns this.
     NameTooLong => InvalidArgument, "kvd: the name is longer than 32768 bytes";
-    /// The member lacks the memory for a large range response. Only kvd returns this, using etcd's text for
-    /// overload and gRPC's code for it.
+    /// The member lacks the memory for a large range response. Only kvd returns this. The text is that of
+    /// `TooManyRequests`, but the code is `ResourceExhausted`.
     NoMemory => ResourceExhausted, "etcdserver: too many requests";
     /// A range response is too large for a gRPC message. Only kvd returns this.
     AnswerTooLong => ResourceExhausted, "kvd: the answer is longer than 4 GiB: ask for pages, or use RangeStream";
     /// A client tried to turn authentication on or off, or to write through the v2 API, while this cluster
     /// replicates another one for a migration (`--follow`). Only kvd returns this.
     NotWhileFollowing => FailedPrecondition, "kvd: not possible while this cluster follows another one: make the change there";
-    /// A client tried to write to a cluster that runs with `--follow-read-only`. Only kvd returns this.
+    /// A client tried to write to a read-only copy of another cluster (`--follow-read-only`). Only kvd
+    /// returns this.
     FollowsReadOnly => FailedPrecondition, "kvd: this cluster only reads the one that it follows (--follow-read-only)";
     /// The cluster replicates another one for a migration, but this member was started without `--follow`.
     /// Only kvd returns this.
@@ -262,7 +263,7 @@ impl NotServing {
     }
 
     /// Returns true if the process is repairing its store, or is waiting for the disk space to do so.
-    pub fn is_repair(self) -> bool {
+    pub fn needs_repair(self) -> bool {
         self != NotServing::NotJoined
     }
 }

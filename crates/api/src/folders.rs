@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 pub use crate::pb::kvdpb::{Folder, Folders};
 
-/// Maximum length in bytes of the separator at which a client may ask to split keys into folders. It bounds
-/// the cost of searching a key.
+/// Maximum length in bytes of the separator, such as `/`, that a client chooses to group keys into folders.
+/// The limit bounds the cost of searching each key for the separator.
 pub const SEPARATOR_BYTES_MAX: usize = 32;
 
 /// A query that counts the keys of a range, grouped by folder.
@@ -28,7 +28,7 @@ pub struct FolderQuery {
     pub folders_max: usize,
 }
 
-/// Returns the first key and the end of the range that contains the keys with `prefix`, starting at `from`.
+/// Returns the `key` and `range_end` that select the keys that begin with `prefix` and are not below `from`.
 pub fn prefix_range(prefix: &Bytes, from: &Bytes) -> (Bytes, Bytes) {
     // As in etcd, a zero byte stands for the smallest key.
     let smallest = Bytes::from_static(&[0]);
@@ -53,7 +53,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 ///
 /// A leading slash belongs to the first level, so the folder of `/registry/pods/a` at depth 1 is
 /// `/registry/`.
-pub fn folder(key: &[u8], skip: usize, depth: usize) -> &[u8] {
+pub fn folder_at_depth(key: &[u8], skip: usize, depth: usize) -> &[u8] {
     let Some(slashes_to_skip) = depth.checked_sub(1) else {
         return key;
     };
@@ -66,7 +66,7 @@ pub fn folder(key: &[u8], skip: usize, depth: usize) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
-    use super::folder;
+    use super::folder_at_depth;
 
     #[test]
     fn folders_end_at_slashes() {
@@ -80,7 +80,7 @@ mod tests {
             ("a", "a", 1, "a"),
             ("a/b", "", 0, "a/b"),
         ] {
-            let folder = folder(key.as_bytes(), prefix.len(), depth);
+            let folder = folder_at_depth(key.as_bytes(), prefix.len(), depth);
             assert_eq!(folder, name.as_bytes(), "{key} below {prefix:?}");
         }
     }

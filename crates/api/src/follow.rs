@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// By default, a migration's cutover requires that no client has written directly to the source cluster for
 /// this long.
-pub const QUIET_FOR: Duration = Duration::from_secs(30);
+pub const CUTOVER_QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 /// Converts a duration to milliseconds, the unit of messages and reports.
 pub fn millis(duration: Duration) -> u64 {
@@ -20,29 +20,32 @@ pub struct Status {
     pub phase: String,
     /// This member's current revision.
     pub revision: i64,
-    /// The source cluster's revision, or `None` if it does not respond. If this exceeds `taken_over_at`, the
-    /// source has accepted writes that this cluster lacks.
+    /// The current revision of the migration's source cluster, or `None` if that cluster does not respond. If
+    /// it exceeds `taken_over_at`, the source has accepted writes after the cutover, which this cluster
+    /// lacks.
     pub old_revision: Option<i64>,
-    /// The replication lag: the time that this cluster took to reach `old_revision`. `None` if it did not get
-    /// there in time.
+    /// The replication lag: the time that this cluster took to catch up with the source cluster's revision
+    /// (`old_revision`). `None` if the wait timed out.
     pub behind_ms: Option<u64>,
     /// The reason why replication is stalled. Empty if it is making progress.
     pub trouble: String,
-    /// The endpoints of `--follow` that do not lead to the source cluster, each with the reason.
+    /// The endpoints in `--follow` that are skipped because they do not lead to the migration's source
+    /// cluster, each with the reason.
     #[cfg_attr(feature = "serde", serde(default))]
     pub skipped_endpoints: Vec<String>,
     /// The alarm of the source cluster, with its remedy. Empty if it has none.
     #[cfg_attr(feature = "serde", serde(default))]
     pub source_alarm: String,
-    /// The number of revisions that the source cluster created in two seconds, excluding lease expiries.
+    /// The number of revisions that the migration's source cluster created during a two-second sample,
+    /// excluding lease expiries.
     pub writes: i64,
     /// The number of `writes` that clients sent straight to the source cluster, and not through this cluster.
     pub direct_writes: i64,
     /// The last write that a client sent straight to the source cluster, if this member has seen one since it
     /// started.
     pub last_direct_write: Option<DirectWrite>,
-    /// The time for which this member has seen no client write straight to the source cluster. `None` if no
-    /// client ever did, or if the source cluster is not being replicated.
+    /// The time since this member last saw a client write straight to the source cluster of the migration.
+    /// `None` if no client ever did, or if the source cluster is not being replicated.
     pub quiet_ms: Option<u64>,
     /// The source cluster's revision at the cutover, once that has happened.
     pub taken_over_at: Option<i64>,

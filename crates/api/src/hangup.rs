@@ -5,13 +5,13 @@ use tokio::sync::watch;
 /// Signals that an HTTP/1 client has closed its sending side. The client may be waiting for the response, or
 /// it may be gone: the server cannot tell which. `kvd` adds this to the extensions of each HTTP/1 request.
 #[derive(Clone, Debug)]
-pub struct HungUp(watch::Receiver<bool>);
+pub struct HangupSignal(watch::Receiver<bool>);
 
-impl HungUp {
+impl HangupSignal {
     /// Creates the signal and its sender. Sending `true` reports the hangup.
-    pub fn new() -> (watch::Sender<bool>, HungUp) {
+    pub fn new() -> (watch::Sender<bool>, HangupSignal) {
         let (sender, receiver) = watch::channel(false);
-        (sender, HungUp(receiver))
+        (sender, HangupSignal(receiver))
     }
 
     /// Returns when the client has hung up, or its connection has ended.

@@ -8,12 +8,14 @@ pub use crate::pb::kvdpb::condition::State;
 use kvd_base::escape::{self, shell_word};
 
 /// The remedy when the members' data differs and no majority agrees on one version.
-pub const TIE_REMEDY: &str = "Start all members, so that a majority can determine the correct data. \
-                              Otherwise replace the members whose data is wrong, and keep their \
-                              data directories in case you chose the wrong ones. Then run `kvctl \
-                              alarm disarm`.";
+pub const DATA_MISMATCH_REMEDY: &str = "\
+    Start all members, so that a majority can determine the correct data. \
+    Otherwise replace the members whose data is wrong, and keep their \
+    data directories in case you chose the wrong ones. Then run `kvctl \
+    alarm disarm`.";
 /// The remedy for a member that may have lost log entries, when no leader can bring it up to date.
-pub const DOUBT_REMEDY: &str = "Start the other members. Only if they are permanently lost, or all respond \
+pub const LOST_ENTRIES_REMEDY: &str = "\
+    Start the other members. Only if they are permanently lost, or all respond \
     and still elect no leader, restore a backup or start the member with the newest log once with \
     --force-new-cluster. Either way, writes missing from that backup or log are lost.";
 /// The remedy for members that reach each other, but cannot establish TLS connections.
@@ -22,18 +24,19 @@ pub const PEER_TLS_REMEDY: &str = "Correct the peer certificates or the peer TLS
     CA before any peer URL becomes https. Members reload changed files. Avoid restarts that the fix does \
     not require, because only established connections work.";
 /// The first remedy to suggest after a quorum loss.
-pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \
+pub const QUORUM_LOSS_REMEDY: &str = "Start the missing members, or repair the network to them: they may \
     still be serving clients on the other side of a partition.";
 /// The remedy for a backup that cannot be written or read.
-pub const CHECK_DESTINATION: &str = "`kvctl backup status` shows the last failure. Check the \
+pub const BACKUP_FAILURE_REMEDY: &str = "`kvctl backup status` shows the last failure. Check the \
                                      credentials, free space and network access for the --backup-to \
                                      destination. If it is a missing directory, mount or create it.";
-/// The text that marks a backup verification as having failed for lack of memory, and not because of the
-/// destination.
+/// The error text of a backup verification that ran out of memory. Callers look for this text to tell that
+/// failure from a problem with the backup storage.
 pub const VERIFICATION_EXCEEDS_MEMORY: &str =
     "a backup verification does not fit into --memory-limit";
 /// The remedy for a store that is too large.
-pub const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
+pub const FULL_STORE_REMEDY: &str = "\
+    `kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
     need, and discard old revisions with `kvctl compaction now`. If you run a mirror to etcd, let it catch \
     up before you compact";
 
@@ -76,8 +79,8 @@ impl Condition {
         ]
     }
 
-    /// Returns the link to the condition's runbook. The link is valid only for health conditions, and not for
-    /// the checks before a migration's cutover, which also use this type.
+    /// Returns the link to this health condition's runbook. The checks before a migration's cutover also use
+    /// this type, but have no runbooks, so their links lead nowhere.
     pub fn runbook(&self) -> String {
         format!("docs/runbooks.md#{}", self.name)
     }
@@ -107,7 +110,7 @@ struct ReportedCondition {
     state: String,
     cause: String,
     remedy: String,
-    /// Older releases omit this.
+    /// The link to the health condition's runbook. Older releases omit this field.
     #[cfg_attr(feature = "serde", serde(default))]
     #[cfg_attr(not(feature = "serde"), expect(dead_code, reason = "it is only serialised"))]
     runbook: String,
@@ -162,13 +165,13 @@ pub fn member_name(member: &Member) -> String {
 /// Returns the remedy for the NOSPACE alarm.
 pub fn no_space_remedy() -> String {
     format!(
-        "{FREE_SPACE}. The alarm then clears itself. If it remains, for example because it was \
+        "{FULL_STORE_REMEDY}. The alarm then clears itself. If it remains, for example because it was \
          raised manually, run `kvctl defrag --cluster` and `kvctl alarm disarm`."
     )
 }
 
 /// Returns the advice to check a member's directories with `kvutl check`.
-pub fn check_remedy(data_dir: &Path, wal_dir: Option<&Path>) -> String {
+pub fn kvutl_check_remedy(data_dir: &Path, wal_dir: Option<&Path>) -> String {
     let wal = wal_dir.map_or_else(String::new, |dir| format!(" --wal-dir={}", quote_path(dir)));
     let data = quote_path(data_dir);
     format!("Stop the member, and check its data directory with `kvutl check{wal} -- {data}`.")

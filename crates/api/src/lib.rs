@@ -55,11 +55,11 @@ pub const PROTOCOL_LEVEL: u32 = 7;
 
 /// The value that [`PROTOCOL_LEVEL`] had before it was last raised. An upgraded cluster stays at its old
 /// level until the upgrade is finalized, so that it can be rolled back.
-pub const ROLLBACK_LEVEL: u32 = 6;
+pub const PREVIOUS_PROTOCOL_LEVEL: u32 = 6;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));
 
 /// The serialised descriptors of gRPC's health service and of kvd's own, for reflection.
-pub const OTHER_DESCRIPTORS: &[u8] =
+pub const HEALTH_AND_KVD_DESCRIPTORS: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/other_descriptor.bin"));

@@ -14,9 +14,10 @@ pub struct PolledMember {
     pub member: Member,
     /// The member's status, or the reason why it did not respond.
     pub answer: Result<MemberStatus, String>,
-    /// True if the member has no vote in Raft, even though the member list may show it as a voter.
+    /// True if Raft does not count the member as a voter. The member list that clients see may still show it
+    /// as one.
     pub lacks_vote: bool,
-    /// The period from sending the request to receiving the response, as times since 1970.
+    /// When the status request was sent (`start`) and when its response arrived (`end`), as times since 1970.
     pub asked: Range<Duration>,
 }
 

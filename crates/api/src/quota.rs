@@ -5,17 +5,18 @@ use kvd_base::go;
 
 /// Maximum length of a quota's prefix, and of the user or address of a rate limit.
 pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;
-/// By default, a quota on a key prefix limits the size of the prefix's uncompacted revisions to this multiple
-/// of the quota's byte limit.
-const HISTORY_FACTOR: u64 = 4;
+/// By default, the uncompacted revisions under a prefix may take up this many times the byte limit of its
+/// quota.
+const DEFAULT_HISTORY_MULTIPLE: u64 = 4;
 /// The lowest default for a quota's limit on uncompacted revisions, in bytes.
-const HISTORY_BYTES_MIN: u64 = 1_000_000;
+const DEFAULT_HISTORY_BYTES_MIN: u64 = 1_000_000;
 
 impl Quota {
     /// If the limit on uncompacted revisions (`history_bytes`) is not set, derives it from the byte limit.
     pub fn fill_default_history(&mut self) {
-        let default =
-            self.bytes.map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN));
+        let default = self.bytes.map(|bytes| {
+            bytes.saturating_mul(DEFAULT_HISTORY_MULTIPLE).max(DEFAULT_HISTORY_BYTES_MIN)
+        });
         self.history_bytes = self.history_bytes.or(default);
     }
 }
@@ -79,7 +80,7 @@ impl QuotaUsage {
         self.quota.as_ref().is_some_and(|quota| quota.warn_only)
     }
 
-    /// Returns the limits that are set.
+    /// Returns each limit that the quota sets, with its current usage.
     pub fn levels(&self) -> Vec<LimitUsage> {
         self.quota
             .iter()
@@ -97,23 +98,25 @@ impl QuotaUsage {
     }
 }
 
-/// The words by which [`is_oversized_write`] recognises an [`oversized_write`].
-const OVERSIZED_WRITE: &str = "of history, but this write needs";
+/// The phrase by which [`is_oversized_write`] recognises the error text from [`oversized_write_message`].
+const OVERSIZED_WRITE_PHRASE: &str = "of history, but this write needs";
 
 /// Returns the error text for a single write of `bytes` that is larger than `limit`, the quota on the
 /// uncompacted revisions of `prefix`. No compaction can make room for such a write.
-pub fn oversized_write(prefix: &[u8], limit: u64, bytes: u64) -> String {
+pub fn oversized_write_message(prefix: &[u8], limit: u64, bytes: u64) -> String {
     format!(
-        "{} allows {} {OVERSIZED_WRITE} {}; write less, or ask an administrator to raise --history-bytes",
+        "{} allows {} {OVERSIZED_WRITE_PHRASE} {}; write less, or ask an administrator to \
+         raise --history-bytes",
         quoted(prefix),
         go::size(limit),
         go::size(bytes)
     )
 }
 
-/// Returns true if the error `message` contains an [`oversized_write`], which includes its remedy.
+/// Returns true if the error `message` says that a single write is larger than a quota's whole limit on
+/// uncompacted revisions. Such a message already tells the user what to do.
 pub fn is_oversized_write(message: &str) -> bool {
-    message.contains(OVERSIZED_WRITE)
+    message.contains(OVERSIZED_WRITE_PHRASE)
 }
 
 /// Quotes a prefix, and escapes everything except printable text.

@@ -31,10 +31,10 @@ impl PeerRefusal {
 
     /// Decodes a peer's error message. Returns `None` if it is not a refusal.
     pub fn decode(message: &str) -> Option<PeerRefusal> {
-        PeerRefusal::ALL.into_iter().find(|it| message.contains(it.fragment()))
+        PeerRefusal::ALL.into_iter().find(|it| message.contains(it.identifying_phrase()))
     }
 
-    fn fragment(self) -> &'static str {
+    fn identifying_phrase(self) -> &'static str {
         match self {
             PeerRefusal::OtherOrigin => "was restored from a different state",
             PeerRefusal::OtherCluster => "is not this cluster's",
@@ -55,8 +55,8 @@ impl PeerRefusal {
         }
     }
 
-    /// Explains the refusal. Show this text instead of the peer's own error message, which in versions up to
-    /// 0.4.0 advises restoring all members.
+    /// Explains the refusal to an operator. Show this text instead of the peer's own error message, because
+    /// in kvd 0.4.0 and earlier that message gives the misleading advice to restore all members.
     pub fn reason(self) -> &'static str {
         match self {
             PeerRefusal::OtherOrigin => {

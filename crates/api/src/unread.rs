@@ -4,12 +4,12 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use tonic::Status;
 
-/// The upload of a large request is divided into this many equal steps. Only a completed step counts as
-/// progress, so a client cannot keep its memory reservation by trickling bytes.
-pub const UPLOAD_STEPS: usize = 10;
+/// Memory is reserved for a large request while the client uploads it, as long as the upload makes progress.
+/// Only each completed 1/10 of the request counts as progress, so trickling bytes does not keep the memory.
+pub const UPLOAD_PROGRESS_STEPS: usize = 10;
 
 /// The messages of a streaming response. An error ends the stream.
-pub type Items<T> = BoxStream<'static, Result<T, Status>>;
+pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns `bytes` with `guard` attached, such as a memory reservation. The guard is dropped when the last
 /// clone or slice of the result is dropped.

@@ -41,7 +41,8 @@ impl prost::Name for RangeResponse {
     const PACKAGE: &'static str = "etcdserverpb";
 }
 
-/// etcd's `WatchResponse` with encoded events, which all watchers share.
+/// etcd's `WatchResponse` with events that stay protobuf-encoded, so that all watchers can share one
+/// encoding.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub struct WatchResponse {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvd_api::health::{CHECK_DESTINATION, Condition};
+use kvd_api::health::{BACKUP_FAILURE_REMEDY, Condition};
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::{BackupFailure, StandingReply};
 use kvd_member::replica::health::Reporter;
@@ -50,7 +50,7 @@ impl Backup {
         Condition::bad(
             NAME,
             format!("the newest state cannot be restored from the backup: {cause}"),
-            format!("This persists until a new full backup is uploaded. {CHECK_DESTINATION}"),
+            format!("This persists until a new full backup is uploaded. {BACKUP_FAILURE_REMEDY}"),
         )
     }
 
@@ -115,8 +115,8 @@ impl Backup {
             self.restorable_condition(&state),
             self.predecessor_condition(settings),
             self.lost_writes_condition(settings),
-            Condition::checked("backup_age", lag_problem, CHECK_DESTINATION),
-            Condition::checked("backup_full", overdue_problem, CHECK_DESTINATION),
+            Condition::checked("backup_age", lag_problem, BACKUP_FAILURE_REMEDY),
+            Condition::checked("backup_full", overdue_problem, BACKUP_FAILURE_REMEDY),
             Condition::checked(
                 "backup_writers",
                 (clone_count > 0)

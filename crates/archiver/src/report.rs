@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
-use kvd_api::backup::{FailedAction, FullBackup, LastUpload, Report, Span, Verification};
+use kvd_api::backup::{FailedAction, FullBackup, LastUpload, Report, RevisionSpan, Verification};
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
@@ -22,8 +22,8 @@ fn seconds_since(since: Instant) -> i64 {
     i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)
 }
 
-fn to_span(range: &RestorableRange) -> Span {
-    Span {
+fn to_span(range: &RestorableRange) -> RevisionSpan {
+    RevisionSpan {
         first_revision: range.first,
         last_revision: range.last,
         from: range.from,

@@ -26,11 +26,11 @@ complete -o nospace -o bashdefault -o nosort -F _clap_complete_PROGRAM PROGRAM 2
 
 /// The values of bash's `COMP_TYPE` for which readline inserts the suggestions' common prefix. They are the
 /// ASCII codes of Tab, `!` and `@`.
-const PREFIX_INSERTING_TYPES: [&str; 3] = ["9", "33", "64"];
+const COMP_TYPES_INSERTING_PREFIX: [&str; 3] = ["9", "33", "64"];
 
-/// Returns the quoted completions for `replaced`, which is the end of `line`. `values` are the unquoted
-/// suggestions, and `comp_type` is bash's `COMP_TYPE`.
-pub(crate) fn replacements(
+/// Returns the quoted texts that bash may insert in place of `replaced`, the end of the command `line`.
+/// `values` are the unquoted suggestions, and `comp_type` is bash's `COMP_TYPE`.
+pub(crate) fn quote_suggestions(
     line: &str,
     replaced: &str,
     comp_type: &str,
@@ -38,8 +38,9 @@ pub(crate) fn replacements(
 ) -> Vec<String> {
     let unreplaced = split(line.strip_suffix(replaced).unwrap_or(line), Syntax::Posix);
     let quote = unreplaced.open_quote;
-    // Put the suggestion between two `quote_mark`s. Readline treats a leading quote as a replacement for the
-    // one that the user typed, and adds no closing quote after a trailing one.
+    // If the user has opened a quote, put that quote character on both sides of the suggestion. Readline lets
+    // the leading one replace the quote that the user typed, and adds no closing quote after the trailing
+    // one.
     let quote_mark: String = quote.into_iter().collect();
     let quote_suffix = |suffix: &str| match suffix.strip_prefix('~') {
         // The user typed `~/` for the home directory, so leave the tilde unescaped.
@@ -55,7 +56,7 @@ pub(crate) fn replacements(
     // half an escape. Adding `a` as an extra suggestion shortens the common prefix to `a`.
     let prefix = quote_suffix(common_prefix(suffixes));
     if texts.len() > 1
-        && PREFIX_INSERTING_TYPES.contains(&comp_type)
+        && COMP_TYPES_INSERTING_PREFIX.contains(&comp_type)
         && common_prefix(texts.iter().map(String::as_str)) != prefix
     {
         texts.push(prefix);
@@ -68,7 +69,8 @@ pub(crate) fn escape(text: &str, quote: Option<char>) -> String {
     text.chars()
         .map(|character| match (quote, character) {
             (Some('\''), '\'') => r"'\''".to_owned(),
-            // Inside double quotes, `\!` stops history expansion but keeps its backslash.
+            // Close the double quotes around an escaped `!`. Inside them, `\!` would stop history expansion,
+            // but bash would keep the backslash.
             (Some('"'), '!') => r#""\!""#.to_owned(),
             (Some('"'), '"' | '\\' | '$' | '`') => format!("\\{character}"),
             (None, _)
@@ -96,16 +98,16 @@ mod tests {
 
     #[test]
     fn only_the_end_of_the_word_is_replaced() {
-        assert_eq!(replacements("get a:b", "b", "9", &["a:b c"]), [r"b\ c"]);
-        assert_eq!(replacements("get a'b", "b", "9", &["ab'c"]), [r"'b'\''c'"]);
-        assert_eq!(replacements("get ", "", "9", &["~/a"]), [r"\~/a"]);
-        assert_eq!(replacements("import ~/", "~/", "9", &["~/a b"]), [r"~/a\ b"]);
+        assert_eq!(quote_suggestions("get a:b", "b", "9", &["a:b c"]), [r"b\ c"]);
+        assert_eq!(quote_suggestions("get a'b", "b", "9", &["ab'c"]), [r"'b'\''c'"]);
+        assert_eq!(quote_suggestions("get ", "", "9", &["~/a"]), [r"\~/a"]);
+        assert_eq!(quote_suggestions("import ~/", "~/", "9", &["~/a b"]), [r"~/a\ b"]);
     }
 
     #[test]
     fn a_common_prefix_does_not_end_inside_an_escape() {
         let values = ["a b", "a;b"];
-        assert_eq!(replacements("get ", "", "9", &values), [r"a\ b", r"a\;b", "a"]);
-        assert_eq!(replacements("get ", "", "63", &values), [r"a\ b", r"a\;b"]);
+        assert_eq!(quote_suggestions("get ", "", "9", &values), [r"a\ b", r"a\;b", "a"]);
+        assert_eq!(quote_suggestions("get ", "", "63", &values), [r"a\ b", r"a\;b"]);
     }
 }

@@ -14,13 +14,13 @@ use crate::words::{Syntax, split, unquote};
 use crate::{bash, zsh};
 
 /// Returns the environment variable that requests suggestions from `program`, such as `KVCTL_COMPLETE`.
-fn variable(program: &str) -> String {
+fn completion_env_var(program: &str) -> String {
     format!("{}_COMPLETE", program.to_uppercase())
 }
 
 /// Returns the script that makes `shell` ask `program` for suggestions, or `None` for an unknown shell.
 pub fn script(shell: &str, program: &str) -> Option<Vec<u8>> {
-    let variable = variable(program);
+    let variable = completion_env_var(program);
     let custom_script = match shell {
         "bash" => Some(bash::SCRIPT),
         "zsh" => Some(zsh::SCRIPT),
@@ -46,7 +46,7 @@ pub fn complete_if_requested(
     program: &str,
     command: impl FnOnce(&[OsString]) -> Command,
 ) -> Option<ExitCode> {
-    let variable = variable(program);
+    let variable = completion_env_var(program);
     let shell = env::var(&variable).ok().filter(|shell| !matches!(&shell[..], "" | "0"))?;
     let arguments = env::args_os().skip_while(|word| word != "--").skip(1);
     let arguments: Vec<String> =
@@ -59,7 +59,7 @@ pub fn complete_if_requested(
             let suggestions = suggest(words.finished, command);
             let values: Vec<&str> =
                 suggestions.iter().map(|suggestion| &suggestion.value[..]).collect();
-            let texts = bash::replacements(line, replaced, &comp_type, &values);
+            let texts = bash::quote_suggestions(line, replaced, &comp_type, &values);
             Some(texts.into_iter().flat_map(|text| (text + "\n").into_bytes()).collect())
         }
         _ => {
@@ -71,7 +71,7 @@ pub fn complete_if_requested(
             // fish inserts the suggestion `%self` unquoted, and would then expand it to fish's process ID.
             suggestions.retain(|suggestion| !(shell == "fish" && suggestion.value == "%self"));
             let lines: Vec<String> =
-                suggestions.iter().filter_map(|suggestion| suggestion.line(&shell)).collect();
+                suggestions.iter().filter_map(|suggestion| suggestion.format_for_shell(&shell)).collect();
             let separator = env::var("_CLAP_IFS").unwrap_or_else(|_| "\n".to_owned());
             Some(lines.join(&separator).into_bytes())
         }
@@ -132,10 +132,11 @@ impl Suggestion {
 
     /// Formats this suggestion as one output line for `shell`'s completion script. Returns `None` if that
     /// shell cannot insert the value safely.
-    fn line(&self, shell: &str) -> Option<String> {
+    fn format_for_shell(&self, shell: &str) -> Option<String> {
         let Suggestion { value, help } = self;
         match shell {
-            // Only a bash completion script that was saved from an earlier release reaches this arm.
+            // The current bash script uses `bash::quote_suggestions` instead. This arm serves scripts that
+            // users saved from an earlier release.
             "bash" => Some(bash::escape(value, None)),
             "zsh" => {
                 let value = value.replace('\\', r"\\").replace(':', r"\:");

@@ -1,7 +1,7 @@
 //! The script for zsh, which quotes suggestions itself.
 //!
-//! It replaces `clap_complete`'s script, which ends the word with a space after a folder name that contains a
-//! colon.
+//! `clap_complete`'s script is not used, because it adds a space after a folder name that contains a colon,
+//! so that the user cannot continue the path.
 
 /// The completion script. It can be sourced, or loaded from a file in `fpath`.
 pub(crate) const SCRIPT: &str = r#"#compdef PROGRAM

@@ -24,8 +24,8 @@ pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
 pub trait Rpcs: Send + Sync + 'static {
     /// Calls the RPC at `path` on behalf of the client at `peer`. Each reply holds a memory reservation that
     /// is large enough for its JSON too, so keep the reply alive until the JSON is sent. In a stream, a large
-    /// reply is split into several messages, with a [marker message](kvd_api::call::PIECES_MARK) before and
-    /// after them.
+    /// reply is split into several messages, with a [marker message](kvd_api::call::SPLIT_RESPONSE_MARKER)
+    /// before and after them.
     ///
     /// Fails if the RPC fails before its first reply.
     fn call(

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use kvd_api::health::{
-    Condition, FREE_SPACE, TIE_REMEDY, member_name, no_space_remedy, replacement_advice,
+    Condition, FULL_STORE_REMEDY, DATA_MISMATCH_REMEDY, member_name, no_space_remedy, replacement_advice,
 };
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
 use kvd_base::amounts::{counted, size};
@@ -108,7 +108,7 @@ impl Figures<'_> {
                  watch or a snapshot. The space is reclaimed once that client finishes or you stop \
                  it."
             ),
-            None => format!("{FREE_SPACE}. Or raise --quota-backend-bytes."),
+            None => format!("{FULL_STORE_REMEDY}. Or raise --quota-backend-bytes."),
         };
         Condition::checked("quota", cause, remedy)
     }
@@ -212,7 +212,7 @@ impl Figures<'_> {
             AlarmType::Corrupt if alarm.member_id == 0 => Some(Condition::bad(
                 "alarms",
                 "the members' data differs, and no majority agrees on which copy is correct",
-                TIE_REMEDY,
+                DATA_MISMATCH_REMEDY,
             )),
             AlarmType::Corrupt => Some(Condition::bad(
                 "alarms",

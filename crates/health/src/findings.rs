@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_member_in_doubt_gets_no_disaster_recovery_while_the_cluster_serves() {
-        let doubt = Condition::bad("log", "in doubt", kvd_api::health::DOUBT_REMEDY);
+        let doubt = Condition::bad("log", "in doubt", kvd_api::health::LOST_ENTRIES_REMEDY);
         assert_eq!(judge_member(vec![doubt]).findings[0].remedy, LET_IT_CATCH_UP);
     }
 

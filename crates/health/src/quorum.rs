@@ -5,7 +5,7 @@
 //! others for a majority, none of them has a leader, and no peer refuses them.
 
 use kvd_api::error::NotServing;
-use kvd_api::health::{START_MISSING, replace_command, replacement_advice};
+use kvd_api::health::{QUORUM_LOSS_REMEDY, replace_command, replacement_advice};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::escape::shell_word;
 
@@ -49,7 +49,7 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
         recovery.clone()
     } else {
         format!(
-            "{START_MISSING} If their disks are permanently lost, `kvctl doctor` shows the \
+            "{QUORUM_LOSS_REMEDY} If their disks are permanently lost, `kvctl doctor` shows the \
             recovery steps."
         )
     };
@@ -188,7 +188,7 @@ pub fn repair_remedy(refusal: NotServing) -> &'static str {
 }
 
 fn is_repairing(viewed: &MemberView) -> bool {
-    matches!(viewed.presence, Presence::Refuses(refusal, _) if refusal.is_repair())
+    matches!(viewed.presence, Presence::Refuses(refusal, _) if refusal.needs_repair())
 }
 
 fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<Finding> {
@@ -202,7 +202,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
         // A restored member does not know which of the others have run.
         Presence::Unstarted if !has_quorum && !member.name.is_empty() => (
             format!("member {name} ({peer_urls}) does not answer"),
-            START_MISSING.to_owned(),
+            QUORUM_LOSS_REMEDY.to_owned(),
             String::new(),
         ),
         Presence::Unstarted => (

@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use kvd_api::follow::QUIET_FOR;
+use kvd_api::follow::CUTOVER_QUIET_PERIOD;
 use kvd_api::health::{Condition, State};
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
@@ -168,7 +168,7 @@ async fn run_skippable_checks(
     quiet_for_ms: Option<u64>,
     on_result: CheckResultHandler<'_>,
 ) -> Result<()> {
-    let quiet_for = quiet_for_ms.map_or(QUIET_FOR, Duration::from_millis);
+    let quiet_for = quiet_for_ms.map_or(CUTOVER_QUIET_PERIOD, Duration::from_millis);
     on_result(check_lag(migration, &source.client).await)?;
     let direct_write_check = async {
         sleep(direct_writes::OBSERVATION_TIME_MIN).await;

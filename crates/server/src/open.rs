@@ -222,7 +222,7 @@ async fn open_store(
         flushes.backend_commit.observe(took.as_secs_f64());
     }));
     let compactions = Arc::clone(metrics);
-    options.on_compaction = Some(Arc::new(move |step| compactions.compacted(step)));
+    options.on_compaction = Some(Arc::new(move |step| compactions.record_compaction_step(step)));
     let dir = config.member_dir().join("store");
     let (store, writer) = tasks::spawn_blocking(move || kvd_mvcc::open(&dir, options))
         .await

@@ -38,7 +38,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use entry::{Describe, Op, RequestSummary};
+pub use entry::{Auditable, Op, RequestSummary};
 pub use needs::RequiredAccess;
 pub use pending::Pending;
 
@@ -50,13 +50,13 @@ pub enum Settings {
     /// No audit log.
     #[default]
     Off,
-    /// Writes lines to this file. Renaming the file rotates the log, because the path is then
-    /// opened again.
+    /// Logs each request, without its values, to this file. To rotate the log, rename the file: the writer
+    /// then creates a new one at this path.
     Metadata(PathBuf),
 }
 
 /// Returns true if the file's disk has room for this many more bytes.
-pub type HasRoom = Box<dyn Fn(&File, u64) -> bool + Send>;
+pub type DiskSpaceCheck = Box<dyn Fn(&File, u64) -> bool + Send>;
 
 /// The audit log of a member. Cheap to clone.
 #[derive(Clone, Default)]
@@ -65,8 +65,8 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Opens the file. Fails on an I/O error.
-    pub fn open(path: &Path, has_room: HasRoom) -> std::io::Result<Audit> {
+    /// Opens the audit log at `path` for appending. Lines are dropped while `has_room` returns false.
+    pub fn open(path: &Path, has_room: DiskSpaceCheck) -> std::io::Result<Audit> {
         let sink = Some(Arc::new(Sink::open(path, has_room)?));
         Ok(Audit { sink })
     }

@@ -5,10 +5,10 @@
 //!                              └───── report ─────┘
 //! ```
 //!
-//! Counting starts with the first report and stops [`IDLE_TIMEOUT`] after the last one, so it costs nothing
-//! while nobody is looking. A *name* is a key prefix, a user or an address. A window holds at most
-//! [`NAMES_MAX`] names of each kind, and then drops the less busy half. Rare names may therefore be
-//! undercounted, but busy ones are always found.
+//! Counting starts when a report is first requested, and stops after [`STOP_COUNTING_AFTER`] without a
+//! request, so it costs nothing while nobody is looking. A *name* is a key prefix, a user or an address. When
+//! a window holds [`WINDOW_ENTRIES_MAX`] names of one kind, it drops the less busy half. Rare names may
+//! therefore be undercounted, but busy ones are always found.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -18,22 +18,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvd_api::folders::folder;
+use kvd_api::folders::folder_at_depth;
 use parking_lot::Mutex;
 
-const WINDOW: Duration = Duration::from_secs(5);
+const WINDOW_LENGTH: Duration = Duration::from_secs(5);
 /// Counting stops if nobody requests a report of the busiest clients for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_COUNTING_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of key prefixes, of users and of addresses that one time window tracks. At worst, the two
 /// windows take 4 MB.
-const NAMES_MAX: usize = 2000;
+const WINDOW_ENTRIES_MAX: usize = 2000;
 /// Key prefixes and user names longer than this many bytes are truncated.
 const NAME_BYTES_MAX: usize = 128;
-/// Number of path segments in a prefix: `/registry/pods/` has two.
-const PREFIX_DEPTH: usize = 2;
-/// Number of prefixes, users or addresses that a report selects by bytes. It adds as many again by number of
-/// calls.
-const REPORTED_NAMES: usize = 20;
+/// Load is grouped by this many leading path segments of a key: `/registry/pods/` has two.
+const KEY_PREFIX_DEPTH: usize = 2;
+/// A report lists this many prefixes with the most bytes, plus this many more with the most calls. The same
+/// holds for users and for addresses.
+const TOP_ENTRIES_REPORTED: usize = 20;
 
 /// The load that one prefix, user or address has caused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,9 +79,9 @@ impl LoadByName {
         if let Some(sum) = self.0.get_mut(name) {
             return sum.add(load);
         }
-        if self.0.len() == NAMES_MAX {
+        if self.0.len() == WINDOW_ENTRIES_MAX {
             let mut calls: Vec<u64> = self.0.values().map(Load::calls).collect();
-            let (_, median, _) = calls.select_nth_unstable(NAMES_MAX / 2);
+            let (_, median, _) = calls.select_nth_unstable(WINDOW_ENTRIES_MAX / 2);
             let median = *median;
             self.0.retain(|_, load| load.calls() > median);
         }
@@ -92,16 +92,16 @@ impl LoadByName {
     fn busiest(self) -> Vec<(Vec<u8>, Load)> {
         let mut all: Vec<_> = self.0.into_iter().collect();
         all.sort_by_key(|(_, load)| Reverse(load.bytes));
-        let mut rest = all.split_off(all.len().min(REPORTED_NAMES));
+        let mut rest = all.split_off(all.len().min(TOP_ENTRIES_REPORTED));
         rest.sort_by_key(|(_, load)| Reverse(load.calls()));
-        rest.truncate(REPORTED_NAMES);
+        rest.truncate(TOP_ENTRIES_REPORTED);
         all.append(&mut rest);
         all.sort_by(|(a, this), (b, other)| (other.calls(), a).cmp(&(this.calls(), b)));
         all.into_iter().map(|(name, load)| (name.into_vec(), load)).collect()
     }
 }
 
-/// The load during one window.
+/// The load by key prefix, user and address during one time window of a few seconds.
 #[derive(Clone, Debug)]
 struct LoadWindow {
     began: Instant,
@@ -134,19 +134,19 @@ impl LoadWindow {
 }
 
 #[derive(Debug)]
-struct Windows {
+struct RecentLoadWindows {
     last_report: Instant,
     last: Option<LoadWindow>,
     current: LoadWindow,
 }
 
-impl Windows {
+impl RecentLoadWindows {
     /// Begins a new window if the current one is over.
     fn rotate(&mut self, now: Instant) {
-        if now.duration_since(self.current.began) >= WINDOW {
+        if now.duration_since(self.current.began) >= WINDOW_LENGTH {
             let finished = std::mem::replace(&mut self.current, LoadWindow::new(now));
             self.last =
-                Some(finished).filter(|finished| now.duration_since(finished.began) < 2 * WINDOW);
+                Some(finished).filter(|finished| now.duration_since(finished.began) < 2 * WINDOW_LENGTH);
         }
     }
 }
@@ -156,7 +156,7 @@ impl Windows {
 pub struct Report {
     /// The length of the period that the counts cover.
     pub covered: Duration,
-    /// Key prefixes.
+    /// The busiest key prefixes, each with its load.
     pub prefixes: Vec<(Vec<u8>, Load)>,
     /// Users. Unauthenticated calls have an empty name.
     pub users: Vec<(Vec<u8>, Load)>,
@@ -164,15 +164,15 @@ pub struct Report {
     pub addresses: Vec<(Vec<u8>, Load)>,
 }
 
-/// Counts the work for each prefix, user and address.
+/// Tracks the load that each key prefix, user and client address causes, to report the busiest ones.
 #[derive(Debug, Default)]
 pub struct Busiest {
     is_on: AtomicBool,
-    windows: Mutex<Option<Windows>>,
+    windows: Mutex<Option<RecentLoadWindows>>,
 }
 
 impl Busiest {
-    /// Returns true while counting is active. Callers can skip their bookkeeping otherwise.
+    /// Returns true while load is being counted. Otherwise, callers need not measure their requests.
     pub fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
@@ -184,14 +184,14 @@ impl Busiest {
         let Some(active) = &mut *windows else {
             return;
         };
-        if now.duration_since(active.last_report) > IDLE_TIMEOUT {
+        if now.duration_since(active.last_report) > STOP_COUNTING_AFTER {
             *windows = None;
             self.is_on.store(false, Ordering::Relaxed);
             return;
         }
         active.rotate(now);
         let window = &mut active.current;
-        window.prefixes.add(folder(key, 0, PREFIX_DEPTH), load);
+        window.prefixes.add(folder_at_depth(key, 0, KEY_PREFIX_DEPTH), load);
         let user = client.user.as_deref().unwrap_or_default();
         window.users.add(user.as_bytes(), load);
         match client.address {
@@ -201,11 +201,12 @@ impl Busiest {
         }
     }
 
-    /// Returns the counts of the last few seconds, and starts counting if it was off.
+    /// Returns the load of the last few seconds. Load is counted only while reports are being requested, so
+    /// the first call starts the counting and returns an empty report.
     pub fn report(&self) -> Report {
         let now = Instant::now();
         let mut windows = self.windows.lock();
-        let active = windows.get_or_insert_with(|| Windows {
+        let active = windows.get_or_insert_with(|| RecentLoadWindows {
             last_report: now,
             last: None,
             current: LoadWindow::new(now),
@@ -285,20 +286,20 @@ impl TrackedRequest {
     }
 
     /// Adds `bytes` of response to the load. The first call of this method also counts the request itself.
-    pub fn answered(&mut self, bytes: u64) {
+    pub fn count_response(&mut self, bytes: u64) {
         let mut load = std::mem::take(&mut self.load);
         load.bytes += bytes;
         self.busiest.add(&self.client, &self.key, load);
     }
 
-    /// Counts the end of the call.
-    pub fn ended(&mut self, has_failed: bool, is_timed: bool) {
+    /// Counts the end of the call: an error if `has_failed`, and the call's duration if `is_timed`.
+    pub fn count_end(&mut self, has_failed: bool, is_timed: bool) {
         self.load.errors = u64::from(has_failed);
         if is_timed {
             self.load.timed = 1;
             self.load.microseconds = self.began.elapsed().as_micros() as u64;
         }
-        self.answered(0);
+        self.count_response(0);
     }
 }
 
@@ -316,12 +317,12 @@ mod tests {
         assert!(!busiest.is_on());
         assert_eq!(busiest.report().prefixes, []);
         assert!(busiest.is_on());
-        for number in 0..3 * NAMES_MAX {
+        for number in 0..3 * WINDOW_ENTRIES_MAX {
             busiest.add(&client, format!("{number}").as_bytes(), read);
             busiest.add(&client, b"/busy/one/key", read);
         }
         let report = busiest.report();
-        let calls = 3 * NAMES_MAX as u64;
+        let calls = 3 * WINDOW_ENTRIES_MAX as u64;
         let busy = Load { reads: calls, bytes: 10 * calls, ..Load::default() };
         assert_eq!(report.prefixes[0], (b"/busy/one/".to_vec(), busy));
         assert_eq!(report.users[0].1.reads, 2 * calls);

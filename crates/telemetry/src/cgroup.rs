@@ -5,8 +5,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The file and field names of one cgroup version. `limits` lists files, and the others list fields of
-/// `memory.stat`.
+/// The names that differ between cgroup v1 and v2. `limits` names the files that hold memory limits. The
+/// other fields name lines of `memory.stat`.
 struct VersionFileNames {
     limits: &'static [&'static str],
     processes: &'static [&'static str],
@@ -15,27 +15,29 @@ struct VersionFileNames {
     kernel: &'static [&'static str],
 }
 
-const VERSION_1: VersionFileNames = VersionFileNames {
+const V1_FILE_NAMES: VersionFileNames = VersionFileNames {
     limits: &["memory.limit_in_bytes"],
     processes: &["total_rss"],
-    // Version 1 does not charge socket buffers, and does not report unreclaimable kernel memory separately.
+    // cgroup v1 does not count socket buffers towards the memory limit, and does not report unreclaimable
+    // kernel memory separately.
     sockets: &[],
     files: &["total_shmem"],
     kernel: &[],
 };
-const VERSION_2: VersionFileNames = VersionFileNames {
+const V2_FILE_NAMES: VersionFileNames = VersionFileNames {
     limits: &["memory.max", "memory.high"],
     processes: &["anon"],
     sockets: &["sock"],
     files: &["shmem"],
     kernel: &["slab_unreclaimable", "kernel_stack", "pagetables"],
 };
-/// Version 1 reports a number near `i64::MAX` if there is no limit.
-const UNLIMITED: u64 = 1 << 62;
+/// A memory limit of at least this value means "no limit": cgroup v1 reports that as a number near
+/// `i64::MAX`.
+const NO_LIMIT_THRESHOLD: u64 = 1 << 62;
 
 /// The memory that a cgroup is charged for and that the kernel cannot reclaim without swap, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Charges {
+pub struct MemoryUsage {
     /// The cgroup's own limit.
     pub limit: u64,
     /// The heaps and stacks of all its processes.
@@ -48,7 +50,7 @@ pub struct Charges {
     pub kernel: u64,
 }
 
-impl Charges {
+impl MemoryUsage {
     /// Returns the sum that counts towards the limit.
     pub fn total(&self) -> u64 {
         self.processes + self.sockets + self.files + self.kernel
@@ -79,17 +81,17 @@ impl Cgroups {
 
     /// Returns the lowest memory limit in bytes, including those of ancestors, or `u64::MAX` if there is
     /// none.
-    pub fn lowest_limit(&self) -> u64 {
+    pub fn lowest_memory_limit(&self) -> u64 {
         let limits = self.0.iter().flat_map(|hierarchy| {
-            hierarchy.folders.iter().filter_map(|folder| hierarchy.limit(folder))
+            hierarchy.folders.iter().filter_map(|folder| hierarchy.read_memory_limit(folder))
         });
         limits.min().unwrap_or(u64::MAX)
     }
 
     /// Returns the memory usage of the process's own cgroup, or `None` if it has no limit or cannot be read.
     /// Parent cgroups are ignored, because most of their usage belongs to other containers.
-    pub fn charges(&self) -> Option<Charges> {
-        self.0.iter().find_map(Hierarchy::charges)
+    pub fn memory_usage(&self) -> Option<MemoryUsage> {
+        self.0.iter().find_map(Hierarchy::memory_usage)
     }
 }
 
@@ -98,9 +100,9 @@ impl Hierarchy {
     fn parse(line: &str, root: &Path) -> Option<Hierarchy> {
         let mut fields = line.splitn(3, ':').skip(1);
         let (mount, names) = match fields.next()? {
-            "" => (root.to_owned(), &VERSION_2),
+            "" => (root.to_owned(), &V2_FILE_NAMES),
             controllers if controllers.split(',').any(|controller| controller == "memory") => {
-                (root.join("memory"), &VERSION_1)
+                (root.join("memory"), &V1_FILE_NAMES)
             }
             _ => return None,
         };
@@ -111,16 +113,16 @@ impl Hierarchy {
         Some(Hierarchy { names, folders: folders.collect() })
     }
 
-    fn limit(&self, folder: &Path) -> Option<u64> {
+    fn read_memory_limit(&self, folder: &Path) -> Option<u64> {
         let texts = self.names.limits.iter().flat_map(|file| fs::read_to_string(folder.join(file)));
-        texts.flat_map(|text| text.trim().parse::<u64>()).filter(|it| *it < UNLIMITED).min()
+        texts.flat_map(|text| text.trim().parse::<u64>()).filter(|it| *it < NO_LIMIT_THRESHOLD).min()
     }
 
-    fn charges(&self) -> Option<Charges> {
+    fn memory_usage(&self) -> Option<MemoryUsage> {
         let folder = self.folders.first()?;
-        let limit = self.limit(folder)?;
+        let limit = self.read_memory_limit(folder)?;
         let statistics = fs::read_to_string(folder.join("memory.stat")).ok()?;
-        Some(Charges {
+        Some(MemoryUsage {
             limit,
             processes: sum_stat_fields(&statistics, self.names.processes),
             sockets: sum_stat_fields(&statistics, self.names.sockets),
@@ -150,7 +152,7 @@ mod tests {
     fn the_lowest_limit_of_all_groups_counts() {
         let folder = tempfile::tempdir().expect("a folder");
         let root = folder.path();
-        let limit = |list| Cgroups::parse(list, root).lowest_limit();
+        let limit = |list| Cgroups::parse(list, root).lowest_memory_limit();
         assert_eq!(limit("0::/a.slice/kvd.service"), u64::MAX);
         write(root, "a.slice/kvd.service/memory.max", "max\n");
         write(root, "a.slice/memory.max", "3000\n");
@@ -175,9 +177,9 @@ mod tests {
         write(root, "pods/memory.max", "9000\n");
         write(root, "pods/kvd/memory.max", "max\n");
         let cgroups = Cgroups::parse("0::/pods/kvd", root);
-        assert_eq!(cgroups.charges(), None);
+        assert_eq!(cgroups.memory_usage(), None);
         write(root, "pods/kvd/memory.max", "2000\n");
-        let charges = Charges { limit: 2000, processes: 1000, sockets: 500, files: 40, kernel: 7 };
-        assert_eq!(cgroups.charges(), Some(charges));
+        let charges = MemoryUsage { limit: 2000, processes: 1000, sockets: 500, files: 40, kernel: 7 };
+        assert_eq!(cgroups.memory_usage(), Some(charges));
     }
 }

@@ -37,7 +37,7 @@ use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 pub use conditions::RecentLatencies;
 pub use grpc::{Method, OpenCall};
 pub use history::SAMPLE_INTERVAL;
-pub use process::{ProcessStats, recent_private_bytes};
+pub use process::{ProcessStats, cached_anonymous_memory};
 pub use slow::SlowLog;
 pub use table::REFUSALS;
 pub use table::Table;
@@ -54,7 +54,7 @@ pub const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// Maximum number of client API versions that get separate counters. Further versions count as `unknown`,
 /// because clients choose the text freely and each series stays in memory until the process exits.
-const API_VERSIONS_MAX: usize = 64;
+const CLIENT_API_VERSIONS_MAX: usize = 64;
 /// Client API versions longer than this many bytes count as `unknown`.
 const API_VERSION_BYTES_MAX: usize = 32;
 
@@ -72,7 +72,7 @@ pub enum Level {
 pub struct Metrics {
     table: Table,
     registry: Registry,
-    rpcs: grpc::Methods,
+    rpcs: grpc::MethodsByPath,
     process: ProcessMetrics,
     peers: RwLock<HashMap<MemberId, Arc<PeerMetrics>>>,
     api_versions: RwLock<HashMap<String, ApiVersionCounters>>,
@@ -86,9 +86,9 @@ pub struct Metrics {
     pub slow_request: Arc<SlowLog>,
     /// Warns of commands that are slow to apply (`--warning-apply-duration`).
     pub slow_apply: SlowLog,
-    /// The store's revision when a write was last refused because a prefix had too many uncompacted revisions
-    /// for its quota, or 0. It is not exported as a metric. Compaction runs more often until it has passed
-    /// this revision.
+    /// The store's revision when a prefix quota last refused a write because the prefix's uncompacted
+    /// revisions were too large, or 0. Automatic compaction speeds up until this revision is compacted. The
+    /// value is not exported as a metric.
     pub history_full_at: AtomicI64,
 }
 
@@ -180,7 +180,7 @@ impl Metrics {
     }
 
     /// Returns the counters of the RPC at `path`: `/pkg.Service/Method`.
-    pub fn rpc(&self, path: &str) -> Option<&Arc<Method>> {
+    pub fn rpc_counters(&self, path: &str) -> Option<&Arc<Method>> {
         self.rpcs.get(path)
     }
 
@@ -210,7 +210,7 @@ impl Metrics {
 
     /// Returns the `etcd_server_client_requests_total` counter for the RPC's type and the client's API
     /// version.
-    pub fn client_requests(&self, path: &str, version: Option<&str>) -> IntCounter {
+    pub fn client_request_counter(&self, path: &str, version: Option<&str>) -> IntCounter {
         let version = version.unwrap_or("unknown");
         let is_stream = self.rpcs.get(path).is_some_and(|rpc| rpc.is_stream());
         let versions = self.api_versions.read();
@@ -218,7 +218,7 @@ impl Metrics {
             return counters.for_call_type(is_stream);
         }
         let has_valid_length = (1..=API_VERSION_BYTES_MAX).contains(&version.len());
-        let has_room = versions.len() < API_VERSIONS_MAX;
+        let has_room = versions.len() < CLIENT_API_VERSIONS_MAX;
         drop(versions);
         let version = if has_valid_length && has_room { version } else { "unknown" };
         let requests = &self.table.client_requests;
@@ -232,18 +232,18 @@ impl Metrics {
     }
 
     /// Counts a proposal as pending until the returned value is dropped.
-    pub fn proposal_started(&self) -> PendingProposal<'_> {
+    pub fn track_pending_proposal(&self) -> PendingProposal<'_> {
         self.table.proposals_pending.inc();
         PendingProposal(&self.table)
     }
 
     /// Counts a proposal whose caller got no result.
-    pub fn proposal_failed(&self) {
+    pub fn count_failed_proposal(&self) {
         self.table.proposals_failed.inc();
     }
 
-    /// Records this member's ID, and returns it as a label. The peer connection metrics need this label, so
-    /// they are not updated before this call.
+    /// Records this member's ID, and returns it in hexadecimal for use as a label. The peer connection
+    /// metrics need that label, so they are not updated until this method has been called.
     pub fn set_member_id(&self, member_id: MemberId) -> &String {
         self.local_id.get_or_init(|| {
             let id = format!("{member_id:x}");
@@ -275,12 +275,12 @@ impl Metrics {
     }
 
     /// Counts a promotion of a learner by this member.
-    pub fn learner_promoted(&self) {
+    pub fn count_learner_promotion(&self) {
         self.table.learner_promote_successes.inc();
     }
 
     /// Counts a refused promotion of a learner by this member.
-    pub fn learner_not_promoted(&self, reason: &str) {
+    pub fn count_failed_promotion(&self, reason: &str) {
         self.table.learner_promote_failures.with_label_values(&[reason]).inc();
     }
 
@@ -300,7 +300,7 @@ impl Metrics {
     }
 
     /// Counts a step of a compaction.
-    pub fn compacted(&self, step: CompactionStep) {
+    pub fn record_compaction_step(&self, step: CompactionStep) {
         let table = &self.table;
         match step {
             CompactionStep::Index(took) => {
@@ -347,7 +347,7 @@ impl Metrics {
         OutcomeHistograms::new(&self.table.request_duration, vec![kind])
     }
 
-    fn peer(&self, id: MemberId) -> Arc<PeerMetrics> {
+    fn peer_metrics(&self, id: MemberId) -> Arc<PeerMetrics> {
         if let Some(peer) = self.peers.read().get(&id) {
             return Arc::clone(peer);
         }
@@ -374,8 +374,8 @@ impl Drop for PendingProposal<'_> {
     }
 }
 
-/// Measures a duration for metrics only. Code that applies log entries must be deterministic, so it may use
-/// no other clock.
+/// Measures a duration that only metrics may use. Applying a log entry must give the same result on every
+/// member, so code that applies entries uses this type and never reads a clock directly.
 pub struct Stopwatch(Instant);
 
 impl Stopwatch {
@@ -395,7 +395,7 @@ impl Stopwatch {
 /// As in etcd, each of the two appears in the output after its first observation.
 pub struct OutcomeHistograms {
     durations: HistogramVec,
-    /// The label values that precede the last label, `success`.
+    /// The values of all of the histogram's labels except the last one, which is `success`.
     labels: Vec<&'static str>,
     success: OnceLock<Histogram>,
     failure: OnceLock<Histogram>,

@@ -31,7 +31,7 @@ use tonic::Code;
 /// Maximum number of spans that wait for export, as in OpenTelemetry's SDKs.
 const QUEUED_SPANS_MAX: usize = 2_048;
 /// The denominator of the sampling rate.
-const MILLION: u64 = 1_000_000;
+const SAMPLING_DENOMINATOR: u64 = 1_000_000;
 
 /// Settings of tracing (`--distributed-tracing-*`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,12 +78,13 @@ impl Tracer {
 
     /// Begins the span of a call to `path`, whose client may have sent a `traceparent`. Returns `None` if
     /// the call is not sampled.
-    pub fn call(&self, path: &str, traceparent: Option<&HeaderValue>) -> Option<Span> {
+    pub fn start_call_span(&self, path: &str, traceparent: Option<&HeaderValue>) -> Option<Span> {
         let parent = traceparent.and_then(|value| parse_traceparent(value.as_bytes()));
         let is_sampled = match parent {
             Some((_, is_sampled)) => is_sampled,
             None => {
-                self.per_million > 0 && u64::from_be_bytes(random()) % MILLION < self.per_million
+                self.per_million > 0
+                    && u64::from_be_bytes(random_bytes()) % SAMPLING_DENOMINATOR < self.per_million
             }
         };
         is_sampled.then(|| {
@@ -109,7 +110,7 @@ fn parse_traceparent(value: &[u8]) -> Option<(SpanIds, bool)> {
     is_valid.then_some((ids, flag[0] & 1 == 1))
 }
 
-fn random<const N: usize>() -> [u8; N] {
+fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     // If the random generator fails, the span's IDs are zero and the collector refuses the span, which does
     // not affect the request.
@@ -132,7 +133,7 @@ pub fn span(name: &'static str) -> Option<Span> {
 impl Span {
     fn begin(tracer: &Tracer, parent: Option<SpanIds>, name: &str, kind: Kind) -> Span {
         let ids =
-            SpanIds { trace: parent.map_or_else(random, |parent| parent.trace), span: random() };
+            SpanIds { trace: parent.map_or_else(random_bytes, |parent| parent.trace), span: random_bytes() };
         Span {
             tracer: tracer.clone(),
             ids,
@@ -150,7 +151,7 @@ impl Span {
     }
 
     /// Records the status of the call.
-    pub fn answered(&mut self, code: Code) {
+    pub fn set_grpc_code(&mut self, code: Code) {
         let key = "rpc.grpc.status_code";
         let code_number = i64::from(code as i32);
         self.record.attributes = vec![export::int_attribute(key, code_number)];
@@ -201,10 +202,10 @@ mod tests {
             ("00-0af7-b7ad6b7169203331-01", false, true),
             ("nonsense", false, true),
         ] {
-            for (per_million, expected) in [(0, at_none), (MILLION, at_all)] {
+            for (per_million, expected) in [(0, at_none), (SAMPLING_DENOMINATOR, at_all)] {
                 let (tracer, _queue) = tracer(per_million);
                 let traceparent = HeaderValue::from_static(traceparent);
-                let span = tracer.call("/a/b", Some(&traceparent));
+                let span = tracer.start_call_span("/a/b", Some(&traceparent));
                 assert_eq!(span.is_some(), expected, "{traceparent:?} {per_million}");
             }
         }
@@ -216,9 +217,9 @@ mod tests {
         assert!(span("outside").is_none());
         let parent =
             HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-        let mut call = tracer.call("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
+        let mut call = tracer.start_call_span("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
         call.in_scope(async { drop(span("inside")) }).await;
-        call.answered(Code::Internal);
+        call.set_grpc_code(Code::Internal);
         drop(call);
         let inside = queue.recv().await.expect("a span");
         let outer = queue.recv().await.expect("a span");

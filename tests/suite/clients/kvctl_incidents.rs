@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use kvd_api::health::TIE_REMEDY;
+use kvd_api::health::DATA_MISMATCH_REMEDY;
 use kvd_client::pb::{AlarmMember, AlarmType, StatusResponse};
 use kvd_client::{Client, GetOptions, PutOptions, TlsOptions};
 use kvd_health::Figures;
@@ -300,7 +300,7 @@ fn remedies_of_conditions(member: &Member) -> Result<()> {
         let condition = conditions.iter().find(|it| it.name == name);
         apply(member, &condition.context(name)?.remedy)?;
     }
-    apply(member, TIE_REMEDY).map(drop)
+    apply(member, DATA_MISMATCH_REMEDY).map(drop)
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
-use kvd_api::call::PREFIX_BYTES;
+use kvd_api::call::GRPC_PREFIX_BYTES;
 use prost::Message;
 use tonic::Status;
 
@@ -59,10 +59,10 @@ impl Stream {
             }
         };
         loop {
-            if let Some(mut length) = self.buffer.get(1..PREFIX_BYTES) {
-                let end = PREFIX_BYTES + length.get_u32() as usize;
+            if let Some(mut length) = self.buffer.get(1..GRPC_PREFIX_BYTES) {
+                let end = GRPC_PREFIX_BYTES + length.get_u32() as usize;
                 if self.buffer.len() >= end {
-                    return M::decode(&self.buffer.split_to(end)[PREFIX_BYTES..])
+                    return M::decode(&self.buffer.split_to(end)[GRPC_PREFIX_BYTES..])
                         .map_err(|error| Status::data_loss(error.to_string()));
                 }
             }

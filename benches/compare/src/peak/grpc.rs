@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use hdrhistogram::Histogram;
-use kvd_api::call::PREFIX_BYTES;
+use kvd_api::call::GRPC_PREFIX_BYTES;
 use kvd_api::pb::etcdserverpb::{PutRequest, PutResponse};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
@@ -187,10 +187,10 @@ impl Connection {
 /// Fails unless `response` is a complete message with the expected result.
 fn check(rpc: Rpc, response: Bytes) -> Result<()> {
     ensure!(
-        response.len() > PREFIX_BYTES,
+        response.len() > GRPC_PREFIX_BYTES,
         "a call failed: to see its status, run the workload `put` or `range` with the same options"
     );
-    let message = response.slice(PREFIX_BYTES..);
+    let message = response.slice(GRPC_PREFIX_BYTES..);
     match rpc {
         Rpc::Put => {
             let header = PutResponse::decode(message)?.header;
@@ -225,7 +225,7 @@ fn put_frame(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[
 /// Encodes a message with its gRPC prefix.
 fn with_prefix(message: &impl Message) -> Result<Vec<u8>> {
     let length = message.encoded_len();
-    let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
+    let mut framed = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
     framed.put_u8(0);
     framed.put_u32(u32::try_from(length)?);
     message.encode(&mut framed)?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvd_api::follow::{QUIET_FOR, millis};
+use kvd_api::follow::{CUTOVER_QUIET_PERIOD, millis};
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Condition, InspectRequest, Inspection, RelayRequest,
@@ -173,7 +173,7 @@ impl Client {
     /// added to the time limit.
     pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<i64> {
         let request = TakeOverRequest { force, is_old_lost, quiet_for_ms: None };
-        let wait = if force || is_old_lost { Duration::ZERO } else { QUIET_FOR };
+        let wait = if force || is_old_lost { Duration::ZERO } else { CUTOVER_QUIET_PERIOD };
         self.with_timeout(self.request_timeout().saturating_add(wait)).send_take_over(request).await
     }
 

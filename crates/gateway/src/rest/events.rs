@@ -8,7 +8,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use http::HeaderValue;
-use kvd_api::call::PIECES_MARK;
+use kvd_api::call::SPLIT_RESPONSE_MARKER;
 use kvd_api::pb::etcdserverpb::RangeStreamResponse;
 use kvd_api::pb::mvccpb::event::EventType;
 use kvd_api::pb::mvccpb::{Event, KeyValue};
@@ -102,7 +102,7 @@ impl EventWriter {
 
     /// Converts a reply of the Watch RPC to server-sent events.
     pub(super) fn write_changes(&mut self, reply: Bytes) -> Result<ChunkedText> {
-        if reply == PIECES_MARK {
+        if reply == SPLIT_RESPONSE_MARKER {
             self.is_in_split_response = !self.is_in_split_response;
             return self.write_progress(self.received_position.revision);
         }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use kvd_api::call::{PIECES_MARK, with_deadline};
+use kvd_api::call::{SPLIT_RESPONSE_MARKER, with_deadline};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::wire::RangeResponse;
@@ -97,7 +97,7 @@ async fn wait_for_change(
 async fn has_event_up_to(watcher: &mut Watcher, revision: i64) -> Result<bool> {
     loop {
         let reply = watcher.next().await?;
-        if reply == PIECES_MARK {
+        if reply == SPLIT_RESPONSE_MARKER {
             return Ok(true);
         }
         let response = watcher::decode(reply)?;

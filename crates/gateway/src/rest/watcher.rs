@@ -57,8 +57,8 @@ impl Watcher {
         Ok(Watcher(replies))
     }
 
-    /// Returns the next encoded watch response, or the [marker](kvd_api::call::PIECES_MARK) that precedes and
-    /// follows a response which is split into several messages.
+    /// Returns the next encoded watch response, or the [marker](kvd_api::call::SPLIT_RESPONSE_MARKER) that
+    /// precedes and follows a response which is split into several messages.
     pub(super) async fn next(&mut self) -> Result<Bytes> {
         Ok(self.0.next().await?.ok_or(WireError::ServerStopped)?)
     }

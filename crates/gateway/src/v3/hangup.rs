@@ -1,7 +1,7 @@
 //! Cancels blocking requests, such as watches and lock acquisitions, when their client disconnects.
 //!
 //! Every other request is carried out and answered, because the client may have closed only its
-//! half of the connection ([`HungUp`]).
+//! half of the connection ([`HangupSignal`]).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use kvd_api::hangup::HungUp;
+use kvd_api::hangup::HangupSignal;
 use tonic::Code;
 
 use crate::error::Error;
@@ -40,7 +40,7 @@ fn may_wait(uri: &Uri) -> bool {
 
 /// Passes a request on to `next`, and ends it when the client hangs up.
 pub(crate) async fn middleware(request: Request, next: Next) -> Response {
-    let hung_up = match request.extensions().get::<HungUp>() {
+    let hung_up = match request.extensions().get::<HangupSignal>() {
         Some(hung_up) if may_wait(request.uri()) => hung_up,
         _ => return next.run(request).await,
     };

@@ -1,8 +1,8 @@
 //! Writes the replies of a stream as lines of JSON.
 //!
-//! A large reply arrives as [several messages](PIECES_MARK). Each is converted only when the client is ready
-//! to receive it, and the JSON fragments are joined into one line. A watch therefore holds only one such
-//! message in memory, however large the revision is.
+//! A large reply arrives as [several messages](SPLIT_RESPONSE_MARKER). Each is converted only when the client
+//! is ready to receive it, and the JSON fragments are joined into one line. A watch therefore holds only one
+//! such message in memory, however large the revision is.
 //!
 //! ```text
 //!   mark        {"header":…}    {"events":[a,b]}   {"events":[c]}   mark
@@ -13,7 +13,7 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, TryStreamExt};
-use kvd_api::call::PIECES_MARK;
+use kvd_api::call::SPLIT_RESPONSE_MARKER;
 use prost_reflect::MessageDescriptor;
 
 use crate::call::{Messages, Replies};
@@ -109,7 +109,7 @@ impl LineEncoder {
     /// Converts a message. Returns the separator to send first, and the JSON.
     async fn convert(&mut self, message: Bytes) -> Result<(&'static str, Bytes)> {
         let expected = self.expected;
-        if message == PIECES_MARK {
+        if message == SPLIT_RESPONSE_MARKER {
             let (next, text) = match expected {
                 ExpectedMessage::Reply => (ExpectedMessage::Head, LINE_WRAPPER[0]),
                 _ => (ExpectedMessage::Reply, "]}}\n"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::StatusCode;
-use kvd_api::health::START_MISSING;
+use kvd_api::health::QUORUM_LOSS_REMEDY;
 use kvd_base::tasks;
 use kvd_client::{Client, Error};
 use kvd_health::Presence;
@@ -166,7 +166,7 @@ async fn explain_leaderless_member(client: &Client, endpoint: &str) -> String {
     let connected = metrics.sum(roster::ACTIVE_PEERS);
     format!(
         "{endpoint} has no leader, so it accepts no logins or writes. It reaches {connected} of \
-         {others} other members.\n  {START_MISSING} If they are permanently lost, `kvctl doctor` \
+         {others} other members.\n  {QUORUM_LOSS_REMEDY} If they are permanently lost, `kvctl doctor` \
          identifies the newest copy of the data.\n"
     )
 }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use kvd_api::call::PeerInfo;
 use kvd_api::error::with_code;
-use kvd_api::unread::Items;
+use kvd_api::unread::ResponseStream;
 use kvd_mvcc::Hold;
 use kvd_state::error::Error;
 use parking_lot::Mutex;
@@ -248,9 +248,9 @@ impl ClientResources {
     pub fn items<T: 'static>(
         &self,
         memory: u64,
-        items: Items<T>,
+        items: ResponseStream<T>,
         length: fn(&T) -> usize,
-    ) -> Items<T> {
+    ) -> ResponseStream<T> {
         let time_per_byte = MEMORY_WAIT.div_f64(memory.clamp(1, PAGE_MAX) as f64);
         let mut lag = Duration::ZERO;
         let Reclaimable(registration, _) = self.register(Resource::Memory(memory), items);
@@ -258,7 +258,7 @@ impl ClientResources {
         Box::pin(stream::poll_fn(move |context| {
             let mut slot = registration.slot.lock();
             lag = slot.idle_since.take().map_or(lag, |since| since.elapsed());
-            let Some(items) = slot.value::<Items<T>>() else {
+            let Some(items) = slot.value::<ResponseStream<T>>() else {
                 let is_first = !std::mem::replace(&mut has_ended, true);
                 return Poll::Ready(is_first.then(|| Err(registration.resource.error())));
             };
@@ -273,7 +273,7 @@ impl ClientResources {
 
     /// Like [`Self::items`], for a stream of bytes. It yields small copies of each buffer, because a `Bytes`
     /// slice still waiting to be sent would keep the whole buffer allocated after the stream is closed.
-    pub fn bytes(&self, memory: u64, pieces: Items<Bytes>) -> Items<Bytes> {
+    pub fn bytes(&self, memory: u64, pieces: ResponseStream<Bytes>) -> ResponseStream<Bytes> {
         let slices = pieces.map_ok(|piece| slices(piece, SHORT_RESPONSE_BYTES).map(Ok));
         let copies = slices.try_flatten().map_ok(|slice| Bytes::copy_from_slice(&slice));
         self.items(memory, copies.boxed(), Bytes::len)

@@ -18,7 +18,7 @@ use kvd_base::ids::MemberId;
 use kvd_state::apply;
 use kvd_state::error::Result;
 use kvd_telemetry::cgroup::Cgroups;
-use kvd_telemetry::metrics::recent_private_bytes;
+use kvd_telemetry::metrics::cached_anonymous_memory;
 
 use crate::limits::{DISARM_RESERVE_PERCENT, MEMORY_PERCENT, WAL_SEGMENT_BYTES};
 use crate::replica::context::MemberContext;
@@ -129,7 +129,7 @@ impl Monitor {
     /// skipped while the whole process is below the limit.
     async fn check_index(&mut self, member: &MemberContext) -> Result<()> {
         let bytes_max = member.config.index_bytes_max();
-        let process_bytes = recent_private_bytes();
+        let process_bytes = cached_anonymous_memory();
         // A follower counts memory for its leases that it has not allocated.
         let upper_bound = process_bytes + lease_bytes(&member.store);
         if has_margin(upper_bound, bytes_max) {
@@ -173,7 +173,7 @@ impl Monitor {
         if !has_margin(process_bytes, memory_limit) {
             return Some(Pressure::Process { bytes: process_bytes });
         }
-        let charges = self.cgroups.charges()?;
+        let charges = self.cgroups.memory_usage()?;
         // A low `--memory-limit` may be meant to leave room for other processes in the container.
         let allowed = (charges.limit / 100 * MEMORY_PERCENT).max(memory_limit.min(charges.limit));
         (!has_margin(charges.total(), allowed)).then_some(Pressure::Container(charges))

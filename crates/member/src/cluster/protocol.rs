@@ -14,7 +14,7 @@ use kvd_api::member_status::PolledMember;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::UpgradeStatus;
-use kvd_api::{PROTOCOL_LEVEL, ROLLBACK_LEVEL};
+use kvd_api::{PROTOCOL_LEVEL, PREVIOUS_PROTOCOL_LEVEL};
 use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::error::{Error, Result};
@@ -66,7 +66,7 @@ async fn start_at_newest(member: &MemberContext) {
         let statuses = members::ask_all(member, Default::default()).await.unwrap_or_default();
         let answers = statuses.iter().flat_map(|it| &it.answer);
         level = answers.map(|it| it.protocol_level).fold(level, u32::min);
-        if level < ROLLBACK_LEVEL {
+        if level < PREVIOUS_PROTOCOL_LEVEL {
             return;
         }
         if member.raft.is_leader()

@@ -27,7 +27,7 @@ use kvd_state::leases::Leases;
 use kvd_state::rate_limits::RateLimits;
 use kvd_telemetry::audit::Audit;
 use kvd_telemetry::busiest::Busiest;
-use kvd_telemetry::metrics::{Metrics, recent_private_bytes};
+use kvd_telemetry::metrics::{Metrics, cached_anonymous_memory};
 use kvd_telemetry::traces;
 use prost::Message;
 use tokio::sync::watch;
@@ -160,7 +160,7 @@ impl MemberContext {
             raft: RaftView::new(&parts.node, parts.applied),
             rate_limiter: RateLimiter::new(parts.rate_limits, &parts.metrics),
             requests: Requests::new(parts.waiters, &parts.metrics, config.auth.bcrypt_cost),
-            budget: Budget::new(config.memory_limit, config.memory_available, recent_private_bytes),
+            budget: Budget::new(config.memory_limit, config.memory_available, cached_anonymous_memory),
             upstream: parts.upstream,
             cluster_id: parts.identity.cluster_id,
             member_id: parts.identity.member_id,
@@ -364,7 +364,7 @@ impl MemberContext {
         if command.len() > self.config.request_bytes_max && row.scope != Scope::Cluster {
             return Err(WireError::RequestIsTooLarge.into());
         }
-        let pending_gauge = self.metrics.proposal_started();
+        let pending_gauge = self.metrics.track_pending_proposal();
         let timeout = self.config.request_timeout();
         let deadline = Instant::now() + timeout;
         match self.node.propose(request_id, command, deadline) {
@@ -379,12 +379,12 @@ impl MemberContext {
         drop(pending_gauge);
         match outcome {
             Ok(Err(error @ Error::Proposal(_))) => {
-                self.metrics.proposal_failed();
+                self.metrics.count_failed_proposal();
                 Err(error)
             }
             Ok(result) => result,
             Err(_) => {
-                self.metrics.proposal_failed();
+                self.metrics.count_failed_proposal();
                 Err(WireError::Timeout.into())
             }
         }

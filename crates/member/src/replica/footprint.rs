@@ -9,7 +9,7 @@ use kvd_api::health::Condition;
 use kvd_base::amounts::{counted, size};
 use kvd_mvcc::{Store, Table};
 use kvd_state::leases::Leases;
-use kvd_telemetry::cgroup::Charges;
+use kvd_telemetry::cgroup::MemoryUsage;
 
 use super::context::MemberContext;
 
@@ -37,7 +37,7 @@ pub(crate) struct Footprint {
 pub(crate) enum Pressure {
     StoredData,
     Process { bytes: u64 },
-    Container(Charges),
+    Container(MemoryUsage),
 }
 
 /// Returns the memory that the stored leases take on a leader, without their keys and records. A standby
@@ -113,7 +113,7 @@ impl MemberContext {
         )
     }
 
-    fn container_warning(&self, charges: Charges) -> Condition {
+    fn container_warning(&self, charges: MemoryUsage) -> Condition {
         Condition::bad(
             PROCESS,
             format!(

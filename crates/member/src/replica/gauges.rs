@@ -21,7 +21,7 @@ impl MemberContext {
     /// Returns the recent samples of the metrics as JSON, for the web UI's charts.
     pub fn metrics_history(&self) -> serde_json::Value {
         self.collect_sizes();
-        self.metrics.history()
+        self.metrics.history_json()
     }
 
     /// Sets only the gauges that the metrics history samples.

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use kvd_api::health::{Condition, DOUBT_REMEDY, check_remedy};
+use kvd_api::health::{Condition, LOST_ENTRIES_REMEDY, kvutl_check_remedy};
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::amounts::{counted, size};
@@ -70,7 +70,7 @@ impl MemberContext {
             vec![Condition::bad(
                 "store",
                 format!("the store of {} cannot be read: {error}", self.config.name),
-                check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
+                kvutl_check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
             )]
         });
         let name = &self.config.name;
@@ -168,8 +168,8 @@ impl MemberContext {
             slow_reader: slowest.map(|registration| {
                 registration.address.map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
             }),
-            syncs: self.reporters.times.syncs(&self.metrics),
-            round_trips: self.reporters.times.round_trips(&self.metrics),
+            syncs: self.reporters.times.wal_sync_buckets(&self.metrics),
+            round_trips: self.reporters.times.round_trip_buckets(&self.metrics),
             certificates: expiries.into_iter().map(|(port, end)| (port, end - now)).collect(),
         };
         Ok(figures.conditions())
@@ -205,7 +205,7 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
 
 /// Returns a bad condition for each kind of port whose TLS files changed but could not be reloaded.
 fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
-    metrics.failing_reloads().into_iter().filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
+    metrics.tls_reload_failures().into_iter().filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
         Condition::bad(
             &format!("{port}_certificates"),
             format!(
@@ -221,7 +221,7 @@ fn log(name: &str, node: &Node) -> Condition {
     Condition::checked(
         "log",
         doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
-        DOUBT_REMEDY,
+        LOST_ENTRIES_REMEDY,
     )
 }
 

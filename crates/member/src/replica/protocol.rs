@@ -1,12 +1,13 @@
 //! The version gate: a command is proposed only when all members can apply it.
 //!
-//! The cluster's protocol level is part of the replicated state. Up to [`ROLLBACK_LEVEL`], it rises when a
-//! member first needs a higher level. Above that, it rises only when the upgrade is finalized, so that a
-//! rollback to the previous release stays possible until then. `cluster/protocol.rs` proposes the new level.
+//! The cluster's protocol level is part of the replicated state. Up to [`PREVIOUS_PROTOCOL_LEVEL`], it rises
+//! when a member first needs a higher level. Above that, it rises only when the upgrade is finalized, so that
+//! a rollback to the previous release stays possible until then. `cluster/protocol.rs` proposes the new
+//! level.
 
 use std::time::Duration;
 
-use kvd_api::ROLLBACK_LEVEL;
+use kvd_api::PREVIOUS_PROTOCOL_LEVEL;
 use kvd_state::apply;
 use kvd_state::error::{Error, Result};
 use parking_lot::Mutex;
@@ -51,7 +52,7 @@ impl MemberContext {
     /// raise it, unless that would rule out a rollback to the previous release.
     pub fn request_level(&self, level: u32) -> bool {
         let is_reached = apply::protocol_level(&self.store) >= level;
-        if !is_reached && level <= ROLLBACK_LEVEL {
+        if !is_reached && level <= PREVIOUS_PROTOCOL_LEVEL {
             self.level_requests.wanted.send_modify(|wanted| *wanted = level.max(*wanted));
         }
         is_reached
@@ -63,7 +64,7 @@ impl MemberContext {
         if self.request_level(level) {
             return Ok(());
         }
-        if level > ROLLBACK_LEVEL {
+        if level > PREVIOUS_PROTOCOL_LEVEL {
             return Err(Error::Refused(format!(
                 "kvd: {name} is unavailable until the upgrade is finalized: see `kvctl upgrade status`"
             )));

@@ -1,6 +1,6 @@
 //! Counts keys and bytes per folder, which is a common prefix of keys. Reads only the index.
 
-use kvd_api::folders::{Folder, FolderQuery, Folders, folder};
+use kvd_api::folders::{Folder, FolderQuery, Folders, folder_at_depth};
 
 use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange};
@@ -36,7 +36,7 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
         if !part.is_empty() && !key.windows(part.len()).any(|window| window == part) {
             return true;
         }
-        let name = folder(key, query.skip, query.depth);
+        let name = folder_at_depth(key, query.skip, query.depth);
         // Keys arrive in order, so the keys of a folder are consecutive.
         if counted.folders.last().is_none_or(|last| last.name != name) {
             if counted.folders.len() == query.folders_max {

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kvd_api::call::PeerInfo;
-use kvd_api::hangup::HungUp;
+use kvd_api::hangup::HangupSignal;
 use kvd_member::admission::budget::Budget;
 use kvd_raft::Connection;
 use tokio::sync::oneshot;
@@ -201,7 +201,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
             let connection = SniffedConnection {
                 stream: Rewind::new(first_bytes, stream),
                 protocol,
-                peer: PeerInfo::accepted(address),
+                peer: PeerInfo::for_new_connection(address),
                 ticket: options.ticket_until_request(ticket),
                 stop: stop.child(),
             };
@@ -270,7 +270,7 @@ impl Handshake<'_> {
                 common_name: accepted.common_name,
                 has_certificate: accepted.has_certificate,
                 tls: true,
-                ..PeerInfo::accepted(address)
+                ..PeerInfo::for_new_connection(address)
             },
             ticket: options.ticket_until_request(ticket),
             stop,
@@ -384,7 +384,7 @@ impl SniffedConnection<Box<dyn Connection>> {
             }
         };
         let released_on_request = Cell::new(Some((ticket, first_request)));
-        let (hangup_sender, hangup_signal) = HungUp::new();
+        let (hangup_sender, hangup_signal) = HangupSignal::new();
         let drain = stop.drain.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             drop(released_on_request.take());

@@ -3,7 +3,7 @@
 //! A client may half-close its connection after the request and wait for the response, as `nc -N` does. hyper
 //! can allow that, but then reads only when it expects a request, and so never notices a client that has
 //! gone. [`HangupConnection`] reads while hyper does not, and reports end of file as
-//! [`HungUp`](kvd_api::hangup::HungUp).
+//! [`HangupSignal`](kvd_api::hangup::HangupSignal).
 //!
 //! hyper's future completes when a connection is upgraded to a WebSocket, so
 //! [`HangupConnection::wait_for_websocket`] waits for the stream itself to close.

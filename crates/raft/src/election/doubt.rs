@@ -148,7 +148,7 @@ fn publish(context: &NodeContext, doubt: String) {
             doubt,
             "this member may have lost log entries, so it votes only for candidates that are sure to \
              have them. {}",
-            kvd_api::health::DOUBT_REMEDY
+            kvd_api::health::LOST_ENTRIES_REMEDY
         );
     }
 }

@@ -7,7 +7,7 @@ use futures_util::future::Either;
 use kvd_api::call::PeerInfo;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_state::auth::Caller;
-use kvd_telemetry::audit::{Describe, Pending, RequestSummary};
+use kvd_telemetry::audit::{Auditable, Pending, RequestSummary};
 use kvd_telemetry::busiest::{Client, TrackedRequest};
 use kvd_telemetry::metrics::OpenCall;
 use kvd_telemetry::traces::Span;
@@ -39,7 +39,7 @@ impl Count {
     pub(super) fn begin(host: &Host, head: &Head, peer: &PeerInfo) -> Count {
         let rpc = &head.rpc;
         let tracer = host.tracer.as_ref();
-        let span = tracer.and_then(|it| it.call(rpc.path, head.traceparent.as_ref()));
+        let span = tracer.and_then(|it| it.start_call_span(rpc.path, head.traceparent.as_ref()));
         Count {
             open: rpc.counters.begin(peer.address),
             line: Pending::begin(&host.member.audit, rpc.path, peer),
@@ -58,7 +58,7 @@ impl Count {
     }
 
     /// Records the request's keys and size, for the audit log and `kvctl top`.
-    pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Describe)) {
+    pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Auditable)) {
         self.note_summary(call, || (message.summary(), message.encoded_len()));
     }
 
@@ -76,7 +76,7 @@ impl Count {
             return;
         }
         let (summary, bytes) = describe();
-        if let Some((key, writes)) = summary.key()
+        if let Some((key, writes)) = summary.first_key_and_is_write()
             && busiest.is_on()
         {
             let client = Client {
@@ -112,28 +112,28 @@ impl Count {
             meter.charge(bytes());
         }
         if let Some(tracked_request) = &mut self.tracked_request {
-            tracked_request.answered(bytes());
+            tracked_request.count_response(bytes());
         }
     }
 
     /// Writes the audit log entry for a stream as soon as it has opened.
     pub(super) fn opened(&mut self) {
         if let Some(line) = &mut self.line {
-            line.opened();
+            line.log_stream_opened();
         }
     }
 
     /// Reports the call's outcome to the audit log, the metrics, `kvctl top` and the trace.
     pub(super) fn ended(&mut self, code: Code) {
         if let Some(mut line) = self.line.take() {
-            line.answered(code);
+            line.set_grpc_code(code);
         }
-        self.open.handled(code);
+        self.open.count_handled(code);
         if let Some(mut tracked_request) = self.tracked_request.take() {
-            tracked_request.ended(code != Code::Ok, self.is_timed);
+            tracked_request.count_end(code != Code::Ok, self.is_timed);
         }
         if let Some(span) = &mut self.span {
-            span.answered(code);
+            span.set_grpc_code(code);
         }
     }
 }

@@ -92,7 +92,7 @@ impl Head {
             encoding,
             unsupported,
             traceparent: headers.get("traceparent").cloned(),
-            requests: metrics.client_requests(rpc.path, version),
+            requests: metrics.client_request_counter(rpc.path, version),
         }
     }
 

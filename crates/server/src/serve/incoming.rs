@@ -10,9 +10,9 @@ use bytes::{Buf, Bytes};
 use flate2::bufread::GzDecoder;
 use futures_util::stream::{self, StreamExt};
 use http_body_util::BodyExt;
-use kvd_api::call::{PREFIX_BYTES, PeerInfo};
+use kvd_api::call::{GRPC_PREFIX_BYTES, PeerInfo};
 use kvd_api::error::{internal, message_too_long};
-use kvd_api::unread::UPLOAD_STEPS;
+use kvd_api::unread::UPLOAD_PROGRESS_STEPS;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Budget, Purpose, Reservation};
 use kvd_member::admission::reclaim::{ClientResources, Resource};
@@ -78,7 +78,7 @@ impl Reader {
         if !self.fill().await? {
             return Ok(None);
         }
-        let mut prefix = self.bytes(PREFIX_BYTES).await?;
+        let mut prefix = self.bytes(GRPC_PREFIX_BYTES).await?;
         let flag = prefix.get_u8();
         let length = prefix.get_u32() as usize;
         self.check(flag, length)?;
@@ -146,7 +146,7 @@ impl Reader {
         }
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
-            let end = length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_STEPS));
+            let end = length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_PROGRESS_STEPS));
             let memory = Resource::Memory((length * COPIES) as u64);
             let reclaimed = Box::pin(self.resources.clone().reclaimed(memory));
             tokio::select! {

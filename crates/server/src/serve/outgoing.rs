@@ -14,7 +14,7 @@ use flate2::write::GzEncoder;
 use futures_util::stream::{self, Stream, StreamExt};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
-use kvd_api::call::{PREFIX_BYTES, prefix};
+use kvd_api::call::{GRPC_PREFIX_BYTES, grpc_prefix};
 use kvd_api::error::{WireError, internal};
 use kvd_api::unread;
 use kvd_member::admission::ClientId;
@@ -35,8 +35,8 @@ pub(super) fn frame(
     length: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), Status> {
-    let prefix = prefix(length as u64).ok_or(WireError::AnswerTooLong)?;
-    out.reserve(PREFIX_BYTES + length);
+    let prefix = grpc_prefix(length as u64).ok_or(WireError::AnswerTooLong)?;
+    out.reserve(GRPC_PREFIX_BYTES + length);
     out.extend(prefix);
     message.encode_raw(out);
     Ok(())
@@ -52,13 +52,13 @@ pub(super) async fn compress(client: ClientId, framed: Bytes) -> Result<Bytes, S
 }
 
 fn gzip(framed: Bytes) -> Result<Bytes, Status> {
-    let mut encoder = GzEncoder::new(vec![0; PREFIX_BYTES], Compression::default());
+    let mut encoder = GzEncoder::new(vec![0; GRPC_PREFIX_BYTES], Compression::default());
     let mut bytes = encoder
-        .write_all(&framed[PREFIX_BYTES..])
+        .write_all(&framed[GRPC_PREFIX_BYTES..])
         .and_then(|()| encoder.finish())
         .map_err(|error| internal(format!("Error compressing: {error}")))?;
-    let prefix = prefix((bytes.len() - PREFIX_BYTES) as u64).ok_or(WireError::AnswerTooLong)?;
-    bytes[..PREFIX_BYTES].copy_from_slice(&prefix);
+    let prefix = grpc_prefix((bytes.len() - GRPC_PREFIX_BYTES) as u64).ok_or(WireError::AnswerTooLong)?;
+    bytes[..GRPC_PREFIX_BYTES].copy_from_slice(&prefix);
     bytes[0] = 1;
     // Keep the uncompressed message alive until this one is sent, because it holds the memory reservation.
     Ok(unread::attach_guard(bytes, framed))
@@ -72,7 +72,7 @@ pub(super) struct Framed<S> {
     /// compressed.
     compresses_for: Option<ClientId>,
     /// Bytes that must be sent before the next reply is polled.
-    pending: Option<unread::Items<Bytes>>,
+    pending: Option<unread::ResponseStream<Bytes>>,
     resources: ClientResources,
 }
 

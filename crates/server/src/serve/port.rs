@@ -11,7 +11,7 @@ use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
-use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
+use kvd_api::{DESCRIPTORS, HEALTH_AND_KVD_DESCRIPTORS};
 use kvd_http2::FastPathResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
@@ -151,7 +151,7 @@ impl ClientPort {
 fn configure_reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
-        .register_encoded_file_descriptor_set(OTHER_DESCRIPTORS)
+        .register_encoded_file_descriptor_set(HEALTH_AND_KVD_DESCRIPTORS)
 }
 
 fn explain_unreadable(error: tonic_reflection::server::Error) -> Error {
@@ -205,7 +205,7 @@ where
             let response = response.await?;
             if let Some(line) = &mut line {
                 let status = Status::from_header_map(response.headers());
-                line.answered(status.map_or(Code::Ok, |status| status.code()));
+                line.set_grpc_code(status.map_or(Code::Ok, |status| status.code()));
             }
             Ok(response)
         })

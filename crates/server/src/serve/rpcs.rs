@@ -32,7 +32,8 @@ macro_rules! rpcs {
                 let mut rpcs = Rpcs { unary: Table::new(), streams: Table::new() };
                 $($(
                     let path = concat!("/", $service, "/", $method);
-                    let counters = metrics.rpc(path).expect("a test compares the rows with the metrics");
+                    let counters =
+                        metrics.rpc_counters(path).expect("a test compares the rows with the metrics");
                     let rpc = Rpc {
                         path,
                         rule: Rule::$rule,
@@ -166,7 +167,7 @@ mod tests {
     fn every_rpc_has_a_row_and_every_row_an_rpc() {
         let rows = Rpcs::new(&Metrics::new(Level::Basic, "3.7.1"));
         let mut rpcs = [BTreeSet::new(), BTreeSet::new()];
-        for descriptors in [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS] {
+        for descriptors in [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS] {
             let files = FileDescriptorSet::decode(descriptors).expect("descriptors decode");
             for file in &files.file {
                 for service in &file.service {

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
-use kvd_api::call::{PIECES_MARK, PeerInfo, with_deadline};
+use kvd_api::call::{SPLIT_RESPONSE_MARKER, PeerInfo, with_deadline};
 use kvd_api::error::{deadline_exceeded, undecodable};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::PAGE_MAX;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::transcode;
 use kvd_state::auth::{Rule, TokenHold};
-use kvd_telemetry::audit::{Describe, RequestSummary, RequiredAccess};
+use kvd_telemetry::audit::{Auditable, RequestSummary, RequiredAccess};
 use kvd_telemetry::metrics::Method;
 use prost::Message;
 use tokio::time::sleep_until;
@@ -82,13 +82,13 @@ pub(super) type Passing = BoxFuture<'static, Result<Replies<Bytes>, Status>>;
 /// Builds the handler for a server-streaming RPC, which takes a single request.
 pub(super) fn of_one<T, M, E, F>(service: fn(Call, T) -> F) -> Handler
 where
-    T: Message + Default + Clone + Describe + 'static,
+    T: Message + Default + Clone + Auditable + 'static,
     M: Reply,
     E: Into<Status> + 'static,
     F: Future<Output = Result<Replies<M>, E>> + Send + 'static,
 {
     handler(move |opening, requests: Requests<T>| {
-        opening.open(only(requests), T::summary, T::needs, move |call, request, count| {
+        opening.open(only(requests), T::summary, T::required_access, move |call, request, count| {
             count.note(&call, &request);
             call.retrying(move |call| service(call, request.clone()))
         })
@@ -160,7 +160,7 @@ where
 }
 
 /// Encodes a reply for the HTTP gateway. A small reply is one item. A large one is a series of partial
-/// messages, with a [marker](PIECES_MARK) before and after them.
+/// messages, with a [marker](SPLIT_RESPONSE_MARKER) before and after them.
 fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
     let one = |message| stream::iter([Ok(message)]);
     match reply {
@@ -169,7 +169,7 @@ fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
             one(reservation.attach(message.encode_to_vec())).boxed()
         }
         Payload::Long(pieces) => {
-            let mark = || one(Bytes::from_static(PIECES_MARK));
+            let mark = || one(Bytes::from_static(SPLIT_RESPONSE_MARKER));
             let pieces = pieces.unframed().map_err(Status::from);
             mark().chain(pieces).chain(mark()).boxed()
         }
@@ -185,7 +185,7 @@ impl Opening {
         messages
             .and_then(move |message| {
                 let length = message.len();
-                counters.received(length);
+                counters.count_received(length);
                 let decode = move || T::decode(&message[..]).map_err(|error| undecodable(&error));
                 async move {
                     if length <= limits::SHORT_REQUEST_BYTES {
@@ -300,7 +300,7 @@ impl<M: Reply> Stream for Counted<M> {
             Payload::Whole(message, _) => message.encoded_len(),
             Payload::Long(pieces) => pieces.length as usize,
         };
-        self.counters.sent(length as u64);
+        self.counters.count_sent(length as u64);
         self.count.visited(|| length as u64);
         Poll::Ready(Some(Ok((answer, length))))
     }

@@ -15,13 +15,13 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
-use kvd_api::call::{PREFIX_BYTES, PeerInfo, with_deadline};
+use kvd_api::call::{GRPC_PREFIX_BYTES, PeerInfo, with_deadline};
 use kvd_api::error::{internal, undecodable};
 use kvd_http2::FastPathResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
 use kvd_member::limits;
-use kvd_telemetry::audit::{Describe, RequestSummary, RequiredAccess};
+use kvd_telemetry::audit::{Auditable, RequestSummary, RequiredAccess};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -53,7 +53,7 @@ impl Encoded {
     /// Returns the size of the message in bytes, without the gRPC prefix.
     fn length(&self) -> u64 {
         match self {
-            Encoded::Whole(framed) => (framed.len() - PREFIX_BYTES) as u64,
+            Encoded::Whole(framed) => (framed.len() - GRPC_PREFIX_BYTES) as u64,
             Encoded::Long(pieces) => pieces.length,
         }
     }
@@ -87,7 +87,7 @@ impl<M: Message> Encode for Payload<M> {
 /// this thread so that they are not delayed.
 fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     let length = message.encoded_len();
-    let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
+    let mut framed = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
     let mut encode = || outgoing::frame(message, length, &mut framed);
     if length <= limits::PIECE_BYTES { encode() } else { kvd_raft::run_blocking_in_place(encode) }?;
     Ok(framed)
@@ -110,7 +110,7 @@ pub(super) struct Handler {
 
 pub(super) fn handler<T, A, E, F>(service: fn(Call, T) -> F) -> Handler
 where
-    T: Message + Default + Describe + 'static,
+    T: Message + Default + Auditable + 'static,
     A: Encode + 'static,
     E: Into<Status> + 'static,
     F: Future<Output = Result<A, E>> + Send + 'static,
@@ -126,7 +126,7 @@ where
     Handler {
         start,
         describe: |message| T::decode(message).map(|it| it.summary()).unwrap_or_default(),
-        needs: |message| T::decode(message).map(|it| it.needs()).unwrap_or_default(),
+        needs: |message| T::decode(message).map(|it| it.required_access()).unwrap_or_default(),
     }
 }
 
@@ -183,7 +183,7 @@ impl Route {
                     Incoming::Whole(message) => message,
                     Incoming::Reading(reading) => reading.await?,
                 };
-                head.rpc.counters.received(message.len());
+                head.rpc.counters.count_received(message.len());
                 let describe = || {
                     self.operations(&message)
                         .map(|_| (handler.describe)(message.clone()))
@@ -214,7 +214,7 @@ impl Route {
         let code = match &answer {
             Ok(answer) => {
                 let length = answer.length();
-                head.rpc.counters.sent(length);
+                head.rpc.counters.count_sent(length);
                 count.visited(|| length);
                 Code::Ok
             }
@@ -301,7 +301,7 @@ impl Route {
     ) -> Result<Replies<Bytes>, Status> {
         let message = Incoming::Reading(Box::pin(only(messages)));
         let message = match self.answer(peer, message).await? {
-            Encoded::Whole(framed) => framed.slice(PREFIX_BYTES..),
+            Encoded::Whole(framed) => framed.slice(GRPC_PREFIX_BYTES..),
             Encoded::Long(pieces) => pieces.whole().await?,
         };
         Ok(stream::iter([Ok(message)]).boxed())
@@ -338,10 +338,10 @@ where
 
 /// Returns the only message in a body. Returns `None` if it is compressed, too long or not the only one.
 fn plain(body: &Bytes, limit: usize) -> Option<Bytes> {
-    let [is_compressed, length @ ..] = body.first_chunk::<PREFIX_BYTES>()?;
+    let [is_compressed, length @ ..] = body.first_chunk::<GRPC_PREFIX_BYTES>()?;
     let length = u32::from_be_bytes(*length) as usize;
-    let is_plain = *is_compressed == 0 && length == body.len() - PREFIX_BYTES && length <= limit;
-    is_plain.then(|| body.slice(PREFIX_BYTES..))
+    let is_plain = *is_compressed == 0 && length == body.len() - GRPC_PREFIX_BYTES && length <= limit;
+    is_plain.then(|| body.slice(GRPC_PREFIX_BYTES..))
 }
 
 /// Returns the single message of a request. Fails if reading fails, or if there is not exactly one.

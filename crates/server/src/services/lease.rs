@@ -23,7 +23,7 @@ use kvd_member::replica::upstream::Routed;
 use kvd_state::apply::{Applied, Reply};
 use kvd_state::auth::{Access, LeaseKeys};
 use kvd_state::leases::TimeToLive;
-use kvd_telemetry::audit::Describe;
+use kvd_telemetry::audit::Auditable;
 use tonic::{Code, Status};
 
 use self::repeats::RenewalMerger;
@@ -168,10 +168,10 @@ pub(crate) async fn keep_alive(
                 Err(refusal) => Err(refusal.into()),
             };
             if let Some(mut line) = line {
-                line.answered(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+                line.set_grpc_code(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
             }
             reply.inspect_err(|refusal| {
-                call.log_refusal(call.caller.as_ref(), refusal, &|| request.needs());
+                call.log_refusal(call.caller.as_ref(), refusal, &|| request.required_access());
             })
         }
     });

@@ -41,7 +41,7 @@ use kvd_mvcc::Store;
 use kvd_mvcc::{Delivery, Hold, WatchOptions, WatchStream};
 use kvd_state::apply::v2;
 use kvd_state::auth::Held;
-use kvd_telemetry::audit::{Describe, RequestSummary};
+use kvd_telemetry::audit::{Auditable, RequestSummary};
 use tokio::sync::watch;
 use tokio_stream::wrappers;
 use tonic::{Code, Status};
@@ -267,7 +267,7 @@ impl Session {
                         Err((code, reason)) => (code, self.refuse(reason)),
                     };
                 if let Some(mut line) = line {
-                    line.answered(code);
+                    line.set_grpc_code(code);
                 }
                 if code == Code::Unavailable {
                     return Err(with_code(code, response.cancel_reason));
@@ -308,7 +308,7 @@ impl Session {
         }
         let caller = call.as_ref().ok().and_then(|call| call.caller.clone());
         let held = permitted(call, &request).await.map_err(|refusal| {
-            self.call.log_refusal(caller.as_ref(), &refusal, &|| request.needs());
+            self.call.log_refusal(caller.as_ref(), &refusal, &|| request.required_access());
             auth_refusal(&refusal)
         })?;
         let most = self.call.member.config.watchers_per_stream_max;
@@ -383,7 +383,7 @@ impl Session {
                 self.call.audit(|| RequestSummary::of_key("watch", &watcher.key))
             {
                 line.set_user(watcher.held.user());
-                line.answered(refusal.code());
+                line.set_grpc_code(refusal.code());
             }
             forbidden = Some((watcher, refusal));
         }

@@ -18,27 +18,27 @@ use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use super::needs::{self, RequiredAccess};
 
 /// Maximum number of operations that an audit log line lists. Further ones are only counted.
-const OPS_MAX: usize = 128;
+const LOGGED_OPS_MAX: usize = 128;
 /// Once an audit log line's keys total this many bytes, further operations are only counted.
-const KEYS_BYTES_MAX: usize = 32 * 1024;
+const TOTAL_KEY_BYTES_MAX: usize = 32 * 1024;
 /// Keys longer than this many bytes are truncated in the audit log.
-const KEY_BYTES_MAX: usize = 1024;
+const LOGGED_KEY_BYTES_MAX: usize = 1024;
 /// User names, role names and request paths longer than this many bytes are truncated in the audit log.
-pub(super) const NAME_BYTES_MAX: usize = 256;
+pub(super) const LOGGED_NAME_BYTES_MAX: usize = 256;
 
 /// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
 pub(super) fn truncate(text: &str, bytes_max: usize) -> &str {
     (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
-/// Truncates a key to [`KEY_BYTES_MAX`], at a character boundary if it is UTF-8.
+/// Truncates a key to [`LOGGED_KEY_BYTES_MAX`], at a character boundary if it is UTF-8.
 fn truncate_key(key: &Bytes) -> Bytes {
-    if key.len() <= KEY_BYTES_MAX {
+    if key.len() <= LOGGED_KEY_BYTES_MAX {
         return key.clone();
     }
     let start = match std::str::from_utf8(key) {
-        Ok(text) => truncate(text, KEY_BYTES_MAX).as_bytes(),
-        Err(_) => &key[..KEY_BYTES_MAX],
+        Ok(text) => truncate(text, LOGGED_KEY_BYTES_MAX).as_bytes(),
+        Err(_) => &key[..LOGGED_KEY_BYTES_MAX],
     };
     Bytes::copy_from_slice(start)
 }
@@ -69,7 +69,7 @@ pub struct RequestSummary {
 impl RequestSummary {
     /// Describes one operation on one key.
     pub fn of_key(op: &'static str, key: &Bytes) -> RequestSummary {
-        RequestSummary::default().op(op, key, &Bytes::new())
+        RequestSummary::default().with_op(op, key, &Bytes::new())
     }
 
     /// Keeps only the first operation, so that an unauthenticated caller cannot fill the audit log with long
@@ -82,14 +82,14 @@ impl RequestSummary {
 
     /// Returns the request's first key, and whether the request may write. Returns `None` if the request is
     /// not about keys.
-    pub fn key(&self) -> Option<(&Bytes, bool)> {
+    pub fn first_key_and_is_write(&self) -> Option<(&Bytes, bool)> {
         if self.names.is_empty() { Some((&self.ops.first()?.key, self.writes)) } else { None }
     }
 
-    fn op(mut self, op: &'static str, key: &Bytes, range_end: &Bytes) -> RequestSummary {
+    fn with_op(mut self, op: &'static str, key: &Bytes, range_end: &Bytes) -> RequestSummary {
         self.writes |= !matches!(op, "compare" | "range" | "watch" | "leader");
-        if self.ops.len() < OPS_MAX && self.key_bytes < KEYS_BYTES_MAX {
-            self.is_truncated |= key.len().max(range_end.len()) > KEY_BYTES_MAX;
+        if self.ops.len() < LOGGED_OPS_MAX && self.key_bytes < TOTAL_KEY_BYTES_MAX {
+            self.is_truncated |= key.len().max(range_end.len()) > LOGGED_KEY_BYTES_MAX;
             let key = truncate_key(key);
             let range_end = truncate_key(range_end);
             self.key_bytes += key.len() + range_end.len();
@@ -102,43 +102,43 @@ impl RequestSummary {
 
     fn of_prefix(prefix: &Bytes, from: &Bytes) -> RequestSummary {
         let (key, range_end) = prefix_range(prefix, from);
-        RequestSummary::default().op("range", &key, &range_end)
+        RequestSummary::default().with_op("range", &key, &range_end)
     }
 
-    fn names<const N: usize>(names: [&str; N]) -> RequestSummary {
+    fn of_names<const N: usize>(names: [&str; N]) -> RequestSummary {
         RequestSummary {
-            names: names.map(|name| truncate(name, NAME_BYTES_MAX).to_owned()).into(),
-            is_truncated: names.iter().any(|name| name.len() > NAME_BYTES_MAX),
+            names: names.map(|name| truncate(name, LOGGED_NAME_BYTES_MAX).to_owned()).into(),
+            is_truncated: names.iter().any(|name| name.len() > LOGGED_NAME_BYTES_MAX),
             ..RequestSummary::default()
         }
     }
 
-    fn lease(mut self, id: i64) -> RequestSummary {
+    fn with_lease(mut self, id: i64) -> RequestSummary {
         self.lease = id;
         self
     }
 
-    fn leader(self, op: &'static str, leader: Option<&LeaderKey>) -> RequestSummary {
+    fn with_leader_key(self, op: &'static str, leader: Option<&LeaderKey>) -> RequestSummary {
         match leader {
-            Some(leader) => self.op(op, &leader.key, &Bytes::new()).lease(leader.lease),
+            Some(leader) => self.with_op(op, &leader.key, &Bytes::new()).with_lease(leader.lease),
             None => self,
         }
     }
 
-    fn txn(mut self, txn: &TxnRequest) -> RequestSummary {
+    fn with_txn_ops(mut self, txn: &TxnRequest) -> RequestSummary {
         for compare in &txn.compare {
-            self = self.op("compare", &compare.key, &compare.range_end);
+            self = self.with_op("compare", &compare.key, &compare.range_end);
         }
         for op in txn.success.iter().chain(&txn.failure) {
             self = match &op.request {
                 Some(OpRequest::RequestRange(range)) => {
-                    self.op("range", &range.key, &range.range_end)
+                    self.with_op("range", &range.key, &range.range_end)
                 }
-                Some(OpRequest::RequestPut(put)) => self.op("put", &put.key, &Bytes::new()),
+                Some(OpRequest::RequestPut(put)) => self.with_op("put", &put.key, &Bytes::new()),
                 Some(OpRequest::RequestDeleteRange(delete)) => {
-                    self.op("delete", &delete.key, &delete.range_end)
+                    self.with_op("delete", &delete.key, &delete.range_end)
                 }
-                Some(OpRequest::RequestTxn(txn)) => self.txn(txn),
+                Some(OpRequest::RequestTxn(txn)) => self.with_txn_ops(txn),
                 None => self,
             };
         }
@@ -147,21 +147,21 @@ impl RequestSummary {
 }
 
 /// A request message that the audit log can summarise.
-pub trait Describe {
+pub trait Auditable {
     /// Returns the keys, user and role names, and lease that the message refers to.
     fn summary(&self) -> RequestSummary {
         RequestSummary::default()
     }
 
     /// Returns the permissions on keys that the message needs.
-    fn needs(&self) -> Vec<RequiredAccess> {
+    fn required_access(&self) -> Vec<RequiredAccess> {
         Vec::new()
     }
 }
 
 macro_rules! describe_nothing {
     ($($type:ident)*) => {
-        $(impl Describe for $type {})*
+        $(impl Auditable for $type {})*
     };
 }
 
@@ -176,13 +176,13 @@ describe_nothing! {
 
 macro_rules! describe {
     ($($type:ident($message:pat) => $summary:expr $(, $needs:expr)?;)*) => {
-        $(impl Describe for $type {
+        $(impl Auditable for $type {
             fn summary(&self) -> RequestSummary {
                 let $message = self;
                 $summary
             }
 
-            $(fn needs(&self) -> Vec<RequiredAccess> {
+            $(fn required_access(&self) -> Vec<RequiredAccess> {
                 let $message = self;
                 $needs
             })?
@@ -191,52 +191,60 @@ macro_rules! describe {
 }
 
 describe! {
-    RangeRequest(r) => RequestSummary::default().op("range", &r.key, &r.range_end),
-        needs::read(&r.key, &r.range_end);
-    PutRequest(r) => RequestSummary::default().op("put", &r.key, &Bytes::new()).lease(r.lease),
-        needs::put(r);
-    DeleteRangeRequest(r) => RequestSummary::default().op("delete", &r.key, &r.range_end), needs::delete(r);
-    TxnRequest(r) => RequestSummary::default().txn(r), needs::txn(r);
-    WatchCreateRequest(r) => RequestSummary::default().op("watch", &r.key, &r.range_end),
-        needs::read(&r.key, &r.range_end);
-    LeaseGrantRequest(r) => RequestSummary::default().lease(r.id);
-    LeaseKeepAliveRequest(r) => RequestSummary::default().lease(r.id), needs::lease(Type::Write, r.id);
-    LeaseRevokeRequest(r) => RequestSummary::default().lease(r.id), needs::lease(Type::Write, r.id);
-    LeaseTimeToLiveRequest(r) => RequestSummary::default().lease(r.id), needs::lease(Type::Read, r.id);
-    LockRequest(r) => RequestSummary::default().op("lock", &r.name, &Bytes::new()).lease(r.lease),
-        needs::lock_queue(Type::Readwrite, &r.name, r.lease);
-    UnlockRequest(r) => RequestSummary::default().op("unlock", &r.key, &Bytes::new()), needs::write(&r.key);
-    CampaignRequest(r) => RequestSummary::default().op("campaign", &r.name, &Bytes::new()).lease(r.lease),
-        needs::lock_queue(Type::Readwrite, &r.name, r.lease);
-    ProclaimRequest(r) => RequestSummary::default().leader("proclaim", r.leader.as_ref()),
-        needs::leader(r.leader.as_ref());
-    LeaderRequest(r) => RequestSummary::default().op("leader", &r.name, &Bytes::new()),
-        needs::lock_queue(Type::Read, &r.name, 0);
-    ResignRequest(r) => RequestSummary::default().leader("resign", r.leader.as_ref()),
-        needs::leader(r.leader.as_ref());
-    CountFoldersRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from), needs::list(&r.prefix, &r.from);
-    ListLevelRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from), needs::list(&r.prefix, &r.from);
+    RangeRequest(r) => RequestSummary::default().with_op("range", &r.key, &r.range_end),
+        needs::for_read(&r.key, &r.range_end);
+    PutRequest(r) => RequestSummary::default().with_op("put", &r.key, &Bytes::new()).with_lease(r.lease),
+        needs::for_put(r);
+    DeleteRangeRequest(r) => RequestSummary::default().with_op("delete", &r.key, &r.range_end),
+        needs::for_delete(r);
+    TxnRequest(r) => RequestSummary::default().with_txn_ops(r), needs::for_txn(r);
+    WatchCreateRequest(r) => RequestSummary::default().with_op("watch", &r.key, &r.range_end),
+        needs::for_read(&r.key, &r.range_end);
+    LeaseGrantRequest(r) => RequestSummary::default().with_lease(r.id);
+    LeaseKeepAliveRequest(r) => RequestSummary::default().with_lease(r.id),
+        needs::for_lease(Type::Write, r.id);
+    LeaseRevokeRequest(r) => RequestSummary::default().with_lease(r.id),
+        needs::for_lease(Type::Write, r.id);
+    LeaseTimeToLiveRequest(r) => RequestSummary::default().with_lease(r.id),
+        needs::for_lease(Type::Read, r.id);
+    LockRequest(r) => RequestSummary::default().with_op("lock", &r.name, &Bytes::new()).with_lease(r.lease),
+        needs::for_lock_or_election(Type::Readwrite, &r.name, r.lease);
+    UnlockRequest(r) => RequestSummary::default().with_op("unlock", &r.key, &Bytes::new()),
+        needs::for_write(&r.key);
+    CampaignRequest(r) =>
+        RequestSummary::default().with_op("campaign", &r.name, &Bytes::new()).with_lease(r.lease),
+        needs::for_lock_or_election(Type::Readwrite, &r.name, r.lease);
+    ProclaimRequest(r) => RequestSummary::default().with_leader_key("proclaim", r.leader.as_ref()),
+        needs::for_leader_key(r.leader.as_ref());
+    LeaderRequest(r) => RequestSummary::default().with_op("leader", &r.name, &Bytes::new()),
+        needs::for_lock_or_election(Type::Read, &r.name, 0);
+    ResignRequest(r) => RequestSummary::default().with_leader_key("resign", r.leader.as_ref()),
+        needs::for_leader_key(r.leader.as_ref());
+    CountFoldersRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from),
+        needs::for_listing(&r.prefix, &r.from);
+    ListLevelRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from),
+        needs::for_listing(&r.prefix, &r.from);
     Quota(r) => RequestSummary::of_key("quota", &r.prefix);
     Prefix(r) => RequestSummary::of_key("quota", &r.prefix);
-    RateLimit(r) => RequestSummary::names([if r.user.is_empty() { &r.address } else { &r.user }]);
-    AuthenticateRequest(r) => RequestSummary::names([&r.name]);
-    AuthUserAddRequest(r) => RequestSummary::names([&r.name]);
-    AuthUserGetRequest(r) => RequestSummary::names([&r.name]);
-    AuthUserDeleteRequest(r) => RequestSummary::names([&r.name]);
-    AuthUserChangePasswordRequest(r) => RequestSummary::names([&r.name]);
-    AuthUserGrantRoleRequest(r) => RequestSummary::names([&r.user, &r.role]);
-    AuthUserRevokeRoleRequest(r) => RequestSummary::names([&r.name, &r.role]);
-    AuthRoleAddRequest(r) => RequestSummary::names([&r.name]);
-    AuthRoleGetRequest(r) => RequestSummary::names([&r.role]);
-    AuthRoleDeleteRequest(r) => RequestSummary::names([&r.role]);
+    RateLimit(r) => RequestSummary::of_names([if r.user.is_empty() { &r.address } else { &r.user }]);
+    AuthenticateRequest(r) => RequestSummary::of_names([&r.name]);
+    AuthUserAddRequest(r) => RequestSummary::of_names([&r.name]);
+    AuthUserGetRequest(r) => RequestSummary::of_names([&r.name]);
+    AuthUserDeleteRequest(r) => RequestSummary::of_names([&r.name]);
+    AuthUserChangePasswordRequest(r) => RequestSummary::of_names([&r.name]);
+    AuthUserGrantRoleRequest(r) => RequestSummary::of_names([&r.user, &r.role]);
+    AuthUserRevokeRoleRequest(r) => RequestSummary::of_names([&r.name, &r.role]);
+    AuthRoleAddRequest(r) => RequestSummary::of_names([&r.name]);
+    AuthRoleGetRequest(r) => RequestSummary::of_names([&r.role]);
+    AuthRoleDeleteRequest(r) => RequestSummary::of_names([&r.role]);
     AuthRoleGrantPermissionRequest(r) => {
-        let summary = RequestSummary::names([&r.name]);
+        let summary = RequestSummary::of_names([&r.name]);
         match &r.perm {
-            Some(perm) => summary.op("permit", &perm.key, &perm.range_end),
+            Some(perm) => summary.with_op("permit", &perm.key, &perm.range_end),
             None => summary,
         }
     };
     AuthRoleRevokePermissionRequest(r) => {
-        RequestSummary::names([&r.role]).op("forbid", &r.key, &r.range_end)
+        RequestSummary::of_names([&r.role]).with_op("forbid", &r.key, &r.range_end)
     };
 }

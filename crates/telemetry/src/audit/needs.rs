@@ -1,4 +1,5 @@
-//! The permissions that a request needs, so that the log can name the one that a refused caller lacks.
+//! The permissions that a request needs, so that the member's log can name the one that a refused caller
+//! lacks.
 //!
 //! These lists are not used for authorisation. They mirror the checks in `kvd_state::auth::View`, in the same
 //! order.
@@ -20,60 +21,60 @@ pub enum RequiredAccess {
     Lease(Type, i64),
 }
 
-fn keys(access: Type, key: &Bytes, end: &Bytes) -> RequiredAccess {
+fn range_access(access: Type, key: &Bytes, end: &Bytes) -> RequiredAccess {
     RequiredAccess::Keys(access, KeyRange { key: key.clone(), end: end.clone() })
 }
 
-pub(super) fn read(key: &Bytes, end: &Bytes) -> Vec<RequiredAccess> {
-    vec![keys(Type::Read, key, end)]
+pub(super) fn for_read(key: &Bytes, end: &Bytes) -> Vec<RequiredAccess> {
+    vec![range_access(Type::Read, key, end)]
 }
 
-pub(super) fn list(prefix: &Bytes, from: &Bytes) -> Vec<RequiredAccess> {
+pub(super) fn for_listing(prefix: &Bytes, from: &Bytes) -> Vec<RequiredAccess> {
     let (key, end) = prefix_range(prefix, from);
-    read(&key, &end)
+    for_read(&key, &end)
 }
 
-pub(super) fn write(key: &Bytes) -> Vec<RequiredAccess> {
+pub(super) fn for_write(key: &Bytes) -> Vec<RequiredAccess> {
     vec![RequiredAccess::Keys(Type::Write, KeyRange::single(key.clone()))]
 }
 
-pub(super) fn lease(access: Type, id: i64) -> Vec<RequiredAccess> {
+pub(super) fn for_lease(access: Type, id: i64) -> Vec<RequiredAccess> {
     Vec::from_iter((id != 0).then_some(RequiredAccess::Lease(access, id)))
 }
 
-pub(super) fn put(put: &PutRequest) -> Vec<RequiredAccess> {
-    let mut needs = write(&put.key);
-    needs.extend(lease(Type::Write, put.lease));
+pub(super) fn for_put(put: &PutRequest) -> Vec<RequiredAccess> {
+    let mut needs = for_write(&put.key);
+    needs.extend(for_lease(Type::Write, put.lease));
     if put.prev_kv {
-        needs.extend(read(&put.key, &Bytes::new()));
+        needs.extend(for_read(&put.key, &Bytes::new()));
     }
     needs
 }
 
-pub(super) fn delete(delete: &DeleteRangeRequest) -> Vec<RequiredAccess> {
+pub(super) fn for_delete(delete: &DeleteRangeRequest) -> Vec<RequiredAccess> {
     let access = if delete.prev_kv { Type::Readwrite } else { Type::Write };
-    vec![keys(access, &delete.key, &delete.range_end)]
+    vec![range_access(access, &delete.key, &delete.range_end)]
 }
 
-pub(super) fn txn(request: &TxnRequest) -> Vec<RequiredAccess> {
-    let compares = request.compare.iter().map(|it| keys(Type::Read, &it.key, &it.range_end));
+pub(super) fn for_txn(request: &TxnRequest) -> Vec<RequiredAccess> {
+    let compares = request.compare.iter().map(|it| range_access(Type::Read, &it.key, &it.range_end));
     let ops = request.success.iter().chain(&request.failure).flat_map(|op| match &op.request {
-        Some(Op::RequestRange(range)) => read(&range.key, &range.range_end),
-        Some(Op::RequestPut(nested)) => put(nested),
-        Some(Op::RequestDeleteRange(nested)) => delete(nested),
-        Some(Op::RequestTxn(nested)) => txn(nested),
+        Some(Op::RequestRange(range)) => for_read(&range.key, &range.range_end),
+        Some(Op::RequestPut(nested)) => for_put(nested),
+        Some(Op::RequestDeleteRange(nested)) => for_delete(nested),
+        Some(Op::RequestTxn(nested)) => for_txn(nested),
         None => Vec::new(),
     });
     compares.chain(ops).collect()
 }
 
 /// Returns the permissions for a lock or an election, which consists of the keys under `NAME/`.
-pub(super) fn lock_queue(access: Type, name: &[u8], lease_id: i64) -> Vec<RequiredAccess> {
+pub(super) fn for_lock_or_election(access: Type, name: &[u8], lease_id: i64) -> Vec<RequiredAccess> {
     let mut needs = vec![RequiredAccess::Keys(access, KeyRange::prefix([name, b"/"].concat()))];
-    needs.extend(lease(Type::Write, lease_id));
+    needs.extend(for_lease(Type::Write, lease_id));
     needs
 }
 
-pub(super) fn leader(leader: Option<&LeaderKey>) -> Vec<RequiredAccess> {
-    Vec::from_iter(leader.map(|leader| keys(Type::Readwrite, &leader.key, &Bytes::new())))
+pub(super) fn for_leader_key(leader: Option<&LeaderKey>) -> Vec<RequiredAccess> {
+    Vec::from_iter(leader.map(|leader| range_access(Type::Readwrite, &leader.key, &Bytes::new())))
 }

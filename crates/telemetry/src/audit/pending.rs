@@ -8,7 +8,7 @@ use kvd_api::call::PeerInfo;
 use tonic::Code;
 
 use super::Audit;
-use super::entry::{NAME_BYTES_MAX, RequestSummary, truncate};
+use super::entry::{LOGGED_NAME_BYTES_MAX, RequestSummary, truncate};
 use super::line::Line;
 
 /// A request in progress. Dropping it writes its audit log line, so cancelled requests are logged too.
@@ -23,7 +23,8 @@ pub struct Pending {
     /// The HTTP status, if the request is not an RPC.
     status: Option<u16>,
     code: Option<Code>,
-    /// True if a line with the current `code` has already been written.
+    /// True if an audit log line with the current status `code` has been written, so that dropping this
+    /// request need not write another.
     is_logged: bool,
 }
 
@@ -50,7 +51,7 @@ impl Pending {
         })
     }
 
-    /// Sets the request's arrival time to the earlier instant `began`.
+    /// Moves the request's recorded arrival time back to `began`, so that the logged duration starts there.
     pub fn backdate(&mut self, began: Instant) {
         self.arrived_at -= self.began.saturating_duration_since(began);
         self.began = began;
@@ -68,14 +69,14 @@ impl Pending {
 
     /// Writes a line for a stream that has opened. If the stream ends with an error, a second line is
     /// written.
-    pub fn opened(&mut self) {
+    pub fn log_stream_opened(&mut self) {
         self.code = Some(Code::Ok);
         self.write();
         self.is_logged = true;
     }
 
     /// Records the gRPC status code.
-    pub fn answered(&mut self, code: Code) {
+    pub fn set_grpc_code(&mut self, code: Code) {
         self.is_logged &= self.code == Some(code);
         self.code = Some(code);
     }
@@ -83,14 +84,14 @@ impl Pending {
     /// Records an HTTP status, and the gRPC code that corresponds to it.
     pub fn set_http_status(&mut self, status: u16, code: Code) {
         self.status = Some(status);
-        self.answered(code);
+        self.set_grpc_code(code);
     }
 
     fn write(&self) {
         let summary = &self.summary;
         let rpc = self.rpc.trim_start_matches('/');
         let names = [Some(rpc), self.user.as_deref(), self.peer.common_name.as_deref()];
-        let [rpc, user, cn] = names.map(|name| Some(truncate(name?, NAME_BYTES_MAX)));
+        let [rpc, user, cn] = names.map(|name| Some(truncate(name?, LOGGED_NAME_BYTES_MAX)));
         let line = Line {
             ts: humantime::format_rfc3339_micros(self.arrived_at).to_string(),
             rpc: rpc.unwrap_or_default(),

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::HasRoom;
+use super::DiskSpaceCheck;
 
 /// Maximum size of the unwritten lines. Further lines are dropped.
 const BUFFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Time for which lines are collected before they are written.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// Time between two checks that the path still names the open file.
+/// Time between two checks of whether the audit log's file was rotated (renamed or removed).
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two errors about lost lines in the member's log.
+/// When audit log lines are lost, the member logs an error at most once in this interval.
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Accepts lines and passes them to the writer.
@@ -36,14 +36,14 @@ struct Buffer {
 #[derive(Default)]
 struct Lines {
     waiting: Vec<u8>,
-    /// Number of lines that did not fit.
+    /// Number of audit log lines that were dropped because the buffer was full.
     lost: u64,
     stopping: bool,
 }
 
 impl Sink {
     /// Opens the file and starts the writer. New lines are appended.
-    pub(super) fn open(path: &Path, has_room: HasRoom) -> std::io::Result<Sink> {
+    pub(super) fn open(path: &Path, has_room: DiskSpaceCheck) -> std::io::Result<Sink> {
         let file = open(path)?;
         let buffer = Arc::new(Buffer { lines: Mutex::default(), wake: Condvar::new() });
         let writer = Writer {
@@ -100,8 +100,8 @@ struct Writer {
     rotation_checked_at: Instant,
     /// True if a failed write may have left the file's last line incomplete.
     has_partial_line: bool,
-    has_room: HasRoom,
-    /// Number of lost lines that have not been reported in the file.
+    has_room: DiskSpaceCheck,
+    /// Number of audit log lines that were lost since the writer last noted a loss in the audit log.
     lost: u64,
     loss_reported_at: Option<Instant>,
     buffer: Arc<Buffer>,

@@ -23,14 +23,14 @@ struct RecentBuckets {
 }
 
 impl RecentBuckets {
-    /// Returns the buckets of the recent observations in `all`. They cover at least the last [`VALUES_MIN`]
-    /// observations, if there are that many.
-    fn recent(&mut self, all: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
-        if count_values(&all) < count_values(&self.newer) {
+    /// Subtracts an earlier reading from `all`, a histogram's current buckets, and so returns only the recent
+    /// observations: at least the last [`VALUES_MIN`], if there are that many.
+    fn recent_buckets(&mut self, all: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
+        if count_observations(&all) < count_observations(&self.newer) {
             // The observation count has fallen, because a removed member's histogram is gone. Start over.
             *self = RecentBuckets::default();
         }
-        if count_values(&all) - count_values(&self.newer) >= VALUES_MIN {
+        if count_observations(&all) - count_observations(&self.newer) >= VALUES_MIN {
             self.older = std::mem::replace(&mut self.newer, all.clone());
         }
         let before = self.older.iter().map(|(_, count)| *count).chain(std::iter::repeat(0.0));
@@ -41,7 +41,7 @@ impl RecentBuckets {
     }
 }
 
-fn count_values(buckets: &[(f64, f64)]) -> f64 {
+fn count_observations(buckets: &[(f64, f64)]) -> f64 {
     buckets.last().map_or(0.0, |(_, count)| *count)
 }
 
@@ -54,13 +54,14 @@ pub struct RecentLatencies {
 
 impl RecentLatencies {
     /// Returns the recent WAL sync durations, as buckets of an upper bound and a cumulative count.
-    pub fn syncs(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
-        self.syncs.lock().recent(sum_buckets(&metrics.wal_fsync))
+    pub fn wal_sync_buckets(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
+        self.syncs.lock().recent_buckets(sum_buckets(&metrics.wal_fsync))
     }
 
-    /// Like [`syncs`](RecentLatencies::syncs()), for the round-trip times to all other members.
-    pub fn round_trips(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
-        self.round_trips.lock().recent(sum_buckets(&metrics.peer_round_trip))
+    /// Returns the recent round-trip times to all other members, as buckets of an upper bound and a
+    /// cumulative count.
+    pub fn round_trip_buckets(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
+        self.round_trips.lock().recent_buckets(sum_buckets(&metrics.peer_round_trip))
     }
 }
 
@@ -91,20 +92,21 @@ impl Metrics {
         gauge_values_by_port(&self.tls_certificate_expiry)
     }
 
-    /// Returns the name of each TLS port, with 1 if its changed files are unusable and 0 otherwise.
-    pub fn failing_reloads(&self) -> Vec<(String, i64)> {
+    /// Returns the name of each TLS port, with 1 if reloading its changed certificate files failed, and 0
+    /// otherwise.
+    pub fn tls_reload_failures(&self) -> Vec<(String, i64)> {
         gauge_values_by_port(&self.tls_reload_failing)
     }
 }
 
-fn series(collector: &impl Collector) -> impl Iterator<Item = Metric> {
+fn collect_series(collector: &impl Collector) -> impl Iterator<Item = Metric> {
     collector.collect().into_iter().flat_map(|mut family| family.take_metric())
 }
 
 /// Sums the histograms of all series into buckets of an upper bound and a cumulative count.
 pub(super) fn sum_buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
     let mut sums: Vec<(f64, f64)> = Vec::new();
-    for metric in series(histograms) {
+    for metric in collect_series(histograms) {
         let histogram = metric.get_histogram();
         let bounded =
             histogram.get_bucket().iter().map(|it| (it.upper_bound(), it.cumulative_count()));
@@ -120,7 +122,7 @@ pub(super) fn sum_buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
 }
 
 fn gauge_values_by_port(gauges: &IntGaugeVec) -> Vec<(String, i64)> {
-    let mut values: Vec<(String, i64)> = series(gauges)
+    let mut values: Vec<(String, i64)> = collect_series(gauges)
         .filter_map(|metric| {
             let port = metric.get_label().iter().find(|label| label.name() == "port")?;
             Some((port.value().to_owned(), metric.get_gauge().get_value() as i64))
@@ -138,7 +140,7 @@ mod tests {
     fn slow_values_leave_the_window_after_enough_fast_ones() {
         let mut window = RecentBuckets::default();
         let mut read =
-            |fast: f64, slow: f64| window.recent(vec![(0.1, fast), (f64::INFINITY, fast + slow)]);
+            |fast: f64, slow: f64| window.recent_buckets(vec![(0.1, fast), (f64::INFINITY, fast + slow)]);
         assert_eq!(read(970.0, 30.0), [(0.1, 970.0), (f64::INFINITY, 1000.0)]);
         assert_eq!(read(1500.0, 30.0), [(0.1, 1500.0), (f64::INFINITY, 1530.0)]);
         assert_eq!(read(2000.0, 30.0), [(0.1, 1030.0), (f64::INFINITY, 1030.0)]);

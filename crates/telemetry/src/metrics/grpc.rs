@@ -42,7 +42,7 @@ const STATUS_CODE_NAMES: [&str; 17] = [
 ];
 
 /// The counters of every RPC, by path: `/pkg.Service/Method`.
-pub(super) type Methods = HashMap<String, Arc<Method>>;
+pub(super) type MethodsByPath = HashMap<String, Arc<Method>>;
 
 /// The counters of one RPC.
 pub struct Method {
@@ -51,7 +51,7 @@ pub struct Method {
     started: IntCounter,
     received: IntCounter,
     sent: IntCounter,
-    /// Indexed by status code.
+    /// The counters of finished calls, indexed by gRPC status code.
     handled: Vec<IntCounter>,
     handling: Option<Histogram>,
     received_bytes: IntCounter,
@@ -66,12 +66,12 @@ impl Method {
     }
 
     /// Returns the number of calls that have started.
-    pub(super) fn started(&self) -> u64 {
+    pub(super) fn started_calls(&self) -> u64 {
         self.started.get()
     }
 
     /// Returns the number of calls that have failed, excluding those that the client cancelled.
-    pub(super) fn failed(&self) -> u64 {
+    pub(super) fn failed_calls(&self) -> u64 {
         self.handled[Code::Unknown as usize..].iter().map(IntCounter::get).sum()
     }
 
@@ -82,13 +82,13 @@ impl Method {
     }
 
     /// Counts a request message.
-    pub fn received(&self, bytes: usize) {
+    pub fn count_received(&self, bytes: usize) {
         self.received.inc();
         self.received_bytes.inc_by(bytes as u64);
     }
 
     /// Counts a response message.
-    pub fn sent(&self, bytes: u64) {
+    pub fn count_sent(&self, bytes: u64) {
         self.sent.inc();
         self.sent_bytes.inc_by(bytes);
     }
@@ -109,7 +109,7 @@ impl OpenCall {
     }
 
     /// Counts the end of the call.
-    pub fn handled(&mut self, code: Code) {
+    pub fn count_handled(&mut self, code: Code) {
         if std::mem::replace(&mut self.is_handled, true) {
             return;
         }
@@ -127,7 +127,7 @@ impl OpenCall {
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        self.handled(Code::Cancelled);
+        self.count_handled(Code::Cancelled);
     }
 }
 
@@ -195,7 +195,7 @@ impl MetricFamilies {
         }
     }
 
-    fn method(
+    fn counters_for_method(
         &self,
         service: &str,
         method: &str,
@@ -232,12 +232,13 @@ pub(super) fn register_methods(
     registry: &Registry,
     extensive: bool,
     slow: Arc<SlowLog>,
-) -> Methods {
+) -> MethodsByPath {
     let families = MetricFamilies::register(registry, extensive, slow);
     let counters = public_methods().into_iter().map(|(service, method)| {
         let is_client_stream = method.client_streaming;
         let is_server_stream = method.server_streaming;
-        let counters = families.method(&service, &method.name, is_client_stream, is_server_stream);
+        let counters =
+            families.counters_for_method(&service, &method.name, is_client_stream, is_server_stream);
         (counters.path.clone(), Arc::new(counters))
     });
     counters.collect()
@@ -245,13 +246,13 @@ pub(super) fn register_methods(
 
 /// The subset of a `FileDescriptorSet` that lists RPCs. Source: `google/protobuf/descriptor.proto`.
 #[derive(Clone, PartialEq, Message)]
-struct FileSet {
+struct FileDescriptorSet {
     #[prost(message, repeated, tag = "1")]
-    files: Vec<File>,
+    files: Vec<FileDescriptor>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct File {
+struct FileDescriptor {
     #[prost(string, tag = "2")]
     package: String,
     #[prost(message, repeated, tag = "6")]
@@ -278,8 +279,8 @@ struct MethodDescriptor {
 
 /// Returns all public RPCs, with the full name of the service.
 fn public_methods() -> Vec<(String, MethodDescriptor)> {
-    let files = [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS].into_iter().flat_map(|bytes| {
-        FileSet::decode(bytes).expect("the descriptors come from this build").files
+    let files = [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].into_iter().flat_map(|bytes| {
+        FileDescriptorSet::decode(bytes).expect("the descriptors come from this build").files
     });
     let mut methods = Vec::new();
     for file in files {

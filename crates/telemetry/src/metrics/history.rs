@@ -14,7 +14,7 @@ use super::{Metrics, process};
 
 /// Time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of samples in an hour.
+/// Maximum number of samples to keep, which covers one hour.
 const SAMPLES_MAX: usize = 360;
 /// Minimum time between two readings of the metrics from which rates are computed. Over a shorter time, the
 /// rates would be too noisy.
@@ -28,14 +28,14 @@ enum MetricValue {
     Histogram(Vec<(f64, f64)>),
 }
 
-/// The metrics at one time, by their names in the report.
+/// The values of the metrics at one time, each with the name that the web UI's charts use.
 struct MetricsReading {
     taken_at: Instant,
     measures: Vec<(&'static str, MetricValue)>,
 }
 
-/// One value per metric, in the order of [`MetricsReading::measures`]. NaN marks a histogram without new
-/// observations.
+/// One point of the charts: a rate, percentile or gauge value per metric, in the order of
+/// [`MetricsReading::measures`]. NaN marks a histogram without new observations.
 struct Sample {
     taken_at: Instant,
     values: Vec<f32>,
@@ -51,9 +51,9 @@ pub(super) struct History {
 impl Metrics {
     /// Adds a sample to the history. The caller must update the gauges before this call.
     pub fn record_sample(&self) {
-        let reading = self.reading();
+        let reading = self.read_metrics();
         let mut history = self.history.lock();
-        let sample = history.sample_until(&reading);
+        let sample = history.sample_since_last_reading(&reading);
         history.samples.extend(sample);
         if history.samples.len() > SAMPLES_MAX {
             history.samples.pop_front();
@@ -61,12 +61,12 @@ impl Metrics {
         history.last_reading = Some(reading);
     }
 
-    /// Returns an array for each metric, and one with the `age` of each sample in seconds. The last sample
-    /// covers the time up to now.
-    pub fn history(&self) -> Value {
-        let reading = self.reading();
+    /// Returns the sampled history as a JSON object: an array of values for each metric, and the array `age`
+    /// with the age of each sample in seconds. The last sample covers the time up to now.
+    pub fn history_json(&self) -> Value {
+        let reading = self.read_metrics();
         let history = self.history.lock();
-        let newest = history.sample_until(&reading);
+        let newest = history.sample_since_last_reading(&reading);
         let samples = || history.samples.iter().chain(&newest);
         let ages = samples().map(|it| reading.taken_at.duration_since(it.taken_at).as_secs());
         let mut series = Map::from_iter([("age".to_owned(), ages.collect())]);
@@ -77,11 +77,11 @@ impl Metrics {
         series.into()
     }
 
-    fn reading(&self) -> MetricsReading {
+    fn read_metrics(&self) -> MetricsReading {
         use MetricValue::{Counter, Gauge, Histogram};
-        let requests = self.rpcs.values().map(|it| it.started()).sum::<u64>();
-        let errors = self.rpcs.values().map(|it| it.failed()).sum::<u64>();
-        let (cpu_seconds, resident_bytes) = process::usage();
+        let requests = self.rpcs.values().map(|it| it.started_calls()).sum::<u64>();
+        let errors = self.rpcs.values().map(|it| it.failed_calls()).sum::<u64>();
+        let (cpu_seconds, resident_bytes) = process::cpu_and_resident_memory();
         let measures = vec![
             ("requests", Counter(requests as f64)),
             ("errors", Counter(errors as f64)),
@@ -117,7 +117,7 @@ fn read_gauge(gauge: &prometheus::IntGauge) -> MetricValue {
 impl History {
     /// Computes the rates and percentiles between the previous reading of the metrics and `reading`. Returns
     /// `None` if there is no previous reading, or if it is too recent.
-    fn sample_until(&self, reading: &MetricsReading) -> Option<Sample> {
+    fn sample_since_last_reading(&self, reading: &MetricsReading) -> Option<Sample> {
         let before = self.last_reading.as_ref()?;
         let span = reading.taken_at.duration_since(before.taken_at);
         let values =
@@ -186,7 +186,7 @@ mod tests {
             metrics.record_sample();
         }
         assert_eq!(metrics.history.lock().samples.len(), SAMPLES_MAX);
-        let history = metrics.history();
+        let history = metrics.history_json();
         let rate = history["puts"][0].as_f64().expect("a rate");
         assert!(rate > 1.0 && rate <= 5.0, "{rate}");
         assert_eq!(history["latency"][0], Value::Null);

@@ -46,12 +46,12 @@ impl ProcessStats {
         // Subtract the descriptor that is open to list the directory.
         let open_fds = listing.map_or(0, |dir| dir.count().saturating_sub(1));
         ProcessStats {
-            resident_bytes: status_bytes(&status, "VmRSS:"),
-            private_bytes: status_bytes(&status, "RssAnon:"),
-            virtual_bytes: status_bytes(&status, "VmSize:"),
+            resident_bytes: parse_status_bytes(&status, "VmRSS:"),
+            private_bytes: parse_status_bytes(&status, "RssAnon:"),
+            virtual_bytes: parse_status_bytes(&status, "VmSize:"),
             virtual_max_bytes: getrlimit(Resource::As).current.unwrap_or(u64::MAX),
             cpu_seconds: cpu_seconds(&stat),
-            start_seconds: boot_seconds(&system_stat) + stat_field(&stat, 22) / TICKS_PER_SECOND,
+            start_seconds: parse_boot_time(&system_stat) + parse_stat_field(&stat, 22) / TICKS_PER_SECOND,
             open_fds: open_fds as u64,
             max_fds: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         }
@@ -59,33 +59,33 @@ impl ProcessStats {
 }
 
 /// Reads the CPU time of this process in seconds, and its resident memory in bytes.
-pub(super) fn usage() -> (f64, u64) {
-    let resident_bytes = status_bytes(&read_proc_file("self/status"), "VmRSS:");
+pub(super) fn cpu_and_resident_memory() -> (f64, u64) {
+    let resident_bytes = parse_status_bytes(&read_proc_file("self/status"), "VmRSS:");
     (cpu_seconds(&read_proc_file("self/stat")), resident_bytes)
 }
 
 fn cpu_seconds(stat: &str) -> f64 {
-    (stat_field(stat, 14) + stat_field(stat, 15)) / TICKS_PER_SECOND
+    (parse_stat_field(stat, 14) + parse_stat_field(stat, 15)) / TICKS_PER_SECOND
 }
 
 /// Returns the process's resident anonymous memory in bytes. The value is cached for a few milliseconds.
-pub fn recent_private_bytes() -> u64 {
+pub fn cached_anonymous_memory() -> u64 {
     const CACHE_TTL: Duration = Duration::from_millis(5);
     thread_local! {
         static READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
     }
     let reading = READING.get().filter(|(at, _)| at.elapsed() < CACHE_TTL);
-    let (at, bytes) = reading.unwrap_or_else(|| (Instant::now(), private_bytes()));
+    let (at, bytes) = reading.unwrap_or_else(|| (Instant::now(), read_anonymous_memory()));
     READING.set(Some((at, bytes)));
     bytes
 }
 
-fn private_bytes() -> u64 {
-    status_bytes(&read_proc_file("self/status"), "RssAnon:")
+fn read_anonymous_memory() -> u64 {
+    parse_status_bytes(&read_proc_file("self/status"), "RssAnon:")
 }
 
-/// Returns the content of a file in `/proc`, or an empty string on failure. These files report a size of 0,
-/// so [`fs::read_to_string`] would use many small reads.
+/// Returns the content of a file in `/proc`, or an empty string on failure. It avoids [`fs::read_to_string`],
+/// which would make many small reads because these files report a size of 0.
 fn read_proc_file(name: &str) -> String {
     let Some(path) = kvd_os::procfs().map(|procfs| procfs.join(name)) else {
         return String::new();
@@ -96,7 +96,7 @@ fn read_proc_file(name: &str) -> String {
 }
 
 /// Reads a line such as `VmRSS:  1234 kB`. Returns the value in bytes.
-fn status_bytes(status: &str, name: &str) -> u64 {
+fn parse_status_bytes(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|line| line.split_whitespace().next());
     number.and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) * 1024
@@ -104,14 +104,14 @@ fn status_bytes(status: &str, name: &str) -> u64 {
 
 /// Reads field `number` of `/proc/self/stat`, counting from 1. The second field is the program's name in
 /// parentheses. It may contain spaces, so later fields are counted from the closing parenthesis.
-fn stat_field(stat: &str, number: usize) -> f64 {
+fn parse_stat_field(stat: &str, number: usize) -> f64 {
     let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let text = rest.split_whitespace().nth(number.saturating_sub(3));
     text.and_then(|text| text.parse().ok()).unwrap_or(0.0)
 }
 
 /// Reads the boot time from `/proc/stat`, in seconds since 1970.
-fn boot_seconds(stat: &str) -> f64 {
+fn parse_boot_time(stat: &str) -> f64 {
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "));
     line.and_then(|text| text.trim().parse().ok()).unwrap_or(0.0)
 }

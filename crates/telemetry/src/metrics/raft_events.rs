@@ -22,17 +22,17 @@ impl kvd_raft::wal::Events for Metrics {
 
 impl kvd_raft::Events for Metrics {
     fn peer_sent(&self, to: MemberId, bytes: u64) {
-        self.peer(to).sent_bytes.inc_by(bytes);
+        self.peer_metrics(to).sent_bytes.inc_by(bytes);
         self.v2.count_sent_message();
     }
 
     fn peer_received(&self, from: MemberId, bytes: u64) {
-        self.peer(from).received_bytes.inc_by(bytes);
+        self.peer_metrics(from).received_bytes.inc_by(bytes);
         self.v2.count_received_message();
     }
 
     fn peer_round_trip(&self, to: MemberId, took: Duration) {
-        self.peer(to).round_trip.observe(took.as_secs_f64());
+        self.peer_metrics(to).round_trip.observe(took.as_secs_f64());
         self.v2.record_round_trip(to, took);
     }
 
@@ -49,7 +49,7 @@ impl kvd_raft::Events for Metrics {
             if refusal == Some(reason) {
                 self.table.refusing_peers.with_label_values(&labels).set(1);
             } else {
-                // An error means that the series does not exist.
+                // Removal fails only if the series does not exist, so ignore the error.
                 drop(self.table.refusing_peers.remove_label_values(&labels));
             }
         }
@@ -70,7 +70,7 @@ impl kvd_raft::Events for Metrics {
         self.peer_probed(to, None);
         if let Some(local) = self.local_id.get() {
             let to = format!("{to:x}");
-            // An error means that the series does not exist.
+            // Removal fails only if the series does not exist, so ignore the error.
             drop(self.table.known_peers.remove_label_values(&[local, &to]));
             drop(self.table.active_peers.remove_label_values(&[local, &to]));
         }

@@ -1,7 +1,7 @@
 //! Logs rate-limited warnings about slow requests and commands.
 //!
-//! etcd logs every one of them, which makes a slow disk slower. Here, the next warning reports how many were
-//! skipped.
+//! etcd logs every slow request, which adds load to a disk that is already slow. kvd skips some warnings, and
+//! the next warning reports how many were skipped.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kvd_base::ids::LogIndex;
 use kvd_base::log_limit::LogLimit;
 
-/// A duration threshold, and the rate limit for its warnings.
+/// Logs a rate-limited warning when an operation takes longer than a threshold.
 #[derive(Debug)]
 pub struct SlowLog {
     limit_nanos: AtomicU64,

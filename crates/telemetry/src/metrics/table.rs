@@ -23,7 +23,7 @@ struct MetricDefinition {
     name: &'static str,
     help: &'static str,
     labels: &'static [&'static str],
-    /// First bucket, factor, number of buckets.
+    /// A histogram's exponential buckets: the first upper bound, the growth factor and the number of buckets.
     buckets: (f64, f64, usize),
 }
 
@@ -126,11 +126,11 @@ macro_rules! metrics {
 }
 
 /// Buckets from 1 ms to 8 s. etcd uses them for the disk.
-const DISK_BUCKETS: (f64, f64, usize) = (0.001, 2.0, 14);
+const DISK_LATENCY_BUCKETS: (f64, f64, usize) = (0.001, 2.0, 14);
 /// Buckets from 0.1 ms to 52 s.
-const WORK_BUCKETS: (f64, f64, usize) = (0.0001, 2.0, 20);
+const REQUEST_LATENCY_BUCKETS: (f64, f64, usize) = (0.0001, 2.0, 20);
 /// Buckets from 0.1 s to 51 s.
-const LONG_BUCKETS: (f64, f64, usize) = (0.1, 2.0, 10);
+const SNAPSHOT_DURATION_BUCKETS: (f64, f64, usize) = (0.1, 2.0, 10);
 
 metrics! {
     /// The current revision of auth store.
@@ -179,12 +179,12 @@ metrics! {
     quota_backend_bytes: IntGauge = "etcd_server_quota_backend_bytes";
     /// Duration of requests from proposal or read to result.
     request_duration: HistogramVec = "etcd_server_request_duration_seconds" ["type", "success"],
-        DISK_BUCKETS;
+        DISK_LATENCY_BUCKETS;
     /// Duration of applying commands.
     apply_duration: HistogramVec = "etcd_server_apply_duration_seconds"
-        ["version", "op", "success"], WORK_BUCKETS;
+        ["version", "op", "success"], REQUEST_LATENCY_BUCKETS;
     /// Duration of range requests.
-    range_duration: HistogramVec = "etcd_server_range_duration_seconds" ["success"], WORK_BUCKETS;
+    range_duration: HistogramVec = "etcd_server_range_duration_seconds" ["success"], REQUEST_LATENCY_BUCKETS;
     /// The number of client requests by API version.
     client_requests: IntCounterVec = "etcd_server_client_requests_total"
         ["type", "client_api_version"];
@@ -211,9 +211,9 @@ metrics! {
         ["server_id", "alarm_type"];
 
     /// Duration of syncing the write-ahead log.
-    wal_fsync: Histogram = "etcd_disk_wal_fsync_duration_seconds", DISK_BUCKETS;
+    wal_fsync: Histogram = "etcd_disk_wal_fsync_duration_seconds", DISK_LATENCY_BUCKETS;
     /// Duration of writing the write-ahead log, without the sync.
-    wal_write: Histogram = "etcd_disk_wal_write_duration_seconds", DISK_BUCKETS;
+    wal_write: Histogram = "etcd_disk_wal_write_duration_seconds", DISK_LATENCY_BUCKETS;
     /// The number of bytes written to the write-ahead log.
     wal_write_bytes: IntGauge = "etcd_disk_wal_write_bytes_total";
     /// 1 while the write-ahead log may lack entries that this member has acknowledged, 0 otherwise.
@@ -223,7 +223,7 @@ metrics! {
     /// Age of the oldest pending write or sync of the log or the store. The disk counts as hung after 20 s.
     disk_pending_sync: IntGauge = "kvd_disk_pending_sync_seconds";
     /// Duration of making a batch durable in the storage engine.
-    backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK_BUCKETS;
+    backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK_LATENCY_BUCKETS;
     /// Duration of defragmentations.
     backend_defrag: Histogram = "etcd_disk_backend_defrag_duration_seconds", (0.1, 2.0, 13);
     /// Duration of writing a snapshot of the store.
@@ -232,11 +232,11 @@ metrics! {
     defrag_inflight: IntGauge = "etcd_disk_defrag_inflight";
 
     /// Duration of syncing a snapshot file.
-    snap_fsync: Histogram = "etcd_snap_fsync_duration_seconds", DISK_BUCKETS;
+    snap_fsync: Histogram = "etcd_snap_fsync_duration_seconds", DISK_LATENCY_BUCKETS;
     /// Duration of syncing a received store.
-    snap_db_fsync: Histogram = "etcd_snap_db_fsync_duration_seconds", DISK_BUCKETS;
+    snap_db_fsync: Histogram = "etcd_snap_db_fsync_duration_seconds", DISK_LATENCY_BUCKETS;
     /// Duration of saving a received store.
-    snap_db_save: Histogram = "etcd_snap_db_save_total_duration_seconds", LONG_BUCKETS;
+    snap_db_save: Histogram = "etcd_snap_db_save_total_duration_seconds", SNAPSHOT_DURATION_BUCKETS;
 
     /// The size of the store on disk in bytes.
     mvcc_db_size: IntGauge = "etcd_mvcc_db_total_size_in_bytes";
@@ -288,7 +288,7 @@ metrics! {
     snapshot_send_inflights: IntGaugeVec = "etcd_network_snapshot_send_inflights_total" ["To"];
     /// Duration of sending snapshots.
     snapshot_send_duration: HistogramVec = "etcd_network_snapshot_send_total_duration_seconds"
-        ["To"], LONG_BUCKETS;
+        ["To"], SNAPSHOT_DURATION_BUCKETS;
     /// The number of snapshots received from a peer.
     snapshot_receive_success: IntCounterVec = "etcd_network_snapshot_receive_success" ["From"];
     /// The number of snapshots that could not be received from a peer.
@@ -298,7 +298,7 @@ metrics! {
         ["From"];
     /// Duration of receiving snapshots.
     snapshot_receive_duration: HistogramVec =
-        "etcd_network_snapshot_receive_total_duration_seconds" ["From"], LONG_BUCKETS;
+        "etcd_network_snapshot_receive_total_duration_seconds" ["From"], SNAPSHOT_DURATION_BUCKETS;
     /// The number of bytes sent so far in the current or last snapshot transfer to a peer.
     snapshot_send_bytes: IntGaugeVec = "kvd_network_snapshot_send_bytes" ["To"];
     /// The approximate size in bytes of the current or last snapshot sent to a peer.

@@ -86,10 +86,10 @@ fn types_are_etcds_where_the_name_suggests_another() {
 #[test]
 fn counts_proposals_status_and_requests() {
     let metrics = Metrics::new(Level::Basic, "3.7.1");
-    let pending = metrics.proposal_started();
+    let pending = metrics.track_pending_proposal();
     assert_eq!(value(&metrics.render(), "etcd_server_proposals_pending"), 1.0);
     drop(pending);
-    metrics.proposal_failed();
+    metrics.count_failed_proposal();
     metrics.leader_changed(Some(MemberId(5)));
     metrics.leader_changed(None);
     let status = kvd_raft::Status {
@@ -100,12 +100,12 @@ fn counts_proposals_status_and_requests() {
         ..kvd_raft::Status::default()
     };
     metrics.set_raft_status(&status, MemberId(5));
-    metrics.client_requests("/etcdserverpb.KV/Range", Some("3.7")).inc();
-    metrics.client_requests("/etcdserverpb.Watch/Watch", Some("unknown")).inc();
-    for number in 0..2 * API_VERSIONS_MAX {
-        metrics.client_requests("/etcdserverpb.KV/Range", Some(&format!("made-up-{number}"))).inc();
+    metrics.client_request_counter("/etcdserverpb.KV/Range", Some("3.7")).inc();
+    metrics.client_request_counter("/etcdserverpb.Watch/Watch", Some("unknown")).inc();
+    for number in 0..2 * CLIENT_API_VERSIONS_MAX {
+        metrics.client_request_counter("/etcdserverpb.KV/Range", Some(&format!("made-up-{number}"))).inc();
     }
-    metrics.client_requests("/etcdserverpb.KV/Range", Some("3.7")).inc();
+    metrics.client_request_counter("/etcdserverpb.KV/Range", Some("3.7")).inc();
     metrics.reads.range.observe(false, Duration::from_millis(3));
     metrics.count_health_response(true);
     metrics.count_health_check("readyz", "non_learner", false);
@@ -121,7 +121,7 @@ fn counts_proposals_status_and_requests() {
     let labels = "{client_api_version=\"3.7\",type=\"unary\"}";
     assert_eq!(value(&text, &format!("{requests}{labels}")), 2.0);
     let versions = text.lines().filter(|line| line.starts_with(requests)).count();
-    assert!(versions <= 2 * (API_VERSIONS_MAX + 1), "{versions} series by API version");
+    assert!(versions <= 2 * (CLIENT_API_VERSIONS_MAX + 1), "{versions} series by API version");
     assert_eq!(value(&text, "etcd_server_range_duration_seconds_count{success=\"false\"}"), 1.0);
     assert_eq!(value(&text, "etcd_server_health_success"), 1.0);
     let check =
@@ -132,13 +132,13 @@ fn counts_proposals_status_and_requests() {
 #[test]
 fn counts_rpcs_by_method_and_code() {
     let metrics = Metrics::new(Level::Basic, "3.7.1");
-    let begin = |path| metrics.rpc(path).expect("an RPC").begin(None);
+    let begin = |path| metrics.rpc_counters(path).expect("an RPC").begin(None);
     let mut answered = begin("/etcdserverpb.KV/Range");
-    answered.method().sent(2);
-    answered.handled(Code::Ok);
+    answered.method().count_sent(2);
+    answered.count_handled(Code::Ok);
     drop(answered);
-    begin("/etcdserverpb.KV/Range").handled(Code::OutOfRange);
-    assert!(metrics.rpc("/etcdserverpb.KV/NoSuch").is_none());
+    begin("/etcdserverpb.KV/Range").count_handled(Code::OutOfRange);
+    assert!(metrics.rpc_counters("/etcdserverpb.KV/NoSuch").is_none());
     // A watcher that goes away before the stream ends.
     drop(begin("/etcdserverpb.Watch/Watch"));
     let text = metrics.render();

@@ -52,16 +52,16 @@ impl OperationKind {
     }
 }
 
-/// Prefixes of the JSON field names, in the order of [`OperationKind`]. Each is followed by `Success` or
-/// `Fail`.
-const FIELD_PREFIXES: [&str; 7] =
+/// The operations' names in `/v2/stats/store`, in the order of [`OperationKind`]. Appending `Success` or
+/// `Fail` gives a JSON field name, such as `getsFail`.
+const OPERATION_JSON_NAMES: [&str; 7] =
     ["gets", "sets", "delete", "update", "create", "compareAndSwap", "compareAndDelete"];
 
 /// The statistics of the v2 store, of this member and of its followers.
 #[derive(Debug)]
 pub struct Counters {
     /// Numbers of successes and failures, in the order of [`OperationKind`].
-    operations: [(AtomicU64, AtomicU64); FIELD_PREFIXES.len()],
+    operations: [(AtomicU64, AtomicU64); OPERATION_JSON_NAMES.len()],
     expired: AtomicU64,
     watchers: AtomicI64,
     started: SystemTime,
@@ -153,15 +153,15 @@ impl Counters {
         follower.succeeded += 1;
     }
 
-    /// Counts a lost message to a follower.
+    /// Counts a message that could not be sent to a follower.
     pub fn count_send_failure(&self, follower: MemberId) {
         self.followers.lock().entry(follower).or_default().failed += 1;
     }
 
     /// Returns the response of `/v2/stats/store`.
-    pub fn store_json(&self) -> String {
+    pub fn store_stats_json(&self) -> String {
         let mut text = String::from("{");
-        for (name, (succeeded, failed)) in FIELD_PREFIXES.iter().zip(&self.operations) {
+        for (name, (succeeded, failed)) in OPERATION_JSON_NAMES.iter().zip(&self.operations) {
             let succeeded = succeeded.load(Ordering::Relaxed);
             let failed = failed.load(Ordering::Relaxed);
             // Writing to a String cannot fail.
@@ -174,7 +174,7 @@ impl Counters {
     }
 
     /// Returns the response of `/v2/stats/self`.
-    pub fn self_json(&self, id: MemberId, name: &str, status: &Status) -> String {
+    pub fn self_stats_json(&self, id: MemberId, name: &str, status: &Status) -> String {
         let state = match status.role {
             Role::Leader => "StateLeader",
             Role::Candidate => "StateCandidate",
@@ -197,7 +197,7 @@ impl Counters {
     }
 
     /// Returns the response of `/v2/stats/leader`.
-    pub fn leader_json(&self, id: MemberId) -> String {
+    pub fn leader_stats_json(&self, id: MemberId) -> String {
         let followers = self
             .followers
             .lock()
@@ -244,7 +244,7 @@ mod tests {
         counters.record_round_trip(MemberId(0xb), Duration::from_millis(4));
         counters.count_send_failure(MemberId(0xb));
         assert_eq!(
-            counters.leader_json(MemberId(0xa)),
+            counters.leader_stats_json(MemberId(0xa)),
             "{\"leader\":\"a\",\"followers\":{\"b\":{\"latency\":{\"current\":4,\"average\":3,\
              \"standardDeviation\":1,\"minimum\":2,\"maximum\":4},\"counts\":{\"fail\":1,\
              \"success\":2}}}}"

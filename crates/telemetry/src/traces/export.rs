@@ -17,14 +17,14 @@ use tonic::{Code, Extensions, Request, Status};
 
 use super::Settings;
 
-/// Maximum number of spans per batch, and how long a batch waits to fill. Both are as in OpenTelemetry's
-/// SDKs.
+/// Maximum number of spans per batch, as in OpenTelemetry's SDKs.
 const BATCH_SPANS_MAX: usize = 512;
-const BATCH_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time to wait for more spans before a batch is sent, as in OpenTelemetry's SDKs.
+const BATCH_FILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the collector's response.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a batch is retried, as in OpenTelemetry's SDKs.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const RETRY_DURATION_MAX: Duration = Duration::from_secs(60);
 /// The initial and the maximum backoff between retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -59,13 +59,13 @@ fn build_export_request(settings: &Settings, spans: Vec<Span>) -> ExportTraceSer
     }
 }
 
-/// Sends `message`, and retries for up to [`RETRY_FOR`] after transient errors.
+/// Sends `message`, and retries for up to [`RETRY_DURATION_MAX`] after transient errors.
 async fn send_with_retries(
     collector: &mut TraceServiceClient<Channel>,
     settings: &Settings,
     message: ExportTraceServiceRequest,
 ) -> Result<(), Status> {
-    let end = Instant::now() + RETRY_FOR;
+    let end = Instant::now() + RETRY_DURATION_MAX;
     let mut pause = RETRY_PAUSE;
     loop {
         let headers = MetadataMap::from_headers(settings.headers.clone());
@@ -92,7 +92,8 @@ fn is_retryable(error: &Status) -> bool {
             | Code::Unavailable
             | Code::DataLoss
     );
-    // tonic reports a broken connection with another code, but attaches the transport error as its source.
+    // A broken connection is retryable too. tonic reports it with a code that is not listed above, but
+    // attaches the transport error as its source.
     has_retryable_code || error.source().is_some()
 }
 
@@ -119,7 +120,7 @@ pub(super) async fn run(settings: Settings, mut queue: Receiver<Span>) {
             }
         };
         // On a timeout, send the spans that have arrived so far.
-        let _late = tokio::time::timeout(BATCH_WAIT, rest).await;
+        let _late = tokio::time::timeout(BATCH_FILL_TIMEOUT, rest).await;
         let sent =
             send_with_retries(&mut collector, &settings, build_export_request(&settings, spans))
                 .await;

@@ -1,12 +1,12 @@
 //! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
 //! An upgrade from a lower protocol level has to be finalized. The tests of that require the last release
-//! to have [`ROLLBACK_LEVEL`].
+//! to have [`PREVIOUS_PROTOCOL_LEVEL`].
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_api::{PROTOCOL_LEVEL, ROLLBACK_LEVEL};
+use kvd_api::{PROTOCOL_LEVEL, PREVIOUS_PROTOCOL_LEVEL};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::programs;
@@ -128,7 +128,7 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
     let mut cluster =
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
     restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, &format!("supports level {ROLLBACK_LEVEL}")).await?;
+    wait_upgrade_status(&cluster, &format!("supports level {PREVIOUS_PROTOCOL_LEVEL}")).await?;
     ensure!(Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"]).is_err());
     wait::until("the note on an old member's status", DEADLINE, || async {
         let note = String::from_utf8(cluster.members[1].kvctl(&["upgrade", "status"])?.stderr)?;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use kvd_api::health::check_remedy;
+use kvd_api::health::kvutl_check_remedy;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest, MemberRemoveRequest};
 use kvd_client::{Client, Compare, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::member::binary;
@@ -23,7 +23,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
         .await?;
     cluster.members[0].terminate(DEADLINE).await?;
     let store = store_dir(&cluster.members[0]);
-    let remedy = check_remedy(&cluster.members[0].data_dir(), None);
+    let remedy = kvutl_check_remedy(&cluster.members[0].data_dir(), None);
     let check = || anyhow::Ok(printed::shell(printed::command(&remedy, "kvutl check")?)?.output()?);
     damage::flip(&store, NEEDLE)?;
     let output = check()?;

@@ -1,8 +1,8 @@
 //! backup status, backup now, backup verify.
 
 use chrono::Utc;
-use kvd_api::backup::{FailedAction, LastUpload, Report, Span};
-use kvd_api::health::{CHECK_DESTINATION, VERIFICATION_EXCEEDS_MEMORY};
+use kvd_api::backup::{FailedAction, LastUpload, Report, RevisionSpan};
+use kvd_api::health::{BACKUP_FAILURE_REMEDY, VERIFICATION_EXCEEDS_MEMORY};
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
@@ -41,7 +41,7 @@ pub(crate) async fn backup(
             Failure::error(message)
         }
         Error::Etcd { code: Code::Internal, message } => {
-            Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n"))
+            Failure::error(message).with_details(format!("{BACKUP_FAILURE_REMEDY}\n"))
         }
         Error::Etcd { code: Code::Unknown, message } if error.wire().is_none() => {
             Failure::error(message)
@@ -134,7 +134,7 @@ fn describe_restorable_ranges(status: &Report) -> impl Iterator<Item = (&'static
     spans.extend(status.gaps.iter().map(|span| ("gap", span)));
     spans.sort_by_key(|(_, span)| span.first_revision);
     spans.into_iter().map(|(name, span)| {
-        let Span { first_revision: first, last_revision: last, from, until } = *span;
+        let RevisionSpan { first_revision: first, last_revision: last, from, until } = *span;
         (name, format!("revisions {first} to {last}, {} to {}", time(from), time(until)))
     })
 }

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use kvd_api::health::START_MISSING;
+use kvd_api::health::QUORUM_LOSS_REMEDY;
 use kvd_base::escape::{self, shell_word};
 use kvd_client::pb::StatusResponse;
 use kvd_client::{Client, Subject};
@@ -175,7 +175,7 @@ pub(super) fn quorum_loss_remedy(survivors: &[Survivor], url: Option<&str>) -> S
         None => NO_NEWEST_COPY_ADVICE.to_owned(),
     };
     format!(
-        "{START_MISSING} Recover from a copy only if their disks are permanently lost. The \
+        "{QUORUM_LOSS_REMEDY} Recover from a copy only if their disks are permanently lost. The \
          remaining copies: {}. {steps}",
         copies.join("; ")
     )

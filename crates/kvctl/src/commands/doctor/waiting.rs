@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use http::StatusCode;
 use kvd_api::error::NotServing;
-use kvd_api::health::{PEER_TLS_REMEDY, START_MISSING, replace_command};
+use kvd_api::health::{PEER_TLS_REMEDY, QUORUM_LOSS_REMEDY, replace_command};
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::escape;
 use kvd_base::tasks;
@@ -137,7 +137,7 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
         ),
         remedy: if survivors.len() < running {
             format!(
-                "{START_MISSING} If they are permanently lost, run this command again with all \
+                "{QUORUM_LOSS_REMEDY} If they are permanently lost, run this command again with all \
                  surviving members in --endpoints."
             )
         } else if client.endpoints().count() < all {
@@ -192,7 +192,7 @@ async fn find_bootstrap_or_repair(client: &Client, endpoint: &str) -> Option<Fin
     }
     let body = String::from_utf8_lossy(&body);
     let reason = escape::line(body.lines().next()?);
-    let steps = if let Some(refusal) = NotServing::decode(&reason).filter(|it| it.is_repair()) {
+    let steps = if let Some(refusal) = NotServing::decode(&reason).filter(|it| it.needs_repair()) {
         repair_remedy(refusal)
     } else {
         "The member joins automatically when it finds a cluster with a quorum, or enough members to \

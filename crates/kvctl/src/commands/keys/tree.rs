@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::folders::{Folder, Folders, folder};
+use kvd_api::folders::{Folder, Folders, folder_at_depth};
 use kvd_base::amounts::{counted, size};
 use kvd_client::{Client, QuotaUsage};
 use prost::Message as _;
@@ -190,7 +190,7 @@ async fn count_locally(client: &Client, scope: &CountScope<'_>) -> Result<Folder
             break;
         }
         for kv in page {
-            let name = folder(&kv.key, scope.prefix.len(), scope.depth);
+            let name = folder_at_depth(&kv.key, scope.prefix.len(), scope.depth);
             // Keys come in order, so those of a folder follow each other.
             if folders.last().is_none_or(|last| last.name != name) {
                 folders.push(Folder { name: name.to_vec().into(), ..Folder::default() });

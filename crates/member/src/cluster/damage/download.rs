@@ -144,7 +144,7 @@ fn refused(status: Status) -> Error {
         Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
         // Use a fixed text. The peer's message includes its own last repair failure, so two damaged members
         // would keep quoting each other.
-        _ if NotServing::decode(status.message()).is_some_and(NotServing::is_repair) => {
+        _ if NotServing::decode(status.message()).is_some_and(NotServing::needs_repair) => {
             Error::Refused("it is waiting for its own repair".to_owned())
         }
         _ => Error::Peer(Box::new(status)),

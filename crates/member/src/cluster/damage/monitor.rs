@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
-use kvd_api::health::{Condition, TIE_REMEDY};
+use kvd_api::health::{Condition, DATA_MISMATCH_REMEDY};
 use kvd_base::amounts::{counted, size};
 use kvd_base::clock::unix_seconds;
 use kvd_base::ids::MemberId;
@@ -157,7 +157,7 @@ impl Monitor {
             DigestVerdict::Minority | DigestVerdict::Tie { .. } => Condition::bad(
                 NAME,
                 format!("the data of {name} differs from that of other members"),
-                TIE_REMEDY,
+                DATA_MISMATCH_REMEDY,
             ),
         }
     }

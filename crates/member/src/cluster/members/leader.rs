@@ -33,13 +33,13 @@ pub async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<C
     };
     if let Change::Promote(_) = change {
         match &done {
-            Ok(_) => member.metrics.learner_promoted(),
+            Ok(_) => member.metrics.count_learner_promotion(),
             Err(Error::Wire(WireError::NotLeader)) => {}
             Err(Error::Wire(error)) => {
                 let reason = rules::promote_failure(*error);
-                member.metrics.learner_not_promoted(reason);
+                member.metrics.count_failed_promotion(reason);
             }
-            Err(error) => member.metrics.learner_not_promoted(&error.to_string()),
+            Err(error) => member.metrics.count_failed_promotion(&error.to_string()),
         }
     }
     done

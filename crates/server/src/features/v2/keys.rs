@@ -147,19 +147,19 @@ impl V2Keys {
 
     /// Returns the JSON body of `/v2/stats/store`.
     pub fn store_stats(&self) -> String {
-        self.member.metrics.v2.store_json()
+        self.member.metrics.v2.store_stats_json()
     }
 
     /// Returns the JSON body of `/v2/stats/self`.
     pub fn self_stats(&self) -> String {
         let member = &self.member;
-        member.metrics.v2.self_json(member.member_id, &member.config.name, &member.status())
+        member.metrics.v2.self_stats_json(member.member_id, &member.config.name, &member.status())
     }
 
     /// Returns the JSON body of `/v2/stats/leader`, or `None` if this member is not the leader.
     pub fn leader_stats(&self) -> Option<String> {
         let id = self.member.member_id;
-        self.member.raft.is_leader().then(|| self.member.metrics.v2.leader_json(id))
+        self.member.raft.is_leader().then(|| self.member.metrics.v2.leader_stats_json(id))
     }
 }
 

@@ -62,7 +62,7 @@ impl Call {
             None if is_stranger => Some("the client certificate has no common name".to_owned()),
             Some(user) => missing
                 .filter(|missing| missing.lease.is_none())
-                .and_then(|missing| view.grants(user)?.slash_hint(missing.access, &missing.range)),
+                .and_then(|missing| view.grants(user)?.slash_mismatch_hint(missing.access, &missing.range)),
             None => None,
         };
         tracing::warn!(

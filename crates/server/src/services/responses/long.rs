@@ -15,9 +15,9 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use kvd_api::call::prefix;
+use kvd_api::call::grpc_prefix;
 use kvd_api::error::WireError;
-use kvd_api::unread::{Items, attach_guard};
+use kvd_api::unread::{ResponseStream, attach_guard};
 use kvd_member::admission::budget::Reservation;
 use kvd_member::admission::reclaim::{ClientResources, Reclaimable};
 use kvd_member::limits;
@@ -64,16 +64,16 @@ impl Pieces {
         pieces: impl Stream<Item = Result<Bytes>> + Send + 'static,
         reservation: Option<Reservation>,
     ) -> Result<Pieces> {
-        prefix(length).ok_or(WireError::AnswerTooLong)?;
+        grpc_prefix(length).ok_or(WireError::AnswerTooLong)?;
         Ok(Pieces { length, pieces: pieces.boxed(), reservation })
     }
 
     /// Streams the gRPC prefix and the pieces. The member may reclaim the stream's memory if the client is
     /// slow.
-    pub(crate) fn framed(self, resources: &ClientResources) -> Items<Bytes> {
+    pub(crate) fn framed(self, resources: &ClientResources) -> ResponseStream<Bytes> {
         let piece = self.length.min(limits::EVENTS_PIECE_BYTES as u64);
         let memory = self.reservation.as_ref().map_or(piece, Reservation::bytes);
-        let prefix = prefix(self.length).map(|prefix| Ok(Bytes::from_owner(prefix)));
+        let prefix = grpc_prefix(self.length).map(|prefix| Ok(Bytes::from_owner(prefix)));
         let framed = futures_util::stream::iter(prefix).chain(self.unframed());
         resources.bytes(memory, framed.err_into().boxed())
     }

@@ -3,7 +3,7 @@
 //! A write reserves before it is proposed, because a committed write must not be refused. A transaction
 //! reserves for the branches that it would take at that moment.
 
-use kvd_api::call::prefix;
+use kvd_api::call::grpc_prefix;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use kvd_member::admission::budget::{Purpose, Reservation};
@@ -164,7 +164,7 @@ pub(crate) async fn reserve_long(
 }
 
 async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Reservation>> {
-    prefix(needs.content).ok_or(WireError::AnswerTooLong)?;
+    grpc_prefix(needs.content).ok_or(WireError::AnswerTooLong)?;
     let Some(bytes) = needs.bytes(call) else {
         return Ok(None);
     };
@@ -186,7 +186,7 @@ async fn reserve_committed(call: &Call, needs: Needs, bytes: u64) -> Result<Rese
         let reservation = timeout(limits::REQUEST_TIMEOUT_BASE, waiting).await;
         return Ok(reservation.unwrap_or_else(|_| budget.force(client, kind, bytes)));
     }
-    if prefix(needs.content).is_some()
+    if grpc_prefix(needs.content).is_some()
         && let Ok(reservation) = timeout(limits::MEMORY_WAIT, waiting).await
     {
         return Ok(reservation);

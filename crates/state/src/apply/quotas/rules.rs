@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
 use kvd_api::pb::kvdpb::Quota;
-use kvd_api::quota::{LimitUsage, Resource, oversized_write, quoted};
+use kvd_api::quota::{LimitUsage, Resource, oversized_write_message, quoted};
 use kvd_base::log_limit::LogLimit;
 use kvd_mvcc::{Store, Writer};
 use kvd_telemetry::metrics::Metrics;
@@ -72,7 +72,7 @@ pub(in crate::apply) fn admit(
                 }
                 let reason = if is_history && !needs_compaction {
                     let bytes = forecast.puts.iter().map(estimate_cost).sum();
-                    oversized_write(&prefix, level.limit, bytes)
+                    oversized_write_message(&prefix, level.limit, bytes)
                 } else {
                     reason(level)
                 };
