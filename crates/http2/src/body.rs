@@ -10,11 +10,11 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::flow::{FlowControl, ReadCounter};
+use crate::flow::{FlowControl, ConsumedBytesCounter};
 
-/// Maximum size of a chunk that is passed to the body's reader, in bytes. The rest stays unread, so flow
-/// control keeps the client blocked while a handler pauses in the middle of a message, for example to wait
-/// for memory.
+/// Maximum number of bytes that a handler gets from one read of the request body. Small chunks keep flow
+/// control effective: if the handler stops reading in the middle of a message, the rest counts as unread and
+/// the client cannot send more.
 const BODY_CHUNK_BYTES_MAX: usize = 16 * 1024;
 
 /// The stream or its connection ended before the request body was complete.
@@ -24,28 +24,28 @@ pub struct BodyError;
 
 /// The body of a request.
 #[derive(Debug)]
-pub struct Body(Kind);
+pub struct Body(BodySource);
 
 #[derive(Debug)]
-enum Kind {
+enum BodySource {
     Whole(Bytes),
     Streaming(Arc<BodyPipe>),
 }
 
 impl Body {
     pub(crate) fn whole(bytes: Bytes) -> Body {
-        Body(Kind::Whole(bytes))
+        Body(BodySource::Whole(bytes))
     }
 
     pub(crate) fn streaming(pipe: Arc<BodyPipe>) -> Body {
-        Body(Kind::Streaming(pipe))
+        Body(BodySource::Streaming(pipe))
     }
 
     /// Returns the bytes of a complete body. A streaming body is returned unchanged, as the error.
     pub(crate) fn into_whole(mut self) -> Result<Bytes, Body> {
         match &mut self.0 {
-            Kind::Whole(bytes) => Ok(std::mem::take(bytes)),
-            Kind::Streaming(_) => Err(self),
+            BodySource::Whole(bytes) => Ok(std::mem::take(bytes)),
+            BodySource::Streaming(_) => Err(self),
         }
     }
 }
@@ -59,16 +59,16 @@ impl HttpBody for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut self.0 {
-            Kind::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
-            Kind::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Kind::Streaming(pipe) => pipe.poll_frame(context),
+            BodySource::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
+            BodySource::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            BodySource::Streaming(pipe) => pipe.poll_frame(context),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            Kind::Whole(bytes) => bytes.is_empty(),
-            Kind::Streaming(pipe) => {
+            BodySource::Whole(bytes) => bytes.is_empty(),
+            BodySource::Streaming(pipe) => {
                 let state = pipe.state.lock();
                 state.data.is_empty() && matches!(state.end, Some(BodyEnd::Complete(None)))
             }
@@ -77,16 +77,16 @@ impl HttpBody for Body {
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Kind::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Kind::Streaming(_) => SizeHint::default(),
+            BodySource::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            BodySource::Streaming(_) => SizeHint::default(),
         }
     }
 }
 
 impl Drop for Body {
     fn drop(&mut self) {
-        if let Kind::Streaming(pipe) = &self.0 {
-            pipe.abandon();
+        if let BodySource::Streaming(pipe) = &self.0 {
+            pipe.discard_unread_data();
         }
     }
 }
@@ -110,7 +110,7 @@ pub(crate) struct BodyPipe {
 #[derive(Debug)]
 struct PipeState {
     data: BytesMut,
-    counter: ReadCounter,
+    counter: ConsumedBytesCounter,
     end: Option<BodyEnd>,
     /// True once the reader has dropped the body. Further data is discarded.
     is_abandoned: bool,
@@ -125,7 +125,7 @@ impl BodyPipe {
     pub(crate) fn new(flow: &FlowControl, buffered: &[u8], stream_waker: Waker) -> BodyPipe {
         let state = PipeState {
             data: BytesMut::from(buffered),
-            counter: flow.read_counter(buffered.len()),
+            counter: flow.new_consumed_counter(buffered.len()),
             end: None,
             is_abandoned: false,
             has_waited: false,
@@ -142,28 +142,29 @@ impl BodyPipe {
             return;
         }
         state.data.extend_from_slice(data);
-        wake(state.reader.take());
+        wake_reader(state.reader.take());
     }
 
     pub(crate) fn finish(&self, trailers: Option<HeaderMap>) {
-        self.end(BodyEnd::Complete(trailers));
+        self.set_end(BodyEnd::Complete(trailers));
     }
 
     /// Makes the body's reader get an error once it has read the buffered data. Does nothing if the whole
     /// body has arrived.
     pub(crate) fn abort(&self) {
-        self.end(BodyEnd::Aborted);
+        self.set_end(BodyEnd::Aborted);
     }
 
-    fn end(&self, end: BodyEnd) {
+    fn set_end(&self, end: BodyEnd) {
         let mut state = self.state.lock();
         state.end.get_or_insert(end);
-        wake(state.reader.take());
+        wake_reader(state.reader.take());
     }
 
-    /// Takes the count of consumed bytes, if it is large enough for a WINDOW_UPDATE on this stream.
-    pub(crate) fn take_batch(&self) -> Option<u32> {
-        self.state.lock().counter.take_batch()
+    /// Returns and resets the number of bytes that the reader has consumed, or returns `None` if they are too
+    /// few to be worth a WINDOW_UPDATE.
+    pub(crate) fn take_window_increment(&self) -> Option<u32> {
+        self.state.lock().counter.take_window_increment()
     }
 
     pub(crate) fn has_waiting_reader(&self) -> bool {
@@ -171,12 +172,12 @@ impl BodyPipe {
     }
 
     /// Returns true if the reader has ever waited for data, or has dropped the body.
-    pub(crate) fn wants_more(&self) -> bool {
+    pub(crate) fn reader_wants_data(&self) -> bool {
         let state = self.state.lock();
         state.has_waited || state.is_abandoned
     }
 
-    pub(crate) fn unread(&self) -> usize {
+    pub(crate) fn unread_bytes(&self) -> usize {
         self.state.lock().data.len()
     }
 
@@ -212,7 +213,7 @@ impl BodyPipe {
     }
 
     /// Discards the unread data and counts it as consumed, so that the receive windows do not leak.
-    fn abandon(&self) {
+    fn discard_unread_data(&self) {
         let mut state = self.state.lock();
         state.is_abandoned = true;
         state.reader = None;
@@ -229,7 +230,7 @@ impl BodyPipe {
     }
 }
 
-fn wake(reader: Option<Waker>) {
+fn wake_reader(reader: Option<Waker>) {
     if let Some(reader) = reader {
         reader.wake();
     }

@@ -27,7 +27,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a closing connection discards input after it has flushed its output. Closing a socket with unread
 /// bytes sends a TCP reset, and the client could lose what it has not read, including the GOAWAY that
 /// explains the error.
-const LINGER: Duration = Duration::from_secs(1);
+const CLOSE_LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of read-poll-write rounds before the connection yields to the thread's other tasks.
 const ROUNDS_BEFORE_YIELD: usize = 4;
 
@@ -44,13 +44,14 @@ pub struct Connection<S, H: Handler> {
     payload_max: usize,
     has_preface: bool,
     pinger: Option<Pinger>,
-    closing: Option<Closing>,
+    closing: Option<ClosingState>,
 }
 
 /// A connection that is closing. It flushes its output and ignores further frames.
-struct Closing {
+struct ClosingState {
     result: Result<(), Error>,
-    /// Expires [`FLUSH_TIMEOUT`] after closing began. Once the output is flushed, it is reset to [`LINGER`].
+    /// The timer that ends the closing phase. It first allows [`FLUSH_TIMEOUT`] for sending the remaining
+    /// output, and then [`CLOSE_LINGER_TIMEOUT`] for the client to close its side.
     timeout: Pin<Box<Sleep>>,
     /// True once the output is flushed and the socket is shut down for writing.
     is_write_closed: bool,
@@ -89,7 +90,7 @@ where
             _ => FLUSH_TIMEOUT,
         };
         self.closing =
-            Some(Closing { result, timeout: Box::pin(sleep(timeout)), is_write_closed: false });
+            Some(ClosingState { result, timeout: Box::pin(sleep(timeout)), is_write_closed: false });
     }
 
     /// Flushes the output, then waits until the client closes its side or the timeout expires.
@@ -105,7 +106,7 @@ where
             ready!(output.poll_send(&mut self.stream, context))?;
             ready!(Pin::new(&mut self.stream).poll_shutdown(context))?;
             closing.is_write_closed = true;
-            closing.timeout.as_mut().reset(Instant::now() + LINGER);
+            closing.timeout.as_mut().reset(Instant::now() + CLOSE_LINGER_TIMEOUT);
             // Polling registers the waker for the new deadline.
             let _pending = closing.timeout.as_mut().poll(context);
         }
@@ -124,12 +125,12 @@ where
     }
 
     /// Reads and handles the frames that have arrived. Returns true if the socket may have more.
-    fn read(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
+    fn read_frames(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
         for _ in 0..SOCKET_READS_PER_ROUND_MAX {
             if self.session.writer.output.is_full() {
                 return Ok(true);
             }
-            match READ_BUFFER.with_borrow_mut(|buffer| self.read_into(buffer, context)) {
+            match READ_BUFFER.with_borrow_mut(|buffer| self.poll_read_frames(buffer, context)) {
                 Poll::Ready(Ok(true)) => {}
                 Poll::Ready(Ok(false)) => {
                     self.begin_close(Ok(()));
@@ -143,7 +144,7 @@ where
     }
 
     /// Reads from the socket once, and handles the complete frames. Returns false at end of file.
-    fn read_into(
+    fn poll_read_frames(
         &mut self,
         buffer: &mut [u8],
         context: &mut Context<'_>,
@@ -166,7 +167,7 @@ where
         // While the frame is incomplete, only append. Copying the partial frame into the read buffer on every
         // read would take quadratic time.
         if self.has_preface
-            && partial_length + read_bytes < frame::total_length(&self.partial_frame)
+            && partial_length + read_bytes < frame::peek_frame_length(&self.partial_frame)
         {
             self.partial_frame.extend_from_slice(unfilled.filled());
             return Poll::Ready(Ok(true));
@@ -212,11 +213,11 @@ where
     }
 
     /// Reads, polls the streams and writes. Returns true if another round may find work without waiting.
-    fn run_round(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
-        let has_more = self.read(context)?;
+    fn run_io_round(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
+        let has_more = self.read_frames(context)?;
         self.keep_alive(context)?;
         self.session.poll_streams()?;
-        self.session.shed_if_memory_reclaimed(context);
+        self.session.shed_streams_under_pressure(context);
         match self.session.writer.output.poll_send(&mut self.stream, context) {
             Poll::Ready(sent) => sent?,
             // Nothing can progress until the socket is writable, which wakes the task.
@@ -226,7 +227,7 @@ where
         if self.session.is_drained() {
             self.begin_close(Ok(()));
         }
-        Ok(has_more || !self.session.try_sleep(context.waker()))
+        Ok(has_more || !self.session.register_waker_if_idle(context.waker()))
     }
 }
 
@@ -242,7 +243,7 @@ where
         let mut rounds = 0;
         this.session.time_slice = Default::default();
         while this.closing.is_none() {
-            match this.run_round(context) {
+            match this.run_io_round(context) {
                 Ok(false) if this.closing.is_none() => return Poll::Pending,
                 Ok(_) => {}
                 Err(error) => {

@@ -16,7 +16,8 @@
 //! in batches, because an update per DATA frame would add a frame to every small call.
 //!
 //! Batching never blocks a client, since a batch is at most half of a full window. A throttled window can be
-//! smaller than a batch, so [`FlowControl::stream_update`] restores it when the handler runs out of data.
+//! smaller than a batch, so [`FlowControl::take_stream_window_update`] restores it when the handler runs out
+//! of data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,7 +31,7 @@ pub(crate) const DEFAULT_WINDOW: u32 = 65_535;
 /// The largest window that the protocol allows, in bytes.
 pub(crate) const WINDOW_MAX: i64 = 0x7fff_ffff;
 /// Number of consumed bytes at which a stream sends a window update.
-const STREAM_UPDATE_MIN: u32 = STREAM_WINDOW / 2;
+const WINDOW_UPDATE_THRESHOLD_BYTES: u32 = STREAM_WINDOW / 2;
 
 /// The send window that keeps a stream from sending.
 pub(crate) enum BlockedOn {
@@ -40,15 +41,15 @@ pub(crate) enum BlockedOn {
 
 /// The windows of one stream. Only [`FlowControl`] can read or change them.
 pub(crate) struct StreamWindows {
-    /// Bytes that the client may send on this stream. The smaller window that the server announces while it
-    /// throttles uploads is not enforced, so it is not reflected here.
+    /// Bytes that the client may send on this stream. Throttling does not lower this value: the server
+    /// announces a smaller window to the client, but does not enforce it.
     receive_window: i64,
-    /// The send window minus [`FlowControl::initial_send_window`]. With the difference stored, a SETTINGS
-    /// frame can resize all send windows without visiting the streams.
+    /// This stream's send window minus [`FlowControl::initial_send_window`]. Storing only the difference lets
+    /// a SETTINGS frame resize all send windows without visiting the streams.
     send_window_offset: i64,
     /// True once a WINDOW_UPDATE has given this stream its full receive window back, after the server shrank
     /// all windows to throttle uploads.
-    is_restored: bool,
+    is_unthrottled: bool,
 }
 
 impl StreamWindows {
@@ -57,12 +58,12 @@ impl StreamWindows {
         StreamWindows {
             receive_window: STREAM_WINDOW.into(),
             send_window_offset: 0,
-            is_restored: false,
+            is_unthrottled: false,
         }
     }
 
-    pub(crate) fn is_restored(&self) -> bool {
-        self.is_restored
+    pub(crate) fn is_unthrottled(&self) -> bool {
+        self.is_unthrottled
     }
 }
 
@@ -158,8 +159,8 @@ impl FlowControl {
     }
 
     /// Charges a DATA frame, including its padding, to the connection's receive window. Each byte must later
-    /// be reported exactly once to [`FlowControl::consume`] or a [`ReadCounter`]. Otherwise the window never
-    /// regains that byte.
+    /// be reported exactly once to [`FlowControl::consume`] or a [`ConsumedBytesCounter`]. Otherwise the
+    /// window never regains that byte.
     ///
     /// Fails if the client has exceeded the window.
     #[inline]
@@ -172,8 +173,8 @@ impl FlowControl {
         Ok(())
     }
 
-    /// Charges a DATA frame to a stream's receive window. The padding must fit, but is not charged, because
-    /// the caller immediately credits the padding back with a WINDOW_UPDATE.
+    /// Subtracts a DATA frame's data from a stream's receive window. The frame's padding must also fit the
+    /// window, but is not subtracted, because the caller returns it at once with a WINDOW_UPDATE.
     ///
     /// Fails if the client has exceeded the window.
     #[inline]
@@ -190,7 +191,7 @@ impl FlowControl {
     }
 
     /// Marks `bytes` as ready to be credited back to the connection's receive window. Use it for bytes that
-    /// no [`ReadCounter`] counts, such as padding.
+    /// no [`ConsumedBytesCounter`] counts, such as padding.
     #[inline]
     pub(crate) fn consume(&self, bytes: usize) {
         self.consumed.fetch_add(bytes, Ordering::Relaxed);
@@ -198,9 +199,9 @@ impl FlowControl {
 
     /// Returns the increment of the connection's window update, if one is due.
     #[inline]
-    pub(crate) fn connection_update(&mut self) -> Option<u32> {
+    pub(crate) fn take_connection_window_update(&mut self) -> Option<u32> {
         let consumed = self.consumed.load(Ordering::Relaxed);
-        if consumed < self.connection_update_min() {
+        if consumed < self.window_update_threshold() {
             return None;
         }
         self.consumed.fetch_sub(consumed, Ordering::Relaxed);
@@ -214,30 +215,30 @@ impl FlowControl {
 
     /// Returns the number of consumed bytes at which the connection sends a window update.
     #[inline]
-    fn connection_update_min(&self) -> usize {
+    fn window_update_threshold(&self) -> usize {
         (self.receive_window_max / 4) as usize
     }
 
-    /// Returns the increment of the window update for a streaming request, if one is due. `batch` comes from
-    /// [`ReadCounter::take_batch`].
+    /// Returns the WINDOW_UPDATE increment for a streaming request, or `None` if no update is due. `batch` is
+    /// the number of bytes that the handler has read, if they are enough for an update.
     ///
-    /// If the server has shrunk the windows to throttle uploads, the update also restores this stream's full
-    /// window, but only once the handler `wants_more` data. While a handler waits for memory, the client thus
-    /// cannot send the rest of the request.
-    pub(crate) fn stream_update(
+    /// While uploads are throttled, all streams have a small window. This stream gets its full window back as
+    /// soon as `reader_wants_data` returns true, which means that the handler is ready for the rest of the
+    /// request.
+    pub(crate) fn take_stream_window_update(
         &self,
         stream: &mut StreamWindows,
         batch: Option<u32>,
-        wants_more: impl FnOnce() -> bool,
+        reader_wants_data: impl FnOnce() -> bool,
     ) -> Option<u32> {
         let mut increment = batch.unwrap_or(0);
-        if self.withheld > 0 && !stream.is_restored && wants_more() {
-            stream.is_restored = true;
+        if self.withheld > 0 && !stream.is_unthrottled && reader_wants_data() {
+            stream.is_unthrottled = true;
             increment += self.withheld;
         }
         stream.receive_window += i64::from(increment);
         debug_assert!(
-            stream.is_restored || stream.receive_window <= i64::from(STREAM_WINDOW),
+            stream.is_unthrottled || stream.receive_window <= i64::from(STREAM_WINDOW),
             "consumed more than the stream received"
         );
         (increment > 0).then_some(increment)
@@ -247,12 +248,13 @@ impl FlowControl {
     /// if one is due.
     ///
     /// Buffered bytes count as consumed on arrival, because nothing reads the message until it is complete.
-    /// With `is_last`, even a small update is due, because the request is about to switch to streaming.
+    /// `is_last` means that the request has outgrown the buffer and will be streamed from here on. All
+    /// consumed bytes are then returned to the window, however few.
     #[inline]
-    pub(crate) fn buffered_stream_update(stream: &mut StreamWindows, is_last: bool) -> Option<u32> {
+    pub(crate) fn take_unary_window_update(stream: &mut StreamWindows, is_last: bool) -> Option<u32> {
         let used = i64::from(STREAM_WINDOW) - stream.receive_window;
         debug_assert!(used >= 0, "only a streaming request can exceed the initial window");
-        let batch_min = if is_last { 1 } else { STREAM_UPDATE_MIN };
+        let batch_min = if is_last { 1 } else { WINDOW_UPDATE_THRESHOLD_BYTES };
         if used < i64::from(batch_min) {
             return None;
         }
@@ -269,25 +271,26 @@ impl FlowControl {
     /// Returns the number of request bytes, on all streams, that have arrived but were neither read nor
     /// discarded.
     #[inline]
-    pub(crate) fn unread(&self) -> usize {
+    pub(crate) fn unread_bytes(&self) -> usize {
         let used = i64::from(self.receive_window_max) - self.receive_window;
         usize::try_from(used).unwrap_or(0).saturating_sub(self.consumed.load(Ordering::Relaxed))
     }
 
-    /// Returns the size that the connection's receive window would have if no update were delayed.
+    /// Returns the size that the connection's receive window will have once all consumed bytes are returned
+    /// to it by WINDOW_UPDATE.
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(crate) fn undelayed_receive_window(&self) -> i64 {
+    pub(crate) fn receive_window_after_updates(&self) -> i64 {
         self.receive_window + self.consumed.load(Ordering::Relaxed) as i64
     }
 
-    /// Creates the read counter for a streaming request body. The counter skips the first `prepaid` bytes,
-    /// which flow control already counted when they arrived.
-    pub(crate) fn read_counter(&self, prepaid: usize) -> ReadCounter {
-        ReadCounter {
+    /// Creates the counter of consumed bytes for a streaming request body. The first `prepaid` bytes were
+    /// buffered before streaming began and already count as consumed, so the counter skips them.
+    pub(crate) fn new_consumed_counter(&self, prepaid: usize) -> ConsumedBytesCounter {
+        ConsumedBytesCounter {
             prepaid,
             consumed: 0,
             connection_consumed: Arc::clone(&self.consumed),
-            connection_update_min: self.connection_update_min(),
+            window_update_threshold: self.window_update_threshold(),
         }
     }
 }
@@ -295,16 +298,17 @@ impl FlowControl {
 /// Reports to [`FlowControl`] how much of a request body was consumed. It is separate because the body may be
 /// read by another task.
 #[derive(Debug)]
-pub(crate) struct ReadCounter {
-    /// Number of bytes at the start of the body to skip, because flow control counted them when they arrived.
+pub(crate) struct ConsumedBytesCounter {
+    /// Number of bytes that were buffered before the body began to stream. Flow control counted them as
+    /// consumed on arrival, so reading them must not count them again.
     prepaid: usize,
     /// Bytes that were read or discarded since the stream's last window update.
     consumed: usize,
     connection_consumed: Arc<AtomicUsize>,
-    connection_update_min: usize,
+    window_update_threshold: usize,
 }
 
-impl ReadCounter {
+impl ConsumedBytesCounter {
     /// Counts bytes that were read or dropped. Returns true if the stream or the connection is due for a
     /// window update.
     pub(crate) fn consume(&mut self, bytes: usize) -> bool {
@@ -313,19 +317,19 @@ impl ReadCounter {
         let bytes = bytes - prepaid;
         self.consumed += bytes;
         let total = self.connection_consumed.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.has_batch() || total >= self.connection_update_min
+        self.is_window_update_due() || total >= self.window_update_threshold
     }
 
     /// Returns and resets the count of consumed bytes, if it is large enough for a WINDOW_UPDATE on this
     /// stream.
-    pub(crate) fn take_batch(&mut self) -> Option<u32> {
-        if !self.has_batch() {
+    pub(crate) fn take_window_increment(&mut self) -> Option<u32> {
+        if !self.is_window_update_due() {
             return None;
         }
         u32::try_from(std::mem::take(&mut self.consumed)).ok()
     }
 
-    fn has_batch(&self) -> bool {
-        self.consumed >= STREAM_UPDATE_MIN as usize
+    fn is_window_update_due(&self) -> bool {
+        self.consumed >= WINDOW_UPDATE_THRESHOLD_BYTES as usize
     }
 }

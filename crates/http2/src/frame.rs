@@ -65,13 +65,13 @@ impl<'b> Frame<'b> {
         Ok(Some(Frame { kind, flags, stream: read_u31(stream), payload }))
     }
 
-    pub(crate) fn has(&self, flag: u8) -> bool {
+    pub(crate) fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
     /// Fails if the padding is longer than the payload.
     pub(crate) fn without_padding(&self) -> Result<&'b [u8], Error> {
-        if !self.has(flag::PADDED) {
+        if !self.has_flag(flag::PADDED) {
             return Ok(self.payload);
         }
         let too_long = || Error::protocol("a frame has more padding than payload");
@@ -92,7 +92,7 @@ impl<'b> Frame<'b> {
 
 /// Returns the size of the frame at the start of `bytes`, including its header, or 0 if the header is
 /// incomplete.
-pub(crate) fn total_length(bytes: &[u8]) -> usize {
+pub(crate) fn peek_frame_length(bytes: &[u8]) -> usize {
     let header = bytes.first_chunk::<HEADER_BYTES>();
     header.map_or(0, |[a, b, c, ..]| HEADER_BYTES + u32::from_be_bytes([0, *a, *b, *c]) as usize)
 }
@@ -103,7 +103,7 @@ pub(crate) fn read_u31(bytes: [u8; 4]) -> u32 {
 }
 
 /// Encodes a frame header.
-pub(crate) fn header(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEADER_BYTES] {
+pub(crate) fn encode_header(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEADER_BYTES] {
     debug_assert!(length < 1 << 24);
     let [_, a, b, c] = (length as u32).to_be_bytes();
     let [d, e, f, g] = stream.to_be_bytes();

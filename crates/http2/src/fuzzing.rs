@@ -13,9 +13,9 @@ use crate::session::Session;
 use crate::settings::Options;
 
 /// Echoes each request body. Calls to `/` take the fast path.
-struct Echo;
+struct EchoHandler;
 
-impl Handler for Echo {
+impl Handler for EchoHandler {
     type Route = ();
     type FastPathFuture = Ready<FastPathResponse<Body>>;
     type Reply = Ready<Response<Body>>;
@@ -46,8 +46,8 @@ pub fn frames(data: &[u8]) {
         options.throttle = Some(0);
         options.fast_path_bytes_max = 16;
     }
-    let mut session = Session::new(Echo, options);
-    let full_window = session.flow().undelayed_receive_window();
+    let mut session = Session::new(EchoHandler, options);
+    let full_window = session.flow().receive_window_after_updates();
     for count in 0_u32.. {
         let Ok(Some(frame)) = Frame::parse(&mut data, crate::frame::PAYLOAD_MAX) else {
             break;
@@ -61,7 +61,7 @@ pub fn frames(data: &[u8]) {
         session.writer.output.clear();
     }
     session.close_all();
-    assert_eq!(session.flow().undelayed_receive_window(), full_window, "the receive window leaked");
+    assert_eq!(session.flow().receive_window_after_updates(), full_window, "the receive window leaked");
 }
 
 /// Checks that header blocks decode to the same result with and without the cache of decoded requests. `data`
@@ -75,8 +75,8 @@ pub fn headers(mut data: &[u8]) {
         data = rest;
         for _ in 0..2 {
             uncached.clear_cache();
-            let decoded = head_decoder.decode(block, &Echo);
-            let expected = uncached.decode(block, &Echo);
+            let decoded = head_decoder.decode(block, &EchoHandler);
+            let expected = uncached.decode(block, &EchoHandler);
             let (Ok(decoded), Ok(expected)) = (&decoded, &expected) else {
                 assert_eq!(decoded.is_err(), expected.is_err());
                 return;

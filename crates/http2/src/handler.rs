@@ -18,7 +18,7 @@ pub enum FastPathResponse<B> {
 }
 
 /// A future that resolves when the process is short of memory, and asks a connection to free its buffers.
-pub type Reclaim = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type MemoryPressureSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Answers the requests of one connection.
 ///
@@ -47,25 +47,25 @@ pub trait Handler {
 
     /// Returns a future that resolves when the connection must free the `bytes` that it buffers for a stalled
     /// client.
-    fn reclaimed(&self, _bytes: usize) -> Reclaim {
+    fn wait_for_memory_pressure(&self, _bytes: usize) -> MemoryPressureSignal {
         Box::pin(std::future::pending())
     }
 
-    /// Returns true if memory is short, so that the connection throttles large requests. The connection calls
-    /// this each time before it polls its streams.
+    /// Returns true if the process is short of memory. The connection checks this before it polls its
+    /// streams, and throttles large uploads while it is true.
     fn lacks_memory(&self) -> bool {
         false
     }
 
-    /// Returns true if the connection may buffer `bytes` in total. `is_large` is true if the bytes belong to
-    /// a few large unary calls, which have a separate memory allowance.
+    /// Asks the memory budget whether the connection may buffer `bytes` in total. `is_large` selects the
+    /// separate budget for large unary calls.
     fn may_buffer(&mut self, _is_large: bool, _bytes: usize) -> bool {
         true
     }
 
     /// Releases the memory that [`may_buffer`](Handler::may_buffer) has reserved.
-    fn release(&mut self) {}
+    fn release_reserved_memory(&mut self) {}
 
     /// Records that the connection aborted a stream to free memory.
-    fn record_shed(&self) {}
+    fn record_aborted_stream(&self) {}
 }

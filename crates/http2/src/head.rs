@@ -33,13 +33,13 @@ pub(crate) struct RequestHead<R> {
 pub(crate) enum ClientKind {
     Http,
     Grpc,
-    /// grpc-go ignores trailers that interrupt a message and reports `unexpected EOF`, but it does show the
-    /// error code of a reset.
+    /// A grpc-go client. If a response is aborted in the middle of a message, grpc-go ignores the trailers
+    /// and reports `unexpected EOF`, so the server sends the error as RST_STREAM instead.
     GrpcGo,
 }
 
 impl ClientKind {
-    pub(crate) fn of(headers: &HeaderMap) -> ClientKind {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> ClientKind {
         let content_type = headers.get(CONTENT_TYPE);
         if !content_type
             .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
@@ -96,12 +96,12 @@ impl<R> HeadDecoder<R> {
 
     /// Decodes a header block, or returns the cached result for an identical block.
     ///
-    /// Fails like [`Decoder::decode`].
+    /// Fails if the block is not valid HPACK.
     pub(crate) fn decode<H>(&mut self, block: &[u8], handler: &H) -> Result<HeaderBlock<R>, Error>
     where
         H: Handler<Route = R>,
     {
-        let table_version = self.decoder.version();
+        let table_version = self.decoder.table_version();
         if self.version != table_version {
             self.version = table_version;
             self.cache.clear();
@@ -132,18 +132,18 @@ impl<R> HeadDecoder<R> {
         let expected = request.headers().get(EXPECT);
         let expects_continue =
             expected.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-        // Without a route, the body is streamed. Buffering it would deadlock: the server would wait for the
-        // body, and the client for 100 Continue.
+        // A request with `expect: 100-continue` must not take the fast path, which buffers the whole body
+        // before it calls the handler. The server would wait for the body, and the client for 100 Continue.
         let route = if expects_continue { None } else { handler.route(&request) };
         let head = Arc::new(RequestHead {
-            client_kind: ClientKind::of(request.headers()),
+            client_kind: ClientKind::from_headers(request.headers()),
             request,
             route,
             content_length: length,
             expects_continue,
         });
         // A block that changes the HPACK table must be decoded every time.
-        if self.decoder.version() == table_version {
+        if self.decoder.table_version() == table_version {
             if self.cache.len() == CACHED_HEADS_MAX {
                 self.cache.remove(0);
             }
@@ -202,8 +202,9 @@ impl RequestBuilder {
         if let Some(authority) = self.authority {
             match Authority::try_from(authority.as_bytes()) {
                 Ok(authority) => uri.authority = Some(authority),
-                // gRPC's C core may send a list of addresses as `:authority`, and old etcd clients a URL.
-                // Go's servers accept both.
+                // The `:authority` is not a valid host and port, so keep it as the `host` header. Go's
+                // servers also accept such values: gRPC's C core may send a list of addresses, and old etcd
+                // clients a URL.
                 Err(_) => {
                     self.headers.entry(HOST).or_insert(authority);
                 }

@@ -54,5 +54,5 @@ pub use body::{Body, BodyError};
 pub use connection::Connection;
 pub use error::{Error, Reason};
 pub use frame::PREFACE;
-pub use handler::{FastPathResponse, Handler, Reclaim};
+pub use handler::{FastPathResponse, Handler, MemoryPressureSignal};
 pub use settings::Options;

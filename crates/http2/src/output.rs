@@ -16,7 +16,7 @@ const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 /// Maximum number of slices in one vectored write.
 const WRITE_SLICES_MAX: usize = 32;
 /// Maximum capacity of an empty output buffer that is kept for reuse, in bytes.
-const SPARE_CAPACITY_MAX: usize = 2 * OUTPUT_FULL_BYTES;
+const SPARE_BUFFER_BYTES_MAX: usize = 2 * OUTPUT_FULL_BYTES;
 
 thread_local! {
     /// An empty output buffer that this thread's connections reuse, so that idle connections need not keep
@@ -48,7 +48,7 @@ impl Output {
     }
 
     /// Adds a payload, without a copy if it is large.
-    pub(crate) fn payload(&mut self, payload: Bytes) {
+    pub(crate) fn push_payload(&mut self, payload: Bytes) {
         if payload.len() < ZERO_COPY_BYTES_MIN {
             return self.write(|out| out.extend_from_slice(&payload));
         }
@@ -126,7 +126,7 @@ impl Output {
         if self.sent == self.buffer.len() {
             self.sent = 0;
             let mut buffer = std::mem::take(&mut self.buffer);
-            if buffer.capacity() <= SPARE_CAPACITY_MAX {
+            if buffer.capacity() <= SPARE_BUFFER_BYTES_MAX {
                 buffer.clear();
                 SPARE_BUFFER.set(buffer);
             }

@@ -23,11 +23,11 @@ use crate::frame::{Frame, flag, kind};
 use crate::handler::Handler;
 use crate::head::{HeadDecoder, HeaderBlock, RequestHead};
 use crate::settings::Options;
-use crate::stream::{Progress, Reply, Request, Stream};
+use crate::stream::{PollOutcome, Reply, Request, Stream};
 use crate::streams::Streams;
 use crate::wake::WakeQueue;
 use crate::writer::FrameWriter;
-use shedding::Footprint;
+use shedding::MemoryUsage;
 use throttle::TimeSlice;
 
 /// Number of stream polls before the connection yields to the thread's other connections.
@@ -35,11 +35,12 @@ const STREAM_POLLS_PER_ROUND_MAX: usize = 256;
 const STREAM_ID_MAX: u32 = 0x7fff_ffff;
 /// Payload of the ping that follows the first GOAWAY. The ping's acknowledgement proves that the client has
 /// seen the GOAWAY.
-const SHUTDOWN_PING: [u8; 8] = *b"farewell";
-/// Maximum size of [`Session::reset_streams`]. Above it, the lowest ID is forgotten.
-const RESET_STREAMS_MAX: usize = 10_000;
-/// An encoded header block may be this many times `head_bytes_max` before the connection is closed. Without a
-/// limit, endless CONTINUATION frames would fill the memory.
+const SHUTDOWN_PING_PAYLOAD: [u8; 8] = *b"farewell";
+/// Maximum number of reset streams whose IDs are remembered, so that their late frames can be ignored. Above
+/// this limit, the lowest ID is forgotten.
+const REMEMBERED_RESET_STREAMS_MAX: usize = 10_000;
+/// The connection is closed if an encoded header block exceeds the header size limit (`head_bytes_max`) by
+/// this factor. Otherwise endless CONTINUATION frames would fill the memory.
 const HEADER_BLOCK_LIMIT_FACTOR: usize = 4;
 
 /// A header block that CONTINUATION frames have yet to complete.
@@ -81,7 +82,7 @@ pub(crate) struct Session<H: Handler> {
     /// When the server last found it necessary to shrink the client's upload windows, or `None` if they have
     /// their full size.
     throttled_at: Option<Instant>,
-    footprint: Footprint,
+    memory_usage: MemoryUsage,
 }
 
 impl<H: Handler> Session<H> {
@@ -104,7 +105,7 @@ impl<H: Handler> Session<H> {
             flow: FlowControl::new(options.unread_max),
             time_slice: TimeSlice::default(),
             throttled_at: None,
-            footprint: Footprint::default(),
+            memory_usage: MemoryUsage::default(),
             options,
         }
     }
@@ -113,18 +114,18 @@ impl<H: Handler> Session<H> {
     pub(crate) fn begin_shutdown(&mut self) {
         if self.shutdown == Shutdown::NotStarted {
             self.shutdown = Shutdown::Announced;
-            self.writer.go_away(STREAM_ID_MAX, Reason::NoError, "");
-            self.ping(SHUTDOWN_PING);
+            self.writer.write_go_away(STREAM_ID_MAX, Reason::NoError, "");
+            self.ping(SHUTDOWN_PING_PAYLOAD);
         }
     }
 
     pub(crate) fn ping(&mut self, payload: [u8; 8]) {
-        self.writer.frame(kind::PING, 0, 0, &payload);
+        self.writer.write_frame(kind::PING, 0, 0, &payload);
     }
 
     /// Tells the client why the connection is about to close.
     pub(crate) fn send_go_away(&mut self, reason: Reason, why: &str) {
-        self.writer.go_away(self.last_stream_id, reason, why);
+        self.writer.write_go_away(self.last_stream_id, reason, why);
     }
 
     /// Returns true once a graceful shutdown has finished its last stream.
@@ -133,27 +134,27 @@ impl<H: Handler> Session<H> {
     }
 
     /// Arranges for `task` to be woken when a stream becomes ready. Returns false if one is ready already.
-    pub(crate) fn try_sleep(&self, task: &Waker) -> bool {
-        !self.streams.has_queued() && self.wake_queue.try_sleep(task)
+    pub(crate) fn register_waker_if_idle(&self, task: &Waker) -> bool {
+        !self.streams.has_queued() && self.wake_queue.register_waker_if_idle(task)
     }
 
     /// Polls the streams that can make progress.
     ///
-    /// Fails like [`apply_initial_window`](Session::apply_initial_window).
+    /// Fails if the client's new initial window size makes a stream's send window too large.
     pub(crate) fn poll_streams(&mut self) -> Result<(), Error> {
         if std::mem::take(&mut self.has_new_initial_window) {
             self.apply_initial_window()?;
         }
         self.streams.queue_woken();
-        if let Some(increment) = self.flow.connection_update() {
-            self.writer.window_update(0, increment);
+        if let Some(increment) = self.flow.take_connection_window_update() {
+            self.writer.write_window_update(0, increment);
         }
-        self.throttle();
+        self.update_upload_throttling();
         for _ in 0..STREAM_POLLS_PER_ROUND_MAX {
             if self.writer.output.is_full() {
                 break;
             }
-            let Some(slot) = self.streams.next() else {
+            let Some(slot) = self.streams.pop_queued_slot() else {
                 break;
             };
             let Some((stream, waker)) = self.streams.get(slot) else {
@@ -161,21 +162,22 @@ impl<H: Handler> Session<H> {
             };
             let advance = || stream.advance(&self.handler, &mut self.writer, &mut self.flow, waker);
             // A panic in one handler must not end the other streams. The panic hook logs it.
-            let progress = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(Progress::Failed);
+            let progress = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(PollOutcome::Failed);
             let is_request_complete = stream.is_request_complete();
             let is_counted = stream.counted_bytes > 0 || stream.has_unsent_data();
-            let fits = !is_counted || self.update_footprint(slot);
+            let fits = !is_counted || self.recount_buffered_bytes(slot);
             match progress {
-                // Abort a stream that exceeds the memory budget, except on `OutputFull`: a full output buffer
-                // pauses all streams, so their memory cannot grow.
-                Progress::Pending | Progress::Blocked(_) if !fits => self.shed_stream(slot),
-                Progress::Pending | Progress::Blocked(BlockedOn::Stream) => {}
-                Progress::Blocked(BlockedOn::Connection) => self.streams.block_on_connection(slot),
-                Progress::OutputFull => self.streams.queue(slot),
-                Progress::Done if is_request_complete => self.close(slot),
+                // Abort a waiting stream whose buffered data exceeds the memory budget. A stream that waits
+                // only for the socket (`OutputFull`) is spared: all streams are paused then, so memory use
+                // cannot grow.
+                PollOutcome::Pending | PollOutcome::Blocked(_) if !fits => self.shed_stream(slot),
+                PollOutcome::Pending | PollOutcome::Blocked(BlockedOn::Stream) => {}
+                PollOutcome::Blocked(BlockedOn::Connection) => self.streams.park_until_window_update(slot),
+                PollOutcome::OutputFull => self.streams.queue(slot),
+                PollOutcome::Done if is_request_complete => self.close_stream(slot),
                 // The response is complete, so tell the client to stop sending the request.
-                Progress::Done => self.reset_and_close(slot, Reason::NoError),
-                Progress::Failed => self.reset_and_close(slot, Reason::Internal),
+                PollOutcome::Done => self.reset_and_close(slot, Reason::NoError),
+                PollOutcome::Failed => self.reset_and_close(slot, Reason::Internal),
             }
             if self.time_slice.record_poll() {
                 break;
@@ -184,13 +186,13 @@ impl<H: Handler> Session<H> {
         Ok(())
     }
 
-    fn close(&mut self, slot: u32) {
+    fn close_stream(&mut self, slot: u32) {
         if let Some(stream) = self.streams.close(slot) {
-            self.footprint.buffered -= stream.counted_bytes;
-            stream.abort();
+            self.memory_usage.buffered -= stream.counted_bytes;
+            stream.abort_request_body();
         }
         debug_assert!(
-            self.streams.len() > 0 || self.footprint.buffered == 0,
+            self.streams.len() > 0 || self.memory_usage.buffered == 0,
             "buffered bytes leaked"
         );
     }
@@ -204,7 +206,7 @@ impl<H: Handler> Session<H> {
     pub(crate) fn close_all(&mut self) {
         let slots: Vec<u32> = self.streams.all().map(|(slot, _)| slot).collect();
         for slot in slots {
-            self.close(slot);
+            self.close_stream(slot);
         }
     }
 
@@ -215,12 +217,12 @@ impl<H: Handler> Session<H> {
             let is_request_complete = stream.is_request_complete();
             self.send_reset(id, is_request_complete, reason);
         }
-        self.close(slot);
+        self.close_stream(slot);
     }
 
     /// Sends RST_STREAM. If the request is incomplete, its remaining frames will be ignored.
     fn send_reset(&mut self, stream: u32, is_request_complete: bool, reason: Reason) {
-        self.writer.reset(stream, reason);
+        self.writer.write_reset(stream, reason);
         if !is_request_complete {
             self.remember_reset(stream);
         }
@@ -228,14 +230,14 @@ impl<H: Handler> Session<H> {
 
     fn remember_reset(&mut self, stream: u32) {
         self.reset_streams.insert(stream);
-        if self.reset_streams.len() > RESET_STREAMS_MAX {
+        if self.reset_streams.len() > REMEMBERED_RESET_STREAMS_MAX {
             self.reset_streams.pop_first();
         }
     }
 
     /// Handles one frame from the client. Fails on a connection error.
     pub(crate) fn receive(&mut self, frame: Frame<'_>) -> Result<(), Error> {
-        if !self.has_settings && (frame.kind != kind::SETTINGS || frame.has(flag::ACK)) {
+        if !self.has_settings && (frame.kind != kind::SETTINGS || frame.has_flag(flag::ACK)) {
             return Err(Error::protocol("the first frame is not SETTINGS"));
         }
         if self.partial_headers.is_some() && frame.kind != kind::CONTINUATION {
@@ -268,7 +270,7 @@ impl<H: Handler> Session<H> {
         self.flow.record_received(length)?;
         let Some(slot) = self.find_slot(frame.stream)? else {
             self.flow.consume(length);
-            self.on_closed_stream(frame.stream, frame.has(flag::END_STREAM));
+            self.discard_closed_stream_frame(frame.stream, frame.has_flag(flag::END_STREAM));
             return Ok(());
         };
         let padding = length - data.len();
@@ -276,13 +278,13 @@ impl<H: Handler> Session<H> {
         let Some((stream, _)) = self.streams.get(slot) else {
             return Ok(());
         };
-        if let Err(reason) = stream.receive(length, data.len()) {
+        if let Err(reason) = stream.record_data_frame(length, data.len()) {
             self.flow.consume(data.len());
             self.reset_and_close(slot, reason);
             return Ok(());
         }
-        if padding > 0 && !frame.has(flag::END_STREAM) {
-            self.writer.window_update(frame.stream, padding as u32);
+        if padding > 0 && !frame.has_flag(flag::END_STREAM) {
+            self.writer.write_window_update(frame.stream, padding as u32);
         }
         match &mut stream.request {
             Request::Buffering(_, message) => {
@@ -292,26 +294,26 @@ impl<H: Handler> Session<H> {
                 message.extend_from_slice(data);
                 let is_large = message.len() > self.options.fast_path_bytes_max;
                 if let Some(increment) =
-                    FlowControl::buffered_stream_update(&mut stream.windows, is_large)
+                    FlowControl::take_unary_window_update(&mut stream.windows, is_large)
                 {
-                    self.writer.window_update(frame.stream, increment);
+                    self.writer.write_window_update(frame.stream, increment);
                 }
                 if is_large {
                     self.switch_to_streaming(slot);
-                } else if !frame.has(flag::END_STREAM) && !self.update_footprint(slot) {
+                } else if !frame.has_flag(flag::END_STREAM) && !self.recount_buffered_bytes(slot) {
                     self.shed_stream(slot);
                 }
             }
             Request::Streaming(pipe) => {
                 pipe.push(data);
-                let exceeds_throttled_window = pipe.unread() > self.options.fast_path_bytes_max + 1;
-                if exceeds_throttled_window && !self.may_receive() {
+                let exceeds_throttled_window = pipe.unread_bytes() > self.options.fast_path_bytes_max + 1;
+                if exceeds_throttled_window && !self.may_buffer_request_data() {
                     self.shed_stream(slot);
                 }
             }
             Request::Complete => {}
         }
-        if frame.has(flag::END_STREAM) {
+        if frame.has_flag(flag::END_STREAM) {
             self.end_request(slot, None);
         }
         Ok(())
@@ -321,9 +323,9 @@ impl<H: Handler> Session<H> {
     ///
     /// Such frames are normal: they may have been in flight when the server reset the stream, and Netty sends
     /// them even after its own reset.
-    fn on_closed_stream(&mut self, stream: u32, ends_stream: bool) {
+    fn discard_closed_stream_frame(&mut self, stream: u32, ends_stream: bool) {
         if !self.reset_streams.remove(&stream) {
-            self.writer.reset(stream, Reason::StreamClosed);
+            self.writer.write_reset(stream, Reason::StreamClosed);
         }
         if !ends_stream {
             self.remember_reset(stream);
@@ -374,13 +376,13 @@ impl<H: Handler> Session<H> {
 
     fn on_headers(&mut self, frame: Frame<'_>) -> Result<(), Error> {
         let mut block = frame.without_padding()?;
-        if frame.has(flag::PRIORITY) {
+        if frame.has_flag(flag::PRIORITY) {
             let rest = block.get(5..);
             let what = "a HEADERS frame is too short to contain its priority fields";
             block = rest.ok_or_else(|| Error::new(Reason::FrameSize, what))?;
         }
-        let ends_stream = frame.has(flag::END_STREAM);
-        if frame.has(flag::END_HEADERS) {
+        let ends_stream = frame.has_flag(flag::END_STREAM);
+        if frame.has_flag(flag::END_HEADERS) {
             return self.on_header_block(frame.stream, ends_stream, block);
         }
         self.partial_headers =
@@ -398,7 +400,7 @@ impl<H: Handler> Session<H> {
             let what = "the headers far exceed the size limit";
             return Err(Error::new(Reason::EnhanceYourCalm, what));
         }
-        if frame.has(flag::END_HEADERS) {
+        if frame.has_flag(flag::END_HEADERS) {
             return self.on_header_block(partial.stream, partial.ends_stream, &partial.block);
         }
         self.partial_headers = Some(partial);
@@ -433,7 +435,7 @@ impl<H: Handler> Session<H> {
             if matches!(block, HeaderBlock::Request(_)) && !self.reset_streams.contains(&stream) {
                 return Err(Error::protocol("stream IDs must increase"));
             }
-            self.on_closed_stream(stream, ends_stream);
+            self.discard_closed_stream_frame(stream, ends_stream);
             return Ok(());
         }
         self.last_stream_id = stream;
@@ -453,12 +455,12 @@ impl<H: Handler> Session<H> {
                 Reason::Protocol
             }
             HeaderBlock::Request(head) => {
-                self.open(stream, head, ends_stream);
+                self.open_stream(stream, head, ends_stream);
                 return Ok(());
             }
             HeaderBlock::TooLarge => {
                 let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-                self.writer.headers(stream, Some(status), &HeaderMap::new(), true);
+                self.writer.write_headers(stream, Some(status), &HeaderMap::new(), true);
                 if ends_stream {
                     return Ok(());
                 }
@@ -470,7 +472,7 @@ impl<H: Handler> Session<H> {
         Ok(())
     }
 
-    fn open(&mut self, id: u32, head: Arc<RequestHead<H::Route>>, ends_stream: bool) {
+    fn open_stream(&mut self, id: u32, head: Arc<RequestHead<H::Route>>, ends_stream: bool) {
         let (slot, waker) = self.streams.allocate_slot();
         let content_remaining = head.content_length;
         let client_kind = head.client_kind;
@@ -498,7 +500,7 @@ impl<H: Handler> Session<H> {
         };
         self.streams.open(slot, stream);
         debug_assert!(self.streams.len() <= self.options.streams_max as usize, "too many streams");
-        if self.may_open() {
+        if self.may_open_stream() {
             self.streams.queue(slot);
         } else {
             self.shed_stream(slot);
@@ -516,7 +518,7 @@ impl<H: Handler> Session<H> {
         }
         self.reset_streams.remove(&frame.stream);
         if let Some(slot) = self.streams.slot_of(frame.stream) {
-            self.close(slot);
+            self.close_stream(slot);
         }
         Ok(())
     }

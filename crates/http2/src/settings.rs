@@ -73,7 +73,7 @@ impl Options {
         if self.streams_max < u32::MAX {
             settings.push((id::MAX_CONCURRENT_STREAMS, self.streams_max));
         }
-        out.extend(frame::header(settings.len() * 6, kind::SETTINGS, 0, 0));
+        out.extend(frame::encode_header(settings.len() * 6, kind::SETTINGS, 0, 0));
         for (id, value) in settings {
             out.extend(id.to_be_bytes());
             out.extend(value.to_be_bytes());
@@ -81,7 +81,7 @@ impl Options {
         if let Some(increment) =
             self.unread_max.checked_sub(DEFAULT_WINDOW).filter(|increment| *increment > 0)
         {
-            out.extend(frame::header(4, kind::WINDOW_UPDATE, 0, 0));
+            out.extend(frame::encode_header(4, kind::WINDOW_UPDATE, 0, 0));
             out.extend(increment.to_be_bytes());
         }
     }

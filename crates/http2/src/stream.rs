@@ -18,7 +18,7 @@ use crate::head::{ClientKind, RequestHead};
 use crate::writer::FrameWriter;
 
 /// The gRPC status Unavailable, with which the server ends a stream to reclaim its resources.
-pub(crate) const UNAVAILABLE: &str = "14";
+pub(crate) const GRPC_STATUS_UNAVAILABLE: &str = "14";
 
 /// The receiving half of a stream.
 pub(crate) enum Request<R> {
@@ -41,11 +41,11 @@ pub(crate) enum Reply<H: Handler> {
     /// Waiting for [`Handler::call`] to return the response headers.
     Call(H::Reply, Method),
     /// The headers were sent, and the body is being sent.
-    Sending(Sending<H::Body>),
+    Sending(ResponseInFlight<H::Body>),
 }
 
 /// A response whose headers were sent.
-pub(crate) struct Sending<B> {
+pub(crate) struct ResponseInFlight<B> {
     /// The source of further chunks. `None` if the response is a single message, which was put into `unsent`
     /// whole.
     body: Option<B>,
@@ -66,7 +66,7 @@ enum FinalFrame {
 }
 
 /// The outcome of polling a stream.
-pub(crate) enum Progress {
+pub(crate) enum PollOutcome {
     /// The stream waits for its handler or for more of the request.
     Pending,
     /// A send window is exhausted, so the stream waits for a window update from the client.
@@ -91,8 +91,7 @@ pub(crate) struct Stream<H: Handler> {
     /// True while the client waits for 100 Continue before it sends the body.
     pub(crate) expects_continue: bool,
     pub(crate) windows: StreamWindows,
-    /// This stream's share of the [buffered bytes](Stream::buffered_bytes) that the connection counts towards
-    /// the memory budget.
+    /// The stream's [buffered bytes](Stream::buffered_bytes), as last counted towards the memory budget.
     pub(crate) counted_bytes: usize,
     pub(crate) reply: Reply<H>,
 }
@@ -105,7 +104,7 @@ impl<H: Handler> Stream<H> {
         writer: &mut FrameWriter,
         flow: &mut FlowControl,
         waker: &Waker,
-    ) -> Progress {
+    ) -> PollOutcome {
         self.send_window_update(writer, flow);
         if self.expects_continue {
             self.send_continue(writer);
@@ -113,12 +112,12 @@ impl<H: Handler> Stream<H> {
         let context = &mut Context::from_waker(waker);
         loop {
             match std::mem::replace(&mut self.reply, Reply::AwaitingMessage) {
-                Reply::AwaitingMessage => return Progress::Pending,
+                Reply::AwaitingMessage => return PollOutcome::Pending,
                 Reply::Ready(head, body) => self.reply = start_handler(handler, head, body),
                 Reply::FastPath(mut future) => match Pin::new(&mut future).poll(context) {
                     Poll::Ready(FastPathResponse::Message(message)) => {
-                        writer.grpc_headers(self.id);
-                        self.reply = Reply::Sending(Sending {
+                        writer.write_grpc_headers(self.id);
+                        self.reply = Reply::Sending(ResponseInFlight {
                             body: None,
                             unsent: message,
                             end: Some(FinalFrame::GrpcOk),
@@ -127,22 +126,22 @@ impl<H: Handler> Stream<H> {
                     Poll::Ready(FastPathResponse::Response(response)) => {
                         match self.send_headers(response, &Method::POST, writer) {
                             Some(sending) => self.reply = Reply::Sending(sending),
-                            None => return Progress::Done,
+                            None => return PollOutcome::Done,
                         }
                     }
                     Poll::Pending => {
                         self.reply = Reply::FastPath(future);
-                        return Progress::Pending;
+                        return PollOutcome::Pending;
                     }
                 },
                 Reply::Call(mut call, method) => match Pin::new(&mut call).poll(context) {
                     Poll::Ready(response) => match self.send_headers(response, &method, writer) {
                         Some(sending) => self.reply = Reply::Sending(sending),
-                        None => return Progress::Done,
+                        None => return PollOutcome::Done,
                     },
                     Poll::Pending => {
                         self.reply = Reply::Call(call, method);
-                        return Progress::Pending;
+                        return PollOutcome::Pending;
                     }
                 },
                 Reply::Sending(mut sending) => {
@@ -159,10 +158,10 @@ impl<H: Handler> Stream<H> {
         let Request::Streaming(pipe) = &self.request else {
             return;
         };
-        let batch = pipe.take_batch();
-        if let Some(increment) = flow.stream_update(&mut self.windows, batch, || pipe.wants_more())
+        let batch = pipe.take_window_increment();
+        if let Some(increment) = flow.take_stream_window_update(&mut self.windows, batch, || pipe.reader_wants_data())
         {
-            writer.window_update(self.id, increment);
+            writer.write_window_update(self.id, increment);
         }
     }
 
@@ -172,7 +171,7 @@ impl<H: Handler> Stream<H> {
             matches!(&self.request, Request::Streaming(pipe) if pipe.has_waiting_reader());
         if is_awaited && !matches!(self.reply, Reply::Sending(_)) {
             self.expects_continue = false;
-            writer.headers(self.id, Some(StatusCode::CONTINUE), &HeaderMap::new(), false);
+            writer.write_headers(self.id, Some(StatusCode::CONTINUE), &HeaderMap::new(), false);
         }
     }
 
@@ -182,75 +181,76 @@ impl<H: Handler> Stream<H> {
         response: Response<H::Body>,
         method: &Method,
         writer: &mut FrameWriter,
-    ) -> Option<Sending<H::Body>> {
+    ) -> Option<ResponseInFlight<H::Body>> {
         let (mut parts, body) = response.into_parts();
-        if ClientKind::of(&parts.headers) == ClientKind::Http {
+        if ClientKind::from_headers(&parts.headers) == ClientKind::Http {
             add_default_headers(&mut parts.headers, body.size_hint().exact(), method);
         }
         let ends_stream = body.is_end_stream();
-        writer.headers(self.id, Some(parts.status), &parts.headers, ends_stream);
-        (!ends_stream).then(|| Sending { body: Some(body), unsent: Bytes::new(), end: None })
+        writer.write_headers(self.id, Some(parts.status), &parts.headers, ends_stream);
+        (!ends_stream).then(|| ResponseInFlight { body: Some(body), unsent: Bytes::new(), end: None })
     }
 
     fn send_body(
         &mut self,
-        sending: &mut Sending<H::Body>,
+        sending: &mut ResponseInFlight<H::Body>,
         writer: &mut FrameWriter,
         flow: &mut FlowControl,
         context: &mut Context<'_>,
-    ) -> Progress {
+    ) -> PollOutcome {
         loop {
             while !sending.unsent.is_empty() {
                 if writer.output.is_full() {
-                    return Progress::OutputFull;
+                    return PollOutcome::OutputFull;
                 }
                 let capacity = match flow.send_capacity(&self.windows) {
                     Ok(capacity) => capacity,
-                    Err(window) => return Progress::Blocked(window),
+                    Err(window) => return PollOutcome::Blocked(window),
                 };
-                let length = sending.unsent.len().min(capacity).min(writer.frame_max());
+                let length = sending.unsent.len().min(capacity).min(writer.frame_size_max());
                 let chunk = sending.unsent.split_to(length);
                 let is_last =
                     sending.unsent.is_empty() && matches!(sending.end, Some(FinalFrame::Data));
                 flow.record_sent(&mut self.windows, length);
-                writer.data(self.id, chunk, is_last);
+                writer.write_data(self.id, chunk, is_last);
                 if is_last {
-                    return Progress::Done;
+                    return PollOutcome::Done;
                 }
             }
             match &sending.end {
-                Some(FinalFrame::Data) => writer.data(self.id, Bytes::new(), true),
+                Some(FinalFrame::Data) => writer.write_data(self.id, Bytes::new(), true),
                 Some(FinalFrame::Trailers(trailers))
                     if self.is_unary
-                        && self.needs_reset()
-                        && trailers.get("grpc-status").is_some_and(|it| it == UNAVAILABLE) =>
+                        && self.needs_reset_on_abort()
+                        && trailers.get("grpc-status").is_some_and(|it| it == GRPC_STATUS_UNAVAILABLE) =>
                 {
-                    writer.reset(self.id, Reason::EnhanceYourCalm);
+                    writer.write_reset(self.id, Reason::EnhanceYourCalm);
                 }
                 Some(FinalFrame::Trailers(trailers)) => {
-                    writer.headers(self.id, None, trailers, true)
+                    writer.write_headers(self.id, None, trailers, true)
                 }
-                Some(FinalFrame::GrpcOk) => writer.grpc_trailers(self.id),
+                Some(FinalFrame::GrpcOk) => writer.write_grpc_trailers(self.id),
                 None => match sending.poll_chunk(context) {
                     Poll::Ready(true) => continue,
-                    Poll::Ready(false) => return Progress::Failed,
-                    Poll::Pending => return Progress::Pending,
+                    Poll::Ready(false) => return PollOutcome::Failed,
+                    Poll::Pending => return PollOutcome::Pending,
                 },
             }
-            return Progress::Done;
+            return PollOutcome::Done;
         }
     }
 
     /// Returns true if a truncated response must end with RST_STREAM, because grpc-go would ignore the
     /// trailers.
     ///
-    /// This excludes watches, whose requests never complete: a Go watcher would not resume after a reset.
-    pub(crate) fn needs_reset(&self) -> bool {
+    /// Watch streams are never reset, because etcd's Go client would not resume the watch. They are
+    /// recognised by their request, which the client keeps open.
+    pub(crate) fn needs_reset_on_abort(&self) -> bool {
         self.client_kind == ClientKind::GrpcGo && self.is_request_complete()
     }
 
-    /// Returns true for a unary call, unless it is sending a [`FastPathResponse::Message`], which is always
-    /// small.
+    /// Returns true if this is a unary call whose request or response may be large. Only a call that is
+    /// already sending a [`FastPathResponse::Message`] is known to be small.
     pub(crate) fn is_large_unary_call(&self) -> bool {
         self.is_unary && !matches!(&self.reply, Reply::Sending(sending) if sending.body.is_none())
     }
@@ -271,7 +271,7 @@ impl<H: Handler> Stream<H> {
     }
 
     /// Fails the request body, if the handler is still receiving it.
-    pub(crate) fn abort(&self) {
+    pub(crate) fn abort_request_body(&self) {
         if let Request::Streaming(pipe) = &self.request {
             pipe.abort();
         }
@@ -283,7 +283,7 @@ impl<H: Handler> Stream<H> {
 
     /// Accounts for a DATA frame. Fails with a stream error if the request has already ended, or if the frame
     /// exceeds the receive window or the `content-length`.
-    pub(crate) fn receive(&mut self, frame_bytes: usize, data_bytes: usize) -> Result<(), Reason> {
+    pub(crate) fn record_data_frame(&mut self, frame_bytes: usize, data_bytes: usize) -> Result<(), Reason> {
         if self.is_request_complete() {
             return Err(Reason::StreamClosed);
         }
@@ -296,7 +296,7 @@ impl<H: Handler> Stream<H> {
     }
 }
 
-impl<B: HttpBody<Data = Bytes> + Unpin> Sending<B> {
+impl<B: HttpBody<Data = Bytes> + Unpin> ResponseInFlight<B> {
     /// Loads the body's next chunk into `unsent`, or records how the body ends. Returns false if the body
     /// failed.
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<bool> {

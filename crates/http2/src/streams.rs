@@ -10,7 +10,7 @@ use crate::stream::Stream;
 use crate::wake::{SlotWaker, WakeQueue};
 
 /// When a connection's last stream closes, its stream table is freed if it has more than this many slots.
-const IDLE_SLOTS_MAX: usize = 64;
+const RETAINED_STREAM_SLOTS_MAX: usize = 64;
 
 /// A cheap multiplicative hash for stream IDs, which are usually consecutive odd numbers.
 #[derive(Default)]
@@ -125,7 +125,7 @@ impl<H: Handler> Streams<H> {
         self.by_id.remove(&stream.id);
         self.free.push(index);
         debug_assert_eq!(self.by_id.len() + self.free.len(), self.slots.len(), "a slot leaked");
-        if self.by_id.is_empty() && self.slots.len() > IDLE_SLOTS_MAX {
+        if self.by_id.is_empty() && self.slots.len() > RETAINED_STREAM_SLOTS_MAX {
             self.slots.clear();
             self.free.clear();
             self.queue.clear();
@@ -146,7 +146,7 @@ impl<H: Handler> Streams<H> {
     }
 
     /// Parks a stream until the connection's send window grows.
-    pub(crate) fn block_on_connection(&mut self, index: u32) {
+    pub(crate) fn park_until_window_update(&mut self, index: u32) {
         if let Some(slot) = self.slots.get_mut(index as usize)
             && !std::mem::replace(&mut slot.is_blocked, true)
         {
@@ -166,7 +166,7 @@ impl<H: Handler> Streams<H> {
 
     pub(crate) fn queue_woken(&mut self) {
         let mut woken = std::mem::take(&mut self.woken);
-        self.wake_queue.take(&mut woken);
+        self.wake_queue.take_woken_slots(&mut woken);
         for index in woken.drain(..) {
             self.queue(index);
         }
@@ -174,7 +174,7 @@ impl<H: Handler> Streams<H> {
     }
 
     /// Returns the index of the next stream to poll. That stream may have closed since it was queued.
-    pub(crate) fn next(&mut self) -> Option<u32> {
+    pub(crate) fn pop_queued_slot(&mut self) -> Option<u32> {
         let index = self.queue.pop_front()?;
         if let Some(slot) = self.slots.get_mut(index as usize) {
             slot.is_queued = false;

@@ -17,8 +17,8 @@ struct WakeList {
     slots: Vec<u32>,
     /// The waker of the connection's task.
     task: Waker,
-    /// False while the task is running. It needs no wake-up then, because it checks the list before it
-    /// sleeps.
+    /// True while the connection's task waits to be woken. A running task needs no wake-up, because it checks
+    /// for woken streams before it sleeps.
     is_asleep: bool,
 }
 
@@ -35,9 +35,8 @@ impl Default for WakeQueue {
 }
 
 impl WakeQueue {
-    /// Moves the woken slots to `slots`, and marks the task as running until
-    /// [`try_sleep`](WakeQueue::try_sleep).
-    pub(crate) fn take(&self, slots: &mut Vec<u32>) {
+    /// Moves the indexes of the woken streams into `slots`, and marks the connection's task as running.
+    pub(crate) fn take_woken_slots(&self, slots: &mut Vec<u32>) {
         let mut state = self.state.lock();
         state.is_asleep = false;
         slots.append(&mut state.slots);
@@ -45,7 +44,7 @@ impl WakeQueue {
 
     /// Arranges for `task` to be woken when any stream is woken. Returns false if a woken stream is already
     /// waiting.
-    pub(crate) fn try_sleep(&self, task: &Waker) -> bool {
+    pub(crate) fn register_waker_if_idle(&self, task: &Waker) -> bool {
         let mut state = self.state.lock();
         if !state.task.will_wake(task) {
             state.task = task.clone();

@@ -14,7 +14,7 @@ pub(crate) struct FrameWriter {
     pub(crate) output: Output,
     encoder: Encoder,
     /// The client's `SETTINGS_MAX_FRAME_SIZE`.
-    frame_max: usize,
+    frame_size_max: usize,
 }
 
 impl Default for FrameWriter {
@@ -22,20 +22,20 @@ impl Default for FrameWriter {
         FrameWriter {
             output: Output::default(),
             encoder: Encoder::default(),
-            frame_max: PAYLOAD_MAX,
+            frame_size_max: PAYLOAD_MAX,
         }
     }
 }
 
 impl FrameWriter {
     /// Returns the largest payload that the client accepts in one frame.
-    pub(crate) fn frame_max(&self) -> usize {
-        self.frame_max
+    pub(crate) fn frame_size_max(&self) -> usize {
+        self.frame_size_max
     }
 
     /// Applies the client's `SETTINGS_MAX_FRAME_SIZE`.
-    pub(crate) fn set_frame_max(&mut self, size: usize) {
-        self.frame_max = size;
+    pub(crate) fn set_frame_size_max(&mut self, size: usize) {
+        self.frame_size_max = size;
     }
 
     /// Applies the client's `SETTINGS_HEADER_TABLE_SIZE`.
@@ -44,66 +44,66 @@ impl FrameWriter {
     }
 
     /// Writes a frame, copying its payload.
-    pub(crate) fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+    pub(crate) fn write_frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
         self.output.write(|out| {
-            out.extend(frame::header(payload.len(), kind, flags, stream));
+            out.extend(frame::encode_header(payload.len(), kind, flags, stream));
             out.extend(payload);
         });
     }
 
     /// Writes WINDOW_UPDATE for a stream, or for the connection if `stream` is 0.
-    pub(crate) fn window_update(&mut self, stream: u32, increment: u32) {
+    pub(crate) fn write_window_update(&mut self, stream: u32, increment: u32) {
         debug_assert!(increment > 0, "an increment of 0 is a protocol error");
-        self.frame(kind::WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
+        self.write_frame(kind::WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
     }
 
     /// Writes RST_STREAM.
-    pub(crate) fn reset(&mut self, stream: u32, reason: Reason) {
-        self.frame(kind::RST_STREAM, 0, stream, &(reason as u32).to_be_bytes());
+    pub(crate) fn write_reset(&mut self, stream: u32, reason: Reason) {
+        self.write_frame(kind::RST_STREAM, 0, stream, &(reason as u32).to_be_bytes());
     }
 
     /// Writes GOAWAY, which tells the client that streams after `last_stream_id` will not be processed.
-    pub(crate) fn go_away(&mut self, last_stream_id: u32, reason: Reason, debug_data: &str) {
+    pub(crate) fn write_go_away(&mut self, last_stream_id: u32, reason: Reason, debug_data: &str) {
         let mut payload = last_stream_id.to_be_bytes().to_vec();
         payload.extend((reason as u32).to_be_bytes());
         payload.extend(debug_data.as_bytes());
-        self.frame(kind::GOAWAY, 0, 0, &payload);
+        self.write_frame(kind::GOAWAY, 0, 0, &payload);
     }
 
-    /// Writes one DATA frame, which must fit [`frame_max`](FrameWriter::frame_max()).
-    pub(crate) fn data(&mut self, stream: u32, data: Bytes, ends_stream: bool) {
-        debug_assert!(data.len() <= self.frame_max, "the frame exceeds the client's limit");
+    /// Writes one DATA frame, which must fit [`frame_size_max`](FrameWriter::frame_size_max()).
+    pub(crate) fn write_data(&mut self, stream: u32, data: Bytes, ends_stream: bool) {
+        debug_assert!(data.len() <= self.frame_size_max, "the frame exceeds the client's limit");
         let flags = if ends_stream { flag::END_STREAM } else { 0 };
-        let header = frame::header(data.len(), kind::DATA, flags, stream);
+        let header = frame::encode_header(data.len(), kind::DATA, flags, stream);
         self.output.write(|out| out.extend(header));
-        self.output.payload(data);
+        self.output.push_payload(data);
     }
 
     /// Writes the headers of a response, or its trailers if there is no `status`.
-    pub(crate) fn headers(
+    pub(crate) fn write_headers(
         &mut self,
         stream: u32,
         status: Option<StatusCode>,
         headers: &HeaderMap,
         ends_stream: bool,
     ) {
-        self.header_block(stream, ends_stream, |encoder, out| {
+        self.write_header_block(stream, ends_stream, |encoder, out| {
             encoder.encode(status, headers, out);
         });
     }
 
     /// Writes the headers of a successful gRPC response.
-    pub(crate) fn grpc_headers(&mut self, stream: u32) {
-        self.header_block(stream, false, Encoder::grpc_headers);
+    pub(crate) fn write_grpc_headers(&mut self, stream: u32) {
+        self.write_header_block(stream, false, Encoder::write_grpc_headers);
     }
 
     /// Writes the trailers of a successful gRPC response.
-    pub(crate) fn grpc_trailers(&mut self, stream: u32) {
-        self.header_block(stream, true, Encoder::grpc_trailers);
+    pub(crate) fn write_grpc_trailers(&mut self, stream: u32) {
+        self.write_header_block(stream, true, Encoder::write_grpc_trailers);
     }
 
     /// Writes a header block as one HEADERS frame, followed by CONTINUATION frames if it does not fit.
-    fn header_block(
+    fn write_header_block(
         &mut self,
         stream: u32,
         ends_stream: bool,
@@ -111,20 +111,20 @@ impl FrameWriter {
     ) {
         let flags = if ends_stream { flag::END_STREAM } else { 0 };
         let encoder = &mut self.encoder;
-        let frame_max = self.frame_max;
+        let frame_size_max = self.frame_size_max;
         self.output.write(|out| {
             let start = out.len();
             out.extend([0; HEADER_BYTES]);
             encode(encoder, out);
             let length = out.len() - start - HEADER_BYTES;
-            if length <= frame_max {
+            if length <= frame_size_max {
                 let header =
-                    frame::header(length, kind::HEADERS, flags | flag::END_HEADERS, stream);
+                    frame::encode_header(length, kind::HEADERS, flags | flag::END_HEADERS, stream);
                 return out[start..start + HEADER_BYTES].copy_from_slice(&header);
             }
             let block = out.split_off(start + HEADER_BYTES);
             out.truncate(start);
-            let fragments = block.chunks(frame_max);
+            let fragments = block.chunks(frame_size_max);
             let last = fragments.len() - 1;
             for (index, fragment) in fragments.enumerate() {
                 let (kind, flags) = match index {
@@ -132,7 +132,7 @@ impl FrameWriter {
                     index if index < last => (kind::CONTINUATION, 0),
                     _ => (kind::CONTINUATION, flag::END_HEADERS),
                 };
-                out.extend(frame::header(fragment.len(), kind, flags, stream));
+                out.extend(frame::encode_header(fragment.len(), kind, flags, stream));
                 out.extend(fragment);
             }
         });

@@ -10,7 +10,7 @@ use kvd_gateway::V2;
 use kvd_member::cluster::damage::repair;
 use kvd_member::limits as member_limits;
 use kvd_net::opening::StartupGate;
-use kvd_net::serve::announcement::ClientListener;
+use kvd_net::serve::announcement::ListenerAnnouncement;
 use kvd_net::serve::{
     self, Listener, ListenerTls, Options, Protocols, ServerHandle, Services, Workers, limits,
 };
@@ -69,7 +69,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.memory_mlock {
         memory::lock()?;
     }
-    let connections = limits::connections()?;
+    let connections = limits::client_connection_permits()?;
     let listeners = Listeners::bind(settings)?;
     let _directory_lock = lock::acquire(&settings.member.data_dir)?;
     let monitoring = &settings.monitoring;
@@ -89,7 +89,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
         .context("starting threads")?;
     let workers = Workers::start(settings.worker_threads, Some(runtime.handle().clone()));
     let workers = workers.context("starting threads")?;
-    let peer_workers = Workers::of(runtime.handle().clone());
+    let peer_workers = Workers::from_runtime(runtime.handle().clone());
     let outcome = runtime.block_on(
         Run {
             settings,
@@ -116,7 +116,7 @@ struct Run<'a> {
     settings: &'a Settings,
     workers: Workers,
     peer_workers: Workers,
-    connections: limits::Connections,
+    connections: limits::ConnectionPermits,
     metrics: Arc<Metrics>,
     security: Security,
     startup_gate: Arc<StartupGate>,
@@ -169,10 +169,10 @@ impl Run<'_> {
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
         let early = tokio::select! {
-            () = self.startup_gate.prepare(server.member(), server.ready()) => None,
+            () = self.startup_gate.wait_for_startup(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),
             ending = start::wait_for_early_exclusion(&server, &self.security) => Some(ending),
-            never = self.startup_gate.open_without_leader(server.member()) => match never {},
+            never = self.startup_gate.serve_if_leaderless(server.member()) => match never {},
             never = self.notifier.track(server.member(), &self.startup_gate) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
@@ -200,9 +200,9 @@ impl Run<'_> {
         outcome(ending, stop(server, clients, peers, shutdown).await)
     }
 
-    fn announce_ready(&self, client_listeners: &[ClientListener]) {
+    fn announce_ready(&self, client_listeners: &[ListenerAnnouncement]) {
         self.startup_gate.set_ready();
-        client_listeners.iter().for_each(ClientListener::emit);
+        client_listeners.iter().for_each(ListenerAnnouncement::emit);
         info!("ready to serve client requests");
         self.print_addresses();
     }
@@ -276,12 +276,12 @@ impl Run<'_> {
             keepalive_timeout: PEER_KEEPALIVE.1,
             ..self.options(server, Protocols::Both, self.security.for_peers())
         };
-        serve::start_routers(
+        serve::start_axum_server(
             listeners,
             &services,
             options.for_peers(),
             &self.peer_workers,
-            &limits::peer_connections(),
+            &limits::peer_connection_permits(),
         )
         .context("serving peers")
     }
@@ -314,14 +314,14 @@ impl Run<'_> {
         };
         let takes_grpc = protocols != Protocols::HttpOnly;
         let options = Options {
-            pending_max: limits::clients_pending(
+            pending_max: limits::pending_client_connections_max(
                 &self.connections,
                 server.member().config.memory_limit,
             ),
             startup_gate: takes_grpc.then(|| Arc::clone(&self.startup_gate)),
             ..self.options(server, protocols, self.security.for_clients())
         };
-        serve::start_clients(listeners, &services, options, &self.workers, &self.connections)
+        serve::start_client_server(listeners, &services, options, &self.workers, &self.connections)
             .context("serving clients")
     }
 
@@ -334,15 +334,15 @@ impl Run<'_> {
         }
     }
 
-    fn client_listeners(&self, listeners: &Listeners) -> Vec<ClientListener> {
+    fn client_listeners(&self, listeners: &Listeners) -> Vec<ListenerAnnouncement> {
         let http = listeners
             .client_http
             .iter()
-            .map(|listener| ClientListener::of(listener, Protocols::HttpOnly));
+            .map(|listener| ListenerAnnouncement::new(listener, Protocols::HttpOnly));
         listeners
             .client
             .iter()
-            .map(|listener| ClientListener::of(listener, self.client_protocols()))
+            .map(|listener| ListenerAnnouncement::new(listener, self.client_protocols()))
             .chain(http)
             .collect()
     }
@@ -369,7 +369,7 @@ impl Run<'_> {
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::single(http);
         let options = self.options(server, Protocols::HttpOnly, self.security.for_metrics());
-        serve::start_routers(
+        serve::start_axum_server(
             listeners,
             &services,
             options.for_metrics(),

@@ -31,13 +31,15 @@ pub struct StartupGate {
 }
 
 impl StartupGate {
-    /// With `root_password`, a new cluster enables authentication before it serves clients.
+    /// Creates a gate that holds client requests back. If `root_password` is set, a new cluster creates the
+    /// root user and enables authentication before it serves clients.
     pub fn new(root_password: Option<Secret>) -> StartupGate {
         StartupGate { root_password, ..StartupGate::default() }
     }
 
-    /// Returns once `member` may serve clients. `ready` is polled only after the root user is set up.
-    pub async fn prepare(&self, member: &MemberContext, ready: impl Future<Output = ()>) {
+    /// Creates the root user if a root password is configured, and then awaits `ready`, which resolves when
+    /// the member has finished starting.
+    pub async fn wait_for_startup(&self, member: &MemberContext, ready: impl Future<Output = ()>) {
         let Some(password) = &self.root_password else {
             return ready.await;
         };
@@ -77,7 +79,7 @@ impl StartupGate {
     ///
     /// This does not apply to a member without data, whose reads would return nothing, or to a member that
     /// must first enable authentication.
-    pub async fn open_without_leader(&self, member: &MemberContext) -> Infallible {
+    pub async fn serve_if_leaderless(&self, member: &MemberContext) -> Infallible {
         let mut status = member.node.status();
         while !self.is_open() && member.store.applied().is_some() {
             // An error means that the member is stopping.

@@ -42,8 +42,8 @@ mod workers;
 
 pub use body::{ReplyBody, RequestBody};
 pub use connection::{ListenerTls, Options};
-pub use listener::{BindError, Listener, address_of};
-pub use server::{ServerHandle, start, start_clients, start_routers};
+pub use listener::{BindError, Listener, resolve_url};
+pub use server::{ServerHandle, start, start_client_server, start_axum_server};
 pub use services::{
     FastPathCall, FastPathCallFuture, FastPathRouter, GrpcService, Protocols, Serve, Services,
 };

@@ -40,7 +40,7 @@ mod san;
 mod trust;
 mod watch;
 
-pub use accept::{Accepted, Client, Rejected};
+pub use accept::{AcceptedConnection, HandshakeOptions, RejectedConnection};
 pub use auto::self_signed;
 pub use dialer::{PeerAddress, PeerDialer, PeerFinder};
 pub use error::Error;
@@ -49,4 +49,4 @@ pub use options::Options;
 pub use protocol::Protocol;
 pub use registry::CloseSignals;
 pub use report::TlsReporter;
-pub use watch::Watch;
+pub use watch::CertificateWatcher;

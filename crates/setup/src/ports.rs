@@ -7,8 +7,8 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use kvd_base::urls::Url;
 use kvd_member::replica::context::MemberContext;
-use kvd_net::serve::{Listener, ListenerTls, address_of};
-use kvd_net::tls::{self, PeerDialer, PeerFinder, Port, ReloadableTls, TlsReporter, Watch};
+use kvd_net::serve::{Listener, ListenerTls, resolve_url};
+use kvd_net::tls::{self, PeerDialer, PeerFinder, Port, ReloadableTls, TlsReporter, CertificateWatcher};
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
 use tracing::info;
@@ -54,7 +54,7 @@ impl Listeners {
         for (flag, urls) in listen_flags(settings) {
             for url in urls {
                 let address = (!url.scheme().is_unix())
-                    .then(|| address_of(url))
+                    .then(|| resolve_url(url))
                     .transpose()
                     .with_context(|| format!("cannot listen on {url} (--{flag})"))?;
                 for &(other_flag, other_url, other_address) in &checked_urls {
@@ -108,7 +108,7 @@ fn listen_flags(settings: &Settings) -> [(&'static str, &[Url]); 4] {
 }
 
 /// Returns true if the kernel would refuse to listen on both. IPv4 and IPv6 may share a port: see
-/// [`Listener::bind_among`].
+/// [`Listener::bind_avoiding_conflicts`].
 fn overlaps(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() != 0
         && a.port() == b.port()
@@ -125,7 +125,7 @@ fn bind(
     let mut listeners: Vec<Listener> = Vec::new();
     for url in urls {
         if !listeners.iter_mut().any(|listener| listener.try_share(url)) {
-            let listener = Listener::bind_among(url, all_urls, flag, reuse_port);
+            let listener = Listener::bind_avoiding_conflicts(url, all_urls, flag, reuse_port);
             listeners.push(listener.context("bind failed")?);
         }
     }
@@ -142,7 +142,7 @@ pub struct Security {
     peer: Arc<ReloadableTls>,
     finder: Option<Arc<dyn PeerFinder>>,
     reporter: Arc<TlsReporter>,
-    _certificate_watch: Option<Watch>,
+    _certificate_watch: Option<CertificateWatcher>,
 }
 
 impl Security {
@@ -165,7 +165,7 @@ impl Security {
         let watch = if tls_with_files.is_empty() {
             None
         } else {
-            Some(Watch::start(tls_with_files, settings.tls_recheck_interval)?)
+            Some(CertificateWatcher::start(tls_with_files, settings.tls_recheck_interval)?)
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
         let name = settings.member.name.clone();

@@ -82,12 +82,12 @@ async fn is_contacted_by_peer(ports: &Ports<'_>, duration: Duration) -> anyhow::
         tls: Some(ports.security.for_peers()),
         ..Options::default()
     };
-    let peer_server = serve::start_routers(
+    let peer_server = serve::start_axum_server(
         ports.listeners.try_clone()?.peer,
         &Services::single(axum::Router::new().fallback(refuse).with_state(sender)),
         options.for_peers(),
         ports.workers,
-        &limits::peer_connections(),
+        &limits::peer_connection_permits(),
     )
     .context("cannot listen for peers")?;
     let first_call = tokio::time::timeout(duration, calls.recv()).await;

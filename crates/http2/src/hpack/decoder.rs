@@ -14,7 +14,7 @@ pub(crate) struct Decoder {
 impl Decoder {
     /// Returns a counter that increases whenever the dynamic table changes. While it stays the same, equal
     /// blocks decode to equal fields.
-    pub(crate) fn version(&self) -> u64 {
+    pub(crate) fn table_version(&self) -> u64 {
         self.table.version
     }
 

@@ -57,14 +57,14 @@ impl Encoder {
     }
 
     /// Writes the headers of a successful gRPC response.
-    pub(crate) fn grpc_headers(&mut self, out: &mut Vec<u8>) {
+    pub(crate) fn write_grpc_headers(&mut self, out: &mut Vec<u8>) {
         self.write_size_update(out);
         self.write_status(StatusCode::OK, out);
         self.write_grpc_field(0, out);
     }
 
     /// Writes the trailers of a successful gRPC response.
-    pub(crate) fn grpc_trailers(&mut self, out: &mut Vec<u8>) {
+    pub(crate) fn write_grpc_trailers(&mut self, out: &mut Vec<u8>) {
         self.write_size_update(out);
         self.write_grpc_field(1, out);
     }

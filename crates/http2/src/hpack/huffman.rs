@@ -35,7 +35,7 @@ const SYMBOLS_BY_LENGTH: [(u32, &[u8]); 21] = [
 const LOOKUP_BITS: u32 = 8;
 
 /// The symbols whose codes have `length` bits. Their codes count up from `first`.
-struct CodesOfLength {
+struct SameLengthCodes {
     length: u32,
     first: u64,
     symbols: &'static [u8],
@@ -44,7 +44,7 @@ struct CodesOfLength {
 struct DecodingTable {
     /// Maps the next 8 bits of input to a symbol and its code length. The length is 0 if the code is longer.
     short: [(u8, u32); 1 << LOOKUP_BITS],
-    long: Vec<CodesOfLength>,
+    long: Vec<SameLengthCodes>,
 }
 
 static TABLE: LazyLock<DecodingTable> = LazyLock::new(|| {
@@ -55,7 +55,7 @@ static TABLE: LazyLock<DecodingTable> = LazyLock::new(|| {
         next <<= length - previous_length;
         previous_length = length;
         if length > LOOKUP_BITS {
-            table.long.push(CodesOfLength { length, first: next, symbols });
+            table.long.push(SameLengthCodes { length, first: next, symbols });
         } else {
             let entries_per_code = 1 << (LOOKUP_BITS - length);
             let entries = table.short.iter_mut().skip(next as usize * entries_per_code);
@@ -73,7 +73,7 @@ static TABLE: LazyLock<DecodingTable> = LazyLock::new(|| {
 pub(super) fn decode(mut encoded: &[u8]) -> Option<Vec<u8>> {
     let table = &*TABLE;
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5 + 1);
-    // The lowest `bit_count` bits of `bits` are to be decoded.
+    // `bits` buffers the input. Its lowest `bit_count` bits have been read but not decoded.
     let mut bits = 0_u64;
     let mut bit_count = 0_u32;
     loop {

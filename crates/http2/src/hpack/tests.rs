@@ -115,10 +115,10 @@ fn writes_what_it_reads() {
             encoder.encode(Some(StatusCode::OK), &answer, &mut block);
             assert_eq!(headers(&mut decoder, &block), pairs(&expected), "{table}");
             let mut short = Vec::new();
-            encoder.grpc_headers(&mut short);
+            encoder.write_grpc_headers(&mut short);
             assert_eq!(headers(&mut decoder, &short), pairs(&expected[..2]), "{table}");
             short.clear();
-            encoder.grpc_trailers(&mut short);
+            encoder.write_grpc_trailers(&mut short);
             let end = [("grpc-status", "0")];
             assert_eq!(headers(&mut decoder, &short), pairs(&end), "{table}");
             lengths.push(short.len());

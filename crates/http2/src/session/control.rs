@@ -1,6 +1,6 @@
 //! Handles the control frames: SETTINGS, PING and WINDOW_UPDATE.
 
-use super::{SHUTDOWN_PING, Session, Shutdown};
+use super::{SHUTDOWN_PING_PAYLOAD, Session, Shutdown};
 use crate::error::{Error, Reason};
 use crate::frame::{self, Frame, flag, kind};
 use crate::handler::Handler;
@@ -11,7 +11,7 @@ impl<H: Handler> Session<H> {
         if frame.stream != 0 {
             return Err(Error::protocol("SETTINGS with a stream"));
         }
-        if frame.has(flag::ACK) {
+        if frame.has_flag(flag::ACK) {
             return if frame.payload.is_empty() {
                 Ok(())
             } else {
@@ -22,14 +22,14 @@ impl<H: Handler> Session<H> {
         for setting in settings::parse(&frame)? {
             match setting {
                 Setting::HeaderTableSize(size) => self.writer.limit_header_table(size),
-                Setting::MaxFrameSize(size) => self.writer.set_frame_max(size),
+                Setting::MaxFrameSize(size) => self.writer.set_frame_size_max(size),
                 Setting::InitialWindowSize(window) => {
                     self.flow.set_initial_send_window(window);
                     self.has_new_initial_window = true;
                 }
             }
         }
-        self.writer.frame(kind::SETTINGS, flag::ACK, 0, &[]);
+        self.writer.write_frame(kind::SETTINGS, flag::ACK, 0, &[]);
         Ok(())
     }
 
@@ -57,14 +57,14 @@ impl<H: Handler> Session<H> {
         if frame.stream != 0 {
             return Err(Error::protocol("PING with a stream"));
         }
-        if frame.payload.len() != SHUTDOWN_PING.len() {
+        if frame.payload.len() != SHUTDOWN_PING_PAYLOAD.len() {
             return Err(Error::new(Reason::FrameSize, "PING must have 8 bytes"));
         }
-        if !frame.has(flag::ACK) {
-            self.writer.frame(kind::PING, flag::ACK, 0, frame.payload);
-        } else if self.shutdown == Shutdown::Announced && frame.payload == SHUTDOWN_PING {
+        if !frame.has_flag(flag::ACK) {
+            self.writer.write_frame(kind::PING, flag::ACK, 0, frame.payload);
+        } else if self.shutdown == Shutdown::Announced && frame.payload == SHUTDOWN_PING_PAYLOAD {
             self.shutdown = Shutdown::Final;
-            self.writer.go_away(self.last_stream_id, Reason::NoError, "");
+            self.writer.write_go_away(self.last_stream_id, Reason::NoError, "");
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Keeps a connection's buffers within the memory budget of the process, by *shedding* (aborting) streams.
 //!
 //! Before it buffers more, the connection [asks the handler](Handler::may_buffer), and ends the stream that
-//! does not fit. While memory is short, the process can also [reclaim](Handler::reclaimed) unsent responses
-//! and partial messages.
+//! does not fit. Under [memory pressure](Handler::wait_for_memory_pressure), it also ends the streams that
+//! hold unsent responses or partial messages for a stalled client.
 
 use std::task::Context;
 
@@ -10,19 +10,19 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::Session;
 use crate::error::Reason;
-use crate::handler::{Handler, Reclaim};
+use crate::handler::{Handler, MemoryPressureSignal};
 use crate::head::ClientKind;
-use crate::stream::{Reply, UNAVAILABLE};
+use crate::stream::{Reply, GRPC_STATUS_UNAVAILABLE};
 
 /// Number of streams that a connection may open even when memory is short.
 const GUARANTEED_STREAMS: usize = 16;
 /// A stream that buffers at most this many bytes does not count towards the memory budget, because aborting
 /// it would free too little.
-const UNCOUNTED_BYTES_MAX: usize = 4096;
+const BUDGET_EXEMPT_BYTES_MAX: usize = 4096;
 
 /// The memory that a connection holds.
 #[derive(Default)]
-pub(super) struct Footprint {
+pub(super) struct MemoryUsage {
     /// Total size of unsent responses and partial messages: the sum of the streams' `counted_bytes`.
     pub(super) buffered: usize,
     /// Request bytes that the handlers had not read when the streams were last polled.
@@ -30,69 +30,68 @@ pub(super) struct Footprint {
     /// True once a stream was aborted for lack of memory while more than [`GUARANTEED_STREAMS`] were open.
     /// From then on, the connection may not use the memory that is set aside for large unary calls.
     was_shed_with_many_streams: bool,
-    /// Resolves when the process needs the buffered memory. It is recreated whenever the client makes
-    /// progress, so only a stalled client loses streams.
-    reclaim: Option<Reclaim>,
+    /// Resolves when the process runs short of memory and this connection must free its buffers. The wait
+    /// restarts whenever the client makes progress, so only a stalled client has its streams aborted.
+    reclaim: Option<MemoryPressureSignal>,
 }
 
 impl<H: Handler> Session<H> {
-    /// Updates the connection's total of buffered bytes for the stream in `slot`. Returns false if that
-    /// stream has grown and the total exceeds the memory budget.
-    pub(super) fn update_footprint(&mut self, slot: u32) -> bool {
+    /// Recounts the bytes that the stream in `slot` buffers, and updates the connection's total. Returns
+    /// false if the stream's buffer has grown and the total exceeds the memory budget.
+    pub(super) fn recount_buffered_bytes(&mut self, slot: u32) -> bool {
         let Some((stream, _)) = self.streams.get(slot) else {
             return true;
         };
         let before = stream.counted_bytes;
-        let buffered = Some(stream.buffered_bytes()).filter(|bytes| *bytes > UNCOUNTED_BYTES_MAX);
+        let buffered = Some(stream.buffered_bytes()).filter(|bytes| *bytes > BUDGET_EXEMPT_BYTES_MAX);
         stream.counted_bytes = buffered.unwrap_or(0);
-        self.footprint.buffered = self.footprint.buffered - before + stream.counted_bytes;
-        self.footprint.reclaim = None;
+        self.memory_usage.buffered = self.memory_usage.buffered - before + stream.counted_bytes;
+        self.memory_usage.reclaim = None;
         let is_large = stream.is_large_unary_call();
-        stream.counted_bytes <= before || self.may_buffer(is_large, self.footprint.buffered)
+        stream.counted_bytes <= before || self.may_buffer(is_large, self.memory_usage.buffered)
     }
 
     fn may_buffer(&mut self, is_large: bool, bytes: usize) -> bool {
         let is_large = is_large
             && self.streams.len() <= GUARANTEED_STREAMS
-            && !self.footprint.was_shed_with_many_streams;
+            && !self.memory_usage.was_shed_with_many_streams;
         bytes <= self.options.fast_path_bytes_max || self.handler.may_buffer(is_large, bytes)
     }
 
-    /// Returns true if the unread request data fits the budget. That is always true while the connection has
-    /// few streams and their handlers read promptly, even if one socket read has just delivered a lot of
-    /// data.
-    pub(super) fn may_receive(&mut self) -> bool {
+    /// Returns true if the connection's unread request data fits the memory budget. The check is skipped for
+    /// a connection with few streams whose handlers read promptly, because its data is about to be consumed.
+    pub(super) fn may_buffer_request_data(&mut self) -> bool {
         let keeps_up = self.streams.len() <= GUARANTEED_STREAMS
-            && self.footprint.backlog <= GUARANTEED_STREAMS * self.options.fast_path_bytes_max;
-        keeps_up || self.may_buffer(true, self.flow.unread())
+            && self.memory_usage.backlog <= GUARANTEED_STREAMS * self.options.fast_path_bytes_max;
+        keeps_up || self.may_buffer(true, self.flow.unread_bytes())
     }
 
     /// Returns true if the open streams fit the budget, at an estimated `fast_path_bytes_max / 2` bytes each.
-    pub(super) fn may_open(&mut self) -> bool {
+    pub(super) fn may_open_stream(&mut self) -> bool {
         let streams = self.streams.len();
         if streams == GUARANTEED_STREAMS + 1 {
-            // Only a connection with few streams may use the memory that is set aside for large unary calls,
-            // so release this connection's reservations.
-            self.handler.release();
+            // The connection has just exceeded the number of streams up to which it may use the memory budget
+            // for large unary calls. Release the memory that it has reserved.
+            self.handler.release_reserved_memory();
         }
         streams <= GUARANTEED_STREAMS
             || self.may_buffer(false, streams * self.options.fast_path_bytes_max / 2)
     }
 
     /// Aborts the streams that buffer data for a stalled client, if the process needs their memory.
-    pub(crate) fn shed_if_memory_reclaimed(&mut self, context: &mut Context<'_>) {
-        let buffered = self.footprint.buffered;
-        self.footprint.backlog = self.flow.unread();
-        if buffered + self.footprint.backlog == 0 && self.streams.len() <= GUARANTEED_STREAMS {
-            self.handler.release();
+    pub(crate) fn shed_streams_under_pressure(&mut self, context: &mut Context<'_>) {
+        let buffered = self.memory_usage.buffered;
+        self.memory_usage.backlog = self.flow.unread_bytes();
+        if buffered + self.memory_usage.backlog == 0 && self.streams.len() <= GUARANTEED_STREAMS {
+            self.handler.release_reserved_memory();
         }
-        let reclaim = self.footprint.reclaim.take();
+        let reclaim = self.memory_usage.reclaim.take();
         if buffered == 0 {
             return;
         }
-        let mut reclaim = reclaim.unwrap_or_else(|| self.handler.reclaimed(buffered));
+        let mut reclaim = reclaim.unwrap_or_else(|| self.handler.wait_for_memory_pressure(buffered));
         if reclaim.as_mut().poll(context).is_pending() {
-            self.footprint.reclaim = Some(reclaim);
+            self.memory_usage.reclaim = Some(reclaim);
             return;
         }
         let holders = self.streams.all().filter(|(_, it)| it.counted_bytes > 0);
@@ -105,27 +104,27 @@ impl<H: Handler> Session<H> {
 
     /// Ends a stream to free its memory. A gRPC call gets the status Unavailable, so that watchers resume.
     pub(super) fn shed_stream(&mut self, slot: u32) {
-        self.handler.record_shed();
-        self.footprint.was_shed_with_many_streams |= self.streams.len() > GUARANTEED_STREAMS;
+        self.handler.record_aborted_stream();
+        self.memory_usage.was_shed_with_many_streams |= self.streams.len() > GUARANTEED_STREAMS;
         let Some((stream, _)) = self.streams.get(slot) else {
             return;
         };
         let has_sent_headers = matches!(stream.reply, Reply::Sending(_));
-        if stream.client_kind == ClientKind::Http || has_sent_headers && stream.needs_reset() {
+        if stream.client_kind == ClientKind::Http || has_sent_headers && stream.needs_reset_on_abort() {
             return self.reset_and_close(slot, Reason::EnhanceYourCalm);
         }
         let message =
             "this connection was buffering too much data while the member lacked memory: try again";
         let mut trailers = HeaderMap::new();
-        trailers.insert("grpc-status", HeaderValue::from_static(UNAVAILABLE));
+        trailers.insert("grpc-status", HeaderValue::from_static(GRPC_STATUS_UNAVAILABLE));
         trailers.insert("grpc-message", HeaderValue::from_static(message));
         if !has_sent_headers {
             trailers.insert("content-type", HeaderValue::from_static("application/grpc"));
         }
         let status = (!has_sent_headers).then_some(StatusCode::OK);
-        self.writer.headers(stream.id, status, &trailers, true);
+        self.writer.write_headers(stream.id, status, &trailers, true);
         if stream.is_request_complete() {
-            self.close(slot);
+            self.close_stream(slot);
         } else {
             self.reset_and_close(slot, Reason::NoError);
         }

@@ -28,7 +28,8 @@ const POLLS_PER_CLOCK_CHECK: u32 = 4;
 #[derive(Default)]
 pub(crate) struct TimeSlice {
     polls: u32,
-    /// `None` until the second poll, so that serving a single request never reads the clock.
+    /// When the time slice ends. `None` until the second stream poll, so that serving a single request never
+    /// reads the clock.
     end: Option<Instant>,
     pub(crate) is_over: bool,
 }
@@ -49,13 +50,13 @@ impl TimeSlice {
 impl<H: Handler> Session<H> {
     /// Shrinks the streams' receive windows if memory is short or too much request data is unread. Restores
     /// them once memory is available and all data is read.
-    pub(super) fn throttle(&mut self) {
+    pub(super) fn update_upload_throttling(&mut self) {
         let Some(unread_max) = self.options.throttle else {
             return;
         };
         let lacks_memory = self.handler.lacks_memory();
         match self.throttled_at {
-            None if lacks_memory || self.flow.unread() > unread_max => {
+            None if lacks_memory || self.flow.unread_bytes() > unread_max => {
                 // A request is buffered until it ends or exceeds `fast_path_bytes_max`. The window must be
                 // one byte larger than that, or a large request would stall before its handler starts.
                 let throttled_window = u32::try_from(self.options.fast_path_bytes_max + 1);
@@ -66,7 +67,7 @@ impl<H: Handler> Session<H> {
                 slots.into_iter().for_each(|it| self.streams.queue(it));
             }
             Some(at) if !lacks_memory && at.elapsed() >= THROTTLE_DURATION_MIN => {
-                if self.flow.unread() > 0
+                if self.flow.unread_bytes() > 0
                     || self.streams.all().any(|(_, stream)| Self::has_throttled_window(stream))
                 {
                     self.throttled_at = Some(Instant::now());
@@ -80,13 +81,13 @@ impl<H: Handler> Session<H> {
 
     /// Returns true for a streaming request whose receive window was shrunk and has not been restored.
     fn has_throttled_window(stream: &Stream<H>) -> bool {
-        matches!(stream.request, Request::Streaming(_)) && !stream.windows.is_restored()
+        matches!(stream.request, Request::Streaming(_)) && !stream.windows.is_unthrottled()
     }
 
     fn announce_initial_window(&mut self, window: u32) {
         self.flow.set_initial_receive_window(window);
         self.throttled_at = (window < STREAM_WINDOW).then(Instant::now);
         let payload = settings::initial_window_payload(window);
-        self.writer.frame(kind::SETTINGS, 0, 0, &payload);
+        self.writer.write_frame(kind::SETTINGS, 0, 0, &payload);
     }
 }

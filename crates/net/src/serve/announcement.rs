@@ -6,18 +6,18 @@ use super::{Listener, Protocols};
 
 /// The properties of a client listener that appear in its log lines.
 #[derive(Clone)]
-pub struct ClientListener {
+pub struct ListenerAnnouncement {
     protocols: Protocols,
     address: String,
     is_plain: bool,
     is_tls: bool,
 }
 
-impl ClientListener {
+impl ListenerAnnouncement {
     /// Collects the address and the TLS modes of `listener` for its log lines.
-    pub fn of(listener: &Listener, protocols: Protocols) -> ClientListener {
+    pub fn new(listener: &Listener, protocols: Protocols) -> ListenerAnnouncement {
         let address = listener.local_address();
-        ClientListener {
+        ListenerAnnouncement {
             protocols,
             address: address.map_or_else(|| listener.url().to_string(), |at| at.to_string()),
             is_plain: listener.is_plain(),
@@ -27,7 +27,7 @@ impl ClientListener {
 
     /// Logs one line for plaintext and one for TLS, if the listener serves them.
     pub fn emit(&self) {
-        let ClientListener { address, .. } = self;
+        let ListenerAnnouncement { address, .. } = self;
         let traffic = match self.protocols {
             Protocols::Both => "grpc+http",
             Protocols::GrpcOnly => "grpc",

@@ -28,8 +28,9 @@ impl TokioSocket for UnixStream {
     }
 }
 
-/// A socket that registers itself with whichever runtime polls it. Otherwise the previous thread would have
-/// to wake the new one for every request.
+/// A socket that registers itself with whichever Tokio runtime polls it. Without this, after a connection
+/// migrates to another thread, its old thread would still receive the I/O events and have to wake the new
+/// thread.
 pub(super) struct ClientSocket<S> {
     /// `None` if registering with a new runtime has failed.
     stream: Option<S>,

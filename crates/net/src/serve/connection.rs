@@ -24,19 +24,19 @@ use tracing::debug;
 use super::body::{BoxError, RequestBody};
 use super::greeting::{Protocol, detect_protocol};
 use super::http2::Handler;
-use super::pending::{Pending, Ticket};
+use super::pending::{PendingConnectionLimiter, PendingConnectionGuard};
 use super::rewind::Rewind;
 use super::services::{Protocols, Serve, Services};
-use super::stop::Stop;
+use super::stop::ShutdownSignals;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
-use crate::tls::{Client, CloseSignals, ReloadableTls};
+use crate::tls::{HandshakeOptions, CloseSignals, ReloadableTls};
 
 /// The receive window of an HTTP/2 connection, in bytes. Nothing is allocated for it. It is large so that a
 /// few slow streams, each with a 1 MiB window, cannot block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024 * 1024;
 /// Number of unread request bytes above which an HTTP/2 connection is throttled.
-const THROTTLE_BYTES: usize = 1024 * 1024;
+const UPLOAD_THROTTLE_THRESHOLD_BYTES: usize = 1024 * 1024;
 
 /// Time limit for the first request, as in etcd (`ReadHeaderTimeout`). If too many connections have sent
 /// nothing, the oldest are closed sooner.
@@ -44,7 +44,7 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// How long an idle HTTP/1 connection stays open after a graceful shutdown begins. HTTP/1 cannot announce a
 /// shutdown, so a request may already be in flight. That request is answered with `connection: close`.
-const LINGER: Duration = Duration::from_millis(300);
+const HTTP1_SHUTDOWN_GRACE: Duration = Duration::from_millis(300);
 
 /// The TLS settings of a listener.
 #[derive(Clone, Debug)]
@@ -77,9 +77,9 @@ pub struct Options {
     /// True if a connection counts towards `pending_max` until its first request, and not only until its
     /// first bytes.
     pub pending_until_request: bool,
-    /// Semaphore permits for connections that only this port may use. When they run out, the port uses the
-    /// permits that all ports share.
-    pub reserved: Option<limits::Connections>,
+    /// Connection slots (semaphore permits) that are reserved for this port. When they are all in use, the
+    /// port takes slots from the limit that it shares with other ports.
+    pub reserved: Option<limits::ConnectionPermits>,
     /// Time limit for the headers of the first HTTP/1 request. Later requests have no limit, because clients
     /// keep idle connections open for a long time.
     pub head_timeout: Duration,
@@ -99,7 +99,7 @@ impl Options {
     pub fn for_peers(self) -> Options {
         Options {
             budget: None,
-            pending_max: limits::PEERS_PENDING,
+            pending_max: limits::PENDING_PEER_CONNECTIONS_MAX,
             allows_large_frames: true,
             pending_until_request: true,
             ..self
@@ -109,23 +109,23 @@ impl Options {
     /// Adds the limits of the metrics port.
     pub fn for_metrics(self) -> Options {
         Options {
-            pending_max: limits::METRICS_PENDING,
+            pending_max: limits::PENDING_METRICS_CONNECTIONS_MAX,
             pending_until_request: true,
-            reserved: Some(limits::metrics_connections()),
+            reserved: Some(limits::metrics_connection_permits()),
             ..self
         }
     }
 
     /// Returns true if HTTP/2 connections must wait, because the member is starting and does not serve
     /// clients.
-    fn delays_http2(&self) -> bool {
+    fn must_delay_http2(&self) -> bool {
         self.startup_gate.as_ref().is_some_and(|startup_gate| !startup_gate.is_open())
     }
 
-    /// Returns `ticket`, which counts a connection towards `pending_max`, if the connection must count until
-    /// its first request. Otherwise drops the ticket.
-    fn ticket_until_request(&self, ticket: Ticket) -> Option<Ticket> {
-        self.pending_until_request.then_some(ticket)
+    /// Returns the guard if this port counts a connection as pending until its first request. Otherwise drops
+    /// the guard, which stops counting the connection towards `pending_max`.
+    fn keep_guard_until_request(&self, pending_guard: PendingConnectionGuard) -> Option<PendingConnectionGuard> {
+        self.pending_until_request.then_some(pending_guard)
     }
 }
 
@@ -158,7 +158,7 @@ pub(super) struct ListenerContext {
     pub(super) plain: bool,
     /// True if the listener has a URL with TLS.
     pub(super) tls: bool,
-    pub(super) pending: Arc<Pending>,
+    pub(super) pending: Arc<PendingConnectionLimiter>,
 }
 
 /// Serves the connection from `address` until either side ends it.
@@ -167,11 +167,11 @@ pub(super) async fn run<G: Serve, H: Serve>(
     address: Option<SocketAddr>,
     services: Services<G, H>,
     listener: &ListenerContext,
-    stop: &Stop,
+    stop: &ShutdownSignals,
 ) {
     let options = &listener.options;
-    let ticket = listener.pending.enter();
-    let greeting = detect_protocol(&mut stream, options.first_bytes_timeout, stop, &ticket).await;
+    let pending_guard = listener.pending.register();
+    let greeting = detect_protocol(&mut stream, options.first_bytes_timeout, stop, &pending_guard).await;
     let Some((protocol, first_bytes)) = greeting else {
         return;
     };
@@ -180,15 +180,15 @@ pub(super) async fn run<G: Serve, H: Serve>(
         (Protocol::Tls, Some(listener_tls)) => {
             // Boxed, so that the futures of plaintext connections need no space for the TLS state.
             let stream: Box<dyn Connection> = Box::new(Rewind::new(first_bytes, stream));
-            let handshake = Handshake { listener_tls, options, address, ticket };
+            let handshake = Handshake { listener_tls, options, address, pending_guard };
             Box::pin(handshake.run(stream, services, stop)).await;
         }
         (Protocol::Tls, None) => {
-            drop(ticket);
+            drop(pending_guard);
             refusal::refuse_tls_on_plaintext_port(&mut stream, address).await;
         }
         (Protocol::Http1 | Protocol::Http2, Some(listener_tls)) if !listener.plain => {
-            drop(ticket);
+            drop(pending_guard);
             refusal::refuse_plaintext_on_tls_port(
                 &mut stream,
                 protocol,
@@ -202,7 +202,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
                 stream: Rewind::new(first_bytes, stream),
                 protocol,
                 peer: PeerInfo::for_new_connection(address),
-                ticket: options.ticket_until_request(ticket),
+                pending_guard: options.keep_guard_until_request(pending_guard),
                 stop: stop.child(),
             };
             connection.serve(services, options).await;
@@ -215,7 +215,7 @@ struct Handshake<'a> {
     listener_tls: &'a ListenerTls,
     options: &'a Options,
     address: Option<SocketAddr>,
-    ticket: Ticket,
+    pending_guard: PendingConnectionGuard,
 }
 
 impl Handshake<'_> {
@@ -224,22 +224,22 @@ impl Handshake<'_> {
         self,
         stream: Box<dyn Connection>,
         services: Services<G, H>,
-        stop: &Stop,
+        stop: &ShutdownSignals,
     ) {
-        let Handshake { listener_tls, options, address, ticket } = self;
+        let Handshake { listener_tls, options, address, pending_guard } = self;
         let port_tls = &listener_tls.port_tls;
-        let Stop { drain, cut } = stop.child();
+        let ShutdownSignals { drain, cut } = stop.child();
         let closing = CloseSignals { drain, cut };
-        let client = Client {
+        let client = HandshakeOptions {
             from: address,
             check_san: listener_tls.check_client_san,
-            prefers_http1: options.delays_http2(),
+            prefers_http1: options.must_delay_http2(),
         };
         let handshake = port_tls.accept(stream, client, closing);
         let outcome = tokio::select! {
             outcome = tokio::time::timeout(options.handshake_timeout, handshake) => outcome,
             () = stop.drain.cancelled() => return,
-            () = ticket.evicted() => {
+            () = pending_guard.wait_for_eviction() => {
                 let error = "too many TLS handshakes in progress: closed the oldest";
                 return refusal::log_slow_handshake(address, port_tls, error);
             }
@@ -247,7 +247,7 @@ impl Handshake<'_> {
         let mut accepted = match outcome {
             Ok(Ok(accepted)) => accepted,
             Ok(Err(rejected)) => {
-                drop(ticket);
+                drop(pending_guard);
                 return refusal::refuse_failed_handshake(rejected, address, port_tls).await;
             }
             Err(_) => {
@@ -256,9 +256,9 @@ impl Handshake<'_> {
             }
         };
         let stop =
-            Stop { drain: accepted.closing.drain.clone(), cut: accepted.closing.cut.clone() };
+            ShutdownSignals { drain: accepted.closing.drain.clone(), cut: accepted.closing.cut.clone() };
         let limit = options.first_bytes_timeout;
-        let greeting = detect_protocol(&mut accepted.stream, limit, &stop, &ticket).await;
+        let greeting = detect_protocol(&mut accepted.stream, limit, &stop, &pending_guard).await;
         let Some((protocol, first_bytes)) = greeting else {
             return;
         };
@@ -272,7 +272,7 @@ impl Handshake<'_> {
                 tls: true,
                 ..PeerInfo::for_new_connection(address)
             },
-            ticket: options.ticket_until_request(ticket),
+            pending_guard: options.keep_guard_until_request(pending_guard),
             stop,
         };
         connection.serve(services, options).await;
@@ -286,10 +286,10 @@ struct SniffedConnection<S> {
     stream: S,
     protocol: Protocol,
     peer: PeerInfo,
-    /// Counts the connection towards the limit on connections without a request. `None` if the port stops
-    /// counting at the first bytes.
-    ticket: Option<Ticket>,
-    stop: Stop,
+    /// Counts this connection towards `pending_max` until its first request. `None` on a port that counts
+    /// connections only until their first bytes arrive.
+    pending_guard: Option<PendingConnectionGuard>,
+    stop: ShutdownSignals,
 }
 
 impl<S: Connection> SniffedConnection<S> {
@@ -307,7 +307,7 @@ impl<S: Connection> SniffedConnection<S> {
                 "connection closed: this port does not serve the client's protocol"
             );
         }
-        if protocol == Protocol::Http2 && !wait_until_open(options, &self.stop).await {
+        if protocol == Protocol::Http2 && !wait_for_startup_gate(options, &self.stop).await {
             return;
         }
         let result = match protocol {
@@ -318,7 +318,7 @@ impl<S: Connection> SniffedConnection<S> {
                     stream: Box::new(self.stream),
                     protocol,
                     peer: self.peer,
-                    ticket: self.ticket,
+                    pending_guard: self.pending_guard,
                     stop: self.stop,
                 };
                 connection.serve_http1(services, options).await
@@ -334,14 +334,14 @@ impl<S: Connection> SniffedConnection<S> {
         services: Services<G, H>,
         options: &Options,
     ) -> Result<(), BoxError> {
-        let evicted = evicted(self.ticket.as_ref());
+        let evicted = wait_for_eviction(self.pending_guard.as_ref());
         let handler = Handler {
             services,
             protocols: options.protocols,
             peer: self.peer,
             budget: options.budget.clone(),
             buffers: [None, None],
-            ticket: Cell::new(self.ticket),
+            pending_guard: Cell::new(self.pending_guard),
         };
         let http2_options = kvd_http2::Options {
             streams_max: options.max_concurrent_streams,
@@ -351,11 +351,11 @@ impl<S: Connection> SniffedConnection<S> {
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
             fast_path_bytes_max: kvd_member::limits::SHORT_REQUEST_BYTES,
-            throttle: options.budget.is_some().then_some(THROTTLE_BYTES),
+            throttle: options.budget.is_some().then_some(UPLOAD_THROTTLE_THRESHOLD_BYTES),
         };
         let mut connection = kvd_http2::Connection::new(self.stream, handler, http2_options);
-        let Stop { drain, cut } = &self.stop;
-        let served = until_stopped(
+        let ShutdownSignals { drain, cut } = &self.stop;
+        let served = serve_until_closed(
             Pin::new(&mut connection),
             drain.cancelled(),
             cut,
@@ -373,17 +373,17 @@ impl SniffedConnection<Box<dyn Connection>> {
         services: Services<G, H>,
         options: &Options,
     ) -> Result<(), BoxError> {
-        let SniffedConnection { stream, peer, ticket, stop, .. } = self;
+        let SniffedConnection { stream, peer, pending_guard, stop, .. } = self;
         let protocols = options.protocols;
         let (first_request, request_arrived) = oneshot::channel::<()>();
-        let evicted = evicted(ticket.as_ref());
+        let evicted = wait_for_eviction(pending_guard.as_ref());
         let no_request = async {
             tokio::select! {
                 () = evicted => {}
                 () = first_request_timeout(options.head_timeout, request_arrived) => {}
             }
         };
-        let released_on_request = Cell::new(Some((ticket, first_request)));
+        let released_on_request = Cell::new(Some((pending_guard, first_request)));
         let (hangup_sender, hangup_signal) = HangupSignal::new();
         let drain = stop.drain.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
@@ -409,9 +409,9 @@ impl SniffedConnection<Box<dyn Connection>> {
         });
         let drained = async {
             stop.drain.cancelled().await;
-            tokio::time::sleep(LINGER).await;
+            tokio::time::sleep(HTTP1_SHUTDOWN_GRACE).await;
         };
-        until_stopped(
+        serve_until_closed(
             Pin::new(&mut connection),
             drained,
             &stop.cut,
@@ -425,7 +425,7 @@ impl SniffedConnection<Box<dyn Connection>> {
 }
 
 /// Waits until the starting member serves clients. Returns false if the connection begins to shut down first.
-async fn wait_until_open(options: &Options, stop: &Stop) -> bool {
+async fn wait_for_startup_gate(options: &Options, stop: &ShutdownSignals) -> bool {
     let Some(startup_gate) = &options.startup_gate else {
         return true;
     };
@@ -436,10 +436,10 @@ async fn wait_until_open(options: &Options, stop: &Stop) -> bool {
     }
 }
 
-/// Polls `connection` until it closes, or until `no_request` reports that it has sent no request in time.
-/// Once `drained` resolves, calls `shut_down` and keeps polling until the connection closes or `cut` is
-/// cancelled.
-async fn until_stopped<C, E>(
+/// Runs `connection` until it closes. Three signals can end it early: `no_request` (the client sent no
+/// request in time) drops it, `drained` starts a graceful shutdown by calling `shut_down`, and `cut` aborts
+/// that shutdown.
+async fn serve_until_closed<C, E>(
     mut connection: Pin<&mut C>,
     drained: impl Future<Output = ()>,
     cut: &CancellationToken,
@@ -475,9 +475,9 @@ async fn first_request_timeout(limit: Duration, request_arrived: oneshot::Receiv
 }
 
 /// Resolves when this connection, which has sent no request, must close to make room for a newer one. Never
-/// resolves if `ticket` is `None`.
-fn evicted(ticket: Option<&Ticket>) -> impl Future<Output = ()> + use<> {
-    let eviction = ticket.map(Ticket::eviction);
+/// resolves if `pending_guard` is `None`.
+fn wait_for_eviction(pending_guard: Option<&PendingConnectionGuard>) -> impl Future<Output = ()> + use<> {
+    let eviction = pending_guard.map(PendingConnectionGuard::eviction_token);
     async move {
         match eviction {
             Some(eviction) => eviction.cancelled().await,

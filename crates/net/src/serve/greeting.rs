@@ -7,8 +7,8 @@ use kvd_http2::PREFACE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tracing::debug;
 
-use super::pending::Ticket;
-use super::stop::Stop;
+use super::pending::PendingConnectionGuard;
+use super::stop::ShutdownSignals;
 
 /// The first two bytes of a TLS handshake record: its content type and major version (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
@@ -27,13 +27,13 @@ pub(super) enum Protocol {
 pub(super) async fn detect_protocol(
     stream: &mut (impl AsyncRead + Unpin),
     limit: Duration,
-    stop: &Stop,
-    ticket: &Ticket,
+    stop: &ShutdownSignals,
+    pending_guard: &PendingConnectionGuard,
 ) -> Option<(Protocol, Bytes)> {
     let sniffed = tokio::select! {
         sniffed = tokio::time::timeout(limit, read_protocol_prefix(stream)) => sniffed,
         () = stop.drain.cancelled() => return None,
-        () = ticket.evicted() => {
+        () = pending_guard.wait_for_eviction() => {
             debug!("connection closed to make room for newer ones: it sent no data");
             return None;
         }

@@ -2,11 +2,11 @@
 //!
 //! A client may half-close its connection after the request and wait for the response, as `nc -N` does. hyper
 //! can allow that, but then reads only when it expects a request, and so never notices a client that has
-//! gone. [`HangupConnection`] reads while hyper does not, and reports end of file as
+//! gone. [`HangupDetectingConnection`] reads while hyper does not, and reports end of file as
 //! [`HangupSignal`](kvd_api::hangup::HangupSignal).
 //!
 //! hyper's future completes when a connection is upgraded to a WebSocket, so
-//! [`HangupConnection::wait_for_websocket`] waits for the stream itself to close.
+//! [`HangupDetectingConnection::wait_for_websocket`] waits for the stream itself to close.
 
 use std::future::Future;
 use std::io;
@@ -24,7 +24,7 @@ const READ_AHEAD_MAX: usize = 512;
 
 /// The stream, with the bytes that were read ahead.
 #[derive(Debug)]
-struct Input<S> {
+struct ReadAheadStream<S> {
     stream: S,
     /// Bytes that were read before hyper asked for them.
     ahead: BytesMut,
@@ -36,7 +36,7 @@ struct Input<S> {
     reader: Waker,
 }
 
-impl<S: AsyncRead + Unpin> Input<S> {
+impl<S: AsyncRead + Unpin> ReadAheadStream<S> {
     /// Reads ahead if hyper is not reading. Returns true if this read reached end of file.
     ///
     /// Fails if the connection is broken.
@@ -57,15 +57,15 @@ impl<S: AsyncRead + Unpin> Input<S> {
 
 /// The stream that hyper reads and writes.
 #[derive(Debug)]
-pub(super) struct HangupStream<S> {
-    input: Arc<Mutex<Input<S>>>,
-    /// Dropping this tells the [`HangupConnection`] that the stream has closed.
+pub(super) struct HangupDetectingStream<S> {
+    input: Arc<Mutex<ReadAheadStream<S>>>,
+    /// Dropping this tells the [`HangupDetectingConnection`] that the stream has closed.
     _open: oneshot::Sender<()>,
 }
 
-/// Wraps hyper's connection future, and watches its [`HangupStream`] for end of file.
-pub(super) struct HangupConnection<S, C> {
-    input: Arc<Mutex<Input<S>>>,
+/// Wraps hyper's connection future, and watches its [`HangupDetectingStream`] for end of file.
+pub(super) struct HangupDetectingConnection<S, C> {
+    input: Arc<Mutex<ReadAheadStream<S>>>,
     connection: Pin<Box<C>>,
     hung_up: watch::Sender<bool>,
     closed: oneshot::Receiver<()>,
@@ -76,9 +76,9 @@ pub(super) struct HangupConnection<S, C> {
 pub(super) fn with_hangup_detection<S, C>(
     stream: S,
     hung_up: watch::Sender<bool>,
-    connect: impl FnOnce(HangupStream<S>) -> C,
-) -> HangupConnection<S, C> {
-    let input = Arc::new(Mutex::new(Input {
+    connect: impl FnOnce(HangupDetectingStream<S>) -> C,
+) -> HangupDetectingConnection<S, C> {
+    let input = Arc::new(Mutex::new(ReadAheadStream {
         stream,
         ahead: BytesMut::new(),
         is_hyper_reading: false,
@@ -86,11 +86,11 @@ pub(super) fn with_hangup_detection<S, C>(
         reader: Waker::noop().clone(),
     }));
     let (open, closed) = oneshot::channel();
-    let hangup_stream = HangupStream { input: Arc::clone(&input), _open: open };
-    HangupConnection { input, connection: Box::pin(connect(hangup_stream)), hung_up, closed }
+    let hangup_stream = HangupDetectingStream { input: Arc::clone(&input), _open: open };
+    HangupDetectingConnection { input, connection: Box::pin(connect(hangup_stream)), hung_up, closed }
 }
 
-impl<S, C> HangupConnection<S, C> {
+impl<S, C> HangupDetectingConnection<S, C> {
     pub(super) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
@@ -98,7 +98,7 @@ impl<S, C> HangupConnection<S, C> {
     /// If the connection was upgraded to a WebSocket, waits until that closes. If `cut` resolves first, makes
     /// the WebSocket's reader see end of file.
     pub(super) async fn wait_for_websocket(self, cut: impl Future<Output = ()>) {
-        let HangupConnection { input, connection, closed, .. } = self;
+        let HangupDetectingConnection { input, connection, closed, .. } = self;
         drop(connection);
         tokio::select! {
             // The sender is dropped with the stream and never sends.
@@ -112,7 +112,7 @@ impl<S, C> HangupConnection<S, C> {
     }
 }
 
-impl<S, C, E> Future for HangupConnection<S, C>
+impl<S, C, E> Future for HangupDetectingConnection<S, C>
 where
     S: AsyncRead + Unpin,
     C: Future<Output = Result<(), E>>,
@@ -138,7 +138,7 @@ where
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HangupStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HangupDetectingStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -162,7 +162,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HangupStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HangupStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for HangupDetectingStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

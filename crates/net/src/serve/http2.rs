@@ -19,7 +19,7 @@ use kvd_member::admission::refusal::Overload;
 use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;
-use super::pending::Ticket;
+use super::pending::PendingConnectionGuard;
 use super::services::{FastPathCall, FastPathCallFuture, Protocols, Reply, Serve, Services};
 
 /// Connects one HTTP/2 connection to the listener's services and to the memory budget.
@@ -32,14 +32,14 @@ pub(super) struct Handler<G, H> {
     /// all other calls. They exist only while the connection buffers data.
     pub(super) buffers: [Option<Buffers>; 2],
     /// Counts the connection towards the limit on connections without a request. The first request drops it.
-    pub(super) ticket: Cell<Option<Ticket>>,
+    pub(super) pending_guard: Cell<Option<PendingConnectionGuard>>,
 }
 
 impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     type Route = FastPathCall;
     type FastPathFuture =
         Map<FastPathCallFuture, fn(FastPathResponse<GrpcBody>) -> FastPathResponse<Self::Body>>;
-    type Reply = Infallible<Reply<G, H>>;
+    type Reply = UnwrapInfallible<Reply<G, H>>;
     type Body = Either<GrpcBody, H::Body>;
 
     fn route(&self, head: &Request<()>) -> Option<FastPathCall> {
@@ -47,7 +47,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     }
 
     fn call_fast_path(&self, call: &FastPathCall, message: Bytes) -> Self::FastPathFuture {
-        drop(self.ticket.take());
+        drop(self.pending_guard.take());
         call(&self.peer, message).map(|answer| match answer {
             FastPathResponse::Message(message) => FastPathResponse::Message(message),
             FastPathResponse::Response(response) => {
@@ -57,13 +57,13 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     }
 
     fn call(&self, request: Request<kvd_http2::Body>) -> Self::Reply {
-        drop(self.ticket.take());
+        drop(self.pending_guard.take());
         let mut request = request.map(RequestBody::Http2);
         request.extensions_mut().insert(self.peer.clone());
-        Infallible(self.services.serve(self.protocols, request))
+        UnwrapInfallible(self.services.serve(self.protocols, request))
     }
 
-    fn reclaimed(&self, bytes: usize) -> kvd_http2::Reclaim {
+    fn wait_for_memory_pressure(&self, bytes: usize) -> kvd_http2::MemoryPressureSignal {
         let Some(budget) = &self.budget else {
             return Box::pin(std::future::pending());
         };
@@ -84,19 +84,19 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
             .may_hold(bytes as u64)
     }
 
-    fn release(&mut self) {
+    fn release_reserved_memory(&mut self) {
         self.buffers = [None, None];
     }
 
-    fn record_shed(&self) {
+    fn record_aborted_stream(&self) {
         Overload::Streams.record();
     }
 }
 
 /// Unwraps the result of a future that cannot fail.
-pub(super) struct Infallible<F>(F);
+pub(super) struct UnwrapInfallible<F>(F);
 
-impl<F, T> Future for Infallible<F>
+impl<F, T> Future for UnwrapInfallible<F>
 where
     F: Future<Output = Result<T, std::convert::Infallible>> + Unpin,
 {

@@ -6,26 +6,27 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 
 /// Maximum number of peer connections. They do not count towards the limit for clients.
-const PEER_CONNECTIONS: usize = 64;
+const PEER_CONNECTIONS_MAX: usize = 64;
 /// Default limit on a port's pending connections, which have sent no data or are in a TLS handshake. A newer
-/// one evicts the oldest. The client port may allow [more](clients_pending).
+/// one evicts the oldest. The client port may allow [more](pending_client_connections_max).
 pub const PENDING_CONNECTIONS_MAX: usize = 1024;
-/// Limit on the peer port's connections that have sent no request. The other half of the port's connections
-/// stays available to members.
-pub const PEERS_PENDING: usize = PEER_CONNECTIONS / 2;
+/// Maximum number of connections to the peer port that have sent no request. It is half of the port's limit,
+/// so that silent connections cannot lock out the members.
+pub const PENDING_PEER_CONNECTIONS_MAX: usize = PEER_CONNECTIONS_MAX / 2;
 /// Number of connections that are reserved for the metrics port, so that probes are answered even if clients
 /// use all others.
-const METRICS_CONNECTIONS: usize = 32;
-/// Limit on the metrics port's connections that have sent no request. The rest of the port's connections
-/// stays available to probes.
-pub const METRICS_PENDING: usize = 24;
-/// The client port allows one connection that is silent or in a TLS handshake per this many bytes of the
-/// memory limit. An unfinished handshake can hold 80 KiB, and requires no login.
+const RESERVED_METRICS_CONNECTIONS: usize = 32;
+/// Maximum number of connections to the metrics port that have sent no request. It is below the port's
+/// reserved connections, so that silent connections cannot lock out health probes.
+pub const PENDING_METRICS_CONNECTIONS_MAX: usize = 24;
+/// The client port allows `memory limit / this value` connections that are silent or in a TLS handshake. They
+/// need a limit because anyone can start a handshake, and each can hold 80 KiB.
 const BYTES_PER_PENDING_CONNECTION: u64 = 512 << 10;
-/// Descriptors that clients cannot use: 150 for logs, a small store and [`METRICS_CONNECTIONS`] (as etcd's
-/// `reservedInternalFDNum`), plus those for peers.
-const RESERVED_DESCRIPTORS: u64 = 150 + PEER_CONNECTIONS as u64;
-/// An eighth of the remaining descriptors, but at most this many, is left for the store's segment files.
+/// File descriptors that are not available for client connections: one per peer connection, plus 150 for
+/// logs, store files and metrics connections (like etcd's `reservedInternalFDNum`).
+const RESERVED_DESCRIPTORS: u64 = 150 + PEER_CONNECTIONS_MAX as u64;
+/// Maximum number of file descriptors that are set aside for the store's segment files. Up to this limit, the
+/// store gets 1/8 of the descriptors that are not reserved.
 const SEGMENT_DESCRIPTORS_MAX: u64 = 16_384;
 
 /// The error for a file descriptor limit that leaves none for clients.
@@ -39,13 +40,13 @@ pub struct FileLimitTooLow {
 }
 
 /// One permit for each connection that may be open.
-pub type Connections = Arc<Semaphore>;
+pub type ConnectionPermits = Arc<Semaphore>;
 
 /// Raises the soft file descriptor limit as far as possible, and returns a permit for each client connection
 /// that it allows.
 ///
 /// Fails if the limit leaves nothing for connections.
-pub fn connections() -> Result<Connections, FileLimitTooLow> {
+pub fn client_connection_permits() -> Result<ConnectionPermits, FileLimitTooLow> {
     let limit = kvd_os::raise_open_files_limit();
     let available = limit
         .checked_sub(RESERVED_DESCRIPTORS)
@@ -59,18 +60,18 @@ pub fn connections() -> Result<Connections, FileLimitTooLow> {
 
 /// Returns how many client connections may be silent or in a TLS handshake at once. The limit is generous
 /// because all clients reconnect together after a restart, and a handshake that is dropped must be repeated.
-pub fn clients_pending(connections: &Connections, memory_limit: u64) -> usize {
+pub fn pending_client_connections_max(connections: &ConnectionPermits, memory_limit: u64) -> usize {
     let by_memory =
         usize::try_from(memory_limit / BYTES_PER_PENDING_CONNECTION).unwrap_or(usize::MAX);
     by_memory.min(connections.available_permits() / 2).max(PENDING_CONNECTIONS_MAX)
 }
 
 /// Returns the permits for peer connections.
-pub fn peer_connections() -> Connections {
-    Arc::new(Semaphore::new(PEER_CONNECTIONS))
+pub fn peer_connection_permits() -> ConnectionPermits {
+    Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX))
 }
 
 /// Returns the permits that are reserved for the metrics port.
-pub fn metrics_connections() -> Connections {
-    Arc::new(Semaphore::new(METRICS_CONNECTIONS))
+pub fn metrics_connection_permits() -> ConnectionPermits {
+    Arc::new(Semaphore::new(RESERVED_METRICS_CONNECTIONS))
 }

@@ -77,13 +77,13 @@ impl Listener {
     ///
     /// Fails with a [`BindError`] that names the URL and what to do.
     pub fn bind(url: &Url, flag: &'static str, reuse_port: bool) -> Result<Listener, BindError> {
-        Listener::bind_among(url, &[], flag, reuse_port)
+        Listener::bind_avoiding_conflicts(url, &[], flag, reuse_port)
     }
 
     /// Like [`Listener::bind`], but avoids conflicts with the listen URLs in `others`. A wildcard address
     /// normally accepts both IPv4 and IPv6. It accepts only its own IP version if one of `others` uses the
     /// same port with the other version.
-    pub fn bind_among(
+    pub fn bind_avoiding_conflicts(
         url: &Url,
         others: &[&Url],
         flag: &'static str,
@@ -111,7 +111,7 @@ impl Listener {
         let result = if url.scheme().is_unix() {
             Path::new(&url.socket_path()).with_file_name(".").metadata().map(drop)
         } else {
-            address_of(url).and_then(|mut address| {
+            resolve_url(url).and_then(|mut address| {
                 if address.ip().is_unspecified() {
                     return Ok(());
                 }
@@ -174,9 +174,9 @@ impl Listener {
 }
 
 fn bind_tcp(url: &Url, others: &[&Url], reuse_port: bool) -> io::Result<BoundSocket> {
-    let address = address_of(url)?;
+    let address = resolve_url(url)?;
     let port = address.port();
-    let mut others = others.iter().filter_map(|other| address_of(other).ok());
+    let mut others = others.iter().filter_map(|other| resolve_url(other).ok());
     let is_port_shared =
         port != 0 && others.any(|it| it.port() == port && it.is_ipv4() != address.is_ipv4());
     if !address.ip().is_unspecified() || is_port_shared {
@@ -216,7 +216,7 @@ fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bo
 
 /// Resolves a URL to a socket address. If a name such as `localhost` has several, it prefers IPv4, as Go
 /// does.
-pub fn address_of(url: &Url) -> io::Result<SocketAddr> {
+pub fn resolve_url(url: &Url) -> io::Result<SocketAddr> {
     let (host, port) = url
         .host_and_port()
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no host and port"))?;

@@ -37,7 +37,7 @@ struct ThreadCounters {
 }
 
 /// The load of the threads that serve requests.
-pub(super) struct Load {
+pub(super) struct CpuLoadMonitor {
     is_low: AtomicBool,
     start: Instant,
     /// When the current measurement of the process's CPU usage began, in nanoseconds after `start`.
@@ -46,9 +46,9 @@ pub(super) struct Load {
     cpu_time: AtomicU64,
 }
 
-impl Load {
-    pub(super) fn new() -> Load {
-        Load {
+impl CpuLoadMonitor {
+    pub(super) fn new() -> CpuLoadMonitor {
+        CpuLoadMonitor {
             is_low: AtomicBool::new(true),
             start: Instant::now(),
             sampled_at: AtomicU64::new(0),
@@ -73,7 +73,7 @@ impl Load {
 
     /// Measures the calling thread's CPU usage, and marks the load as high if the thread is overworked. The
     /// caller must be on the consensus (Raft) thread, which runs `runtime`.
-    pub(super) fn observe(&self, runtime: &Handle, at: Instant) {
+    pub(super) fn sample_thread_usage(&self, runtime: &Handle, at: Instant) {
         let before = SAMPLE_START.get();
         if before.is_some_and(|before| at - before.at < THREAD_SAMPLE_INTERVAL) {
             return;

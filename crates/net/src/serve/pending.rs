@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A port's pending connections: those that are in a TLS handshake or have sent no request.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingConnectionLimiter {
     capacity: usize,
     waiting: Mutex<PendingConnections>,
 }
@@ -20,54 +20,54 @@ pub(super) struct Pending {
 #[derive(Debug, Default)]
 struct PendingConnections {
     next: u64,
-    tickets: BTreeMap<u64, CancellationToken>,
+    evictions: BTreeMap<u64, CancellationToken>,
 }
 
 /// A guard that counts one connection towards the limit on connections without a request, until it is
 /// dropped.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(super) struct PendingConnectionGuard {
     number: u64,
     eviction: CancellationToken,
-    pending: Arc<Pending>,
+    pending: Arc<PendingConnectionLimiter>,
 }
 
-impl Pending {
-    pub(super) fn new(capacity: usize) -> Arc<Pending> {
-        Arc::new(Pending { capacity: capacity.max(1), waiting: Mutex::default() })
+impl PendingConnectionLimiter {
+    pub(super) fn new(capacity: usize) -> Arc<PendingConnectionLimiter> {
+        Arc::new(PendingConnectionLimiter { capacity: capacity.max(1), waiting: Mutex::default() })
     }
 
     /// Registers a new connection that has sent nothing. If there are too many, tells the oldest to close.
-    pub(super) fn enter(self: &Arc<Self>) -> Ticket {
+    pub(super) fn register(self: &Arc<Self>) -> PendingConnectionGuard {
         let eviction = CancellationToken::new();
         let mut waiting = self.waiting.lock();
         waiting.next += 1;
         let number = waiting.next;
-        waiting.tickets.insert(number, eviction.clone());
-        if waiting.tickets.len() > self.capacity
-            && let Some((_, oldest)) = waiting.tickets.pop_first()
+        waiting.evictions.insert(number, eviction.clone());
+        if waiting.evictions.len() > self.capacity
+            && let Some((_, oldest)) = waiting.evictions.pop_first()
         {
             oldest.cancel();
         }
-        Ticket { number, eviction, pending: Arc::clone(self) }
+        PendingConnectionGuard { number, eviction, pending: Arc::clone(self) }
     }
 }
 
-impl Ticket {
+impl PendingConnectionGuard {
     /// Returns the token that is cancelled when this connection must close to make room for a newer one.
-    pub(super) fn eviction(&self) -> CancellationToken {
+    pub(super) fn eviction_token(&self) -> CancellationToken {
         self.eviction.clone()
     }
 
     /// Resolves when this connection must close to make room for a newer one.
-    pub(super) async fn evicted(&self) {
+    pub(super) async fn wait_for_eviction(&self) {
         self.eviction.cancelled().await;
     }
 }
 
-impl Drop for Ticket {
+impl Drop for PendingConnectionGuard {
     fn drop(&mut self) {
-        self.pending.waiting.lock().tickets.remove(&self.number);
+        self.pending.waiting.lock().evictions.remove(&self.number);
     }
 }
 
@@ -77,16 +77,16 @@ mod tests {
 
     #[test]
     fn the_oldest_is_evicted_at_capacity() {
-        let pending = Pending::new(2);
-        let first = pending.enter();
-        let second = pending.enter();
+        let pending = PendingConnectionLimiter::new(2);
+        let first = pending.register();
+        let second = pending.register();
         drop(second);
-        let third = pending.enter();
+        let third = pending.register();
         assert!(!first.eviction.is_cancelled());
-        let fourth = pending.enter();
+        let fourth = pending.register();
         assert!(first.eviction.is_cancelled());
         assert!(!third.eviction.is_cancelled() && !fourth.eviction.is_cancelled());
         drop((first, third, fourth));
-        assert!(pending.waiting.lock().tickets.is_empty());
+        assert!(pending.waiting.lock().evictions.is_empty());
     }
 }

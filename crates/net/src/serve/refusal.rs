@@ -9,13 +9,13 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::greeting::Protocol;
-use crate::tls::{Rejected, ReloadableTls};
+use crate::tls::{RejectedConnection, ReloadableTls};
 
 /// How long the server discards a refused client's input. Closing a socket with unread bytes resets the
 /// connection, and the client may then lose the response.
-const LINGER: Duration = Duration::from_secs(1);
+const CLOSE_LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of a refused client's bytes that are read and discarded before its socket is closed.
-const LINGER_BYTES: usize = 64 * 1024;
+const DISCARDED_INPUT_BYTES_MAX: usize = 64 * 1024;
 
 static LOG_LIMIT: LogLimit = LogLimit::ten_a_second();
 
@@ -59,7 +59,7 @@ pub(super) async fn refuse_plaintext_on_tls_port(
             b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\n\
               Client sent an HTTP request to an HTTPS server.\n"
         }
-        Protocol::Http2 => GO_AWAY,
+        Protocol::Http2 => TLS_REQUIRED_GOAWAY,
         Protocol::Tls | Protocol::Unknown => &[],
     };
     answer_and_close(stream, answer).await;
@@ -68,7 +68,8 @@ pub(super) async fn refuse_plaintext_on_tls_port(
 /// A GOAWAY frame with the code INADEQUATE_SECURITY and a message that clients display. No SETTINGS frame
 /// precedes it, because a Go client would then consider the connection established, and reconnect forever
 /// without backoff.
-const GO_AWAY: &[u8] = b"\x00\x00\x49\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c\
+const TLS_REQUIRED_GOAWAY: &[u8] =
+    b"\x00\x00\x49\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c\
     Client sent a plaintext request to a TLS port; use https endpoint";
 
 /// Refuses a TLS client on a plaintext port. The response is plain HTTP, from which clients can tell that the
@@ -91,7 +92,7 @@ pub(super) async fn refuse_tls_on_plaintext_port(
 
 /// Logs a failed handshake, and closes the socket gracefully so that the TLS alert reaches the client.
 pub(super) async fn refuse_failed_handshake(
-    mut rejected: Box<Rejected>,
+    mut rejected: Box<RejectedConnection>,
     from: Option<SocketAddr>,
     port_tls: &ReloadableTls,
 ) {
@@ -128,12 +129,12 @@ pub(super) fn log_slow_handshake(from: Option<SocketAddr>, port_tls: &Reloadable
 }
 
 /// Sends `answer` and closes the sending side. Then discards input until the client closes its side, for at
-/// most [`LINGER`].
+/// most [`CLOSE_LINGER_TIMEOUT`].
 async fn answer_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), answer: &[u8]) {
     let exchange = async {
         stream.write_all(answer).await?;
         stream.shutdown().await?;
-        let mut bytes_left = LINGER_BYTES;
+        let mut bytes_left = DISCARDED_INPUT_BYTES_MAX;
         let mut buffer = [0; 1024];
         while bytes_left > 0 {
             match stream.read(&mut buffer).await? {
@@ -143,7 +144,7 @@ async fn answer_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), an
         }
         std::io::Result::Ok(())
     };
-    match timeout(LINGER, exchange).await {
+    match timeout(CLOSE_LINGER_TIMEOUT, exchange).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => debug!(%error, "a refused connection ended"),
         Err(_) => debug!("a refused client did not close its connection in time: closing it"),
@@ -156,6 +157,6 @@ mod tests {
 
     #[test]
     fn the_frame_has_its_length() {
-        assert_eq!(usize::from(GO_AWAY[2]), GO_AWAY.len() - 9);
+        assert_eq!(usize::from(TLS_REQUIRED_GOAWAY[2]), TLS_REQUIRED_GOAWAY.len() - 9);
     }
 }

@@ -33,7 +33,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Rewind<S> {
         buffer.put_slice(&self.prefix[..count]);
         self.prefix.advance(count);
         if self.prefix.is_empty() {
-            // Frees the buffer.
+            // The prefix is fully read, so free its allocation.
             self.prefix = Bytes::new();
         }
         Poll::Ready(Ok(()))

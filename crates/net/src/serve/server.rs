@@ -18,11 +18,11 @@ use tracing::{debug, error, warn};
 
 use super::client_socket::ClientSocket;
 use super::connection::{ListenerContext, Options, run};
-use super::limits::Connections;
+use super::limits::ConnectionPermits;
 use super::listener::{BoundSocket, Listener, SocketFile};
-use super::pending::Pending;
+use super::pending::PendingConnectionLimiter;
 use super::services::{GrpcService, Serve, Services};
-use super::stop::Stop;
+use super::stop::ShutdownSignals;
 use super::workers::{Runtimes, Workers};
 
 /// Pause after a failed accept, so that the thread does not spin while file descriptors are exhausted.
@@ -39,7 +39,7 @@ const FORCED_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct ServerHandle {
     accepting: CancellationToken,
     acceptors: Vec<JoinHandle<()>>,
-    stop: Stop,
+    stop: ShutdownSignals,
     connections: TaskTracker,
     addresses: Vec<SocketAddr>,
 }
@@ -97,15 +97,15 @@ pub fn start<G: Serve, H: Serve>(
     services: &Services<G, H>,
     options: Options,
     workers: &Workers,
-    limit: &Connections,
+    limit: &ConnectionPermits,
 ) -> io::Result<ServerHandle> {
     let accepting = CancellationToken::new();
-    let stop = Stop::default();
+    let stop = ShutdownSignals::default();
     let connections = TaskTracker::new();
     let options = Arc::new(options);
-    let pending = Pending::new(options.pending_max);
+    let pending = PendingConnectionLimiter::new(options.pending_max);
     let runtimes = workers.runtimes();
-    let _entered = runtimes.acceptor().enter();
+    let _entered = runtimes.acceptor_runtime().enter();
     let mut acceptors = Vec::new();
     let mut addresses = Vec::new();
     for listener in listeners {
@@ -117,7 +117,7 @@ pub fn start<G: Serve, H: Serve>(
             pending: Arc::clone(&pending),
         };
         let acceptor = Acceptor {
-            socket: Socket::register(listener.bound)?,
+            socket: ListeningSocket::register(listener.bound)?,
             accepting: accepting.clone(),
             limit: limit.clone(),
             reserved: options.reserved.as_ref().unwrap_or(limit).clone(),
@@ -137,31 +137,31 @@ pub fn start<G: Serve, H: Serve>(
 /// Calls [`start`] for the client port. This wrapper is not generic, so the connection code is compiled once,
 /// in this crate.
 #[inline(never)]
-pub fn start_clients(
+pub fn start_client_server(
     listeners: Vec<Listener>,
     services: &Services<GrpcService, Router>,
     options: Options,
     workers: &Workers,
-    limit: &Connections,
+    limit: &ConnectionPermits,
 ) -> io::Result<ServerHandle> {
     start(listeners, services, options, workers, limit)
 }
 
-/// Calls [`start`] for a port whose services are both axum routers. Like [`start_clients`], it is not
+/// Calls [`start`] for a port whose services are both axum routers. Like [`start_client_server`], it is not
 /// generic, so the connection code is compiled only in this crate.
 #[inline(never)]
-pub fn start_routers(
+pub fn start_axum_server(
     listeners: Vec<Listener>,
     services: &Services<Router, Router>,
     options: Options,
     workers: &Workers,
-    limit: &Connections,
+    limit: &ConnectionPermits,
 ) -> io::Result<ServerHandle> {
     start(listeners, services, options, workers, limit)
 }
 
 /// A listening socket that is registered with the acceptor's runtime.
-enum Socket {
+enum ListeningSocket {
     Tcp(TcpListener),
     Unix(UnixListener, #[expect(dead_code, reason = "removes the file when dropped")] SocketFile),
 }
@@ -172,23 +172,23 @@ enum AcceptedSocket {
     Unix(std::os::unix::net::UnixStream),
 }
 
-impl Socket {
-    fn register(bound: BoundSocket) -> io::Result<Socket> {
+impl ListeningSocket {
+    fn register(bound: BoundSocket) -> io::Result<ListeningSocket> {
         Ok(match bound {
-            BoundSocket::Tcp(socket) => Socket::Tcp(TcpListener::from_std(socket)?),
-            BoundSocket::Unix(socket, file) => Socket::Unix(UnixListener::from_std(socket)?, file),
+            BoundSocket::Tcp(socket) => ListeningSocket::Tcp(TcpListener::from_std(socket)?),
+            BoundSocket::Unix(socket, file) => ListeningSocket::Unix(UnixListener::from_std(socket)?, file),
         })
     }
 
     async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
-            Socket::Tcp(socket) => {
+            ListeningSocket::Tcp(socket) => {
                 let (stream, address) = socket.accept().await?;
                 // A dual-stack socket reports IPv4 clients as `::ffff:a.b.c.d`.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok(AcceptedSocket::Tcp(stream.into_std()?, address))
             }
-            Socket::Unix(socket, _) => {
+            ListeningSocket::Unix(socket, _) => {
                 let (stream, _) = socket.accept().await?;
                 Ok(AcceptedSocket::Unix(stream.into_std()?))
             }
@@ -200,18 +200,18 @@ impl Socket {
 struct Dispatcher<G, H> {
     services: Services<G, H>,
     context: Arc<ListenerContext>,
-    stop: Stop,
+    stop: ShutdownSignals,
     connections: TaskTracker,
     runtimes: Arc<Runtimes>,
 }
 
 struct Acceptor<G, H> {
-    socket: Socket,
+    socket: ListeningSocket,
     accepting: CancellationToken,
-    limit: Connections,
-    /// Connection permits that only this port may use. They are taken before those of `limit`, and are the
-    /// same semaphore as `limit` if the port has no reservation.
-    reserved: Connections,
+    limit: ConnectionPermits,
+    /// The connection permits that are reserved for this port, which it uses before the shared `limit`. For a
+    /// port without reserved permits, this is a clone of `limit`.
+    reserved: ConnectionPermits,
     dispatcher: Dispatcher<G, H>,
 }
 

@@ -31,7 +31,7 @@ pub type FastPathCall = Box<dyn Fn(&PeerInfo, Bytes) -> FastPathCallFuture + Sen
 /// Looks up the [`FastPathCall`] for a request's headers. Returns `None` if the RPC is not unary.
 pub type FastPathRouter = Arc<dyn Fn(&Request<()>) -> Option<FastPathCall> + Send + Sync>;
 
-/// A service that is always ready for the next request.
+/// A request handler like `tower::Service`, but without `poll_ready`: it can always accept a request.
 pub trait Serve: Clone + Unpin + Send + Sync + 'static {
     /// The response body.
     type Body: ReplyBody;
@@ -62,7 +62,8 @@ where
 
 type GrpcReply = BoxFuture<'static, Result<Response<GrpcBody>, Infallible>>;
 
-/// A type-erased gRPC service, so that connections are compiled without the crate that implements it.
+/// A type-erased gRPC service. It lets this crate compile the connection code without depending on the crate
+/// that implements the service.
 #[derive(Clone)]
 pub struct GrpcService(Arc<dyn Fn(Request<RequestBody>) -> GrpcReply + Send + Sync>);
 

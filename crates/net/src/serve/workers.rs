@@ -2,8 +2,8 @@
 //! (Raft) thread while it has spare time.
 //!
 //! A put that arrives on a worker wakes several threads in turn before it is answered, which costs more than
-//! the put itself. Connections therefore run on the consensus thread while the [`Load`] is low, and migrate
-//! to the workers when it rises.
+//! the put itself. Connections therefore run on the consensus thread while the [load](CpuLoadMonitor) is low,
+//! and migrate to the workers when it rises.
 //!
 //! The consensus thread may block in a disk sync. A worker therefore accepts the connections, and hands one
 //! to the consensus thread only while that thread is idle. This way, probes are answered even if the disk
@@ -22,7 +22,7 @@ use kvd_raft::longest_poll;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
-use super::load::Load;
+use super::load::CpuLoadMonitor;
 
 /// How long a stopping worker waits for its blocking tasks.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -68,7 +68,7 @@ impl Workers {
     }
 
     /// Serves connections on an existing runtime, which must outlive the returned `Workers`.
-    pub fn of(runtime: Handle) -> Workers {
+    pub fn from_runtime(runtime: Handle) -> Workers {
         Workers {
             runtimes: Arc::new(Runtimes::new(vec![runtime], None)),
             threads: Vec::new(),
@@ -113,16 +113,16 @@ pub(super) struct Runtimes {
     handles: Vec<Handle>,
     next: AtomicUsize,
     consensus_runtime: Option<Handle>,
-    load: Load,
+    load: CpuLoadMonitor,
 }
 
 impl Runtimes {
     fn new(handles: Vec<Handle>, consensus_runtime: Option<Handle>) -> Runtimes {
-        Runtimes { handles, next: AtomicUsize::new(0), consensus_runtime, load: Load::new() }
+        Runtimes { handles, next: AtomicUsize::new(0), consensus_runtime, load: CpuLoadMonitor::new() }
     }
 
     /// Returns the runtime that accepts connections.
-    pub(super) fn acceptor(&self) -> &Handle {
+    pub(super) fn acceptor_runtime(&self) -> &Handle {
         &self.handles[0]
     }
 
@@ -189,7 +189,7 @@ impl Future for MigratingConnection {
         if let (Some(consensus_runtime), ThreadKind::Consensus) =
             (&self.runtimes.consensus_runtime, self.thread_kind)
         {
-            self.runtimes.load.observe(consensus_runtime, *poll_began.insert(Instant::now()));
+            self.runtimes.load.sample_thread_usage(consensus_runtime, *poll_began.insert(Instant::now()));
         }
         let thread_kind = self.runtimes.choose_thread(self.thread_kind);
         if thread_kind != self.thread_kind

@@ -16,13 +16,13 @@ use super::registry::{CloseSignals, OpenConnection, Registration, RemoteEnd};
 use super::san;
 
 /// Advice for a caller whose certificate does not match its address.
-const SAN_REMEDY: &str = "add the caller's address to its certificate's subjectAltName or, if the \
+const SAN_MISMATCH_ADVICE: &str = "add the caller's address to its certificate's subjectAltName or, if the \
     certificate already matches the caller's peer URL, set --peer-skip-client-san-verification \
     (--skip-client-san-verification for a metrics port)";
 
 /// The client's address, and the options for its handshake.
 #[derive(Clone, Copy, Debug)]
-pub struct Client {
+pub struct HandshakeOptions {
     /// `None` on a Unix socket.
     pub from: Option<SocketAddr>,
     /// True if the certificate must match the client's address.
@@ -32,7 +32,7 @@ pub struct Client {
 }
 
 /// A connection with a finished handshake and a valid certificate.
-pub struct Accepted {
+pub struct AcceptedConnection {
     /// The TLS stream.
     pub stream: TlsStream<Box<dyn Connection>>,
     /// The common name of the client's certificate, if the port requires one.
@@ -46,14 +46,14 @@ pub struct Accepted {
     pub open: RegistrationGuard,
 }
 
-/// Until it is dropped, keeps a connection in the list of those whose certificates are verified again after a
-/// reload.
+/// Keeps a connection registered, so that its certificate is verified again when the TLS files are reloaded.
+/// Dropping the guard unregisters the connection.
 pub struct RegistrationGuard(
     #[expect(dead_code, reason = "acts when dropped")] Option<Registration>,
 );
 
 /// A connection that was refused.
-pub struct Rejected {
+pub struct RejectedConnection {
     /// The server name (SNI) that the client asked for, or empty.
     pub server_name: String,
     /// The IP addresses in the client's certificate.
@@ -69,15 +69,15 @@ pub struct Rejected {
     pub stream: Option<Box<dyn Connection>>,
 }
 
-impl Rejected {
-    fn new(error: &io::Error, stream: Option<Box<dyn Connection>>) -> Box<Rejected> {
+impl RejectedConnection {
+    fn new(error: &io::Error, stream: Option<Box<dyn Connection>>) -> Box<RejectedConnection> {
         let has_ended = matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof
                 | io::ErrorKind::ConnectionReset
                 | io::ErrorKind::BrokenPipe
         );
-        Box::new(Rejected {
+        Box::new(RejectedConnection {
             server_name: String::new(),
             ip_addresses: Vec::new(),
             dns_names: Vec::new(),
@@ -91,11 +91,11 @@ impl Rejected {
     }
 }
 
-impl Rejected {
+impl RejectedConnection {
     /// Describes a certificate that passed the handshake, but failed a later check.
-    fn of_certificate(certificate: &Certificate, server_name: &str, error: String) -> Rejected {
+    fn from_certificate(certificate: &Certificate, server_name: &str, error: String) -> RejectedConnection {
         let addresses = certificate.addresses.iter();
-        Rejected {
+        RejectedConnection {
             server_name: server_name.to_owned(),
             ip_addresses: addresses.map(ToString::to_string).collect(),
             dns_names: certificate.dns_names.clone(),
@@ -110,18 +110,19 @@ impl ReloadableTls {
     /// Accepts a TLS connection. `closing` is cancelled when the client's certificate is no longer
     /// accepted.
     ///
-    /// Fails with [`Rejected`]. The client can delay the handshake, so the caller must limit the time.
+    /// Fails if the handshake or a certificate check fails. The client can delay the handshake, so the caller
+    /// must set a timeout.
     pub async fn accept(
         &self,
         stream: Box<dyn Connection>,
-        client: Client,
+        client: HandshakeOptions,
         closing: CloseSignals,
-    ) -> Result<Accepted, Box<Rejected>> {
+    ) -> Result<AcceptedConnection, Box<RejectedConnection>> {
         let generation = self.generation();
-        let material = self.material();
+        let material = self.rustls_configs();
         let Some(mut config) = material.server.clone() else {
             let error = io::Error::other("there is no certificate"); // a TLS listener always has one
-            return Err(Rejected::new(&error, Some(stream)));
+            return Err(RejectedConnection::new(&error, Some(stream)));
         };
         if client.prefers_http1 {
             Arc::make_mut(&mut config).alpn_protocols.reverse();
@@ -129,19 +130,19 @@ impl ReloadableTls {
         let mut acceptor = std::pin::pin!(LazyConfigAcceptor::new(Acceptor::default(), stream));
         let start = match acceptor.as_mut().await {
             Ok(start) => start,
-            Err(error) => return Err(Rejected::new(&error, acceptor.take_io())),
+            Err(error) => return Err(RejectedConnection::new(&error, acceptor.take_io())),
         };
         let server_name = start.client_hello().server_name().unwrap_or("").to_owned();
         let stream = match start.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                let mut rejected = Rejected::new(&error, Some(stream));
+                let mut rejected = RejectedConnection::new(&error, Some(stream));
                 rejected.server_name = server_name;
                 return Err(rejected);
             }
         };
         let Some(certificates) = stream.get_ref().1.peer_certificates() else {
-            return Ok(Accepted {
+            return Ok(AcceptedConnection {
                 stream,
                 common_name: None,
                 has_certificate: false,
@@ -150,7 +151,7 @@ impl ReloadableTls {
             });
         };
         let reject = |certificate: &Certificate, error| {
-            Box::new(Rejected::of_certificate(certificate, &server_name, error))
+            Box::new(RejectedConnection::from_certificate(certificate, &server_name, error))
         };
         let Some(Ok(certificate)) = certificates.first().map(|der| Certificate::read(der)) else {
             let error = "x509: malformed certificate".to_owned();
@@ -162,7 +163,7 @@ impl ReloadableTls {
         // If the TLS files were reloaded during the handshake, the reload did not verify this connection,
         // because it was not registered. Verify it here.
         if self.generation() != generation
-            && let Some(verifier) = &self.material().client_verifier
+            && let Some(verifier) = &self.rustls_configs().client_verifier
             && let Err(error) = verifier.verify_again(certificates, unix_seconds())
         {
             return Err(reject(&certificate, kvd_tls::explain_accept(&error)));
@@ -171,9 +172,9 @@ impl ReloadableTls {
             && let Some(address) = client.from
             && let Err(error) = san::check_caller_address(&certificate, address.ip()).await
         {
-            return Err(reject(&certificate, format!("{error}: {SAN_REMEDY}")));
+            return Err(reject(&certificate, format!("{error}: {SAN_MISMATCH_ADVICE}")));
         }
-        Ok(Accepted {
+        Ok(AcceptedConnection {
             stream,
             common_name: certificate.common_name.as_deref().map(Arc::from),
             has_certificate: true,

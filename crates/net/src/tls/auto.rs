@@ -25,7 +25,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
 use tracing::{info, warn};
 
-use super::error::{Error, unusable};
+use super::error::{Error, unusable_config_error};
 use super::files;
 use super::options::Options;
 
@@ -42,7 +42,7 @@ const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60);
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
     let years = u32::try_from(years).unwrap_or(u32::MAX);
     if years == 0 {
-        return Err(unusable("selfSignedCertValidity is invalid,it should be greater than 0"));
+        return Err(unusable_config_error("selfSignedCertValidity is invalid,it should be greater than 0"));
     }
     let cert_path = dir.join("cert.pem");
     let key_path = dir.join("key.pem");
@@ -110,30 +110,30 @@ fn generate_certificate(
     for host in hosts {
         params.subject_alt_names.push(match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(explain_generation)?),
+            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(generation_error)?),
         });
     }
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(explain_generation)?;
-    let certificate = params.self_signed(&key).map_err(explain_generation)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
+    let certificate = params.self_signed(&key).map_err(generation_error)?;
     warn!(
         "certificate-validity-bound-not-after" = %humantime::format_rfc3339_seconds(end),
         "automatically generate certificates"
     );
-    create_dir(dir).map_err(explain_write(dir))?;
+    create_dir(dir).map_err(write_error_for(dir))?;
     kvd_base::directory::replace(cert_path, 0o644, certificate.pem().as_bytes())
-        .map_err(explain_write(cert_path))?;
+        .map_err(write_error_for(cert_path))?;
     info!(path = %cert_path.display(), "created cert file");
     kvd_base::directory::replace(key_path, 0o600, key.serialize_pem().as_bytes())
-        .map_err(explain_write(key_path))?;
+        .map_err(write_error_for(key_path))?;
     info!(path = %key_path.display(), "created key file");
-    kvd_base::directory::sync(dir).map_err(explain_write(dir))
+    kvd_base::directory::sync(dir).map_err(write_error_for(dir))
 }
 
-fn explain_generation(error: rcgen::Error) -> Error {
-    unusable(format!("cannot generate a certificate: {error}"))
+fn generation_error(error: rcgen::Error) -> Error {
+    unusable_config_error(format!("cannot generate a certificate: {error}"))
 }
 
-fn explain_write(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+fn write_error_for(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Write { path, source }
 }

@@ -32,7 +32,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use super::failures::TlsFailure;
 use super::live::ReloadableTls;
 use super::registry::{CloseSignals, OpenConnection, Registration, RemoteEnd};
-use super::trust::{explain_peer, verify_again};
+use super::trust::{explain_certificate_error, verify_again};
 
 /// Time limit for a handshake with another member.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ impl PeerDialer {
         PeerDialer { finder, ..self }
     }
 
-    /// Connects to an address without expecting a particular member there.
+    /// Connects to `peer.address`, whatever the ID of the member that listens there.
     pub fn dial_at(&self, peer: &PeerAddress) -> Dialing {
         let dialer = self.clone();
         let peer = peer.clone();
@@ -84,13 +84,13 @@ impl PeerDialer {
             dialer
                 .connect(MemberId::NONE, &peer.url, Some(peer.address), Hints::default())
                 .await
-                .map_err(|error| with_url(&peer.url, &error))
+                .map_err(|error| prefix_error_with_url(&peer.url, &error))
         })
     }
 
     /// Waits until all connected members accept new connections, then marks the latest TLS configuration as
     /// usable. The transport then replaces its old connections.
-    async fn adopt_config_when_peers_accept(&self) {
+    async fn switch_config_after_probing(&self) {
         let log_limit = LogLimit::one_a_minute();
         loop {
             let generation = self.port_tls.generation();
@@ -125,7 +125,7 @@ impl PeerDialer {
     /// member does not delay noticing that another one rejects this member's certificate.
     async fn probe_members(&self) -> io::Result<()> {
         let probes =
-            self.port_tls.registry.members().into_iter().map(|(url, address)| async move {
+            self.port_tls.registry.connected_members().into_iter().map(|(url, address)| async move {
                 let greeting = async {
                     let mut connection =
                         self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
@@ -138,7 +138,7 @@ impl PeerDialer {
                 timeout(2 * HANDSHAKE_TIMEOUT, greeting)
                     .await
                     .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                    .map_err(|error| with_url(&url, &error))
+                    .map_err(|error| prefix_error_with_url(&url, &error))
             });
         tasks::join_all(probes).await.into_iter().collect()
     }
@@ -181,7 +181,7 @@ impl PeerDialer {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let port_tls = Arc::clone(&self.port_tls);
         let generation = port_tls.generation();
-        let material = port_tls.material();
+        let material = port_tls.rustls_configs();
         let result = match material.cached_dial_config() {
             Some(dial_config) => Ok(dial_config.clone()),
             None => tasks::spawn_blocking(move || material.dial_config()).await?,
@@ -190,7 +190,7 @@ impl PeerDialer {
         let handshake = async {
             let stream =
                 PlainDialer::connect(plain_url, hints).await.map_err(|error| match address {
-                    Some(address) => with_url(&address.to_string(), &error),
+                    Some(address) => prefix_error_with_url(&address.to_string(), &error),
                     None => error,
                 })?;
             let connecting = TlsConnector::from(dial_config.config).connect(name.clone(), stream);
@@ -215,7 +215,7 @@ impl PeerDialer {
         if port_tls.generation() != generation {
             // The TLS files may have been reloaded during the handshake, before this connection was
             // registered for verification. Verify it here.
-            let dial_config = port_tls.material().dial_config().map_err(io::Error::other)?;
+            let dial_config = port_tls.rustls_configs().dial_config().map_err(io::Error::other)?;
             verify_again(&dial_config.trust, certificates, &name, unix_seconds())
                 .map_err(|error| io::Error::other(kvd_tls::explain(&error)))?;
         }
@@ -237,7 +237,7 @@ fn tls_failure(error: &io::Error) -> Option<TlsFailure> {
             )
         }
         alert @ rustls::Error::AlertReceived(_) => TlsFailure::Rejected(kvd_tls::explain(alert)),
-        other => TlsFailure::Handshake(explain_peer(other)),
+        other => TlsFailure::Handshake(explain_certificate_error(other)),
     })
 }
 
@@ -263,7 +263,7 @@ impl Dialer for PeerDialer {
             for url in &urls {
                 match dialer.connect_to_member(to, url, hints.clone()).await {
                     Ok(connection) => return Ok(connection),
-                    Err(error) => last_error = with_url(url, &error),
+                    Err(error) => last_error = prefix_error_with_url(url, &error),
                 }
             }
             Err(last_error)
@@ -278,7 +278,7 @@ impl Dialer for PeerDialer {
         {
             let dialer = self.clone();
             tasks::spawn_on(&runtime, async move {
-                dialer.adopt_config_when_peers_accept().await;
+                dialer.switch_config_after_probing().await;
                 drop(guard);
             });
         }
@@ -287,7 +287,7 @@ impl Dialer for PeerDialer {
 }
 
 /// Puts the URL in front of the error, unless it is there already.
-fn with_url(url: &str, error: &io::Error) -> io::Error {
+fn prefix_error_with_url(url: &str, error: &io::Error) -> io::Error {
     let reason = error.to_string();
     let text = if reason.starts_with(url) { reason } else { format!("{url}: {reason}") };
     io::Error::new(error.kind(), text)
@@ -297,8 +297,8 @@ fn with_url(url: &str, error: &io::Error) -> io::Error {
 struct RevocableStream {
     stream: TlsStream<Box<dyn Connection>>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The port's TLS state and the peer's URL. The first read takes them, to record whether the peer
-    /// accepted the connection.
+    /// The port's TLS state and the peer's URL, which are needed to record whether the peer accepted this
+    /// member's certificate. The first read shows that, and sets this field to `None`.
     first_read_recorder: Option<(Arc<ReloadableTls>, String)>,
     _registration: Registration,
 }

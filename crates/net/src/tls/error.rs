@@ -30,16 +30,16 @@ pub enum Error {
     Unusable(String),
 }
 
-pub(super) fn unusable(message: impl Into<String>) -> Error {
+pub(super) fn unusable_config_error(message: impl Into<String>) -> Error {
     Error::Unusable(message.into())
 }
 
 /// Returns [`Error::Unusable`] with the reason why the content of `path` cannot be used.
-pub(super) fn bad_file(path: &Path, why: impl Display) -> Error {
+pub(super) fn bad_file_error(path: &Path, why: impl Display) -> Error {
     Error::Unusable(format!("{}: {why}", path.display()))
 }
 
 /// Returns [`Error::Unusable`] for settings that rustls refuses.
-pub(super) fn refused(why: impl Display) -> Error {
+pub(super) fn setup_error(why: impl Display) -> Error {
     Error::Unusable(format!("TLS cannot be set up: {why}"))
 }

@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 /// How long attempts must keep failing before they are reported. A single failure means little, because a
 /// peer that is exiting may close a connection just after the handshake.
-const STREAK_DURATION_MIN: Duration = Duration::from_secs(1);
-/// The recorded TLS failures of a peer URL expire if no connection to it is attempted for this long.
-/// Connected members are tested more often than this.
+const PERSISTENT_FAILURE_DURATION_MIN: Duration = Duration::from_secs(1);
+/// A peer's recorded TLS failures are forgotten after this long without a connection attempt. Probes of
+/// connected members are more frequent, so their failures do not expire.
 const FAILURE_STREAK_TTL: Duration = Duration::from_secs(15);
 
 /// The reason why a peer that is reachable cannot be used.
@@ -32,9 +32,9 @@ struct FailureStreak {
 
 /// The current streak of failures for each peer URL.
 #[derive(Default)]
-pub(super) struct Failures(Mutex<BTreeMap<String, FailureStreak>>);
+pub(super) struct PeerTlsFailures(Mutex<BTreeMap<String, FailureStreak>>);
 
-impl Failures {
+impl PeerTlsFailures {
     /// Records an attempt. `failure` is `None` if it succeeded, or if the peer was unreachable.
     pub(super) fn record(&self, url: &str, failure: Option<TlsFailure>) {
         let mut streaks = self.0.lock();
@@ -47,10 +47,10 @@ impl Failures {
     }
 
     /// Returns each URL whose attempts keep failing, with its latest failure.
-    pub(super) fn persistent(&self) -> Vec<(String, TlsFailure)> {
+    pub(super) fn persistent_failures(&self) -> Vec<(String, TlsFailure)> {
         (self.0.lock().iter())
             .filter(|(_, it)| {
-                it.last - it.first >= STREAK_DURATION_MIN && it.last.elapsed() < FAILURE_STREAK_TTL
+                it.last - it.first >= PERSISTENT_FAILURE_DURATION_MIN && it.last.elapsed() < FAILURE_STREAK_TTL
             })
             .map(|(url, streak)| (url.clone(), streak.failure.clone()))
             .collect()

@@ -8,15 +8,15 @@ use kvd_state::datadir::directories::explain;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-use super::error::{Error, bad_file};
+use super::error::{Error, bad_file_error};
 use super::options::Options;
 
 /// A function that reads a file: [`settings_file::load`] at startup, or [`settings_file::reload`] later.
-type Reader = fn(&Path) -> std::io::Result<Vec<u8>>;
+type ReadFileFn = fn(&Path) -> std::io::Result<Vec<u8>>;
 
 /// The bytes of all files of one port. They include keys, so they must never be printed.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct Contents {
+pub(super) struct TlsFileContents {
     pub(super) cert: Option<Vec<u8>>,
     pub(super) key: Option<Vec<u8>>,
     pub(super) client_cert: Option<Vec<u8>>,
@@ -25,12 +25,12 @@ pub(super) struct Contents {
     pub(super) crl: Option<Vec<u8>>,
 }
 
-impl Contents {
+impl TlsFileContents {
     /// Reads every file in `options`.
     ///
     /// Fails with [`Error::Read`] for the first file that cannot be read.
-    pub(super) fn read(options: &Options, reader: Reader) -> Result<Contents, Error> {
-        Ok(Contents {
+    pub(super) fn read(options: &Options, reader: ReadFileFn) -> Result<TlsFileContents, Error> {
+        Ok(TlsFileContents {
             cert: read(&options.cert_file, reader)?,
             key: read(&options.key_file, reader)?,
             client_cert: read(&options.client_cert_file, reader)?,
@@ -40,9 +40,9 @@ impl Contents {
         })
     }
 
-    /// Remembers these file contents as the ones in use. If the member restarts itself to repair its store,
-    /// it uses them again instead of reading the files.
-    pub(super) fn adopt(&self, options: &Options) {
+    /// Caches these file contents as the ones in use. If the member restarts itself to repair its store, it
+    /// loads the cached contents instead of the files on disk.
+    pub(super) fn remember_for_restart(&self, options: &Options) {
         for file in [
             (&options.cert_file, &self.cert),
             (&options.key_file, &self.key),
@@ -58,7 +58,7 @@ impl Contents {
     }
 }
 
-fn read(path: &Option<PathBuf>, reader: Reader) -> Result<Option<Vec<u8>>, Error> {
+fn read(path: &Option<PathBuf>, reader: ReadFileFn) -> Result<Option<Vec<u8>>, Error> {
     let Some(path) = path else { return Ok(None) };
     match reader(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -108,7 +108,7 @@ pub(super) fn parse_certificates(
     let certificates = read.map_err(|error| damaged_file_error(path, &error))?;
     if certificates.is_empty() {
         let why = "tls: failed to find any PEM data in certificate input";
-        return Err(bad_file(path, why));
+        return Err(bad_file_error(path, why));
     }
     Ok(certificates)
 }
@@ -119,12 +119,12 @@ pub(super) fn parse_certificates(
 pub(super) fn parse_private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     if kvd_tls::is_encrypted(pem) {
         let why = "the key is encrypted: decrypt it with `openssl pkey -in OLDFILE -out NEWFILE`";
-        return Err(bad_file(path, why));
+        return Err(bad_file_error(path, why));
     }
     match PrivateKeyDer::from_pem_slice(pem) {
         Ok(key) => Ok(key),
         Err(PemError::NoItemsFound) => {
-            Err(bad_file(path, "tls: failed to find any PEM data in key input"))
+            Err(bad_file_error(path, "tls: failed to find any PEM data in key input"))
         }
         Err(error) => Err(damaged_file_error(path, &error)),
     }
@@ -133,7 +133,7 @@ pub(super) fn parse_private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer
 /// Returns the revocation lists of a file: one in DER, as etcd requires, or any number in PEM.
 ///
 /// Fails if the file is damaged or has no list.
-pub(super) fn revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+pub(super) fn parse_revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     let is_pem = bytes.windows(10).any(|window| window == b"-----BEGIN");
     if !is_pem {
         return Ok(vec![bytes.to_owned()]);
@@ -150,10 +150,10 @@ pub(super) fn revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>
 }
 
 fn damaged_file_error(path: &Path, error: &PemError) -> Error {
-    bad_file(path, kvd_tls::explain_pem(error))
+    bad_file_error(path, kvd_tls::explain_pem(error))
 }
 
 /// Reports a revocation list that cannot be decoded.
 pub(super) fn bad_revocation_list_error(path: &Path, why: &str) -> Error {
-    bad_file(path, format!("malformed crl: {why}"))
+    bad_file_error(path, format!("malformed crl: {why}"))
 }

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use super::error::Error;
-use super::failures::Failures;
-use super::files::{Contents, FileStamps};
-use super::material::Material;
+use super::failures::PeerTlsFailures;
+use super::files::{TlsFileContents, FileStamps};
+use super::material::RustlsConfigs;
 use super::options::Options;
-use super::registry::{OpenConnection, Registry, RemoteEnd};
+use super::registry::{OpenConnection, ConnectionRegistry, RemoteEnd};
 use super::trust::verify_again;
 
 /// Time after which files are read even if their metadata did not change, because some file systems
@@ -47,7 +47,7 @@ impl Port {
 pub struct ReloadableTls {
     port: Port,
     options: Options,
-    material: ArcSwap<Material>,
+    material: ArcSwap<RustlsConfigs>,
     /// A counter that increases when the TLS files are reloaded or a peer's certificate becomes invalid.
     /// Connections between members should then be replaced.
     generation: AtomicU64,
@@ -56,27 +56,27 @@ pub struct ReloadableTls {
     /// Held by the task that tests a changed TLS configuration against the other members, so that only one
     /// such task runs.
     pub(super) generation_test: Arc<tokio::sync::Mutex<()>>,
-    pub(super) registry: Registry,
-    pub(super) failures: Failures,
+    pub(super) registry: ConnectionRegistry,
+    pub(super) failures: PeerTlsFailures,
     pub(super) metrics: Arc<Metrics>,
-    last_read: Mutex<LastRead>,
+    last_read: Mutex<LastFileRead>,
 }
 
 /// The result of the last read of the files. Only the watcher thread uses it.
-struct LastRead {
+struct LastFileRead {
     stamps: FileStamps,
     at: Instant,
     /// The contents from which the current configuration was built.
-    contents: Contents,
+    contents: TlsFileContents,
     unusable: Option<UnusableFiles>,
 }
 
 /// Changed TLS files that could not be loaded, and the reason.
 struct UnusableFiles {
-    contents: Option<Contents>,
+    contents: Option<TlsFileContents>,
     why: String,
-    /// True once the error was logged. That happens only if it persists until the next check, because a
-    /// certificate and its key are often written one after the other.
+    /// True once the error was logged. It is logged only if the next check fails too, because a certificate
+    /// and its key are often replaced one after the other and briefly do not match.
     is_logged: bool,
 }
 
@@ -98,21 +98,21 @@ impl ReloadableTls {
         if !options.is_empty() {
             options.check()?;
         }
-        let contents = Contents::read(&options, settings_file::load)?;
-        let material = Material::build(&options, &contents)?;
+        let contents = TlsFileContents::read(&options, settings_file::load)?;
+        let material = RustlsConfigs::build(&options, &contents)?;
         let port_tls = ReloadableTls {
             port,
             material: ArcSwap::from_pointee(material),
             generation: AtomicU64::new(0),
             usable_generation: AtomicU64::new(0),
             generation_test: Arc::default(),
-            registry: Registry::default(),
-            failures: Failures::default(),
+            registry: ConnectionRegistry::default(),
+            failures: PeerTlsFailures::default(),
             metrics,
-            last_read: Mutex::new(LastRead {
-                // With no recorded file metadata, the first check for changes reads the files. After the
-                // member has restarted itself for a repair, the contents in use may be older than those on
-                // disk.
+            last_read: Mutex::new(LastFileRead {
+                // Empty stamps make the first check for changes read the files. That is needed after the
+                // member has restarted itself for a repair, because it then starts with cached, possibly
+                // outdated contents.
                 stamps: FileStamps::default(),
                 at: Instant::now(),
                 contents,
@@ -120,7 +120,7 @@ impl ReloadableTls {
             }),
             options,
         };
-        port_tls.publish_status();
+        port_tls.update_certificate_metrics();
         Ok(Arc::new(port_tls))
     }
 
@@ -147,7 +147,7 @@ impl ReloadableTls {
     }
 
     /// Returns the current configuration.
-    pub(super) fn material(&self) -> Arc<Material> {
+    pub(super) fn rustls_configs(&self) -> Arc<RustlsConfigs> {
         self.material.load_full()
     }
 
@@ -157,7 +157,7 @@ impl ReloadableTls {
     }
 
     /// Updates the metrics of expiry times, and warns about certificates that have expired.
-    fn publish_status(&self) {
+    fn update_certificate_metrics(&self) {
         for (flag, not_after) in &self.material.load().expiries {
             let labels = [self.port.name(), flag];
             let gauge = &self.metrics.tls_certificate_expiry;
@@ -186,7 +186,7 @@ impl ReloadableTls {
         }
         last_read.stamps = stamps;
         last_read.at = Instant::now();
-        let contents = match Contents::read(&self.options, settings_file::reload) {
+        let contents = match TlsFileContents::read(&self.options, settings_file::reload) {
             Ok(contents) => contents,
             Err(error) => {
                 self.record_failure(&mut last_read, None, error.to_string());
@@ -200,7 +200,7 @@ impl ReloadableTls {
                     "the TLS files on disk are usable again, and match the ones in use"
                 );
             }
-            self.publish_status();
+            self.update_certificate_metrics();
             return false;
         }
         let refused = last_read.unusable.as_ref().map(|unusable| &unusable.contents);
@@ -209,11 +209,11 @@ impl ReloadableTls {
             self.record_failure(&mut last_read, Some(contents), why.unwrap_or_default());
             return false;
         }
-        match Material::build(&self.options, &contents) {
+        match RustlsConfigs::build(&self.options, &contents) {
             Ok(material) => {
                 self.material.store(Arc::new(material));
                 self.generation.fetch_add(1, Ordering::AcqRel);
-                contents.adopt(&self.options);
+                contents.remember_for_restart(&self.options);
                 last_read.contents = contents;
                 last_read.unusable = None;
                 drop(last_read);
@@ -228,13 +228,13 @@ impl ReloadableTls {
     }
 
     fn record_reload(&self) {
-        self.publish_status();
+        self.update_certificate_metrics();
         self.metrics.tls_reloads.with_label_values(&[self.port.name(), "success"]).inc();
         info!(port = self.port.name(), "the TLS files have changed; new connections use them");
     }
 
     /// Records that the files are unusable, and logs the error the second time in a row that it occurs.
-    fn record_failure(&self, last_read: &mut LastRead, contents: Option<Contents>, why: String) {
+    fn record_failure(&self, last_read: &mut LastFileRead, contents: Option<TlsFileContents>, why: String) {
         let is_repeated = last_read
             .unusable
             .as_ref()
@@ -255,21 +255,21 @@ impl ReloadableTls {
 
     /// Checks an open connection against the current CAs and revocation list.
     ///
-    /// A peer connection stays open after its certificate expires. If verification as of `now` fails, it is
-    /// therefore repeated as of the certificate's last valid second, and as of the handshake. The handshake
-    /// time alone is not enough, because a renewed CA may not have been valid then.
-    fn recheck(
+    /// Certificate expiry alone must not close a peer connection. A peer's certificate is therefore accepted
+    /// if it verifies at any of three times: `now`, its last valid second, or the handshake. The last valid
+    /// second is needed because a renewed CA may not have been valid at the handshake.
+    fn reverify_connection(
         &self,
-        material: &Material,
+        material: &RustlsConfigs,
         open: &OpenConnection,
         now: i64,
     ) -> Result<(), rustls::Error> {
-        let verdict = verify_open(material, open, now);
+        let verdict = verify_open_connection(material, open, now);
         match self.port {
             Port::Client => verdict,
             Port::Peer => verdict
-                .or_else(|_| verify_open(material, open, open.not_after.min(now)))
-                .or_else(|_| verify_open(material, open, open.opened)),
+                .or_else(|_| verify_open_connection(material, open, open.not_after.min(now)))
+                .or_else(|_| verify_open_connection(material, open, open.opened)),
         }
     }
 
@@ -283,7 +283,7 @@ impl ReloadableTls {
         let invalid = self.registry.reverify_connections(
             all,
             now,
-            |open| self.recheck(&material, open, now),
+            |open| self.reverify_connection(&material, open, now),
             grace,
         );
         for (open, error) in &invalid {
@@ -304,7 +304,7 @@ impl ReloadableTls {
     }
 }
 
-fn verify_open(material: &Material, open: &OpenConnection, time: i64) -> Result<(), rustls::Error> {
+fn verify_open_connection(material: &RustlsConfigs, open: &OpenConnection, time: i64) -> Result<(), rustls::Error> {
     match &open.end {
         RemoteEnd::Client => match &material.client_verifier {
             Some(verifier) => verifier.verify_again(&open.chain, time),

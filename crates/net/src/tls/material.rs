@@ -11,13 +11,13 @@ use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig};
 
-use super::error::{Error, bad_file, refused, unusable};
-use super::files::{self, Contents};
+use super::error::{Error, bad_file_error, setup_error, unusable_config_error};
+use super::files::{self, TlsFileContents};
 use super::options::Options;
-use super::trust::{ClientVerifier, Rules, server_trust};
+use super::trust::{ClientVerifier, CertificateRules, build_server_verifier};
 
 /// The rustls server and client configurations of a port, all built from one read of the TLS files.
-pub(super) struct Material {
+pub(super) struct RustlsConfigs {
     /// `None` if the port has no certificate, and therefore cannot accept TLS.
     pub(super) server: Option<Arc<ServerConfig>>,
     /// The certificates that `server` presents.
@@ -25,7 +25,7 @@ pub(super) struct Material {
     /// `None` if clients need no certificate.
     pub(super) client_verifier: Option<Arc<ClientVerifier>>,
     dial_config: OnceLock<Result<DialConfig, String>>,
-    dial_inputs: DialInputs,
+    dial_inputs: DialConfigInputs,
     /// For each certificate file, its flag's name and its earliest expiry in seconds since 1970.
     pub(super) expiries: Vec<(&'static str, i64)>,
 }
@@ -38,10 +38,10 @@ pub(super) struct DialConfig {
 }
 
 /// The inputs of the [`DialConfig`], which is built on first use.
-struct DialInputs {
+struct DialConfigInputs {
     provider: Arc<CryptoProvider>,
     options: Options,
-    rules: Arc<Rules>,
+    rules: Arc<CertificateRules>,
     roots: Option<Arc<Roots>>,
     identity: Option<Identity>,
 }
@@ -77,15 +77,15 @@ impl Identity {
         earliest_expiry(&self.cert_path, self.chain.iter())
     }
 
-    fn resolver(&self, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, Error> {
+    fn certificate_resolver(&self, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, Error> {
         kvd_tls::identity(self.chain.clone(), self.key.clone_key(), provider)
-            .map_err(|error| self.unusable(error))
+            .map_err(|error| self.unusable_config_error(error))
     }
 
-    fn unusable(&self, source: rustls::Error) -> Error {
+    fn unusable_config_error(&self, source: rustls::Error) -> Error {
         let cert = self.cert_path.display();
         let key = self.key_path.display();
-        unusable(match source {
+        unusable_config_error(match source {
             rustls::Error::InconsistentKeys(_) => {
                 format!("tls: private key does not match public key (cert: {cert}, key: {key})")
             }
@@ -102,17 +102,17 @@ fn earliest_expiry<'a>(
     let mut earliest_expiry = i64::MAX;
     for certificate in certificates {
         let parsed = Certificate::read(certificate)
-            .map_err(|why| bad_file(path, format!("x509: malformed certificate: {why}")))?;
+            .map_err(|why| bad_file_error(path, format!("x509: malformed certificate: {why}")))?;
         earliest_expiry = earliest_expiry.min(parsed.not_after);
     }
     Ok(earliest_expiry)
 }
 
-impl Material {
+impl RustlsConfigs {
     /// Builds the configurations from `contents`, which holds the files that `options` specifies.
     ///
     /// Fails with an error that names the file that cannot be used, and the reason.
-    pub(super) fn build(options: &Options, contents: &Contents) -> Result<Material, Error> {
+    pub(super) fn build(options: &Options, contents: &TlsFileContents) -> Result<RustlsConfigs, Error> {
         let provider = options.protocol.provider();
         let server_identity = Identity::read(
             (&options.cert_file, &contents.cert),
@@ -135,7 +135,7 @@ impl Material {
                 let certificates = files::parse_certificates(path, pem)?;
                 expiries.push(("trusted-ca-file", earliest_expiry(path, certificates.iter())?));
                 let roots = Roots::new(certificates)
-                    .map_err(|why| bad_file(path, format!("no certificate to trust: {why}")))?;
+                    .map_err(|why| bad_file_error(path, format!("no certificate to trust: {why}")))?;
                 Some(Arc::new(roots))
             }
             _ => None,
@@ -148,14 +148,14 @@ impl Material {
             }
         };
         let server_chain = server_identity.as_ref().map(|identity| identity.chain.clone());
-        let dial_inputs = DialInputs {
+        let dial_inputs = DialConfigInputs {
             provider,
             options: options.clone(),
             rules,
             roots,
             identity: client_identity.or(server_identity),
         };
-        let material = Material {
+        let material = RustlsConfigs {
             server,
             server_chain,
             client_verifier,
@@ -197,40 +197,40 @@ fn system_roots() -> Result<Arc<Roots>, Error> {
     let roots = SYSTEM.get_or_init(|| Roots::of_system().map(Arc::new));
     roots.clone().map_err(|why| {
         let why = if why.is_empty() { why } else { format!(" ({why})") };
-        unusable(format!(
+        unusable_config_error(format!(
             "the system has no trusted certificates, and no CA file was given: set \
              --trusted-ca-file or --peer-trusted-ca-file{why}"
         ))
     })
 }
 
-fn build_trust_rules(options: &Options, contents: &Contents) -> Result<Rules, Error> {
+fn build_trust_rules(options: &Options, contents: &TlsFileContents) -> Result<CertificateRules, Error> {
     let mut revoked = HashSet::new();
     if let (Some(path), Some(bytes)) = (&options.crl_file, &contents.crl) {
-        for list in files::revocation_lists(path, bytes)? {
+        for list in files::parse_revocation_lists(path, bytes)? {
             read_revoked(&list, &mut revoked)
                 .map_err(|why| files::bad_revocation_list_error(path, &why))?;
         }
     }
-    Ok(Rules {
+    Ok(CertificateRules {
         revoked,
         allowed_cns: options.allowed_cns.clone(),
         allowed_hostnames: options.allowed_hostnames.clone(),
     })
 }
 
-type ServerSide = (Option<Arc<ServerConfig>>, Option<Arc<ClientVerifier>>);
+type ServerConfigAndVerifier = (Option<Arc<ServerConfig>>, Option<Arc<ClientVerifier>>);
 
 fn build_server_config(
     options: &Options,
     identity: &Identity,
     roots: Option<&Arc<Roots>>,
-    rules: &Arc<Rules>,
+    rules: &Arc<CertificateRules>,
     provider: &Arc<CryptoProvider>,
-) -> Result<ServerSide, Error> {
+) -> Result<ServerConfigAndVerifier, Error> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&options.protocol.versions())
-        .map_err(refused)?;
+        .map_err(setup_error)?;
     let verifier = if options.wants_client_certificate() {
         let roots = match roots {
             Some(roots) => Arc::clone(roots),
@@ -248,7 +248,7 @@ fn build_server_config(
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let mut config = builder.with_cert_resolver(identity.resolver(provider)?);
+    let mut config = builder.with_cert_resolver(identity.certificate_resolver(provider)?);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     if verifier.is_some() {
         // A resumed session would skip the check of the certificate.
@@ -258,24 +258,24 @@ fn build_server_config(
     Ok((Some(Arc::new(config)), verifier))
 }
 
-impl DialInputs {
+impl DialConfigInputs {
     fn dial_config(&self) -> Result<DialConfig, Error> {
         let roots = match &self.roots {
             _ if self.options.is_self_signed => None,
             Some(roots) => Some(Arc::clone(roots)),
             None => Some(system_roots()?),
         };
-        let trust = server_trust(roots, Arc::clone(&self.rules), &self.provider)
+        let trust = build_server_verifier(roots, Arc::clone(&self.rules), &self.provider)
             .map(Arc::new)
-            .map_err(refused)?;
+            .map_err(setup_error)?;
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.options.protocol.versions())
-            .map_err(refused)?
+            .map_err(setup_error)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(&trust) as _);
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
-            Some(identity) => builder.with_client_cert_resolver(identity.resolver(&self.provider)?),
+            Some(identity) => builder.with_client_cert_resolver(identity.certificate_resolver(&self.provider)?),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = rustls::client::Resumption::disabled();

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::error::{Error, unusable};
+use super::error::{Error, unusable_config_error};
 use super::protocol::Protocol;
 
 /// The TLS files and rules of one port. The comments give the client port's flags. Most flags of the peer
@@ -54,22 +54,22 @@ impl Options {
         if self.cert_file.is_none() || self.key_file.is_none() {
             let key = path_text(&self.key_file);
             let cert = path_text(&self.cert_file);
-            return Err(unusable(format!(
+            return Err(unusable_config_error(format!(
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
             )));
         }
         if self.client_cert_file.is_some() != self.client_key_file.is_some() {
             let key = path_text(&self.client_key_file);
             let cert = path_text(&self.client_cert_file);
-            return Err(unusable(format!(
+            return Err(unusable_config_error(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, \
                  cert: {cert}]"
             )));
         }
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
-            let cns = quoted(&self.allowed_cns);
-            let hostnames = quoted(&self.allowed_hostnames);
-            return Err(unusable(format!(
+            let cns = format_quoted_list(&self.allowed_cns);
+            let hostnames = format_quoted_list(&self.allowed_hostnames);
+            return Err(unusable_config_error(format!(
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns}, \
                  hostnames={hostnames})"
             )));
@@ -103,7 +103,7 @@ fn path_text(path: &Option<PathBuf>) -> String {
 }
 
 /// Formats a list as Go's `%q` does.
-fn quoted(names: &[String]) -> String {
+fn format_quoted_list(names: &[String]) -> String {
     let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
     format!("[{}]", names.join(" "))
 }

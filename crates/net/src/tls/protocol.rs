@@ -26,16 +26,16 @@ enum Version {
 }
 
 /// The protocol settings, and the names of requested suites that Go supports but kvd does not.
-pub type Parsed = (Protocol, Vec<String>);
+pub type ProtocolAndUnsupportedSuites = (Protocol, Vec<String>);
 
 impl Protocol {
     /// Parses `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. An empty value means the
     /// default.
     ///
     /// Fails if the versions or suites cannot be used, with etcd's message where one exists.
-    pub fn parse(min: &str, max: &str, names: &[String]) -> Result<Parsed, String> {
-        let min_version = version_named(min)?;
-        let max_version = version_named(max)?;
+    pub fn parse(min: &str, max: &str, names: &[String]) -> Result<ProtocolAndUnsupportedSuites, String> {
+        let min_version = parse_version(min)?;
+        let max_version = parse_version(max)?;
         if max_version.is_some_and(|max_version| min_version.unwrap_or_default() > max_version) {
             return Err(format!("min version ({min}) is greater than max version ({max})"));
         }
@@ -46,7 +46,7 @@ impl Protocol {
         let mut unsupported = Vec::new();
         let mut has_tls13 = false;
         for name in names {
-            match suite_named(name) {
+            match find_cipher_suite(name) {
                 SuiteLookup::Tls12(suite) => selected_suites.push(suite),
                 SuiteLookup::Tls13 => has_tls13 = true,
                 SuiteLookup::Unsupported => unsupported.push(name.clone()),
@@ -97,7 +97,7 @@ impl Protocol {
     }
 }
 
-fn version_named(name: &str) -> Result<Option<Version>, String> {
+fn parse_version(name: &str) -> Result<Option<Version>, String> {
     match name {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(Version::Tls12)),
@@ -115,7 +115,7 @@ enum SuiteLookup {
 }
 
 /// Finds a suite by its name in Go, or by one of two older names that etcd accepts.
-fn suite_named(name: &str) -> SuiteLookup {
+fn find_cipher_suite(name: &str) -> SuiteLookup {
     SuiteLookup::Tls12(match name {
         "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256" => {
             suites::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
@@ -164,7 +164,7 @@ const UNSUPPORTED_SUITES: [&str; 16] = [
 mod tests {
     use super::*;
 
-    fn parse(min: &str, max: &str, names: &[&str]) -> Result<Parsed, String> {
+    fn parse(min: &str, max: &str, names: &[&str]) -> Result<ProtocolAndUnsupportedSuites, String> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         Protocol::parse(min, max, &names)
     }

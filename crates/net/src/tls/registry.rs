@@ -26,8 +26,8 @@ pub struct CloseSignals {
 pub(super) enum RemoteEnd {
     /// A client or member that connected to this one.
     Client,
-    /// A member that this one dialled: the name that its certificate must contain, and its address unless
-    /// that came from DNS.
+    /// A member to which this member connected. Holds the server name that its certificate must contain, and
+    /// its socket address, which is `None` if the address was resolved through DNS.
     Member(ServerName<'static>, Option<SocketAddr>),
 }
 
@@ -85,7 +85,7 @@ fn next_expiry(chain: &[CertificateDer<'_>], after: i64) -> i64 {
 
 /// The open connections of one port.
 #[derive(Debug, Default)]
-pub(super) struct Registry {
+pub(super) struct ConnectionRegistry {
     state: Arc<Mutex<OpenConnections>>,
 }
 
@@ -118,7 +118,7 @@ impl Drop for Registration {
     }
 }
 
-impl Registry {
+impl ConnectionRegistry {
     pub(super) fn add(&self, open: OpenConnection) -> Registration {
         let mut state = self.state.lock();
         state.next += 1;
@@ -129,7 +129,7 @@ impl Registry {
     }
 
     /// Returns the URL and address of each member to which this member has a valid outgoing connection.
-    pub(super) fn members(&self) -> BTreeSet<(String, Option<SocketAddr>)> {
+    pub(super) fn connected_members(&self) -> BTreeSet<(String, Option<SocketAddr>)> {
         let state = self.state.lock();
         let entries = state.open.values().filter(|entry| entry.cut_at.is_none());
         entries
@@ -176,12 +176,12 @@ impl Registry {
                 }
             }
         }
-        self.close_overdue();
+        self.close_overdue_connections();
         invalid
     }
 
     /// Closes the connections whose grace period has ended.
-    fn close_overdue(&self) {
+    fn close_overdue_connections(&self) {
         let now = Instant::now();
         let state = self.state.lock();
         for entry in state.open.values() {

@@ -13,20 +13,20 @@ use rustls::pki_types::ServerName;
 
 use super::failures::TlsFailure;
 use super::live::ReloadableTls;
-use super::trust::{explain_peer, verify_again};
+use super::trust::{explain_certificate_error, verify_again};
 
 impl ReloadableTls {
     /// Returns why a peer with the same settings would refuse this member's certificate when it connects to
     /// `host`, or `None` if it would accept it.
     pub fn server_certificate_error(&self, host: &str) -> Option<String> {
-        let material = self.material();
+        let material = self.rustls_configs();
         let chain = material.server_chain.as_ref()?;
         let name = ServerName::try_from(host).ok()?;
         match material.dial_config() {
             Ok(dial_config) => verify_again(&dial_config.trust, chain, &name, unix_seconds())
                 .err()
                 .as_ref()
-                .map(explain_peer),
+                .map(explain_certificate_error),
             Err(why) => Some(why),
         }
     }
@@ -34,13 +34,13 @@ impl ReloadableTls {
     /// Returns why a peer with the same settings would refuse the certificate that this member presents when
     /// it dials, or `None` if it would accept it. The source address is not checked.
     pub fn client_certificate_error(&self) -> Option<String> {
-        let material = self.material();
+        let material = self.rustls_configs();
         let verifier = material.client_verifier.as_ref()?;
         verifier
             .verify_again(material.client_chain()?, unix_seconds())
             .err()
             .as_ref()
-            .map(explain_peer)
+            .map(explain_certificate_error)
     }
 }
 
@@ -66,7 +66,7 @@ impl TlsReporter {
 
     /// Returns the URL of each peer to which TLS connections fail, and the reason.
     fn failures(&self) -> Vec<[String; 2]> {
-        let failures = self.peer.failures.persistent().into_iter();
+        let failures = self.peer.failures.persistent_failures().into_iter();
         failures
             .map(|(url, failure)| [url, escape::line(&self.explain(failure)).into_owned()])
             .collect()
@@ -75,7 +75,8 @@ impl TlsReporter {
     fn explain(&self, failure: TlsFailure) -> String {
         match failure {
             TlsFailure::Handshake(reason) => reason,
-            // A TLS alert gives little detail, so prefer this member's own check of its certificate.
+            // The peer's TLS alert gives little detail. If checking this member's certificate locally finds a
+            // problem, report that problem instead.
             TlsFailure::Rejected(alert) => {
                 format!(
                     "the peer rejects this member: {}",
@@ -92,15 +93,15 @@ impl TlsReporter {
 
     fn peer_port_trusts_clients(&self) -> bool {
         let Some(peers) =
-            self.peer.material().client_verifier.clone().filter(|it| it.admits_any_name())
+            self.peer.rustls_configs().client_verifier.clone().filter(|it| it.admits_any_name())
         else {
             return false;
         };
-        let client_port = self.client.material();
+        let client_port = self.client.rustls_configs();
         match (&client_port.client_verifier, &client_port.server_chain) {
-            (Some(clients), _) => peers.trusts_a_ca_of(clients),
-            // Even if the client port requires no certificates, clients may still hold some from the CA that
-            // issued the port's certificate.
+            (Some(clients), _) => peers.trusts_any_ca_of(clients),
+            // The client port has no trusted CA to compare. Assume that clients may hold certificates from
+            // the CA that issued the client port's server certificate.
             (None, Some(chain)) => peers.trusts_issuer_of(chain, unix_seconds()),
             (None, None) => false,
         }

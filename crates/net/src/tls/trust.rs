@@ -22,7 +22,7 @@ use rustls::{
 
 /// The checks that apply in addition to chain verification.
 #[derive(Debug, Default)]
-pub(super) struct Rules {
+pub(super) struct CertificateRules {
     /// Revoked serial numbers, without leading zeros.
     pub(super) revoked: HashSet<Vec<u8>>,
     /// If empty, any name is allowed.
@@ -58,9 +58,9 @@ fn refuse(refusal: Refusal) -> Error {
     Error::InvalidCertificate(CertificateError::Other(other))
 }
 
-/// Explains why a peer certificate is refused. If the certificate lacks an allowed name, this names the
-/// flags, which etcd's message does not.
-pub(super) fn explain_peer(error: &Error) -> String {
+/// Explains why a peer certificate is refused. If the certificate has none of the allowed names, the
+/// explanation mentions the flags that list those names, unlike etcd's message.
+pub(super) fn explain_certificate_error(error: &Error) -> String {
     if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         && let Some(Refusal::Names) = cause.downcast_ref()
     {
@@ -71,7 +71,7 @@ pub(super) fn explain_peer(error: &Error) -> String {
     kvd_tls::explain(error)
 }
 
-impl Rules {
+impl CertificateRules {
     fn check(
         &self,
         leaf: &CertificateDer<'_>,
@@ -123,14 +123,14 @@ fn hexadecimal(bytes: &[u8]) -> String {
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     roots: Arc<Roots>,
-    rules: Arc<Rules>,
+    rules: Arc<CertificateRules>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
     pub(super) fn new(
         roots: Arc<Roots>,
-        rules: Arc<Rules>,
+        rules: Arc<CertificateRules>,
         provider: &CryptoProvider,
     ) -> ClientVerifier {
         ClientVerifier { roots, rules, algorithms: provider.signature_verification_algorithms }
@@ -140,7 +140,7 @@ impl ClientVerifier {
         self.rules.allowed_cns.is_empty() && self.rules.allowed_hostnames.is_empty()
     }
 
-    pub(super) fn trusts_a_ca_of(&self, other: &ClientVerifier) -> bool {
+    pub(super) fn trusts_any_ca_of(&self, other: &ClientVerifier) -> bool {
         self.roots.vouch_for_any_of(&other.roots)
     }
 
@@ -211,9 +211,9 @@ impl ClientCertVerifier for ClientVerifier {
 
 /// Returns the verifier for the members that this one dials. Without `roots` it accepts any certificate,
 /// because generated certificates have no CA.
-pub(super) fn server_trust(
+pub(super) fn build_server_verifier(
     roots: Option<Arc<Roots>>,
-    rules: Arc<Rules>,
+    rules: Arc<CertificateRules>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<ServerTrust, String> {
     match roots {

@@ -16,17 +16,17 @@ const CLOSE_GRACE_MAX: Duration = Duration::from_secs(2);
 
 /// A thread that reloads changed TLS files. Dropping this value stops it.
 #[derive(Debug)]
-pub struct Watch {
+pub struct CertificateWatcher {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Watch {
+impl CertificateWatcher {
     /// Watches `ports`. A change reaches open connections within `recheck_interval`
     /// (`--tls-recheck-interval`).
     ///
     /// Fails if the thread cannot be started.
-    pub fn start(ports: Vec<Arc<ReloadableTls>>, recheck_interval: Duration) -> io::Result<Watch> {
+    pub fn start(ports: Vec<Arc<ReloadableTls>>, recheck_interval: Duration) -> io::Result<CertificateWatcher> {
         let (stop, stopped) = channel();
         let interval = (recheck_interval / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
         let grace = (recheck_interval / 2).min(CLOSE_GRACE_MAX);
@@ -38,11 +38,11 @@ impl Watch {
                     }
                 }
             })?;
-        Ok(Watch { stop: Some(stop), thread: Some(thread) })
+        Ok(CertificateWatcher { stop: Some(stop), thread: Some(thread) })
     }
 }
 
-impl Drop for Watch {
+impl Drop for CertificateWatcher {
     fn drop(&mut self) {
         self.stop.take();
         if let Some(thread) = self.thread.take() {

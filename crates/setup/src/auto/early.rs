@@ -19,7 +19,7 @@ pub struct Ports<'a> {
     /// The threads that serve connections.
     pub workers: &'a Workers,
     /// Limits the number of open connections.
-    pub connections: &'a limits::Connections,
+    pub connections: &'a limits::ConnectionPermits,
 }
 
 /// A temporary server that answers on the member's ports until the member starts.
@@ -41,8 +41,8 @@ impl BootstrapServer {
         let Ports { listeners, security, workers, connections } = *ports;
         let cloned_listeners =
             listeners.try_clone().context("cannot start the listeners for bootstrapping")?;
-        let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
-            serve::start_routers(listeners, &Services::single(router), options, workers, limit)
+        let start = |listeners: Vec<Listener>, router, options, limit: &limits::ConnectionPermits| {
+            serve::start_axum_server(listeners, &Services::single(router), options, workers, limit)
                 .context("cannot start the listeners for bootstrapping")
         };
         let peer_options = make_options(security.for_peers()).for_peers();
@@ -52,7 +52,7 @@ impl BootstrapServer {
         client_listeners.extend(cloned_listeners.client_http);
         Ok(BootstrapServer {
             servers: vec![
-                start(cloned_listeners.peer, peers, peer_options, &limits::peer_connections())?,
+                start(cloned_listeners.peer, peers, peer_options, &limits::peer_connection_permits())?,
                 start(client_listeners, clients.clone(), client_options, connections)?,
                 start(cloned_listeners.metrics, clients, metrics_options, connections)?,
             ],
