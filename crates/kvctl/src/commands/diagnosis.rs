@@ -22,7 +22,7 @@ use crate::failure::{Diagnosis, Failure, Outcome};
 const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait for the other endpoints after the first response. It is short, so that a member that is
 /// down does not delay every command.
-const SLOW_ENDPOINT_GRACE: Duration = Duration::from_millis(100);
+const SLOW_ENDPOINT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Time limit for each diagnostic request after a failure.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -37,7 +37,7 @@ pub(crate) async fn check_single_cluster(globals: &Globals) -> Outcome {
         return Ok(()); // the command itself reports the reason
     };
     let mut clusters: BTreeMap<u64, Vec<String>> = BTreeMap::new();
-    for (endpoint, status) in fetch_statuses(&client, endpoints, SLOW_ENDPOINT_GRACE).await {
+    for (endpoint, status) in fetch_statuses(&client, endpoints, SLOW_ENDPOINT_GRACE_PERIOD).await {
         if let Some(header) = status.ok().and_then(|status| status.header) {
             clusters.entry(header.cluster_id).or_default().push(endpoint);
         }
@@ -72,7 +72,7 @@ pub(crate) async fn explain_failure(
             tasks::join_all(findings).await.concat()
         }
         Diagnosis::Unimplemented => {
-            let findings = endpoints.iter().map(|endpoint| explain_peer_port(&client, endpoint));
+            let findings = endpoints.iter().map(|endpoint| explain_peer_port_mistake(&client, endpoint));
             tasks::join_all(findings).await.concat()
         }
     }
@@ -91,7 +91,7 @@ async fn explain_starting_member(client: &Client, endpoint: &str) -> String {
 
 /// Returns a hint with the client URLs if `endpoint` is a peer port, or else an empty string. Only a peer
 /// port serves `/members`.
-async fn explain_peer_port(client: &Client, endpoint: &str) -> String {
+async fn explain_peer_port_mistake(client: &Client, endpoint: &str) -> String {
     #[derive(serde::Deserialize)]
     struct Member {
         #[serde(rename = "clientURLs", default)]
@@ -123,7 +123,7 @@ async fn explain_timeout(client: &Client, endpoints: Vec<String>) -> String {
     let Ok(members) = roster::contact_members(client).await else {
         return format!("{endpoint} answers but has no leader: see `kvctl doctor`\n");
     };
-    let missing: Vec<String> = members.iter().filter_map(describe_absence).collect();
+    let missing: Vec<String> = members.iter().filter_map(describe_why_unavailable).collect();
     let all = members.len();
     let missing_count = missing.len();
     let mut text = format!("{endpoint} answers but has no leader");
@@ -136,12 +136,12 @@ async fn explain_timeout(client: &Client, endpoints: Vec<String>) -> String {
     text
 }
 
-fn describe_absence(contact: &Contact) -> Option<String> {
+fn describe_why_unavailable(contact: &Contact) -> Option<String> {
     let reason = match &contact.presence {
         Presence::Answers(_) | Presence::Connected => return None,
         Presence::Unstarted if contact.member.name.is_empty() => "it was never started".to_owned(),
-        // The member has a name, so it may have been started: after a snapshot restore, the member list does
-        // not show that.
+        // The member has a name, so do not claim that it never started. After a snapshot restore, even
+        // members that have run before are listed as unstarted.
         Presence::Unstarted => "it does not answer".to_owned(),
         Presence::Rejects(refusal) => {
             format!("it is running, but refuses this member: {}", refusal.reason())

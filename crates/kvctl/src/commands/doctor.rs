@@ -28,7 +28,7 @@ use kvd_health::{BACKUP_WAIT, ClusterView, Finding, Judgement, Load, MemberView,
 use serde_json::{Value, json};
 
 use self::copies::Survivor;
-use self::endpoints::Endpoints;
+use self::endpoints::EndpointProbes;
 use self::wrap::{terminal_width, wrap};
 use crate::args::{DoctorArgs, Globals};
 use crate::commands::Session;
@@ -66,17 +66,18 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     let json = wants_json(globals)?;
     let mut session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(roster::REQUEST_TIMEOUT);
-    let endpoints = Endpoints::query(&session.client.with_timeout(patience)).await?;
+    let endpoints = EndpointProbes::query(&session.client.with_timeout(patience)).await?;
     if let Some(finding) = endpoints.find_separate_clusters() {
-        // Stop here: further findings and repairs would mix up the clusters.
+        // Stop if the endpoints lead to different clusters, because the remaining checks and `--fix` assume
+        // one cluster.
         print_findings(&[finding], json, to)?;
         return Err(Failure::silent(failure::ERROR));
     }
-    if let Some(serving) = endpoints.serving_subset() {
+    if let Some(serving) = endpoints.endpoints_with_leader() {
         session.client = session.new_client(globals, serving)?;
     }
     let client = session.client.with_timeout(patience);
-    let mut examination = match examine_until_settled(&client).await {
+    let mut examination = match examine_with_startup_retries(&client).await {
         Ok(examination) => examination,
         Err(failure) => {
             let findings = waiting::diagnose_endpoints(&client, &failure).await;
@@ -89,7 +90,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
         }
     };
     if args.fix && fix::apply_remedies(globals, &session, &examination, args.yes, to).await? {
-        examination = examine_until_settled(&client).await?;
+        examination = examine_with_startup_retries(&client).await?;
     }
     let unreachable = endpoints.find_unreachable(&examination.contacts);
     examination.findings.extend(unreachable);
@@ -97,7 +98,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
         production::run_checklist(&client, &mut examination).await;
     }
     if args.all {
-        list_conditions(&examination.reports, json, to)?;
+        print_health_conditions(&examination.reports, json, to)?;
     }
     let findings = &examination.findings;
     print_findings(findings, json, to)?;
@@ -135,9 +136,9 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
     Ok(())
 }
 
-/// Examines the cluster, and repeats that for a while if a member has just started. Such a member briefly
-/// looks unhealthy, until it has checked its backup and its peers have connected to it.
-async fn examine_until_settled(client: &Client) -> Result<Examination, Failure> {
+/// Examines the cluster, and retries for a while if a member has just started. A new process briefly looks
+/// unhealthy, until its peers have connected and it has read the state of its backup.
+async fn examine_with_startup_retries(client: &Client) -> Result<Examination, Failure> {
     let began = Instant::now();
     loop {
         let examination = examine_cluster(client).await?;
@@ -152,11 +153,11 @@ async fn examine_until_settled(client: &Client) -> Result<Examination, Failure> 
     }
 }
 
-/// Returns the conditions that the members could not check.
+/// Returns the health checks (conditions) whose result the members report as unknown.
 fn unchecked_conditions(reports: &[MemberReport]) -> impl Iterator<Item = &Condition> {
     reports.iter().flat_map(|MemberReport { view, .. }| {
-        // During a migration, only the leader copies from the source cluster. An unknown `migration`
-        // condition is therefore normal on the other members.
+        // The `migration` health check monitors the copying of data from another cluster. Only the leader
+        // copies, so ignore an unknown result on the other members.
         let is_leader = view.presence.status().is_some_and(|it| it.leader == view.member.id);
         view.conditions()
             .iter()
@@ -173,7 +174,7 @@ async fn examine_cluster(client: &Client) -> Result<Examination, Failure> {
     let (mut reports, load, (quotas, limit_notes, rate_limits)) = tokio::join!(
         tasks::join_all(requests),
         measure_load(client, &contacts),
-        limits::examine_limits(client)
+        limits::fetch_quotas_and_rate_limits(client)
     );
     let members = reports.iter().map(|it| it.view.clone()).collect();
     reports.retain(|it| it.view.serving_status().is_some());
@@ -222,7 +223,8 @@ fn unix_time() -> Duration {
 }
 
 async fn measure_load(client: &Client, contacts: &[Contact]) -> Load {
-    // Members start measuring their load at the first request for it, so discard the first result.
+    // A member starts collecting traffic statistics only when it is first asked for them. The first response
+    // is therefore empty, and is discarded.
     roster::fetch_cluster_load(client, contacts).await;
     tokio::time::sleep(LOAD_SAMPLE_DURATION).await;
     roster::fetch_cluster_load(client, contacts).await
@@ -254,7 +256,8 @@ async fn build_report(
         heartbeat_interval_ms: metrics.sum("kvd_heartbeat_interval_milliseconds") as u64,
         election_timeout_ms: metrics.sum("kvd_election_timeout_milliseconds") as u64,
     });
-    // A member that refuses its peers is not part of their cluster, even though it has the expected IDs.
+    // A running member can reject its peers' connections, for example because it belongs to another cluster.
+    // Report that rejection instead of the member's status.
     let presence = match contact.refusal {
         Some(refusal) if contact.is_running() => Presence::Rejects(refusal),
         _ => contact.presence.clone(),
@@ -300,7 +303,7 @@ fn examination_notes(
 }
 
 /// Prints the result of every health check (*condition*) of every member.
-fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -> Outcome {
+fn print_health_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -> Outcome {
     let width = terminal_width(io::stdout());
     for MemberReport { view, .. } in members {
         let name = view.name();

@@ -31,7 +31,7 @@ impl Outage {
     }
 
     /// Waits for `request`, and meanwhile reports the outage if it lasts long enough.
-    pub(crate) async fn during<T>(&mut self, request: impl Future<Output = T>) -> T {
+    pub(crate) async fn report_while_awaiting<T>(&mut self, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         loop {
             tokio::select! {

@@ -13,11 +13,12 @@ use crate::commands::cluster::roster::Contact;
 
 /// The metric that holds the storage quota, for etcd versions whose status omits it.
 pub(super) const QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
-/// For kvd 0.1, which does not judge its own backup: the backup counts as failing if it lags by more than
-/// this many seconds.
+/// The backup is reported as failing if it lags by more than this many seconds. Used only for kvd 0.1, which
+/// does not report the health of its backup.
 const BACKUP_AGE_MAX_SECONDS: f64 = 300.0;
 
-/// Returns the conditions of a member that has answered with `status` and `metrics`.
+/// Returns a member's health check results (conditions). If the member reports none, they are derived from
+/// `status` and `metrics`.
 pub(crate) async fn member_conditions(
     client: &Client,
     contact: &Contact,
@@ -26,8 +27,8 @@ pub(crate) async fn member_conditions(
     metrics: &Metrics,
 ) -> Vec<Condition> {
     if let Some(mut conditions) = fetch_reported_conditions(client, contact).await {
-        // A migration makes the source cluster read-only by raising an alarm. Older members report that alarm
-        // as a fault and advise disarming it, so replace their condition with one that explains the
+        // A migration deliberately raises an alarm to make the source cluster read-only. Older members report
+        // that alarm as a fault and advise disarming it. Replace that advice with an explanation of the
         // migration.
         if conditions.iter().any(|it| it.name == "alarms" && it.state() == State::Bad)
             && let Ok(listed) = client.alarm_list().await

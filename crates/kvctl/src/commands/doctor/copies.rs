@@ -22,7 +22,7 @@ use crate::commands::cluster::metrics::Metrics;
 
 const BACKUP_END_REVISION_METRIC: &str = "kvd_backup_end_revision";
 const LOG_LAST_INDEX_METRIC: &str = "kvd_log_last_index";
-const NO_NEWEST_COPY_ADVICE: &str = "No copy of the data is known to contain all the writes in the other \
+const NEWEST_COPY_UNKNOWN_ADVICE: &str = "No copy of the data is known to contain all the writes in the other \
     copies. Keep them all, and choose the one to recover from yourself.";
 
 /// A member that is still running after the quorum loss.
@@ -67,7 +67,7 @@ impl Survivor {
         }
     }
 
-    /// Returns the steps that create a new cluster from this member.
+    /// Returns instructions for the operator to rebuild the cluster from this surviving member's data.
     fn recovery_steps(&self) -> String {
         let name = &self.name;
         let steps = format!(
@@ -169,10 +169,10 @@ pub(super) fn quorum_loss_remedy(survivors: &[Survivor], url: Option<&str>) -> S
              empty data directory and `--restore-from={url}`, the destination in --backup-to."
         ),
         None if has_backup => format!(
-            "{NO_NEWEST_COPY_ADVICE} `kvutl backup list {url}` lists the histories: each \
+            "{NEWEST_COPY_UNKNOWN_ADVICE} `kvutl backup list {url}` lists the histories: each \
             cluster that has backed up there has its own."
         ),
-        None => NO_NEWEST_COPY_ADVICE.to_owned(),
+        None => NEWEST_COPY_UNKNOWN_ADVICE.to_owned(),
     };
     format!(
         "{QUORUM_LOSS_REMEDY} Recover from a copy only if their disks are permanently lost. The \

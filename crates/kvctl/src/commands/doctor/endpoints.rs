@@ -31,14 +31,14 @@ const LOG_IN_REMEDY: &str =
 const REPLACE_STRAY_MEMBER_REMEDY: &str = "If a member without a leader belongs to the serving cluster, \
     replace it: point --endpoints at the serving cluster, and run `kvctl member replace NAME`. Keep its \
     data directory, because it may hold writes that the cluster lacks.";
-const CHOOSE_DATA_REMEDY: &str = "If these members were meant to form one cluster, stop the clients, and save a \
+const SEPARATE_CLUSTERS_REMEDY: &str = "If these members were meant to form one cluster, stop the clients, and save a \
     snapshot of each cluster: any of them may hold the only copy of some writes. Then follow \"The members \
     form separate clusters\" in docs/runbooks.md. If a serving cluster already lists the member that \
     split off, you only need to run `kvctl member replace NAME` against that cluster.";
 
 /// The responses of all endpoints. Empty if there is only one endpoint, because there is then nothing to
 /// compare.
-pub(super) struct Endpoints(Vec<EndpointProbe>);
+pub(super) struct EndpointProbes(Vec<EndpointProbe>);
 
 struct EndpointProbe {
     endpoint: String,
@@ -62,8 +62,9 @@ enum ProcessIdentity {
 }
 
 impl ProcessIdentity {
-    /// Returns the member ID and the process that has reported `metrics`.
-    fn identify(metrics: &Metrics) -> Option<(String, ProcessIdentity)> {
+    /// Reads a server's member ID and process identity from its metrics. Returns `None` if they lack the
+    /// member ID.
+    fn from_metrics(metrics: &Metrics) -> Option<(String, ProcessIdentity)> {
         let nonce = metrics.sum("kvd_process_nonce");
         let process = if nonce == 0.0 {
             ProcessIdentity::StartTime(metrics.sum("process_start_time_seconds"))
@@ -74,30 +75,30 @@ impl ProcessIdentity {
     }
 }
 
-impl Endpoints {
+impl EndpointProbes {
     /// Queries each endpoint. If the responses show a problem, queries them again, because a member may have
     /// restarted between two responses.
-    pub(super) async fn query(client: &Client) -> Result<Endpoints, Error> {
+    pub(super) async fn query(client: &Client) -> Result<EndpointProbes, Error> {
         if client.endpoints().count() < 2 {
-            return Ok(Endpoints(Vec::new()));
+            return Ok(EndpointProbes(Vec::new()));
         }
-        let first = Endpoints::query_once(client).await?;
+        let first = EndpointProbes::query_once(client).await?;
         let answering = first.0.iter().filter(|it| it.status.is_ok()).count();
         if first.group_by_cluster().len() > 1 || (1..first.0.len()).contains(&answering) {
-            return Endpoints::query_once(client).await;
+            return EndpointProbes::query_once(client).await;
         }
         Ok(first)
     }
 
-    async fn query_once(client: &Client) -> Result<Endpoints, Error> {
+    async fn query_once(client: &Client) -> Result<EndpointProbes, Error> {
         let answers =
             tasks::join_all(client.endpoints().map(|it| EndpointProbe::query(client, it))).await;
-        answers.into_iter().collect::<Result<_, _>>().map(Endpoints)
+        answers.into_iter().collect::<Result<_, _>>().map(EndpointProbes)
     }
 
-    /// Returns the endpoints that have a leader, or `None` if all or none of them do. A member without a
-    /// leader may be partitioned or outdated, and would report the other members as lost.
-    pub(super) fn serving_subset(&self) -> Option<Vec<String>> {
+    /// Returns the endpoints whose member has a leader, or `None` if all or none of them do. Doctor prefers
+    /// these endpoints, because a partitioned member would wrongly report the others as down.
+    pub(super) fn endpoints_with_leader(&self) -> Option<Vec<String>> {
         let serving = Vec::from_iter(
             self.0.iter().filter(|it| it.is_serving()).map(|it| it.endpoint.clone()),
         );
@@ -124,7 +125,7 @@ impl Endpoints {
         if groups.len() < 2 {
             return None;
         }
-        let clusters = Vec::from_iter(groups.iter().map(|group| describe_group(group)));
+        let clusters = Vec::from_iter(groups.iter().map(|group| describe_cluster(group)));
         let mut problem = format!(
             "the endpoints belong to different clusters, each with its own data: {}",
             clusters.join("; ")
@@ -137,7 +138,7 @@ impl Endpoints {
         // member may itself be the one that split off, for example after a reinstall.
         let remedy = match Vec::from_iter(serving)[..] {
             [group] if group.iter().any(|it| it.members.len() > 1) => REPLACE_STRAY_MEMBER_REMEDY,
-            _ => CHOOSE_DATA_REMEDY,
+            _ => SEPARATE_CLUSTERS_REMEDY,
         };
         let mut remedy = format!(
             "If --endpoints lists the wrong addresses, correct it. Start any stopped members first. {remedy}"
@@ -154,7 +155,7 @@ impl Endpoints {
         for response in self.0.iter().filter(|it| it.status.is_ok() || it.is_running) {
             match groups
                 .iter_mut()
-                .find(|group| !group.iter().any(|it| it.is_separate_from(response)))
+                .find(|group| !group.iter().any(|it| it.is_in_different_cluster(response)))
             {
                 Some(group) => group.push(response),
                 None => groups.push(vec![response]),
@@ -186,7 +187,7 @@ impl EndpointProbe {
             pages.extend(inspections.await.into_iter().flatten().map(|it| it.metrics));
         }
         let processes = pages.into_iter().map(Metrics);
-        response.processes = processes.filter_map(|it| ProcessIdentity::identify(&it)).collect();
+        response.processes = processes.filter_map(|it| ProcessIdentity::from_metrics(&it)).collect();
         Ok(response)
     }
 
@@ -204,7 +205,7 @@ impl EndpointProbe {
         self.status.as_ref().is_err_and(|error| error.wire() == Some(WireError::UserNameIsEmpty))
     }
 
-    fn is_separate_from(&self, other: &EndpointProbe) -> bool {
+    fn is_in_different_cluster(&self, other: &EndpointProbe) -> bool {
         if self
             .processes
             .iter()
@@ -215,8 +216,8 @@ impl EndpointProbe {
         let (Some(ours), Some(theirs)) = (self.header(), other.header()) else {
             return false;
         };
-        // A proxy may list itself instead of the members, so trust a list only if it contains the responding
-        // member.
+        // A proxy may answer a member list request with its own address instead of the real members. Trust a
+        // list only if it contains the member ID from the endpoint's status.
         let excludes =
             |members: &[u64], own_id, id| members.contains(own_id) && !members.contains(id);
         ours.cluster_id != theirs.cluster_id
@@ -247,7 +248,7 @@ impl EndpointProbe {
     }
 }
 
-fn describe_group(group: &[&EndpointProbe]) -> String {
+fn describe_cluster(group: &[&EndpointProbe]) -> String {
     let endpoints = Vec::from_iter(group.iter().map(|it| it.endpoint.as_str())).join(", ");
     let Some(header) = group.iter().find_map(|it| it.header()) else {
         return endpoints;

@@ -21,7 +21,8 @@ use crate::print::Streams;
 /// again.
 const QUOTA_FULL_FRACTION: f64 = 0.95;
 
-/// Asks for confirmation, then applies the remedies. Returns true if there were any.
+/// Asks the user for confirmation, then defragments members and disarms NOSPACE as needed. Returns false if
+/// there was nothing to do.
 pub(super) async fn apply_remedies(
     globals: &Globals,
     session: &Session,
@@ -32,8 +33,8 @@ pub(super) async fn apply_remedies(
     let alarms =
         if examination.has_quorum { session.client.alarm_list().await?.alarms } else { Vec::new() };
     let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
-    // Leave the cluster alone if a cutover has made it read-only with an alarm. In some etcd releases,
-    // disarming NOSPACE would make it writable again.
+    // Change nothing if a migration has deliberately made the cluster read-only with an alarm. In some etcd
+    // releases, disarming NOSPACE would make the cluster writable again.
     if fence(&alarms, &members).is_some() {
         notify(
             to,
@@ -45,7 +46,7 @@ pub(super) async fn apply_remedies(
     let alarms: Vec<AlarmMember> =
         alarms.into_iter().filter(|alarm| alarm.alarm() == AlarmType::Nospace).collect();
     let needs_space = |contact: &&Contact| {
-        report_of(examination, contact).is_some_and(|report| {
+        find_member_report(examination, contact).is_some_and(|report| {
             !alarms.is_empty()
                 || is_condition_bad(report, "quota")
                 || is_condition_bad(report, "fragmentation")
@@ -70,8 +71,8 @@ pub(super) async fn apply_remedies(
     for (contact, name) in stores.iter().zip(names) {
         match progress::with_spinner("defragmenting", contact.defragment(&untimed_client)).await {
             Ok(()) => notify(to, &format!("defragmented {name}"))?,
-            // A slow reader prevented a full defragmentation, but the space that was freed may be enough to
-            // disarm the alarm.
+            // The defragmentation was incomplete because of a long-running read. Continue, because it may
+            // have freed enough space to disarm NOSPACE.
             Err(error) if error.code() == Some(Code::Aborted) => {
                 notify(to, &format!("{name}: {error}"))?;
             }
@@ -86,7 +87,7 @@ pub(super) async fn apply_remedies(
     Ok(true)
 }
 
-fn report_of<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e MemberReport> {
+fn find_member_report<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e MemberReport> {
     (examination.reports.iter()).find(|report| report.view.member.id == contact.member.id)
 }
 
@@ -103,7 +104,7 @@ async fn disarm_alarms(
 ) -> Outcome {
     for contact in roster::contact_members(client).await?.iter().filter(|it| it.is_running()) {
         let name = contact.name();
-        let Some((status, report)) = contact.status().zip(report_of(before, contact)) else {
+        let Some((status, report)) = contact.status().zip(find_member_report(before, contact)) else {
             return notify(
                 to,
                 &format!("NOSPACE was not disarmed: {name} cannot be checked for free space"),

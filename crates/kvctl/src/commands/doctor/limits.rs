@@ -6,7 +6,7 @@ use kvd_client::{Client, Code, QuotaUsage, RateLimit};
 use crate::commands::limits::{limit, quota};
 
 /// Returns the quotas, informational messages for doctor to print, and the rate limits.
-pub(super) async fn examine_limits(
+pub(super) async fn fetch_quotas_and_rate_limits(
     client: &Client,
 ) -> (Vec<QuotaUsage>, Vec<String>, Vec<RateLimit>) {
     let (quotas, limits) =

@@ -30,7 +30,7 @@ pub(super) async fn run_checklist(client: &Client, examination: &mut Examination
     let has_authentication = authentication.is_none();
     findings.extend(check_settings(&members, has_authentication));
     if has_authentication {
-        findings.extend(check_peer_trust(&members));
+        findings.extend(check_peer_port_rejects_clients(&members));
     }
     findings.extend(authentication);
     findings.extend(members.iter().flat_map(find_misspelled_settings));
@@ -41,7 +41,7 @@ pub(super) async fn run_checklist(client: &Client, examination: &mut Examination
     );
     // A shared host may just be a proxy in front of separate machines, so print a note instead of reporting a
     // problem.
-    if let Some(host) = shared_host(&examination.contacts) {
+    if let Some(host) = find_shared_host(&examination.contacts) {
         examination.notes.push(format!(
             "several members share the host {}: make sure that they run on separate machines",
             escape::line(&host)
@@ -76,7 +76,7 @@ impl MemberSettings {
 
     /// Returns true if the member reports its settings. etcd, kvd up to 0.3.0, and unreachable members do
     /// not.
-    fn reports_settings(&self) -> bool {
+    fn exposes_settings(&self) -> bool {
         self.metrics.samples_with_label("kvd_setting_enabled", "setting").next().is_some()
     }
 
@@ -84,7 +84,7 @@ impl MemberSettings {
         self.setting(setting) == Some(false)
     }
 
-    /// Returns `None` if the member does not report the setting.
+    /// Returns whether the setting `name` is enabled, or `None` if the member does not report it.
     fn setting(&self, name: &str) -> Option<bool> {
         self.metrics
             .sums_by_label("kvd_setting_enabled", "setting")
@@ -175,20 +175,20 @@ fn check_settings(
     let findings = [
         report_affected_members(
             members,
-            |it| !it.reports_settings(),
+            |it| !it.exposes_settings(),
             "the compaction, backup and TLS settings cannot be checked",
             "Only running kvd members newer than 0.3.0 report their settings. Start or upgrade these \
              members, or check their settings by hand.",
         ),
         report_affected_members(
             members,
-            |it| it.reports_settings() && it.metrics.sum("kvd_backup_enabled") == 0.0,
+            |it| it.exposes_settings() && it.metrics.sum("kvd_backup_enabled") == 0.0,
             "continuous backup is off",
             "Set --backup-to to the same destination on every member.",
         ),
         report_affected_members(
             members,
-            // Passwords over TLS can replace client certificates.
+            // Client certificates are not required if authentication is on and the client port uses TLS.
             |it| {
                 it.is_off("client_mtls")
                     && !(has_authentication && it.setting("client_tls") == Some(true))
@@ -210,7 +210,7 @@ fn check_settings(
 
 /// Checks that the peer port rejects client certificates. That port enforces no permissions, so a client that
 /// could connect to it would have access to all data.
-fn check_peer_trust(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
+fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
     let findings = [
         report_affected_members(
             members,
@@ -262,7 +262,7 @@ fn find_misspelled_settings(member: &MemberSettings) -> impl Iterator<Item = Fin
 }
 
 /// Returns a host that is in the peer URLs of several members.
-fn shared_host(contacts: &[Contact]) -> Option<String> {
+fn find_shared_host(contacts: &[Contact]) -> Option<String> {
     let mut seen = BTreeSet::new();
     contacts
         .iter()

@@ -7,16 +7,15 @@ use kvd_health::{ClusterView, Finding, MemberView};
 
 use crate::commands::cluster::roster::Contact;
 
-/// The health conditions that make a member unready. If one of them is bad, doctor already reports it, and
-/// does not also report the member as not ready.
-const UNREADY_CONDITIONS: [&str; 7] =
+/// The names of the health checks that make a member unready when they fail. Doctor reports such a failure
+/// directly, so it adds no separate "not ready" problem.
+const READINESS_CONDITION_NAMES: [&str; 7] =
     ["leader", "log", "disk_hang", "disk_space", "alarms", "same_data", "migration"];
 const UNREADY_REMEDY: &str = "It may be catching up, so run `kvctl doctor` again. If it stays unready, read its \
     log and the leader's. Do not restart other members meanwhile.";
 
-/// Reports a problem for each voter that is not ready, unless a bad health condition already explains why.
-/// `view` must be old enough that a healthy member has since applied all entries that were committed in
-/// `view`.
+/// Reports each voter that is not ready, unless a failed health check already explains why. Call this some
+/// time after `view` was collected, so that healthy members have had time to reach its commit index.
 pub(super) async fn find_unready_members(
     client: &Client,
     contacts: &[Contact],
@@ -46,7 +45,7 @@ fn should_be_ready(member: &MemberView) -> bool {
     let mut bad_conditions = member.conditions().iter().filter(|it| it.state() == State::Bad);
     member.votes()
         && member.presence.status().is_some()
-        && !bad_conditions.any(|it| UNREADY_CONDITIONS.contains(&&*it.name))
+        && !bad_conditions.any(|it| READINESS_CONDITION_NAMES.contains(&&*it.name))
 }
 
 /// Returns why the member is not ready, or `None` if it is ready or there is no way to tell.
@@ -65,7 +64,8 @@ async fn find_unready_reason(client: &Client, contact: &Contact, committed: u64)
             Err(Error::DeadlineExceeded) if contact.inspection.is_some() => {
                 return Some("/readyz does not respond in time".to_owned());
             }
-            // The member may serve HTTP on another port, or be an etcd version without `/readyz`.
+            // Any other result proves nothing: the member may serve HTTP on another port, or be an etcd
+            // version without `/readyz`.
             _ => {}
         }
     }

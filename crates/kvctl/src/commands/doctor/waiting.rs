@@ -28,7 +28,7 @@ const ASK_ANOTHER_MEMBER_ADVICE: &str =
 /// unless some endpoint is running without serving clients.
 pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
     let findings =
-        tasks::join_all(client.endpoints().map(|it| find_refused_member(client, it))).await;
+        tasks::join_all(client.endpoints().map(|it| diagnose_peer_connection_failure(client, it))).await;
     if let Some(finding) = findings.into_iter().flatten().next() {
         return vec![finding];
     }
@@ -37,7 +37,7 @@ pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Ve
         let member = async {
             if is_unreachable { find_unjoined_member(client, endpoint).await } else { None }
         };
-        let (process, member) = tokio::join!(find_bootstrap_or_repair(client, endpoint), member);
+        let (process, member) = tokio::join!(diagnose_startup_or_repair(client, endpoint), member);
         process.or(member)
     });
     let mut findings: Vec<Finding> = tasks::join_all(checks).await.into_iter().flatten().collect();
@@ -52,7 +52,7 @@ pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Ve
 
 /// Reports a problem if the member at `endpoint` has no leader, and either its peers refuse its connections
 /// or its TLS connections to them fail.
-async fn find_refused_member(client: &Client, endpoint: &str) -> Option<Finding> {
+async fn diagnose_peer_connection_failure(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
     let failures = metrics
         .samples_with_label(TLS_FAILURES_METRIC, "url")
@@ -152,8 +152,8 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
     })
 }
 
-/// Returns the values of `label`, which are member IDs, from the positive samples of `metric` at any
-/// surviving member.
+/// Collects the member IDs that appear in the label `label` of `metric`, across all surviving members.
+/// Samples with the value 0 are skipped.
 fn member_ids_in_metric(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
     survivors
         .iter()
@@ -185,7 +185,7 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
 
 /// Finds a process that is searching for its cluster or repairing its store. Such a process answers most HTTP
 /// requests with status 503 and the reason.
-async fn find_bootstrap_or_repair(client: &Client, endpoint: &str) -> Option<Finding> {
+async fn diagnose_startup_or_repair(client: &Client, endpoint: &str) -> Option<Finding> {
     let (code, body) = client.page(endpoint, "/version").await.ok()?;
     if code != StatusCode::SERVICE_UNAVAILABLE {
         return None;

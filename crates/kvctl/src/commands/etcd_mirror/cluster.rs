@@ -16,60 +16,62 @@ use crate::commands::session::read_report;
 use crate::failure::{self, Failure};
 
 /// The timeout for the status requests that find a member's cluster ID and whether it is the leader.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The remedy for a CORRUPT alarm at etcd.
+/// Advice for the operator when etcd has a CORRUPT alarm. kvd raises that alarm to make a migration's source
+/// cluster read-only.
 pub(super) const ETCD_FENCED_REMEDY: &str = "If this etcd has the addresses of the cluster that kvd was \
     migrated from, kvd has fenced it: run `kvctl follow finish` on kvd, and then `etcdctl alarm disarm` on \
     etcd. Otherwise restore etcd again from a snapshot of kvd that has no alarm.";
 
 /// The error of a mirror operation, classified by whether a retry can succeed.
-pub(super) enum StepError {
-    /// The same step may succeed later.
+pub(super) enum MirrorError {
+    /// A temporary error: the same operation may succeed later.
     Retry(String),
     /// The operator must fix the cause first. The mirror prints the remedy, and keeps retrying.
     Blocked(Failure),
     Fatal(Failure),
 }
 
-pub(super) type StepResult<T = ()> = Result<T, StepError>;
+pub(super) type MirrorResult<T = ()> = Result<T, MirrorError>;
 
 /// Returns the error for a `cause` that stops the mirror.
-pub(super) fn fatal(cause: impl Into<String>, remedy: &str) -> StepError {
-    StepError::Fatal(Failure::error(cause).with_details(format!("{remedy}\n")))
+pub(super) fn fatal_error(cause: impl Into<String>, remedy: &str) -> MirrorError {
+    MirrorError::Fatal(Failure::error(cause).with_details(format!("{remedy}\n")))
 }
 
 /// Returns the error for a `cause` that the operator can remove while the mirror runs.
-pub(super) fn blocked(cause: impl Into<String>, remedy: &str) -> StepError {
-    StepError::Blocked(fatal(cause, remedy).into())
+pub(super) fn blocked_error(cause: impl Into<String>, remedy: &str) -> MirrorError {
+    MirrorError::Blocked(fatal_error(cause, remedy).into())
 }
 
 /// Formats an error that does not stop the mirror as a warning.
-pub(super) fn warning(failure: &Failure) -> String {
+pub(super) fn format_warning(failure: &Failure) -> String {
     format!("WARNING: {}. {}", failure.message, failure.details.trim_end())
 }
 
-impl From<StepError> for Failure {
-    fn from(error: StepError) -> Self {
+impl From<MirrorError> for Failure {
+    fn from(error: MirrorError) -> Self {
         match error {
-            StepError::Retry(reason) => {
+            MirrorError::Retry(reason) => {
                 Failure::error(reason).with_details("Check both clusters, and try again.\n")
             }
-            StepError::Blocked(failure) | StepError::Fatal(failure) => failure,
+            MirrorError::Blocked(failure) | MirrorError::Fatal(failure) => failure,
         }
     }
 }
 
-/// Converts a client error into a [`StepError`] whose message says which cluster failed, kvd or etcd.
+/// Converts a client error into a [`MirrorError`] whose message says which cluster failed, kvd or etcd.
 pub(super) trait ClusterResultExt<T> {
-    fn error_from(self, cluster: &Cluster) -> StepResult<T>;
+    fn map_cluster_err(self, cluster: &Cluster) -> MirrorResult<T>;
 }
 
 impl<T> ClusterResultExt<T> for kvd_client::Result<T> {
-    fn error_from(self, cluster: &Cluster) -> StepResult<T> {
+    fn map_cluster_err(self, cluster: &Cluster) -> MirrorResult<T> {
         self.map_err(|error| {
-            // Log in again after a timeout. An etcd token contains a log index, and a restored etcd waits to
-            // reach that index instead of rejecting the old token.
+            // After a timeout, discard the auth tokens to force a new login. A token contains a Raft index,
+            // and an etcd restored from a snapshot hangs waiting for that index instead of rejecting the
+            // token.
             if matches!(error, Error::DeadlineExceeded) {
                 cluster.members.iter().chain([&cluster.client]).for_each(Client::forget_token);
             }
@@ -79,14 +81,14 @@ impl<T> ClusterResultExt<T> for kvd_client::Result<T> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum ClusterKind {
     Kvd,
     Etcd,
 }
 
 #[derive(Clone)]
 pub(super) struct Cluster {
-    role: Role,
+    kind: ClusterKind,
     pub(super) client: Client,
     /// One client per endpoint.
     members: Vec<Client>,
@@ -103,9 +105,9 @@ pub(super) struct Cluster {
 
 impl fmt::Display for Cluster {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(match self.role {
-            Role::Kvd => "kvd",
-            Role::Etcd => "etcd",
+        to.write_str(match self.kind {
+            ClusterKind::Kvd => "kvd",
+            ClusterKind::Etcd => "etcd",
         })
     }
 }
@@ -118,11 +120,11 @@ pub(super) struct ClusterIdentity {
 }
 
 impl Cluster {
-    pub(super) fn new(role: Role, client: Client, has_tls_files: bool) -> Result<Cluster, Failure> {
+    pub(super) fn new(kind: ClusterKind, client: Client, has_tls_files: bool) -> Result<Cluster, Failure> {
         let members = client.endpoints().map(|endpoint| client.only(endpoint));
         let has_https = client.endpoints().any(|it| it.starts_with("https://"));
         Ok(Cluster {
-            role,
+            kind,
             members: members.collect::<Result<_, _>>()?,
             cluster_ids: RefCell::default(),
             requires_tls: has_tls_files || has_https,
@@ -132,15 +134,15 @@ impl Cluster {
         })
     }
 
-    fn classify_error(&self, error: &Error) -> StepError {
+    fn classify_error(&self, error: &Error) -> MirrorError {
         let cause = format!("{self}: {}", failure::describe_cause(error));
-        match (self.role, error.wire()) {
-            (Role::Etcd, Some(WireError::NoSpace)) => blocked(
+        match (self.kind, error.wire()) {
+            (ClusterKind::Etcd, Some(WireError::NoSpace)) => blocked_error(
                 cause,
                 "Raise etcd's --quota-backend-bytes or defragment it, and run `etcdctl alarm disarm`. To \
                  defragment a single member, stop it and use `etcdutl defrag`.",
             ),
-            (Role::Etcd, Some(WireError::CorruptCluster)) => blocked(cause, ETCD_FENCED_REMEDY),
+            (ClusterKind::Etcd, Some(WireError::CorruptCluster)) => blocked_error(cause, ETCD_FENCED_REMEDY),
             (
                 _,
                 Some(
@@ -148,35 +150,36 @@ impl Cluster {
                     | WireError::TooManyRequests
                     | WireError::NotSupportedForLearner,
                 ),
-            ) => StepError::Retry(cause),
-            _ if error.is_temporary() || error.is_fate_unknown() => StepError::Retry(cause),
+            ) => MirrorError::Retry(cause),
+            _ if error.is_temporary() || error.is_fate_unknown() => MirrorError::Retry(cause),
             _ if error.is_permission_denied() || failure::is_refused_login(error) => {
                 let remedy = "The mirror requires a user with the root role on both clusters: see --user \
                               and --dest-user. If its password has changed in kvd, etcd still has the old \
                               one: restart the mirror with the new password, and with etcd's in \
                               KVCTL_DEST_PASSWORD.";
                 if self.has_accepted_login.get() {
-                    blocked(cause, remedy)
+                    blocked_error(cause, remedy)
                 } else {
-                    fatal(cause, remedy)
+                    fatal_error(cause, remedy)
                 }
             }
-            _ => StepError::Fatal(Failure::error(cause).with_details(failure::advice(error))),
+            _ => MirrorError::Fatal(Failure::error(cause).with_details(failure::advice(error))),
         }
     }
 
     /// Returns the current revision, by a linearizable read.
-    pub(super) async fn revision(&self) -> StepResult<i64> {
-        revision_of(&self.client).await.error_from(self)
+    pub(super) async fn revision(&self) -> MirrorResult<i64> {
+        revision_of(&self.client).await.map_cluster_err(self)
     }
 
-    /// Returns a member that has applied every earlier write, for requests that members answer locally.
-    pub(super) async fn up_to_date_member(&self) -> StepResult<&Client> {
+    /// Returns a client for a member that has applied all committed writes. Use it for RPCs that are not
+    /// linearizable, such as `HashKV`.
+    pub(super) async fn up_to_date_member(&self) -> MirrorResult<&Client> {
         let reads = self
             .members
             .iter()
             .map(|member| async move { revision_of(member).await.map(|_| member) }.boxed());
-        Ok(select_ok(reads).await.error_from(self)?.0)
+        Ok(select_ok(reads).await.map_cluster_err(self)?.0)
     }
 
     /// Returns the client for the leader, or `None` if no endpoint reports within the timeout that it is the
@@ -185,7 +188,7 @@ impl Cluster {
         let probes = self.members.iter().map(|member| {
             async move {
                 let status =
-                    member.with_timeout(IDENTIFY_TIMEOUT).any_status().await.map_err(drop)?;
+                    member.with_timeout(STATUS_REQUEST_TIMEOUT).any_status().await.map_err(drop)?;
                 let is_leader = status.leader == status.header.unwrap_or_default().member_id;
                 if is_leader { Ok(member) } else { Err(()) }
             }
@@ -194,8 +197,8 @@ impl Cluster {
         Some(select_ok(probes).await.ok()?.0)
     }
 
-    pub(super) async fn identity(&self) -> StepResult<ClusterIdentity> {
-        let member_list = self.client.member_list(false).await.error_from(self)?;
+    pub(super) async fn identity(&self) -> MirrorResult<ClusterIdentity> {
+        let member_list = self.client.member_list(false).await.map_cluster_err(self)?;
         Ok(ClusterIdentity {
             cluster_id: member_list.header.unwrap_or_default().cluster_id,
             urls: member_list.members.into_iter().map(|it| it.client_ur_ls).collect(),
@@ -215,7 +218,7 @@ impl Cluster {
         tasks::join_all(probes).await;
         let ids = self.cluster_ids.borrow();
         if ids.values().min() != ids.values().max() {
-            return Err(Failure::from(fatal(
+            return Err(Failure::from(fatal_error(
                 format!("the endpoints of {self} belong to different clusters"),
                 "Correct the list, or restore all members with the same --initial-cluster.",
             )));
@@ -226,9 +229,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Connects directly to the members' advertised URLs, because a load balancer stops routing to kvd
-    /// members that a handover has made read-only. Returns `None` unless a majority of the members answer
-    /// there.
+    /// Connects directly to the members' advertised client URLs. This is needed once kvd is read-only,
+    /// because a load balancer then stops routing to it. Returns `None` unless a majority of the members
+    /// respond.
     pub(super) async fn bypass_load_balancer(&self, identity: &ClusterIdentity) -> Option<Cluster> {
         let probes = identity.urls.iter().map(|urls| async move {
             let meets_tls_requirement =
@@ -243,7 +246,7 @@ impl Cluster {
         }
         let client = self.client.only(urls[0]).ok()?;
         client.set_endpoints(urls).ok()?;
-        let direct_cluster = Cluster::new(self.role, client, self.requires_tls).ok()?;
+        let direct_cluster = Cluster::new(self.kind, client, self.requires_tls).ok()?;
         Some(Cluster { has_accepted_login: Rc::clone(&self.has_accepted_login), ..direct_cluster })
     }
 }
@@ -255,35 +258,35 @@ async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
 
 /// Returns the member's cluster ID, or `None` if the request fails or times out.
 async fn cluster_id_of(member: &Client) -> Option<u64> {
-    let status = member.with_timeout(IDENTIFY_TIMEOUT).any_status().await.ok()?;
+    let status = member.with_timeout(STATUS_REQUEST_TIMEOUT).any_status().await.ok()?;
     Some(status.header?.cluster_id)
 }
 
 /// Checks that `kvd` is a kvd cluster that is not replicating another cluster (`--follow`), and that `etcd`
 /// is a single, different cluster. Returns kvd's migration status.
-pub(super) async fn check_cluster_pair(kvd: &Cluster, etcd: &Cluster) -> StepResult<Status> {
+pub(super) async fn check_source_and_destination(kvd: &Cluster, etcd: &Cluster) -> MirrorResult<Status> {
     let report = match kvd.client.report(Subject::Follow).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
-            return Err(fatal(
+            return Err(fatal_error(
                 "--endpoints does not lead to kvd members",
                 "Pass kvd's members in --endpoints, and etcd's members as the argument.",
             ));
         }
-        report => report.error_from(kvd)?,
+        report => report.map_cluster_err(kvd)?,
     };
-    let migration_status: Status = read_report(&report).map_err(StepError::Fatal)?;
+    let migration_status: Status = read_report(&report).map_err(MirrorError::Fatal)?;
     if migration_status.phase != "none" && migration_status.taken_over_at.is_none() {
-        return Err(fatal(
+        return Err(fatal_error(
             "kvd follows another cluster (--follow), and has not taken over from it",
             "Complete the migration first: see `kvctl follow status`.",
         ));
     }
     if kvd.identity().await? == etcd.identity().await? {
-        return Err(fatal(
+        return Err(fatal_error(
             "--endpoints and the etcd endpoints in the argument lead to the same cluster",
             "Pass kvd's members in --endpoints, and etcd's members as the argument.",
         ));
     }
-    etcd.restrict_to_verified_endpoints().await.map_err(StepError::Fatal)?;
+    etcd.restrict_to_verified_endpoints().await.map_err(MirrorError::Fatal)?;
     Ok(migration_status)
 }

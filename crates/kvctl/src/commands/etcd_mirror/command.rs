@@ -1,6 +1,6 @@
 //! Connects to the kvd and etcd clusters, and starts `mirror run` or `mirror go-back`.
 
-use super::cluster::{Cluster, Role};
+use super::cluster::{Cluster, ClusterKind};
 use super::go_back::go_back;
 use super::run::mirror;
 use crate::args::{Globals, MirrorCommand, TlsFiles};
@@ -52,8 +52,8 @@ pub(crate) async fn run(
         identity.as_ref(),
         tls_files.options(true)?,
     )?;
-    let etcd = Cluster::new(Role::Etcd, etcd, false)?;
-    let kvd = Cluster::new(Role::Kvd, session.client, globals.tls()?.is_some())?;
+    let etcd = Cluster::new(ClusterKind::Etcd, etcd, false)?;
+    let kvd = Cluster::new(ClusterKind::Kvd, session.client, globals.tls()?.is_some())?;
     match command {
         MirrorCommand::Run(_) => {
             let mut signals = Signals::new()?;

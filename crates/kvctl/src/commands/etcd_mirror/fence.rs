@@ -12,15 +12,15 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_health::PAUSING_FENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, warning};
+use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, format_warning};
 use super::leases;
 use crate::commands::outage::notify;
 use crate::failure::Failure;
 
-/// The interval between checks that kvd still has the alarm that makes it read-only. The interval between
-/// lease checks is this plus `INTERVAL_PER_LEASE` for each lease.
+/// The interval between checks that kvd still has the alarm that makes it read-only. Leases are checked less
+/// often: [`CHECK_DELAY_PER_LEASE`] is added for each lease.
 const FENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
+const CHECK_DELAY_PER_LEASE: Duration = Duration::from_millis(2);
 /// How long a lease is kept alive at etcd beyond its TTL at kvd, to allow for rounding and slow responses.
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
@@ -35,7 +35,8 @@ pub(super) enum HandoverStage {
     HandedOver,
 }
 
-/// Returns the alarm that makes kvd read-only at `stage` of a handover to the etcd with `cluster_id`.
+/// Returns the alarm that makes kvd read-only while its clients move to etcd. The alarm's member ID encodes
+/// etcd's `cluster_id` and the `stage` of the move.
 pub(super) fn handover_alarm(cluster_id: u64, stage: HandoverStage) -> AlarmMember {
     AlarmMember {
         member_id: ((cluster_id >> 32).max(1) << 32) | stage as u64,
@@ -44,8 +45,8 @@ pub(super) fn handover_alarm(cluster_id: u64, stage: HandoverStage) -> AlarmMemb
 }
 
 /// Returns true if kvd has `alarm`.
-pub(super) async fn is_alarm_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepResult<bool> {
-    let answer = kvd.client.alarm_list().await.error_from(kvd)?;
+pub(super) async fn is_alarm_raised(kvd: &Cluster, alarm: &AlarmMember) -> MirrorResult<bool> {
+    let answer = kvd.client.alarm_list().await.map_cluster_err(kvd)?;
     Ok(answer.alarms.contains(alarm))
 }
 
@@ -54,7 +55,7 @@ pub(super) async fn is_alarm_raised(kvd: &Cluster, alarm: &AlarmMember) -> StepR
 ///
 /// A read-only kvd still accepts lease renewals, so a lock holder that is connected to kvd would not notice
 /// if its lease expired in etcd. This function returns only on a fatal error.
-pub(super) async fn maintain_fence(
+pub(super) async fn keep_kvd_read_only(
     kvd: &Cluster,
     etcd: &Cluster,
     cluster_id: u64,
@@ -65,7 +66,7 @@ pub(super) async fn maintain_fence(
          protects the leases of clients that have not moved.",
     );
     let lease_deadlines = RefCell::new(None);
-    let guard = FenceGuard {
+    let enforcer = ReadOnlyEnforcer {
         kvd,
         etcd,
         cluster_id,
@@ -74,22 +75,22 @@ pub(super) async fn maintain_fence(
         lease_deadlines,
         lease_report: RefCell::default(),
     };
-    let should_renew = |id| match &*guard.lease_deadlines.borrow() {
+    let should_renew = |id| match &*enforcer.lease_deadlines.borrow() {
         Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
         None => true,
     };
     tokio::select! {
         failure = leases::keep_alive(etcd, should_renew) => failure,
-        failure = guard.keep_restoring_fence() => failure,
-        failure = guard.keep_tracking_leases() => failure,
+        failure = enforcer.keep_alarm_raised() => failure,
+        failure = enforcer.keep_tracking_leases() => failure,
     }
 }
 
-struct FenceGuard<'s> {
+struct ReadOnlyEnforcer<'s> {
     kvd: &'s Cluster,
     etcd: &'s Cluster,
-    /// kvd's cluster ID. It is checked before the write-blocking alarm is raised, because kvd's endpoints may
-    /// have been redirected to etcd.
+    /// The expected ID of the kvd cluster. If kvd's addresses have been redirected to etcd, this ID does not
+    /// match, which prevents making etcd read-only by mistake.
     cluster_id: u64,
     alarm: AlarmMember,
     started_at: Instant,
@@ -101,21 +102,21 @@ struct FenceGuard<'s> {
     lease_report: RefCell<String>,
 }
 
-impl FenceGuard<'_> {
-    async fn keep_restoring_fence(&self) -> Failure {
+impl ReadOnlyEnforcer<'_> {
+    async fn keep_alarm_raised(&self) -> Failure {
         let mut final_revision = None;
         let mut last_report = String::new();
         loop {
             let started = Instant::now();
-            let report = match self.restore_fence_and_report(&mut final_revision).await {
+            let report = match self.reraise_alarm_and_report(&mut final_revision).await {
                 Ok(report) => report,
-                Err(StepError::Retry(reason)) => format!(
+                Err(MirrorError::Retry(reason)) => format!(
                     "Cannot reach {reason}. If you have stopped kvd, it is expected to be unreachable: stop \
                      the mirror too. Otherwise this is a fault: check the connection, and leave the mirror \
                      running. It keeps retrying."
                 ),
-                Err(StepError::Blocked(failure)) => warning(&failure),
-                Err(StepError::Fatal(failure)) => return failure,
+                Err(MirrorError::Blocked(failure)) => format_warning(&failure),
+                Err(MirrorError::Fatal(failure)) => return failure,
             };
             if report != last_report {
                 notify(&report);
@@ -129,11 +130,11 @@ impl FenceGuard<'_> {
         loop {
             let report = match self.refresh_lease_deadlines().await {
                 Ok(report) => report,
-                Err(StepError::Retry(reason)) => {
+                Err(MirrorError::Retry(reason)) => {
                     format!(" The leases cannot be checked: {reason}.")
                 }
-                Err(StepError::Blocked(failure)) => format!(" {}", warning(&failure)),
-                Err(StepError::Fatal(failure)) => return failure,
+                Err(MirrorError::Blocked(failure)) => format!(" {}", format_warning(&failure)),
+                Err(MirrorError::Fatal(failure)) => return failure,
             };
             self.lease_report.replace(report);
             let lease_count = self.lease_deadlines.borrow_mut().get_or_insert_default().len();
@@ -141,27 +142,27 @@ impl FenceGuard<'_> {
         }
     }
 
-    fn check_cluster_id(&self, cluster_id: u64) -> StepResult {
+    fn check_cluster_id(&self, cluster_id: u64) -> MirrorResult {
         if cluster_id != self.cluster_id {
             let reason =
                 "kvd: its endpoints lead to a different cluster from the one that was mirrored";
-            return Err(StepError::Retry(reason.to_owned()));
+            return Err(MirrorError::Retry(reason.to_owned()));
         }
         Ok(())
     }
 
     /// If kvd's write-blocking alarm has been disarmed, raises it again. Returns a status line for the
     /// operator.
-    async fn restore_fence_and_report(
+    async fn reraise_alarm_and_report(
         &self,
         final_revision: &mut Option<i64>,
-    ) -> StepResult<String> {
+    ) -> MirrorResult<String> {
         let kvd = self.kvd;
-        let answer = kvd.client.alarm_list().await.error_from(kvd)?;
+        let answer = kvd.client.alarm_list().await.map_cluster_err(kvd)?;
         let header = answer.header.unwrap_or_default();
         self.check_cluster_id(header.cluster_id)?;
         if !answer.alarms.contains(&self.alarm) {
-            kvd.client.alarm_raise(&self.alarm).await.error_from(kvd)?;
+            kvd.client.alarm_raise(&self.alarm).await.map_cluster_err(kvd)?;
             notify(
                 "Somebody lifted kvd's fence, the alarm that blocks writes to kvd. The mirror has \
                 raised it again.",
@@ -182,13 +183,13 @@ impl FenceGuard<'_> {
 
     /// Updates `lease_deadlines` from kvd's live leases. Returns a message about the leases that clients have
     /// renewed at kvd since etcd took over.
-    async fn refresh_lease_deadlines(&self) -> StepResult<String> {
+    async fn refresh_lease_deadlines(&self) -> MirrorResult<String> {
         let kvd = self.kvd;
         self.check_cluster_id(kvd.identity().await?.cluster_id)?;
         let ids = leases::list_leases(kvd, &kvd.client).await?;
         let grace_period = lease_check_interval(ids.len()) + LEASE_EXPIRY_MARGIN;
-        let answers = leases::for_each(ids, |id| async move {
-            kvd.client.lease_time_to_live(id, false).await.error_from(kvd)
+        let answers = leases::for_each_lease(ids, |id| async move {
+            kvd.client.lease_time_to_live(id, false).await.map_cluster_err(kvd)
         });
         let mut deadlines = HashMap::new();
         let mut renewed_ids = Vec::new();
@@ -225,5 +226,5 @@ impl FenceGuard<'_> {
 }
 
 fn lease_check_interval(leases: usize) -> Duration {
-    FENCE_CHECK_INTERVAL + INTERVAL_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
+    FENCE_CHECK_INTERVAL + CHECK_DELAY_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
 }

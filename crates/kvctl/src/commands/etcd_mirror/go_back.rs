@@ -11,11 +11,11 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{
-    Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, StepError, StepResult, check_cluster_pair,
-    fatal,
+    Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, MirrorError, MirrorResult, check_source_and_destination,
+    fatal_error,
 };
 use super::fence::{self, HandoverStage};
-use super::history::{self, Comparison, OnDisconnect, RevisionFeed};
+use super::history::{self, HashComparison, OnDisconnect, RevisionFeed};
 use super::leases;
 use super::users::{self, PasswordComparison};
 use crate::args::GoBackArgs;
@@ -27,7 +27,8 @@ use crate::print::Streams;
 /// The time that etcd gets to catch up once kvd is read-only. After that, the handover is aborted and kvd
 /// accepts writes again.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// kvd is made read-only only once etcd lags behind it by no more than this.
+/// The maximum replication lag at which the switch to etcd may start. kvd stays writable until etcd is this
+/// close.
 const ETCD_LAG_MAX: Duration = Duration::from_millis(500);
 /// The total time allowed for `mirror run` to show that it is running and to bring etcd up to date.
 const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,7 +58,7 @@ pub(super) async fn go_back(
         // An earlier `go-back` command has completed the handover to etcd. Verify that etcd has all of kvd's
         // data, because kvd may since have accepted writes, or etcd may have been replaced.
         handover.check_alarms().await?;
-        history::check_handover(handover.kvd, etcd).await?
+        history::check_no_writes_lost(handover.kvd, etcd).await?
     } else {
         let was_fenced = fence::is_alarm_raised(handover.kvd, &handover.pausing_alarm).await?;
         match handover.prepare_handover(args).await {
@@ -87,20 +88,20 @@ struct Handover<'s> {
 }
 
 /// Watches kvd and etcd, and checks that each new revision contains the same changes in both clusters.
-struct LiveComparison {
+struct RevisionComparator {
     kvd: RevisionFeed,
     etcd: RevisionFeed,
     /// The last revision that is known to be identical in kvd and etcd.
     equal_through: i64,
-    /// kvd's auth revision, read before users and roles were compared with etcd's. It reveals later changes
-    /// to them.
+    /// kvd's auth revision just before its users and roles were compared with etcd's. If the auth revision
+    /// changes, that comparison is outdated.
     auth_revision: u64,
 }
 
-impl LiveComparison {
+impl RevisionComparator {
     /// Waits until kvd and etcd have both reached `revision`, and fails if any revision up to it differs
     /// between them. Safe to cancel.
-    async fn compare_through(&mut self, revision: i64) -> StepResult {
+    async fn compare_up_to(&mut self, revision: i64) -> MirrorResult {
         while self.equal_through < revision {
             self.kvd.wait_for_revision().await?;
             self.etcd.wait_for_revision().await?;
@@ -119,10 +120,10 @@ impl LiveComparison {
 impl Handover<'_> {
     /// Runs the checks that are possible while kvd still accepts writes. Returns once etcd has nearly caught
     /// up with kvd.
-    async fn prepare_handover(&self, args: &GoBackArgs) -> StepResult<LiveComparison> {
+    async fn prepare_handover(&self, args: &GoBackArgs) -> MirrorResult<RevisionComparator> {
         let Handover { kvd, etcd, .. } = *self;
-        if check_cluster_pair(kvd, etcd).await?.can_give_back {
-            return Err(fatal(
+        if check_source_and_destination(kvd, etcd).await?.can_give_back {
+            return Err(fatal_error(
                 "the migration to kvd can still be given back (undone), which would leave both its \
                  source cluster and etcd accepting writes",
                 "Run `kvctl follow finish` first, or return to the source with `kvctl follow give-back`.",
@@ -138,14 +139,14 @@ impl Handover<'_> {
         users::compare_users_and_roles(kvd, etcd, password_mode).await?;
         notify("Comparing the histories.");
         let mut comparison =
-            with_retries(async || self.start_live_comparison(auth_revision).await).await?;
+            with_retries(async || self.start_comparing_revisions(auth_revision).await).await?;
         self.check_lease_ttls().await?;
         notify("Waiting for the mirror.");
         let catch_up = async {
             self.wait_for_mirror().await?;
             loop {
                 let started = Instant::now();
-                comparison.compare_through(kvd.revision().await?).await?;
+                comparison.compare_up_to(kvd.revision().await?).await?;
                 if started.elapsed() <= ETCD_LAG_MAX {
                     return Ok(());
                 }
@@ -153,7 +154,7 @@ impl Handover<'_> {
         };
         match timeout(MIRROR_CATCH_UP_TIMEOUT, catch_up).await {
             Ok(catch_up_result) => catch_up_result.map(|()| comparison),
-            Err(_) => Err(fatal(
+            Err(_) => Err(fatal_error(
                 format!(
                     "the mirror is not running, or does not keep up: etcd is at revision {} of {}",
                     etcd.revision().await?,
@@ -166,10 +167,10 @@ impl Handover<'_> {
 
     /// Fails if etcd has an alarm, or if kvd has been made read-only for a cutover to a cluster other than
     /// this etcd.
-    async fn check_alarms(&self) -> StepResult {
-        let answer = self.etcd.client.alarm_list().await.error_from(self.etcd)?;
+    async fn check_alarms(&self) -> MirrorResult {
+        let answer = self.etcd.client.alarm_list().await.map_cluster_err(self.etcd)?;
         if let Some(alarm) = answer.alarms.first() {
-            return Err(fatal(
+            return Err(fatal_error(
                 format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
                 match alarm.alarm() {
                     AlarmType::Corrupt => ETCD_FENCED_REMEDY,
@@ -178,11 +179,11 @@ impl Handover<'_> {
             ));
         }
         let client = &self.kvd.client;
-        let mut alarms = client.alarm_list().await.error_from(self.kvd)?.alarms;
+        let mut alarms = client.alarm_list().await.map_cluster_err(self.kvd)?.alarms;
         alarms.retain(|alarm| ![self.pausing_alarm, self.handed_over_alarm].contains(alarm));
-        let members = client.member_list(false).await.error_from(self.kvd)?.members;
+        let members = client.member_list(false).await.map_cluster_err(self.kvd)?.members;
         if kvd_health::fence(&alarms, &members).is_some() {
-            return Err(fatal(
+            return Err(fatal_error(
                 "kvd is fenced for another cluster: a cutover made kvd read-only, and that cluster may be \
                  accepting writes",
                 "Use that cluster. If no client has moved to it, stop it, and run `kvctl alarm disarm` on kvd.",
@@ -191,21 +192,21 @@ impl Handover<'_> {
         Ok(())
     }
 
-    async fn auth_revision(&self) -> StepResult<u64> {
-        let status = self.kvd.client.auth_status().await.error_from(self.kvd)?;
+    async fn auth_revision(&self) -> MirrorResult<u64> {
+        let status = self.kvd.client.auth_status().await.map_cluster_err(self.kvd)?;
         Ok(status.auth_revision)
     }
 
-    async fn start_live_comparison(&self, auth_revision: u64) -> StepResult<LiveComparison> {
+    async fn start_comparing_revisions(&self, auth_revision: u64) -> MirrorResult<RevisionComparator> {
         let revision = self.etcd.revision().await?;
         match history::compare_histories(self.kvd, self.etcd, revision).await? {
-            Comparison::Equal => Ok(LiveComparison {
-                kvd: RevisionFeed::after(self.kvd, revision, OnDisconnect::Reconnect).await?,
-                etcd: RevisionFeed::after(self.etcd, revision, OnDisconnect::Reconnect).await?,
+            HashComparison::Equal => Ok(RevisionComparator {
+                kvd: RevisionFeed::watch_after(self.kvd, revision, OnDisconnect::Reconnect).await?,
+                etcd: RevisionFeed::watch_after(self.etcd, revision, OnDisconnect::Reconnect).await?,
                 equal_through: revision,
                 auth_revision,
             }),
-            _ => Err(StepError::Retry(format!(
+            _ => Err(MirrorError::Retry(format!(
                 "kvd has compacted the history at etcd's revision {revision}: is the mirror running?"
             ))),
         }
@@ -213,14 +214,14 @@ impl Handover<'_> {
 
     /// Fails if a lease has a shorter TTL in etcd than in kvd, because it would expire before its holder
     /// expects.
-    async fn check_lease_ttls(&self) -> StepResult {
+    async fn check_lease_ttls(&self) -> MirrorResult {
         let Handover { kvd, etcd, .. } = *self;
-        let checks = leases::for_each(
+        let checks = leases::for_each_lease(
             leases::list_leases(kvd, &kvd.client).await?,
             |id| async move {
                 let kvd_ttl = leases::granted_ttl(kvd, id).await?;
                 match kvd_ttl.zip(leases::granted_ttl(etcd, id).await?) {
-                    Some((kvd_ttl, etcd_ttl)) if etcd_ttl < kvd_ttl => Err(fatal(
+                    Some((kvd_ttl, etcd_ttl)) if etcd_ttl < kvd_ttl => Err(fatal_error(
                         format!(
                             "lease {id:016x} has a TTL of {kvd_ttl} s in kvd, but {etcd_ttl} s in etcd"
                         ),
@@ -235,10 +236,10 @@ impl Handover<'_> {
     }
 
     /// Checks that the mirror is running: grants a lease only in etcd, and waits for the mirror to revoke it.
-    async fn wait_for_mirror(&self) -> StepResult {
+    async fn wait_for_mirror(&self) -> MirrorResult {
         let etcd = self.etcd;
         let ttl = 2 * MIRROR_CATCH_UP_TIMEOUT.as_secs().cast_signed();
-        let probe_lease = etcd.client.lease_grant(ttl, 0).await.error_from(etcd)?;
+        let probe_lease = etcd.client.lease_grant(ttl, 0).await.map_cluster_err(etcd)?;
         while leases::granted_ttl(etcd, probe_lease.id).await?.is_some() {
             sleep(POLL_PAUSE).await;
         }
@@ -247,7 +248,7 @@ impl Handover<'_> {
 
     /// Makes kvd read-only, waits for etcd to catch up, and commits the handover to etcd. Returns kvd's last
     /// revision.
-    async fn hand_over(&self, mut comparison: LiveComparison) -> Result<i64, Failure> {
+    async fn hand_over(&self, mut comparison: RevisionComparator) -> Result<i64, Failure> {
         let mut signals = Signals::new()?;
         let started = Instant::now();
         // Do not let a signal cancel the request that raises the alarm. A cancelled request could still take
@@ -258,17 +259,17 @@ impl Handover<'_> {
             timeout(HANDOVER_TIMEOUT, self.finish_syncing_etcd(&mut comparison))
                 .await
                 .unwrap_or_else(|_| {
-                    Err(StepError::Retry(format!(
+                    Err(MirrorError::Retry(format!(
                         "etcd did not catch up within {HANDOVER_TIMEOUT:?}"
                     )))
                 })
         };
         let sync_result = tokio::select! {
             sync_result = final_sync => sync_result,
-            _ = signals.next() => Err(StepError::Retry("interrupted".to_owned())),
+            _ = signals.next() => Err(MirrorError::Retry("interrupted".to_owned())),
         };
         if let Err(error) = sync_result {
-            let fence_advice = match with_retries(async || self.lift_fence(&mut comparison).await)
+            let fence_advice = match with_retries(async || self.cancel_handover(&mut comparison).await)
                 .await
             {
                 Ok(()) => {
@@ -282,11 +283,12 @@ impl Handover<'_> {
             };
             return Err(Failure::from(error).append_details(&fence_advice));
         }
-        // Raising `handed_over_alarm` commits the handover to etcd. From then on, kvd stays read-only unless
-        // an operator runs `kvctl alarm disarm`.
+        // This alarm records that the switch to etcd is final. From here on, kvd stays read-only unless an
+        // operator runs `kvctl alarm disarm`.
         let commit_result = self.raise_alarm(&self.handed_over_alarm).await;
         commit_result.map_err(|error| Failure::from(error).append_details(STILL_FENCED_ADVICE))?;
-        // Check that kvd has accepted no further writes, in case somebody disarmed `pausing_alarm` meanwhile.
+        // Check that kvd's revision is unchanged. Somebody may have disarmed the alarm that kept kvd
+        // read-only while etcd was catching up.
         let revision = with_retries(async || self.kvd.revision().await).await;
         match revision.map_err(|error| Failure::from(error).append_details(STILL_FENCED_ADVICE))? {
             revision if revision == comparison.equal_through => {
@@ -300,33 +302,33 @@ impl Handover<'_> {
         }
     }
 
-    async fn raise_alarm(&self, alarm: &AlarmMember) -> StepResult {
+    async fn raise_alarm(&self, alarm: &AlarmMember) -> MirrorResult {
         let kvd = self.kvd;
-        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).error_from(kvd)).await
+        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).map_cluster_err(kvd)).await
     }
 
     /// Waits until etcd has exactly the revisions of the read-only kvd, and makes etcd's leases match kvd's.
-    async fn finish_syncing_etcd(&self, comparison: &mut LiveComparison) -> StepResult {
+    async fn finish_syncing_etcd(&self, comparison: &mut RevisionComparator) -> MirrorResult {
         let Handover { kvd, etcd, .. } = *self;
         let kvd_revision = kvd.revision().await?;
-        comparison.compare_through(kvd_revision).await?;
+        comparison.compare_up_to(kvd_revision).await?;
         let kvd_leases = leases::list_leases(kvd, kvd.up_to_date_member().await?).await?;
         let etcd_leases = leases::list_leases(etcd, etcd.up_to_date_member().await?).await?;
         let missing_leases = kvd_leases.difference(&etcd_leases).copied();
-        leases::for_each(missing_leases, |id| leases::copy_lease(kvd, etcd, id)).await?;
-        // Revoke the leases that have ended in kvd. `mirror run` revokes them only after a delay, and not at
-        // all after the handover.
+        leases::for_each_lease(missing_leases, |id| leases::copy_lease(kvd, etcd, id)).await?;
+        // Revoke etcd's copies of the leases that no longer exist in kvd. This cannot be left to `mirror
+        // run`, which revokes them with a delay, and stops revoking once etcd has taken over.
         let ended_leases = etcd_leases.difference(&kvd_leases).copied();
-        leases::for_each(ended_leases, |id| leases::revoke_if_empty(etcd, id)).await?;
+        leases::for_each_lease(ended_leases, |id| leases::revoke_if_empty(etcd, id)).await?;
         self.check_alarms().await?;
         if self.auth_revision().await? != comparison.auth_revision {
             let reason = "kvd's users or roles have changed since they were compared";
-            return Err(StepError::Retry(reason.to_owned()));
+            return Err(MirrorError::Retry(reason.to_owned()));
         }
         self.check_etcd_has_no_client_writes(comparison).await
     }
 
-    async fn check_etcd_has_no_client_writes(&self, comparison: &mut LiveComparison) -> StepResult {
+    async fn check_etcd_has_no_client_writes(&self, comparison: &mut RevisionComparator) -> MirrorResult {
         let revision = self.etcd.revision().await?;
         let kvd_revision = self.kvd.revision().await?;
         if revision > kvd_revision {
@@ -335,9 +337,9 @@ impl Handover<'_> {
             )));
         }
         let comparison_result =
-            timeout(HANDOVER_TIMEOUT, comparison.compare_through(revision)).await;
+            timeout(HANDOVER_TIMEOUT, comparison.compare_up_to(revision)).await;
         comparison_result.unwrap_or_else(|_| {
-            Err(StepError::Retry(
+            Err(MirrorError::Retry(
                 "etcd's latest revisions could not be read in time to compare them with kvd's"
                     .to_owned(),
             ))
@@ -346,27 +348,27 @@ impl Handover<'_> {
 
     /// Cancels the handover by disarming the alarm that makes kvd read-only. Fails if clients may already be
     /// using etcd: one has written to it directly, or another `go-back` command has completed the handover.
-    async fn lift_fence(&self, comparison: &mut LiveComparison) -> StepResult {
+    async fn cancel_handover(&self, comparison: &mut RevisionComparator) -> MirrorResult {
         let kvd = self.kvd;
         self.check_etcd_has_no_client_writes(comparison).await?;
         if fence::is_alarm_raised(kvd, &self.handed_over_alarm).await? {
-            return Err(fatal(
+            return Err(fatal_error(
                 "another run of `kvctl mirror go-back` has already completed the handover, and has told the \
                  clients to move to etcd. Run this command again to confirm that",
                 "",
             ));
         }
-        kvd.client.alarm_disarm(&self.pausing_alarm).await.error_from(kvd)?;
+        kvd.client.alarm_disarm(&self.pausing_alarm).await.map_cluster_err(kvd)?;
         Ok(())
     }
 }
 
 /// Runs `step`, and retries it after temporary errors for up to [`RETRY_TIMEOUT`].
-async fn with_retries<T>(mut step: impl AsyncFnMut() -> StepResult<T>) -> StepResult<T> {
+async fn with_retries<T>(mut step: impl AsyncFnMut() -> MirrorResult<T>) -> MirrorResult<T> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match step().await {
-            Err(StepError::Retry(_)) if Instant::now() < deadline => sleep(POLL_PAUSE).await,
+            Err(MirrorError::Retry(_)) if Instant::now() < deadline => sleep(POLL_PAUSE).await,
             result => return result,
         }
     }

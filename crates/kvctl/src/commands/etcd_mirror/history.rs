@@ -1,4 +1,4 @@
-//! Reads the revisions of a cluster, and compares the histories of both.
+//! Streams a cluster's revisions, and compares kvd's history with etcd's.
 //!
 //! `HashKV` covers the records that a compaction has left, so two hashes are comparable only if both
 //! clusters are compacted at the same revision.
@@ -14,7 +14,7 @@ use kvd_client::{
 };
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, blocked, fatal};
+use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, blocked_error, fatal_error};
 
 const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
     clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \
@@ -30,12 +30,12 @@ const SAMPLE_KEY_COUNT: i64 = 8;
 const KEYS_PER_PAGE: i64 = 500;
 
 /// Returns the error for an etcd that can no longer catch up, and must be restored again.
-pub(super) fn needs_restore_error(cause: String) -> StepError {
-    fatal(cause, RESTORE_REMEDY)
+pub(super) fn needs_restore_error(cause: String) -> MirrorError {
+    fatal_error(cause, RESTORE_REMEDY)
 }
 
 /// Returns the error for an etcd with a change that kvd did not make.
-pub(super) fn divergence_error(evidence: String) -> StepError {
+pub(super) fn divergence_error(evidence: String) -> MirrorError {
     needs_restore_error(format!(
         "{evidence}: a client wrote to etcd, a lease expired there while the mirror was down or \
          disconnected, or one of the clusters was restored from different data"
@@ -53,7 +53,7 @@ pub(super) struct Revision {
 #[derive(Clone, Copy)]
 pub(super) enum OnDisconnect {
     Reconnect,
-    /// Fail with [`StepError::Retry`] instead of reconnecting, because the cluster may come back with a
+    /// Fail with [`MirrorError::Retry`] instead of reconnecting, because the cluster may come back with a
     /// different history.
     Abort,
 }
@@ -71,17 +71,17 @@ pub(super) struct RevisionFeed {
 
 impl RevisionFeed {
     /// Opens a feed of the cluster's revisions after `last`.
-    pub(super) async fn after(
+    pub(super) async fn watch_after(
         cluster: &Cluster,
         last: i64,
         on_disconnect: OnDisconnect,
-    ) -> StepResult<RevisionFeed> {
+    ) -> MirrorResult<RevisionFeed> {
         let stream = cluster.client.with_required_leader().watch_stream();
         let options = WatchOptions::new().from_key().revision(last + 1);
         let watch = timeout(cluster.client.request_timeout(), stream.watch(b"\0", options)).await;
         Ok(RevisionFeed {
             cluster: cluster.clone(),
-            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).error_from(cluster)?,
+            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).map_cluster_err(cluster)?,
             stream,
             on_disconnect,
             queue: VecDeque::new(),
@@ -90,14 +90,14 @@ impl RevisionFeed {
     }
 
     /// Waits until [`RevisionFeed::pop`] has a revision. Safe to cancel.
-    pub(super) async fn wait_for_revision(&mut self) -> StepResult {
+    pub(super) async fn wait_for_revision(&mut self) -> MirrorResult {
         while self.queue.is_empty() {
-            let update = self.watch.next_update().await.error_from(&self.cluster)?;
+            let update = self.watch.next_update().await.map_cluster_err(&self.cluster)?;
             let response = match (update, self.on_disconnect) {
                 (WatchUpdate::Response(response), _) => response,
                 (_, OnDisconnect::Reconnect) => continue,
                 (_, OnDisconnect::Abort) => {
-                    return Err(StepError::Retry(format!("{}: connection lost", self.cluster)));
+                    return Err(MirrorError::Retry(format!("{}: connection lost", self.cluster)));
                 }
             };
             if response.is_progress_notify() && response.header.revision > self.last_revision {
@@ -128,12 +128,13 @@ impl RevisionFeed {
         self.queue.pop_front()
     }
 
-    /// Makes [`RevisionFeed::wait_for_revision`] notice a skipped revision even if no event follows it.
-    pub(super) async fn request_progress(&self) -> StepResult {
-        self.stream.request_progress().await.error_from(&self.cluster)
+    /// Requests a watch progress notification. It lets [`RevisionFeed::wait_for_revision`] detect a revision
+    /// that the watch has skipped, even if no later event arrives.
+    pub(super) async fn request_progress(&self) -> MirrorResult {
+        self.stream.request_progress().await.map_cluster_err(&self.cluster)
     }
 
-    fn skipped_revision_error(&self) -> StepError {
+    fn skipped_revision_error(&self) -> MirrorError {
         needs_restore_error(format!(
             "{} skipped revision {}: it was written through the v2 API, which cannot be mirrored, or \
              the revision was bumped",
@@ -144,11 +145,11 @@ impl RevisionFeed {
 }
 
 /// Returns the oldest revision at or after `lower_bound` that has not been compacted.
-pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> StepResult<i64> {
+pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> MirrorResult<i64> {
     let options = GetOptions::new().count_only().revision(lower_bound);
     match cluster.client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => {}
-        answer => return answer.map(|_| lower_bound).error_from(cluster),
+        answer => return answer.map(|_| lower_bound).map_cluster_err(cluster),
     }
     // A failed read does not report the compacted revision, but the cancellation of a watch does.
     let options = WatchOptions::new().revision(lower_bound);
@@ -157,24 +158,24 @@ pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> Step
         Ok(Err(Error::WatchCanceled { compact_revision, .. })) if compact_revision > 0 => {
             Ok(compact_revision)
         }
-        Ok(Err(error)) => Err(error).error_from(cluster),
-        _ => Err(StepError::Retry(format!(
+        Ok(Err(error)) => Err(error).map_cluster_err(cluster),
+        _ => Err(MirrorError::Retry(format!(
             "{cluster}: no answer when asked for its compacted revision"
         ))),
     }
 }
 
 /// Compacts etcd at `revision`, unless it is compacted there already.
-pub(super) async fn compact(etcd: &Cluster, revision: i64, physical: bool) -> StepResult {
+pub(super) async fn compact(etcd: &Cluster, revision: i64, physical: bool) -> MirrorResult {
     match etcd.client.compact(revision, physical).await {
         Err(error) if error.is_compacted() => Ok(()),
-        answer => answer.map(drop).error_from(etcd),
+        answer => answer.map(drop).map_cluster_err(etcd),
     }
 }
 
 /// The result of comparing kvd's and etcd's history hashes. A mismatch is reported as an error instead.
 #[derive(PartialEq, Eq)]
-pub(super) enum Comparison {
+pub(super) enum HashComparison {
     Equal,
     /// The hashes could not be compared, for example because of a compaction. Try again at a later revision.
     Postponed,
@@ -188,7 +189,7 @@ pub(super) async fn compare_histories(
     kvd: &Cluster,
     etcd: &Cluster,
     revision: i64,
-) -> StepResult<Comparison> {
+) -> MirrorResult<HashComparison> {
     let kvd_revision = kvd.revision().await?;
     if kvd_revision < revision {
         return Err(divergence_error(format!(
@@ -197,14 +198,14 @@ pub(super) async fn compare_histories(
     }
     let oldest_readable = oldest_revision(kvd, 1).await?;
     if oldest_readable > revision {
-        return Ok(Comparison::Compacted(oldest_readable));
+        return Ok(HashComparison::Compacted(oldest_readable));
     }
-    // Compare a few keys first. If `etcd` is an unrelated cluster, this fails before its history is
-    // compacted.
+    // Compare a few keys before compacting etcd. If etcd is not a copy of kvd, this check fails, and no
+    // unrelated cluster loses its history.
     let key_count = compare_sample_keys(kvd, etcd, revision).await?;
     let etcd_oldest = oldest_revision(etcd, oldest_readable).await?;
     if etcd_oldest > oldest_revision(kvd, oldest_readable).await? {
-        return Err(blocked(
+        return Err(blocked_error(
             format!(
                 "etcd is compacted at revision {etcd_oldest}, ahead of kvd, so the hashes cannot be compared"
             ),
@@ -214,15 +215,15 @@ pub(super) async fn compare_histories(
         ));
     }
     if oldest_readable > 1 {
-        // If etcd has no keys, its hash depends on the compaction's progress, so wait for the compaction to
-        // finish.
+        // Compact etcd at the same revision as kvd. If etcd has no keys, wait for the physical compaction,
+        // because its hash changes until that has finished.
         compact(etcd, oldest_readable, key_count == 0).await?;
     }
     // Servers cannot hash exactly at the compacted revision: they return an error or an older hash. In that
     // case pass 0, which means the current revision.
     let hash_revision = if oldest_readable == revision { 0 } else { revision };
     if hash_revision == 0 && kvd_revision != revision {
-        return Ok(Comparison::Postponed);
+        return Ok(HashComparison::Postponed);
     }
     let (kvd_hash, etcd_hash) =
         tokio::try_join!(fetch_kv_hash(kvd, hash_revision), fetch_kv_hash(etcd, hash_revision))?;
@@ -233,16 +234,16 @@ pub(super) async fn compare_histories(
         answer.compact_revision.max(1) == oldest_readable && !has_new_writes
     });
     if !is_comparable {
-        Ok(Comparison::Postponed)
+        Ok(HashComparison::Postponed)
     } else if kvd_hash.hash == etcd_hash.hash {
-        Ok(Comparison::Equal)
+        Ok(HashComparison::Equal)
     } else {
         Err(divergence_error(format!("the hashes differ at revision {revision}")))
     }
 }
 
 /// Compares the number of keys at `revision`, and the first few keys. Returns the key count.
-async fn compare_sample_keys(kvd: &Cluster, etcd: &Cluster, revision: i64) -> StepResult<i64> {
+async fn compare_sample_keys(kvd: &Cluster, etcd: &Cluster, revision: i64) -> MirrorResult<i64> {
     let (kvd_keys, etcd_keys) = tokio::try_join!(
         read_page(kvd, revision, b"\0", SAMPLE_KEY_COUNT),
         read_page(etcd, revision, b"\0", SAMPLE_KEY_COUNT)
@@ -255,7 +256,7 @@ async fn compare_sample_keys(kvd: &Cluster, etcd: &Cluster, revision: i64) -> St
 
 /// Checks that etcd, which has taken over from kvd, contains all of kvd's writes. Returns kvd's revision.
 /// Unlike [`compare_histories`], this does not compact etcd, because clients may be using it.
-pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<i64> {
+pub(super) async fn check_no_writes_lost(kvd: &Cluster, etcd: &Cluster) -> MirrorResult<i64> {
     let kvd_revision = kvd.revision().await?;
     let etcd_revision = etcd.revision().await?;
     if etcd_revision < kvd_revision {
@@ -266,7 +267,7 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
     }
     let oldest_readable = oldest_revision(etcd, 1).await?;
     if oldest_readable > kvd_revision {
-        return Err(fatal(
+        return Err(fatal_error(
             format!(
                 "kvd is fenced at revision {kvd_revision}, which etcd has compacted, so kvd and etcd cannot be \
                  compared"
@@ -296,8 +297,8 @@ pub(super) async fn check_handover(kvd: &Cluster, etcd: &Cluster) -> StepResult<
 
 /// Returns the error for a kvd that stopped accepting writes at revision `last`, but has writes that etcd
 /// lacks.
-pub(super) fn lost_writes_error(last: i64, evidence: &str) -> StepError {
-    fatal(
+pub(super) fn lost_writes_error(last: i64, evidence: &str) -> MirrorError {
+    fatal_error(
         format!(
             "kvd is fenced at revision {last} with writes that etcd does not have ({evidence}): the fence \
              was lifted for a while, or etcd was restored"
@@ -314,7 +315,7 @@ async fn first_different_key(
     kvd: &Cluster,
     etcd: &Cluster,
     revision: i64,
-) -> StepResult<Option<Bytes>> {
+) -> MirrorResult<Option<Bytes>> {
     let mut start_key = vec![0];
     loop {
         let ((_, kvd_pairs), (_, etcd_pairs)) = tokio::try_join!(
@@ -338,15 +339,15 @@ async fn read_page(
     revision: i64,
     start_key: &[u8],
     limit: i64,
-) -> StepResult<(i64, Vec<KeyValue>)> {
+) -> MirrorResult<(i64, Vec<KeyValue>)> {
     let options = GetOptions::new().range(V3_KEYSPACE_END).revision(revision);
     let client = cluster.client.with_timeout(STORE_SCAN_TIMEOUT);
-    let page = client.get(start_key, options.limit(limit)).await.error_from(cluster)?;
+    let page = client.get(start_key, options.limit(limit)).await.map_cluster_err(cluster)?;
     Ok((page.count, page.kvs))
 }
 
-async fn fetch_kv_hash(cluster: &Cluster, revision: i64) -> StepResult<HashKvResponse> {
+async fn fetch_kv_hash(cluster: &Cluster, revision: i64) -> MirrorResult<HashKvResponse> {
     let member = cluster.up_to_date_member().await?.with_timeout(STORE_SCAN_TIMEOUT);
     let endpoint: String = member.endpoints().collect();
-    member.hash_kv(&endpoint, revision).await.error_from(cluster)
+    member.hash_kv(&endpoint, revision).await.map_cluster_err(cluster)
 }

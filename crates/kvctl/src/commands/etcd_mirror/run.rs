@@ -1,4 +1,4 @@
-//! mirror run: replays kvd's revisions into etcd until etcd takes over.
+//! `mirror run`: replays kvd's revisions into etcd until etcd takes over.
 //!
 //! The mirror resumes in the same way after any interruption, including a crash: it reads etcd's revision,
 //! compares the histories, and watches kvd from the next revision. Leases are renewed concurrently
@@ -10,13 +10,13 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::{
-    Cluster, ClusterIdentity, ClusterResultExt as _, StepError, StepResult, check_cluster_pair,
-    fatal, warning,
+    Cluster, ClusterIdentity, ClusterResultExt as _, MirrorError, MirrorResult, check_source_and_destination,
+    fatal_error, format_warning,
 };
 use super::fence::{self, HandoverStage};
-use super::history::{self, Comparison, OnDisconnect, RevisionFeed};
+use super::history::{self, HashComparison, OnDisconnect, RevisionFeed};
 use super::leases;
-use super::replay::{ReplayOutcome, replay};
+use super::replay::{ReplayOutcome, replay_revision};
 use crate::commands::outage::notify;
 use crate::failure::Failure;
 
@@ -25,19 +25,19 @@ const MIRROR_LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and c
     mirror.";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The shortest and longest pause between retries after an error that only the operator can fix. Each retry
-/// hashes both stores, so the pause is [`BLOCKED_PAUSE_FACTOR`] times the duration of the last hashing.
-const BLOCKED_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-const BLOCKED_PAUSE_FACTOR: u32 = 10;
-/// For this long after etcd becomes unreachable, the mirror assumes that etcd may be one revision ahead of
-/// its last confirmed revision, because a transaction may have been in flight.
-const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// hashes both stores, so within these bounds, pause = last hashing time * [`BLOCKED_RETRY_PAUSE_FACTOR`].
+const BLOCKED_RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BLOCKED_RETRY_PAUSE_FACTOR: u32 = 10;
+/// How long a transaction that was in flight when etcd became unreachable is assumed to have been applied.
+/// During this time, etcd counts as one revision ahead of the last revision it confirmed.
+const IN_FLIGHT_TXN_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The interval between checks of leases, compactions and alarms.
 const LEASE_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between comparisons of kvd's and etcd's hashes. Hashing may block etcd's writes, so
-/// the interval is also at least [`VERIFY_INTERVAL_FACTOR`] times the duration of the last comparison.
-const VERIFY_INTERVAL_MIN: Duration = Duration::from_secs(30);
-const VERIFY_INTERVAL_FACTOR: u32 = 100;
+/// the interval is also at least [`HASH_CHECK_INTERVAL_FACTOR`] times the duration of the last comparison.
+const HASH_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(30);
+const HASH_CHECK_INTERVAL_FACTOR: u32 = 100;
 /// If etcd's revision advances unexpectedly this many times, the mirror concludes that a second mirror is
 /// writing to etcd. A single unexpected advance may just be this mirror's own delayed transaction.
 const UNEXPECTED_REVISIONS_MAX: u32 = 3;
@@ -47,11 +47,11 @@ const UNEXPECTED_REVISIONS_MAX: u32 = 3;
 pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure> {
     notify(MIRROR_LIMITATIONS_NOTICE);
     let mut printer = StatusPrinter::default();
-    // Before renewing etcd's leases, wait until kvd answers or etcd shows that it is still a mirror.
-    // Otherwise a process left running after etcd has taken over would keep all of etcd's leases alive
+    // Do not renew etcd's leases until kvd responds, or etcd's marker lease shows that etcd is still a copy
+    // of kvd. If clients have already moved to etcd, a forgotten mirror process would keep their leases alive
     // forever.
     let identity = tokio::select! {
-        identity = wait_for_identity(kvd, &mut printer) => identity?,
+        identity = wait_for_cluster_identity(kvd, &mut printer) => identity?,
         () = leases::wait_for_marker_lease(etcd) => ClusterIdentity::default(),
     };
     let mut mirror = Mirror {
@@ -79,25 +79,25 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
         // If this process started after etcd took over, it has never compared the clusters. Check that kvd
         // has no writes that etcd lacks.
         if mirror.verify_duration.is_none()
-            && let Err(error) = history::check_handover(&mirror.kvd, etcd).await
+            && let Err(error) = history::check_no_writes_lost(&mirror.kvd, etcd).await
         {
-            notify(&warning(&error.into()));
+            notify(&format_warning(&error.into()));
         }
         std::future::pending().await
     };
     tokio::select! {
-        failure = fence::maintain_fence(&mirror.kvd, etcd, mirror.identity.cluster_id, alarm) => Err(failure),
+        failure = fence::keep_kvd_read_only(&mirror.kvd, etcd, mirror.identity.cluster_id, alarm) => Err(failure),
         never = recheck => never,
     }
 }
 
-async fn wait_for_identity(
+async fn wait_for_cluster_identity(
     kvd: &Cluster,
     printer: &mut StatusPrinter,
-) -> StepResult<ClusterIdentity> {
+) -> MirrorResult<ClusterIdentity> {
     loop {
         match kvd.identity().await {
-            Err(StepError::Retry(reason)) => {
+            Err(MirrorError::Retry(reason)) => {
                 printer
                     .report_and_pause(&format!(
                         "{reason}. Until kvd responds, leases in etcd can expire."
@@ -159,17 +159,17 @@ struct Mirror<'s> {
     is_blocked: bool,
     /// The duration of the last comparison of kvd's and etcd's hashes, or `None` before the first comparison.
     verify_duration: Option<Duration>,
-    /// While etcd is unreachable: when the outage began, and an upper bound on the last revision that etcd
-    /// confirmed.
+    /// `Some` while etcd is unreachable. Holds the start of the outage, and the highest revision that etcd
+    /// can have confirmed before it.
     outage: Option<(Instant, i64)>,
-    /// A kvd revision, and the IDs of etcd's leases that had already ended in kvd at that revision. Once etcd
-    /// reaches the revision, these leases have no keys left and can be revoked.
+    /// Leases waiting to be revoked in etcd, as `(revision, lease IDs)`. They no longer existed in kvd at
+    /// that revision, so their keys are gone from etcd too once etcd reaches it.
     ended_leases: (i64, Vec<i64>),
 }
 
 impl Mirror<'_> {
-    /// Copies kvd's writes to etcd until etcd has taken over, resuming after each interruption. Returns the
-    /// kvd alarm that records the handover.
+    /// Copies kvd's writes to etcd, resuming after each interruption, until `mirror go-back` switches over to
+    /// etcd. Returns the alarm that then keeps kvd read-only.
     async fn run(&mut self, configured_kvd: &Cluster) -> Result<AlarmMember, Failure> {
         loop {
             let session = async {
@@ -188,38 +188,39 @@ impl Mirror<'_> {
                     return Ok(alarm);
                 }
                 Ok(None) => self.unexpected_revision_count += 1,
-                Err(StepError::Retry(reason)) => {
+                Err(MirrorError::Retry(reason)) => {
                     self.unexpected_revision_count = 0;
                     self.printer.report_and_pause(&reason).await;
                 }
-                Err(StepError::Blocked(failure)) => {
+                Err(MirrorError::Blocked(failure)) => {
                     self.unexpected_revision_count = 0;
                     self.is_blocked = true;
                     self.printer.print(format!(
                         "{} Until then the mirror copies nothing, but keeps retrying, and renews the \
                          leases if etcd allows it.",
-                        warning(&failure)
+                        format_warning(&failure)
                     ));
-                    let pause = self.verify_duration.unwrap_or_default() * BLOCKED_PAUSE_FACTOR;
-                    sleep(pause.clamp(BLOCKED_PAUSE_RANGE.0, BLOCKED_PAUSE_RANGE.1)).await;
+                    let pause = self.verify_duration.unwrap_or_default() * BLOCKED_RETRY_PAUSE_FACTOR;
+                    sleep(pause.clamp(BLOCKED_RETRY_PAUSE_RANGE.0, BLOCKED_RETRY_PAUSE_RANGE.1)).await;
                 }
-                Err(StepError::Fatal(failure)) => return Err(failure),
+                Err(MirrorError::Fatal(failure)) => return Err(failure),
             }
         }
     }
 
-    /// Contacts both clusters and reads etcd's revision. If the handover is complete, returns the kvd alarm
-    /// that records it.
+    /// Contacts both clusters and reads etcd's revision. If clients have already been told to move to etcd,
+    /// returns the alarm that keeps kvd read-only.
     async fn read_cluster_states(
         &mut self,
         configured_kvd: &Cluster,
-    ) -> StepResult<Option<AlarmMember>> {
-        // Read etcd's revision before kvd's alarms. Otherwise etcd could take over between the two reads, and
-        // a client's legitimate write to etcd would be reported as a divergence from kvd.
+    ) -> MirrorResult<Option<AlarmMember>> {
+        // The order matters: read etcd's revision first, and then check whether clients have been moved to
+        // etcd (an alarm in kvd records that). In the opposite order, the move could happen between the two
+        // reads, and the clients' first writes to etcd would be reported as an error.
         let revision = match self.etcd.revision().await {
             Ok(revision) => revision,
             Err(error) => {
-                return Err(self.detect_compacted_missing_revisions().await.unwrap_or(error));
+                return Err(self.detect_compaction_gap().await.unwrap_or(error));
             }
         };
         self.outage = None;
@@ -250,14 +251,14 @@ impl Mirror<'_> {
         if fence::is_alarm_raised(&self.kvd, &alarm).await? {
             return Ok(Some(alarm));
         }
-        check_cluster_pair(&self.kvd, self.etcd).await?;
+        check_source_and_destination(&self.kvd, self.etcd).await?;
         self.revision = revision;
         Ok(None)
     }
 
-    /// Returns an error if kvd has compacted revisions that the unreachable etcd lacks. Returns `None`
-    /// otherwise, or if kvd does not respond.
-    async fn detect_compacted_missing_revisions(&mut self) -> Option<StepError> {
+    /// Called while etcd is unreachable. Returns an error if etcd can never catch up, because kvd has
+    /// compacted revisions that were not copied. Returns `None` otherwise, or if kvd does not respond.
+    async fn detect_compaction_gap(&mut self) -> Option<MirrorError> {
         // If etcd has never answered, use kvd's revision as an upper bound on etcd's.
         let etcd_revision_max =
             if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
@@ -273,7 +274,7 @@ impl Mirror<'_> {
         let (outage_start, etcd_revision_max) =
             *self.outage.get_or_insert((Instant::now(), etcd_revision_max));
         let oldest_readable = history::oldest_revision(&self.kvd, etcd_revision_max).await.ok()?;
-        let in_flight_count = i64::from(outage_start.elapsed() < IN_FLIGHT_GRACE_PERIOD);
+        let in_flight_count = i64::from(outage_start.elapsed() < IN_FLIGHT_TXN_GRACE_PERIOD);
         (oldest_readable > etcd_revision_max + in_flight_count).then(|| {
             history::needs_restore_error(format!(
                 "etcd is unavailable and has confirmed no revision after {etcd_revision_max}, but kvd has \
@@ -284,24 +285,24 @@ impl Mirror<'_> {
 
     /// Copies kvd's revisions to etcd. Returns `Ok` if either cluster is at an unexpected revision or etcd
     /// has taken over, so that the caller reads the state of both clusters again.
-    async fn replay_revisions(&mut self) -> StepResult {
+    async fn replay_revisions(&mut self) -> MirrorResult {
         self.verified_revision = None;
         self.next_verify_at = Instant::now();
         self.compacted_revision = 1;
         self.ended_leases = (0, Vec::new());
-        if let Comparison::Compacted(oldest_readable) = self.compare_hashes().await? {
+        if let HashComparison::Compacted(oldest_readable) = self.compare_hashes().await? {
             return Err(history::needs_restore_error(format!(
                 "etcd is at revision {}, but kvd has compacted the revisions before {oldest_readable}",
                 self.revision
             )));
         }
         if self.unexpected_revision_count >= UNEXPECTED_REVISIONS_MAX {
-            return Err(fatal(
+            return Err(fatal_error(
                 "another mirror is writing to this etcd",
                 "Run only one mirror per etcd cluster.",
             ));
         }
-        let mut feed = RevisionFeed::after(&self.kvd, self.revision, OnDisconnect::Abort).await?;
+        let mut feed = RevisionFeed::watch_after(&self.kvd, self.revision, OnDisconnect::Abort).await?;
         let mut next_upkeep_at = Instant::now();
         let mut next_report_at = Instant::now();
         loop {
@@ -325,7 +326,7 @@ impl Mirror<'_> {
                 () = sleep_until(next_upkeep_at) => {}
             }
             if let Some(revision) = feed.pop() {
-                match replay(&self.kvd, self.etcd, &revision).await? {
+                match replay_revision(&self.kvd, self.etcd, &revision).await? {
                     ReplayOutcome::Applied => self.revision = revision.number,
                     ReplayOutcome::UnexpectedRevision => return Ok(()),
                 }
@@ -337,16 +338,16 @@ impl Mirror<'_> {
         }
     }
 
-    async fn compare_hashes(&mut self) -> StepResult<Comparison> {
+    async fn compare_hashes(&mut self) -> MirrorResult<HashComparison> {
         let started = Instant::now();
         let comparison = history::compare_histories(&self.kvd, self.etcd, self.revision).await?;
         self.verify_duration = Some(started.elapsed());
         self.kvd.has_accepted_login.set(true);
         self.etcd.has_accepted_login.set(true);
-        if comparison == Comparison::Equal {
+        if comparison == HashComparison::Equal {
             self.verified_revision = Some(self.revision);
             self.next_verify_at = Instant::now()
-                + VERIFY_INTERVAL_MIN.max(started.elapsed() * VERIFY_INTERVAL_FACTOR);
+                + HASH_CHECK_INTERVAL_MIN.max(started.elapsed() * HASH_CHECK_INTERVAL_FACTOR);
         }
         Ok(comparison)
     }
@@ -370,7 +371,7 @@ impl Mirror<'_> {
 
     /// Copies kvd's leases and compactions to etcd, and returns kvd's revision. Returns `None` instead if
     /// either cluster is at an unexpected revision, or if etcd has taken over.
-    async fn sync_leases_and_compactions(&mut self) -> StepResult<Option<i64>> {
+    async fn sync_leases_and_compactions(&mut self) -> MirrorResult<Option<i64>> {
         let kvd = &self.kvd;
         let etcd = self.etcd;
         let etcd_leases = leases::list_leases(etcd, &etcd.client).await?;
@@ -381,30 +382,30 @@ impl Mirror<'_> {
         }
         // Look for alarms in the member's status first, because listing the alarms adds an entry to kvd's
         // Raft log.
-        let errors = kvd.client.any_status().await.error_from(kvd)?.errors;
+        let errors = kvd.client.any_status().await.map_cluster_err(kvd)?.errors;
         let corrupt_alarm_name = AlarmType::Corrupt.as_str_name();
         self.is_handing_over = false;
         if errors.iter().any(|error| error.contains(corrupt_alarm_name)) {
             let cluster_id = etcd.identity().await?.cluster_id;
-            let alarms = kvd.client.alarm_list().await.error_from(kvd)?.alarms;
+            let alarms = kvd.client.alarm_list().await.map_cluster_err(kvd)?.alarms;
             if alarms.contains(&fence::handover_alarm(cluster_id, HandoverStage::HandedOver)) {
                 return Ok(None);
             }
             self.is_handing_over =
                 alarms.contains(&fence::handover_alarm(cluster_id, HandoverStage::Pausing));
         }
-        // The marker lease shows that etcd is still a mirror, so grant it if it is missing. Skip that while
-        // etcd is taking over, because `mirror go-back` revokes the lease then.
+        // While etcd is only a copy of kvd, it holds a marker lease that says so. Add that lease to the set
+        // that is copied to etcd, unless `mirror go-back` is switching over to etcd and revoking the marker.
         if !self.is_handing_over {
-            kvd_leases.insert(leases::MARKER_LEASE);
+            kvd_leases.insert(leases::MIRROR_MARKER_LEASE_ID);
         }
         let missing_leases = kvd_leases.difference(&etcd_leases).copied();
-        leases::for_each(missing_leases, |id| leases::copy_lease(kvd, etcd, id)).await?;
-        // Revoke only the etcd-only leases that an earlier call found. A lease first seen in this call could
-        // belong to a client that has just moved to etcd.
+        leases::for_each_lease(missing_leases, |id| leases::copy_lease(kvd, etcd, id)).await?;
+        // Revoke the leases that exist in etcd but not in kvd, but only those that an earlier call has
+        // already seen. A newer lease could belong to a client that has just moved to etcd.
         let (ended_by_revision, ended_ids) = &self.ended_leases;
         if self.revision >= *ended_by_revision {
-            leases::for_each(ended_ids.iter().copied(), |id| async move {
+            leases::for_each_lease(ended_ids.iter().copied(), |id| async move {
                 // Confirm that the lease has ended, because the member that listed kvd's leases may have
                 // lagged.
                 if leases::granted_ttl(kvd, id).await?.is_none() {

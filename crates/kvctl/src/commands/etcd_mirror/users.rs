@@ -10,7 +10,7 @@ use kvd_base::go::quote::quote;
 use kvd_bbolt::Reader;
 use prost::Message;
 
-use super::cluster::{Cluster, ClusterResultExt as _, StepError, StepResult, fatal};
+use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, fatal_error};
 use crate::commands::outage::notify;
 
 /// Whether users with different password hashes count as different.
@@ -28,7 +28,7 @@ pub(super) async fn compare_users_and_roles(
     kvd: &Cluster,
     etcd: &Cluster,
     passwords: PasswordComparison,
-) -> StepResult {
+) -> MirrorResult {
     if has_no_users_or_roles(kvd).await? && has_no_users_or_roles(etcd).await? {
         return Ok(());
     }
@@ -41,8 +41,9 @@ pub(super) async fn compare_users_and_roles(
         let difference = match (kvd_settings.get(name), etcd_settings.get(name)) {
             (Some(one), Some(other)) if one == other => continue,
             (Some(_), Some(_)) => "differs",
-            // The missing user is already reported, so do not report its password too.
-            _ if name.starts_with(PASSWORD_SETTING_PREFIX) => continue,
+            // A password that exists in only one cluster means that its user does too. The user is reported,
+            // so skip the password.
+            _ if name.starts_with(PASSWORD_LABEL_PREFIX) => continue,
             (Some(_), None) => "is missing in etcd",
             (None, _) => "exists only in etcd",
         };
@@ -51,7 +52,7 @@ pub(super) async fn compare_users_and_roles(
     if differences.is_empty() {
         return Ok(());
     }
-    Err(fatal(
+    Err(fatal_error(
         "users or roles differ between kvd and etcd",
         &format!(
             "{differences}Make the same changes in etcd, or restore it again from a new snapshot. A password \
@@ -60,26 +61,26 @@ pub(super) async fn compare_users_and_roles(
     ))
 }
 
-const PASSWORD_SETTING_PREFIX: &str = "the password of user";
+const PASSWORD_LABEL_PREFIX: &str = "the password of user";
 
-async fn has_no_users_or_roles(cluster: &Cluster) -> StepResult<bool> {
-    let users = cluster.client.user_list().await.error_from(cluster)?.users;
-    let roles = cluster.client.role_list().await.error_from(cluster)?.roles;
+async fn has_no_users_or_roles(cluster: &Cluster) -> MirrorResult<bool> {
+    let users = cluster.client.user_list().await.map_cluster_err(cluster)?.users;
+    let roles = cluster.client.role_list().await.map_cluster_err(cluster)?.roles;
     Ok(users.is_empty() && roles.is_empty())
 }
 
 /// Saves a snapshot to an anonymous temporary file, which is deleted when the returned reader is dropped.
-async fn download_snapshot(cluster: &Cluster) -> StepResult<Reader> {
+async fn download_snapshot(cluster: &Cluster) -> MirrorResult<Reader> {
     let mut file = tempfile::tempfile().map_err(snapshot_error)?;
     let member = cluster.up_to_date_member().await?;
-    let mut snapshot = member.snapshot().await.error_from(cluster)?;
-    while let Some(chunk) = snapshot.next().await.error_from(cluster)? {
+    let mut snapshot = member.snapshot().await.map_cluster_err(cluster)?;
+    while let Some(chunk) = snapshot.next().await.map_cluster_err(cluster)? {
         file.write_all(&chunk).map_err(snapshot_error)?;
     }
     Reader::open(file).map_err(snapshot_error)
 }
 
-fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> StepResult<AuthSettings> {
+fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> MirrorResult<AuthSettings> {
     let mut settings = AuthSettings::new();
     let enabled_value = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
     let is_enabled = enabled_value.is_some_and(|value| value[..] == [1]);
@@ -89,7 +90,7 @@ fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> StepResul
         let name = quote(&user.name);
         if passwords == PasswordComparison::Compare {
             settings
-                .insert(format!("{PASSWORD_SETTING_PREFIX} {name}"), vec![user.password.to_vec()]);
+                .insert(format!("{PASSWORD_LABEL_PREFIX} {name}"), vec![user.password.to_vec()]);
         }
         let roles = user.roles.into_iter().map(String::into_bytes);
         settings.insert(format!("user {name}"), roles.collect());
@@ -102,7 +103,7 @@ fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> StepResul
     Ok(settings)
 }
 
-fn read_bucket_records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> StepResult<Vec<T>> {
+fn read_bucket_records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> MirrorResult<Vec<T>> {
     let mut records = Vec::new();
     if let Some(mut cursor) = file.bucket(bucket).map_err(snapshot_error)? {
         while let Some((_, record)) = cursor.next_pair().map_err(snapshot_error)? {
@@ -112,8 +113,8 @@ fn read_bucket_records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> St
     Ok(records)
 }
 
-fn snapshot_error(error: impl Display) -> StepError {
-    fatal(
+fn snapshot_error(error: impl Display) -> MirrorError {
+    fatal_error(
         format!("cannot read the users from a snapshot: {error}"),
         "Set TMPDIR to a directory with room for one snapshot, and try again.",
     )

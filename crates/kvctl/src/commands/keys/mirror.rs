@@ -206,7 +206,7 @@ impl Mirror {
         outage.begin("the destination cluster does not respond");
         loop {
             let txn = Txn::new().and_then(ops.to_vec());
-            match outage.during(self.target.txn(txn)).await {
+            match outage.report_while_awaiting(self.target.txn(txn)).await {
                 Ok(_) => break,
                 Err(error) if is_transient(&error) && Instant::now() < end => {
                     sleep(RETRY_PAUSE).await;

@@ -165,7 +165,7 @@ impl EventPrinter<'_> {
             // `--diff` prints each event's time. With `--rev`, events up to the first response's revision
             // happened in the past, so their times must be fetched from the server.
             let until = if self.replays { output.header.revision } else { 0 };
-            let reading = EventTimes::until(until, &self.session.client);
+            let reading = EventTimes::fetch_up_to(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
             past::changes::write_events(&output.events, times, &self.viewer, to)?;
         } else {

@@ -11,9 +11,9 @@ use kvd_viewer::Viewer;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::from_backup::{BACKUP_HINT, Backup, Cluster};
-use super::hunks::hunks;
-use super::times::{EventTimes, past_or_oldest_revision, resolve_revision};
+use super::from_backup::{FROM_BACKUP_FLAG_HINT, Backup, ClusterConnection};
+use super::hunks::diff_hunks;
+use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::Pages;
 use crate::commands::output::{as_json, excerpt, is_short, key_text, notify, wants_json};
@@ -29,14 +29,14 @@ const CONCURRENT_READS_MAX: usize = 32;
 pub(crate) struct Change {
     pub(crate) key: Bytes,
     /// The key-value pair at the older revision, or `None` if the key did not exist. The value may be empty
-    /// until [`Differences::with_values`] loads it.
+    /// until [`RevisionDiff::load_values`] loads it.
     pub(crate) before: Option<KeyValue>,
     /// The key-value pair at the newer revision, or `None` if the key did not exist.
     pub(crate) after: Option<KeyValue>,
 }
 
 /// The keys that differ between the revisions `from` and `to`.
-pub(crate) struct Differences {
+pub(crate) struct RevisionDiff {
     pub(crate) changes: Vec<Change>,
     pub(crate) from: i64,
     pub(crate) to: i64,
@@ -71,16 +71,16 @@ pub(crate) async fn compare_revisions(
     from: i64,
     to: i64,
     with_values: bool,
-) -> Result<Differences, Failure> {
+) -> Result<RevisionDiff, Failure> {
     let comparing = async {
         let differences = compare_mod_revisions(client, prefix, from, to).await?;
-        if with_values { differences.with_values(client).await } else { Ok(differences) }
+        if with_values { differences.load_values(client).await } else { Ok(differences) }
     };
     progress::with_spinner("comparing", comparing).await
 }
 
 /// The key-value pairs in a key range at one revision.
-pub(crate) struct RangeState {
+pub(crate) struct KeysAtRevision {
     pub(crate) pairs: BTreeMap<Bytes, KeyValue>,
     pub(crate) revision: i64,
 }
@@ -92,7 +92,7 @@ pub(crate) async fn changes_since_backup(
     prefix: &[u8],
     point: &str,
     to: &mut Streams<'_>,
-) -> Result<Differences, Failure> {
+) -> Result<RevisionDiff, Failure> {
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
     let older = backup.read_range_at(point, bounds, to).await?;
     let mut pages = Pages::new(client, prefix, 0);
@@ -101,7 +101,7 @@ pub(crate) async fn changes_since_backup(
         let page = pages.next().await?;
         if page.is_empty() {
             let revision = pages.revision;
-            return Ok(Differences::between_states(older, RangeState { pairs, revision }));
+            return Ok(RevisionDiff::compare_values(older, KeysAtRevision { pairs, revision }));
         }
         pairs.extend(page.into_iter().map(|kv| (kv.key.clone(), kv)));
     }
@@ -114,13 +114,13 @@ pub(crate) async fn changes_in_revision(
     prefix: &[u8],
     revision: i64,
     to: &mut Streams<'_>,
-) -> Result<Differences, Failure> {
+) -> Result<RevisionDiff, Failure> {
     let Some(backup) = backup else {
         return compare_revisions(client, prefix, revision - 1, revision, true).await;
     };
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
     let older = backup.read_range_at(&(revision - 1).to_string(), bounds.clone(), to).await?;
-    Ok(Differences::between_states(
+    Ok(RevisionDiff::compare_values(
         older,
         backup.read_range_at(&revision.to_string(), bounds, to).await?,
     ))
@@ -132,7 +132,7 @@ async fn compare_mod_revisions(
     prefix: &[u8],
     from: i64,
     to: i64,
-) -> Result<Differences, Failure> {
+) -> Result<RevisionDiff, Failure> {
     let mut old = KeyCursor::new(client, prefix, from);
     let mut new = KeyCursor::new(client, prefix, to);
     let mut before = old.next().await?;
@@ -160,13 +160,13 @@ async fn compare_mod_revisions(
         let (before, after) = pair;
         changes.push(Change { key, before, after });
     }
-    Ok(Differences { changes, from: old.pages.revision, to: new.pages.revision })
+    Ok(RevisionDiff { changes, from: old.pages.revision, to: new.pages.revision })
 }
 
-impl Differences {
-    /// Compares the values in two states of a key range. Comparing `mod_revision` would not work, because one
-    /// state may come from another cluster's backup.
-    fn between_states(older: RangeState, mut newer: RangeState) -> Differences {
+impl RevisionDiff {
+    /// Finds the keys whose values differ between `older` and `newer`. It cannot compare `mod_revision`
+    /// instead, because one side may come from another cluster's backup.
+    fn compare_values(older: KeysAtRevision, mut newer: KeysAtRevision) -> RevisionDiff {
         let mut changes = Vec::new();
         for (key, before) in older.pairs {
             let after = newer.pairs.remove(&key);
@@ -181,12 +181,12 @@ impl Differences {
             after: Some(after),
         }));
         changes.sort_by(|a, b| a.key.cmp(&b.key));
-        Differences { changes, from: older.revision, to: newer.revision }
+        RevisionDiff { changes, from: older.revision, to: newer.revision }
     }
 
-    /// Removes and returns the changes whose key no longer has the value in `after`, because of a later
-    /// write. In the remaining changes, updates `after` to the current key-value pair.
-    pub(crate) async fn take_superseded(
+    /// Removes and returns the changes whose key has since been overwritten or deleted. For the other
+    /// changes, refreshes `after` with the key's current metadata.
+    pub(crate) async fn take_overwritten_changes(
         &mut self,
         client: &Client,
     ) -> Result<Vec<Change>, Failure> {
@@ -207,7 +207,7 @@ impl Differences {
     }
 
     /// Loads the values, and drops the keys whose value is the same at both revisions.
-    async fn with_values(mut self, client: &Client) -> Result<Self, Failure> {
+    async fn load_values(mut self, client: &Client) -> Result<Self, Failure> {
         let reads = stream::iter(self.changes).map(|mut change| async move {
             if change.before.is_some() {
                 change.before = Some(value_at(client, &change.key, self.from).await?);
@@ -244,21 +244,21 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     let viewer = args.view.viewer()?;
     let with_values = !args.keys_only;
     let client = &Session::open(globals, to).await?.client;
-    let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
+    let backup = Backup::open(&args.backup, ClusterConnection::Open(client), to).await?;
     if let Some(backup) = &backup {
-        backup.warn_if_foreign(client, to).await?;
+        backup.warn_if_from_other_cluster(client, to).await?;
     }
     let mut remark = None;
     let difference = match backup {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
             let bounds = Span::Prefix.bounds(prefix.into());
             let older = backup.read_range_at(&args.from, bounds.clone(), to).await?;
-            Differences::between_states(older, backup.read_range_at(&args.to, bounds, to).await?)
+            RevisionDiff::compare_values(older, backup.read_range_at(&args.to, bounds, to).await?)
         }
         Some(backup) => changes_since_backup(client, &backup, &prefix, &args.from, to).await?,
         None => {
             let from;
-            (from, remark) = past_or_oldest_revision(client, &prefix, &args.from).await?;
+            (from, remark) = resolve_diff_start(client, &prefix, &args.from).await?;
             let until = resolve_revision(client, &prefix, &args.to).await?;
             compare_revisions(client, &prefix, from, until, with_values).await?
         }
@@ -276,7 +276,7 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
         write_change(change, with_values.then_some(&viewer), to)?;
     }
     if let Some(remark) = remark {
-        notify(to, &format!("{remark}\n{}", BACKUP_HINT.trim_end()))?;
+        notify(to, &format!("{remark}\n{}", FROM_BACKUP_FLAG_HINT.trim_end()))?;
     }
     let summary = summarize_changes(&difference.changes);
     notify(to, &format!("{summary} from revision {} to {}", difference.from, difference.to))
@@ -291,7 +291,7 @@ fn change_kind(change: &Change) -> &'static str {
     }
 }
 
-/// Returns the number of keys for each kind of change.
+/// Returns a summary such as `2 keys added, 0 removed, 1 changed`.
 fn summarize_changes(changes: &[Change]) -> String {
     let added = count_changes_of_kind(changes, "added");
     let removed = count_changes_of_kind(changes, "removed");
@@ -321,7 +321,7 @@ fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) 
         (Some(before), Some(after)) => {
             writeln!(to.out, "~ {key}")?;
             return viewer.map_or(Ok(()), |it| {
-                write_difference(&it.text(&before.value), &it.text(&after.value), to)
+                write_value_diff(&it.text(&before.value), &it.text(&after.value), to)
             });
         }
         (Some(before), None) => ('-', before),
@@ -334,8 +334,8 @@ fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) 
         "{}",
         colour_by_sign(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
     )?;
-    // Print a Kubernetes object as YAML below its key. Skip one-line YAML, which describes an encrypted value
-    // and would only repeat the summary printed above.
+    // If the value is a Kubernetes object, print it as YAML below the key. For an encrypted object, the YAML
+    // is a single line that repeats what was just printed, so skip it.
     match viewer.and_then(|viewer| viewer.yaml(&kv.value)) {
         Some(yaml) if yaml.lines().count() > 1 => write_indented(&yaml, to),
         _ => Ok(()),
@@ -370,7 +370,7 @@ pub(crate) fn write_events(
                 let before = viewer.text(before);
                 if let Some(yaml) = viewer.yaml(&kv.value) {
                     writeln!(to.out, "{time} ~ {key}")?;
-                    write_difference(&before, yaml.as_bytes(), to)?;
+                    write_value_diff(&before, yaml.as_bytes(), to)?;
                     continue;
                 }
                 format!("~ {key}: {}", format_hunks(&before, &kv.value).join("; "))
@@ -385,14 +385,14 @@ pub(crate) fn write_events(
 
 /// Returns `old -> new` for each part in which two values differ.
 fn format_hunks(before: &[u8], after: &[u8]) -> Vec<String> {
-    hunks(before, after)
+    diff_hunks(before, after)
         .into_iter()
         .map(|(old, new)| format!("{} -> {}", colour_by_sign('-', &old), colour_by_sign('+', &new)))
         .collect()
 }
 
 /// Prints a diff of two values: line by line for multi-line text, and otherwise as `old -> new` excerpts.
-pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
+pub(crate) fn write_value_diff(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
         (Ok(old), Ok(new)) if is_multiline(old) || is_multiline(new) => (old, new),
         _ => {
@@ -411,6 +411,7 @@ pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
 }
 
 fn is_multiline(text: &str) -> bool {
-    // A long value counts as one line if its only newline is at the end.
+    // Ignore a trailing newline in a long value, so that the value is shown as excerpts instead of as one
+    // huge line.
     if is_short(text.as_bytes()) { text.contains('\n') } else { text.trim_end().contains('\n') }
 }

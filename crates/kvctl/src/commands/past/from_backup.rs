@@ -14,7 +14,7 @@ use kvd_client::{Client, Event, EventType, KeyValue, RangeResponse, Subject, Wir
 use prost::Message;
 use tokio::runtime::Handle;
 
-use super::changes::RangeState;
+use super::changes::KeysAtRevision;
 use super::times::{HistoryPoint, RevisionTimes, current_revision};
 use crate::args::{BackupSource, Globals};
 use crate::commands::Session;
@@ -30,18 +30,18 @@ const TOMBSTONE_MARKER: u8 = b't';
 const ENCODED_REVISION_LEN: usize = 17;
 
 /// The hint for a revision or time that the server has compacted.
-pub(crate) const BACKUP_HINT: &str = "A continuous backup may have that revision: add \
+pub(crate) const FROM_BACKUP_FLAG_HINT: &str = "A continuous backup may have that revision: add \
     --from-backup=URL, using the URL from kvd's --backup-to.\n";
 
 /// The change events of a key or prefix, read from a server or from a backup.
-pub(crate) struct Changes {
+pub(crate) struct KeyHistory {
     pub(crate) events: Vec<Event>,
     pub(crate) compacted: Option<i64>,
     pub(crate) times: RevisionTimes,
 }
 
-/// An opened continuous backup. A destination can contain several *histories*, one per cluster that has
-/// backed up there, and this reads one of them.
+/// A continuous backup that is open for reading. Several clusters can back up to one destination, each under
+/// its own name (its *history*). A `Backup` reads one of these histories.
 pub(crate) struct Backup {
     history: History,
     destination: String,
@@ -49,9 +49,9 @@ pub(crate) struct Backup {
     client: Option<Client>,
 }
 
-/// Access to the running cluster. If the destination contains the backups of several clusters, the running
-/// cluster is asked which backup is its own.
-pub(crate) enum Cluster<'a> {
+/// The command's connection to the live cluster, which may not be open. It is used to ask which backup
+/// belongs to that cluster when the destination contains several.
+pub(crate) enum ClusterConnection<'a> {
     /// The command is already connected.
     Open(&'a Client),
     /// The command is not connected. It connects only if the destination contains the backups of several
@@ -60,22 +60,22 @@ pub(crate) enum Cluster<'a> {
 }
 
 fn backup_failure(error: kvd_backup::Error) -> Failure {
-    // The message mentions kvutl's `--revision`, but each kvctl command has a different flag for that.
+    // The backup library's error text advises `--revision`, which is a flag of kvutl. Reword it, because
+    // kvctl's commands use other flags.
     Failure::error(error.to_string().replace(" with --revision", " as the revision"))
 }
 
-/// Returns the name under which the cluster stores its backups (its *history*), or the reason why it is not
-/// known.
-async fn cluster_history(client: &Client) -> Result<String, Failure> {
+/// Asks the cluster for the name under which it stores its continuous backup. Fails if it has no backup.
+async fn cluster_backup_name(client: &Client) -> Result<String, Failure> {
     let status: Report = read_report(&client.report(Subject::Backup).await?)?;
     status.history.ok_or_else(|| Failure::error("the cluster has written no continuous backup"))
 }
 
 /// If the destination contains backups (*histories*) of several clusters, returns the name of the running
 /// cluster's history. Returns `None` if there is no choice to make, or if the user must choose.
-async fn default_history(
+async fn default_backup_name(
     repository: &Repository,
-    cluster: Cluster<'_>,
+    cluster: ClusterConnection<'_>,
     to: &mut Streams<'_>,
 ) -> Result<Option<String>, Failure> {
     let mut names = progress::with_spinner("listing the backup", repository.histories())
@@ -85,9 +85,9 @@ async fn default_history(
         return Ok(None);
     }
     let name = match cluster {
-        Cluster::Open(client) => cluster_history(client).await,
-        Cluster::Unopened(globals) => {
-            cluster_history(&Session::open(globals, to).await?.client).await
+        ClusterConnection::Open(client) => cluster_backup_name(client).await,
+        ClusterConnection::Unopened(globals) => {
+            cluster_backup_name(&Session::open(globals, to).await?.client).await
         }
     };
     // If the running cluster's backup is not in this destination, the user must choose one with
@@ -111,7 +111,7 @@ impl Backup {
     /// Opens the backup at the URL in `--from-backup`. Returns `None` if that flag is not given.
     pub(crate) async fn open(
         source: &BackupSource,
-        cluster: Cluster<'_>,
+        cluster: ClusterConnection<'_>,
         to: &mut Streams<'_>,
     ) -> Result<Option<Backup>, Failure> {
         let Some(url) = &source.from_backup else {
@@ -124,12 +124,12 @@ impl Backup {
             keys.allow_unencrypted(source.allow_unencrypted),
         );
         let client = match cluster {
-            Cluster::Open(client) => Some(client.clone()),
-            Cluster::Unopened(_) => None,
+            ClusterConnection::Open(client) => Some(client.clone()),
+            ClusterConnection::Unopened(_) => None,
         };
         let name = match &source.backup_history {
             Some(name) => Some(name.clone()),
-            None => default_history(&repository, cluster, to).await?,
+            None => default_backup_name(&repository, cluster, to).await?,
         };
         let choice = Choice {
             history: name.as_deref(),
@@ -145,20 +145,20 @@ impl Backup {
 
     /// Returns a line that says which backup is being read, followed by a warning if that backup may come
     /// from a cluster other than `client`'s.
-    pub(crate) async fn describe_origin(&self, client: &Client) -> Vec<String> {
+    pub(crate) async fn describe_source_with_warning(&self, client: &Client) -> Vec<String> {
         [self.describe_source()]
             .into_iter()
-            .chain(self.foreign_backup_warning(client).await)
+            .chain(self.other_cluster_warning(client).await)
             .collect()
     }
 
     /// Prints the backup's name and a warning if the backup may come from a cluster other than `client`'s.
-    pub(crate) async fn warn_if_foreign(
+    pub(crate) async fn warn_if_from_other_cluster(
         &self,
         client: &Client,
         to: &mut Streams<'_>,
     ) -> Result<(), Failure> {
-        match self.foreign_backup_warning(client).await {
+        match self.other_cluster_warning(client).await {
             Some(warning) => notify(to, &format!("{}\n{warning}", self.describe_source())),
             None => Ok(()),
         }
@@ -169,9 +169,10 @@ impl Backup {
         format!("The source is the history {name} in {}.", self.destination)
     }
 
-    /// Returns a warning unless `client`'s cluster confirms that this backup is the one it writes to.
-    async fn foreign_backup_warning(&self, client: &Client) -> Option<String> {
-        match cluster_history(client).await {
+    /// Asks the cluster behind `client` for the name of its backup. Returns a warning if that name differs
+    /// from this backup's name, or cannot be fetched.
+    async fn other_cluster_warning(&self, client: &Client) -> Option<String> {
+        match cluster_backup_name(client).await {
             Ok(name) if name == self.history.name => None,
             Ok(name) => Some(format!(
                 "Warning: this cluster writes the backup history {name}, but you are reading a different \
@@ -185,9 +186,9 @@ impl Backup {
         }
     }
 
-    /// Fails if the Unix time `seconds` is after the backup's last change, unless the cluster confirms that
-    /// it wrote nothing in between. The backup alone cannot show whether the cluster was idle or its uploads
-    /// failed. `key` is any key that the user may read.
+    /// Fails if the backup may lack writes made before the Unix time `seconds`. If the backup ends earlier,
+    /// the live cluster is asked whether it was merely idle since then. `key` is any key that the user may
+    /// read.
     async fn check_covers_time(&self, seconds: i64, key: &[u8]) -> Result<(), Failure> {
         let Some(end) = self.history.planner.ranges().pop().filter(|end| end.until < seconds)
         else {
@@ -210,11 +211,11 @@ impl Backup {
     /// cluster does not respond, or if this backup is not the cluster's own.
     async fn cluster_revision_at(&self, seconds: i64, key: &[u8]) -> Option<i64> {
         let client = self.client.as_ref()?;
-        if cluster_history(client).await.ok()? != self.history.name {
+        if cluster_backup_name(client).await.ok()? != self.history.name {
             return None;
         }
         let current = current_revision(client, key).await.ok()?;
-        let earlier = RevisionTimes::fetch(client).await.revision(seconds);
+        let earlier = RevisionTimes::fetch(client).await.revision_at(seconds);
         Some(earlier.filter(|revision| *revision > 0).unwrap_or(current))
     }
 
@@ -225,7 +226,7 @@ impl Backup {
         point: &str,
         bounds: (Bytes, Bytes),
         to: &mut Streams<'_>,
-    ) -> Result<RangeState, Failure> {
+    ) -> Result<KeysAtRevision, Failure> {
         let target = match HistoryPoint::from_argument(point)? {
             HistoryPoint::Revision(0) => Target::Newest,
             HistoryPoint::Revision(revision) => Target::Revision(revision),
@@ -237,7 +238,7 @@ impl Backup {
         let history = self.history.clone();
         let runtime = Handle::current();
         let reading = tasks::spawn_blocking(move || {
-            let read = |plan| runtime.block_on(restore_pairs(&history, plan, &bounds));
+            let read = |plan| runtime.block_on(read_pairs_from_segments(&history, plan, &bounds));
             history.restore(target, &runtime, |error| Some(error), read)
         });
         let restored = progress::with_spinner("reading the backup", reading)
@@ -247,13 +248,13 @@ impl Backup {
         for warning in &restored.warnings {
             notify(to, &format!("Warning: {warning}"))?;
         }
-        Ok(RangeState { pairs: restored.output, revision: restored.revision })
+        Ok(KeysAtRevision { pairs: restored.output, revision: restored.revision })
     }
 }
 
 /// Replays the backup segments that the restore `plan` lists, and returns the resulting pairs within
 /// `bounds`.
-async fn restore_pairs(
+async fn read_pairs_from_segments(
     history: &History,
     plan: Plan,
     bounds: &(Bytes, Bytes),
@@ -270,7 +271,7 @@ async fn restore_pairs(
             })?;
             if is_deletion(&revision) {
                 pairs.remove(&kv.key);
-            } else if is_within(&kv.key, bounds) {
+            } else if is_key_in_range(&kv.key, bounds) {
                 pairs.insert(kv.key.clone(), kv);
             }
         }
@@ -278,7 +279,7 @@ async fn restore_pairs(
     Ok(pairs)
 }
 
-fn is_within(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
+fn is_key_in_range(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
     match &end[..] {
         [] => key == first,
         [0] => key >= first,
@@ -308,14 +309,14 @@ pub(crate) async fn range_in_backup(
             "`--from-backup` cannot sort, or filter by revision: leave out these flags",
         ));
     }
-    let Some(backup) = Backup::open(source, Cluster::Open(client), to).await? else {
+    let Some(backup) = Backup::open(source, ClusterConnection::Open(client), to).await? else {
         return Ok(None);
     };
-    backup.warn_if_foreign(client, to).await?;
+    backup.warn_if_from_other_cluster(client, to).await?;
     let revision = request.revision.to_string();
     let point = if at.is_empty() { &revision } else { at };
     let bounds = (request.key.clone(), request.range_end.clone());
-    let RangeState { pairs, revision } = backup.read_range_at(point, bounds, to).await?;
+    let KeysAtRevision { pairs, revision } = backup.read_range_at(point, bounds, to).await?;
     let count = pairs.len();
     let limit = match usize::try_from(request.limit) {
         _ if request.count_only => 0,
@@ -342,7 +343,7 @@ pub(crate) async fn range_in_backup(
 /// Adds a hint about `--from-backup` if the server no longer has the requested revision or time.
 pub(crate) fn with_backup_hint(failure: Failure) -> Failure {
     if failure.message == WireError::Compacted.message() || failure.is_before_history {
-        failure.append_details(BACKUP_HINT)
+        failure.append_details(FROM_BACKUP_FLAG_HINT)
     } else {
         failure
     }
@@ -353,7 +354,7 @@ pub(crate) async fn read_changes(
     Backup { history, .. }: &Backup,
     is_wanted: impl Fn(&[u8]) -> bool,
     to: &mut Streams<'_>,
-) -> Result<Changes, Failure> {
+) -> Result<KeyHistory, Failure> {
     let ranges = history.planner.record_ranges();
     for pair in ranges.windows(2) {
         let from = pair[0].1 + 1;
@@ -383,7 +384,7 @@ pub(crate) async fn read_changes(
             }
         }
     }
-    Ok(Changes {
+    Ok(KeyHistory {
         events,
         compacted: ranges.first().map(|(first, _)| *first).filter(|first| *first > 1),
         times: RevisionTimes::new(times),

@@ -7,9 +7,9 @@ use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
 use kvd_viewer::Viewer;
 use serde_json::json;
 
-use super::changes::{write_difference, write_indented};
-use super::from_backup::{self, Backup, Changes, Cluster};
-use super::replay::{key_or_folder_span, replay};
+use super::changes::{write_value_diff, write_indented};
+use super::from_backup::{self, Backup, KeyHistory, ClusterConnection};
+use super::replay::{key_or_prefix_span, read_past_events};
 use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
@@ -40,8 +40,8 @@ pub(crate) async fn history(
     let key = bytes(key);
     let viewer = args.view.viewer()?;
     let is_folder = key.ends_with(b"/");
-    let Changes { events, compacted, times } =
-        match Backup::open(&args.backup, Cluster::Unopened(globals), to).await? {
+    let KeyHistory { events, compacted, times } =
+        match Backup::open(&args.backup, ClusterConnection::Unopened(globals), to).await? {
             Some(backup) => {
                 let is_wanted =
                     |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
@@ -56,7 +56,7 @@ pub(crate) async fn history(
         show_deletions(&events, &times, count, json, to)?;
         notify_of_compaction(compacted, to)?;
         if compacted.is_some() && args.backup.from_backup.is_none() {
-            notify(to, from_backup::BACKUP_HINT.trim_end())?;
+            notify(to, from_backup::FROM_BACKUP_FLAG_HINT.trim_end())?;
         }
         return Ok(());
     }
@@ -65,7 +65,7 @@ pub(crate) async fn history(
     let mut changes = Vec::with_capacity(events.len());
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
-        let time = times.at(kv.mod_revision);
+        let time = times.formatted_time_of(kv.mod_revision);
         let before = match event.r#type() {
             EventType::Put => values.insert(kv.key.clone(), kv),
             EventType::Delete => values.remove(&kv.key),
@@ -79,7 +79,7 @@ pub(crate) async fn history(
         if json {
             writeln!(to.out, "{}", to_json(change, is_folder))?
         } else {
-            print_events(change, is_folder, args.diff, &viewer, to)?
+            print_event(change, is_folder, args.diff, &viewer, to)?
         }
     }
     notify_of_compaction(compacted, to)
@@ -100,7 +100,7 @@ fn show_deletions(
     }
     for deleted in pairs.chunk_by(|a, b| a.mod_revision == b.mod_revision).rev().take(count) {
         let revision = deleted[0].mod_revision;
-        let time = times.at(revision);
+        let time = times.formatted_time_of(revision);
         let keys = Vec::from_iter(deleted.iter().map(|kv| &kv.key));
         if json {
             let keys = Vec::from_iter(keys.iter().map(|key| as_json(key)));
@@ -125,31 +125,32 @@ fn no_changes_error(key: &[u8], compacted: Option<i64>) -> Failure {
     Failure::error(format!("{}: no changes{since}", excerpt(key)))
 }
 
-async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
+async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<KeyHistory, Failure> {
     let (events, compacted) =
         progress::with_spinner("reading the history", fetch_events(client, key)).await?;
     if events.is_empty() {
         let failure = no_changes_error(key, compacted).with_details(folder_hint(client, key).await);
-        return Err(failure.append_details(compacted.map_or("", |_| from_backup::BACKUP_HINT)));
+        return Err(failure.append_details(compacted.map_or("", |_| from_backup::FROM_BACKUP_FLAG_HINT)));
     }
-    Ok(Changes { events, compacted, times: RevisionTimes::fetch(client).await })
+    Ok(KeyHistory { events, compacted, times: RevisionTimes::fetch(client).await })
 }
 
 /// Returns the events of a key (or of a prefix that ends in `/`), oldest first, and the compacted revision,
-/// if any. After a compaction, the list starts with a put event for each key that existed at that revision.
+/// if any. Compacted history is represented by one put event for each key that existed at the compacted
+/// revision.
 async fn fetch_events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>), Failure> {
-    let at = match replay(client, key, 1).await {
+    let at = match read_past_events(client, key, 1).await {
         Err(Error::WatchCanceled { compact_revision: at, .. }) if at > 0 => at,
         replayed => return Ok((replayed?, None)),
     };
-    let all = GetOptions::new().span(key_or_folder_span(key)).revision(at);
+    let all = GetOptions::new().span(key_or_prefix_span(key)).revision(at);
     let mut surviving_pairs = client.get(key, all).await?.kvs;
     surviving_pairs.sort_by_key(|kv| kv.mod_revision);
     let mut events: Vec<Event> =
         surviving_pairs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect();
     // The `get` has already returned the puts made at the compacted revision. From the replayed events, keep
     // only deletions and later puts.
-    let later = replay(client, key, at).await?.into_iter();
+    let later = read_past_events(client, key, at).await?.into_iter();
     events.extend(later.filter(|event| {
         event.r#type() == EventType::Delete
             || event.kv.as_ref().is_some_and(|kv| kv.mod_revision > at)
@@ -157,7 +158,7 @@ async fn fetch_events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option
     Ok((events, Some(at)))
 }
 
-fn print_events(
+fn print_event(
     change: &PastEvent,
     is_folder: bool,
     diff: bool,
@@ -181,7 +182,7 @@ fn print_events(
     writeln!(to.out)?;
     match &change.before {
         Some(before) if diff => {
-            write_difference(&viewer.text(&before.value), &viewer.text(&kv.value), to)
+            write_value_diff(&viewer.text(&before.value), &viewer.text(&kv.value), to)
         }
         _ => {
             write_indented(&viewer.yaml(&kv.value).unwrap_or_else(|| excerpt(&kv.value) + "\n"), to)

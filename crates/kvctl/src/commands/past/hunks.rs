@@ -23,7 +23,7 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns the old and the new text of each difference between two values. Two short values are returned
 /// whole.
-pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
+pub(crate) fn diff_hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
     if before == after || is_short(before) && is_short(after) {
         return vec![(excerpt(before), excerpt(after))];
     }
@@ -107,7 +107,7 @@ mod tests {
     fn each_difference_of_a_long_line_is_shown() {
         let gap = "ü ".repeat(100);
         let value = |first, second| format!("{gap}a={first},{gap}b={second}");
-        let hunks = hunks(value("1", "old").as_bytes(), value("2", "new").as_bytes());
+        let hunks = diff_hunks(value("1", "old").as_bytes(), value("2", "new").as_bytes());
         assert_eq!(hunks.len(), 2, "{hunks:?}");
         assert!(hunks[0].0.contains("ü a=1,ü") && hunks[0].1.contains("ü a=2,ü"), "{hunks:?}");
         assert!(hunks[1].0.ends_with("b=old") && hunks[1].1.ends_with("b=new"), "{hunks:?}");
@@ -119,7 +119,7 @@ mod tests {
             let before = [vec![b'x'; padding], value, vec![0]].concat();
             let mut after = before.clone();
             after[at % before.len()] ^= 1;
-            let hunks = hunks(&before, &after);
+            let hunks = diff_hunks(&before, &after);
             proptest::prop_assert!(hunks.iter().any(|(old, new)| old != new), "{hunks:?}");
         }
     }

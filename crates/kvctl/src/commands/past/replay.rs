@@ -14,18 +14,18 @@ use tokio::time::{Instant, timeout};
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_millis(200);
 /// etcd sends past events to a watch in batches of this many revisions (`watchBatchMaxRevs`). Only the last
 /// batch is smaller.
-const ETCD_BATCH_REVISIONS: usize = 1000;
+const ETCD_REVISIONS_PER_BATCH: usize = 1000;
 /// How long to wait for etcd's next batch of past events. etcd serves lagging watches every 100 ms.
-const ETCD_BATCH_WAIT: Duration = Duration::from_millis(500);
+const NEXT_BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a prefix span if `key` ends in `/`, and otherwise a span for that key alone.
-pub(crate) fn key_or_folder_span(key: &[u8]) -> Span {
+pub(crate) fn key_or_prefix_span(key: &[u8]) -> Span {
     if key.ends_with(b"/") { Span::Prefix } else { Span::Key }
 }
 
 /// Returns the events of a key (or of a prefix that ends in `/`) from the revision `from` up to the current
 /// one.
-pub(crate) async fn replay(
+pub(crate) async fn read_past_events(
     client: &Client,
     key: &[u8],
     from: i64,
@@ -37,17 +37,18 @@ pub(crate) async fn replay(
     }
     let is_progress_early = match client.any_status().await {
         Ok(status) => reports_progress_early(&status.version),
-        // Only newer versions require a permission for the Status RPC, and they report progress correctly.
+        // Only newer server versions deny the Status RPC. They send a progress notification only
+        // after all past events.
         Err(error) if error.code() == Some(Code::PermissionDenied) => false,
         Err(error) => return Err(error),
     };
     let stream = client.watch_stream();
-    let options = WatchOptions::new().span(key_or_folder_span(key)).revision(from);
+    let options = WatchOptions::new().span(key_or_prefix_span(key)).revision(from);
     let watch = stream.watch(key, options).await?;
     if is_progress_early {
         read_until_last_batch(client, key, watch, end).await
     } else {
-        read_until_progress(client, &stream, watch, end).await
+        read_until_progress_notify(client, &stream, watch, end).await
     }
 }
 
@@ -67,12 +68,12 @@ async fn read_until_last_batch(
 ) -> kvd_client::Result<Vec<Event>> {
     let mut events = Vec::new();
     loop {
-        let mut next = timeout(ETCD_BATCH_WAIT, watch.next()).await;
+        let mut next = timeout(NEXT_BATCH_TIMEOUT, watch.next()).await;
         if next.is_err() {
             // etcd may still be reading a large batch of events, which blocks the creation of watches. Create
             // a throwaway watch to wait until that read has finished.
             drop(client.watch(key, WatchOptions::new()).await?);
-            next = timeout(ETCD_BATCH_WAIT, watch.next()).await;
+            next = timeout(NEXT_BATCH_TIMEOUT, watch.next()).await;
         }
         let Ok(response) = next else {
             return Ok(events);
@@ -80,7 +81,7 @@ async fn read_until_last_batch(
         let response = response?;
         let revisions = response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)).count();
         let is_last =
-            (1..ETCD_BATCH_REVISIONS).contains(&revisions) && response.header.revision >= end;
+            (1..ETCD_REVISIONS_PER_BATCH).contains(&revisions) && response.header.revision >= end;
         events.extend(response.events);
         if is_last || events.last().is_some_and(|last| revision_of(last) >= end) {
             return Ok(events);
@@ -93,7 +94,7 @@ fn revision_of(event: &Event) -> i64 {
 }
 
 /// Reads events until the server reports progress up to the revision `end`.
-async fn read_until_progress(
+async fn read_until_progress_notify(
     client: &Client,
     stream: &WatchStream,
     mut watch: Watch,

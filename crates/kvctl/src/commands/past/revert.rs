@@ -12,10 +12,10 @@ use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
 use kvd_viewer::Viewer;
 
 use super::changes::{Change, changes_in_revision, changes_since_backup, compare_revisions};
-use super::from_backup::{Backup, Cluster};
-use super::hunks::hunks;
+use super::from_backup::{Backup, ClusterConnection};
+use super::hunks::diff_hunks;
 use super::times::HistoryPoint;
-use super::times::past_revision;
+use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
 use crate::commands::output::{confirm, excerpt, key_text};
 use crate::commands::progress;
@@ -33,7 +33,7 @@ const LISTED_KEYS_MAX: usize = 20;
 
 /// The changes to undo, grouped by what the revert does to their keys.
 #[derive(Default)]
-struct Plan {
+struct RevertPlan {
     deleted: Vec<Change>,
     overwritten: Vec<Change>,
     restored: Vec<Change>,
@@ -47,14 +47,14 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
+    let backup = Backup::open(&args.backup, ClusterConnection::Open(client), to).await?;
     let mut difference = match (args.undo, &backup) {
         (Some(revision), _) => {
             changes_in_revision(client, backup.as_ref(), &prefix, revision, to).await?
         }
         (None, Some(backup)) => changes_since_backup(client, backup, &prefix, &args.to, to).await?,
         (None, None) => {
-            let old_revision = past_revision(client, &prefix, &args.to).await?;
+            let old_revision = resolve_past_revision(client, &prefix, &args.to).await?;
             compare_revisions(client, &prefix, old_revision, 0, true).await?
         }
     };
@@ -65,7 +65,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
             (format!("at revision {revision}"), format!("Undoing revision {revision}"))
         }
         None => {
-            remarks.extend(HistoryPoint::from_argument(&args.to)?.explain(&args.to, old_revision));
+            remarks.extend(HistoryPoint::from_argument(&args.to)?.describe_time(&args.to, old_revision));
             (
                 format!("since revision {old_revision}"),
                 format!("Reverting to revision {old_revision}"),
@@ -73,7 +73,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         }
     };
     if let Some(backup) = &backup {
-        remarks.extend(backup.describe_origin(client).await);
+        remarks.extend(backup.describe_source_with_warning(client).await);
     }
     let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
     if args.only_deleted {
@@ -84,12 +84,12 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         return Ok(writeln!(to.err, "{remarks}Nothing {what} {period}.")?);
     }
     if args.undo.is_some() {
-        let superseded = difference.take_superseded(client).await?;
+        let superseded = difference.take_overwritten_changes(client).await?;
         print_list(to, "leave out", &superseded, |it| {
             format!("{}: a later revision has changed it", key_text(&it.key))
         })?;
     }
-    let plan = Plan::new(client, difference.changes, args.with_leases).await?;
+    let plan = RevertPlan::new(client, difference.changes, args.with_leases).await?;
     plan.show(&action, &viewer, to)?;
     write!(to.err, "{remarks}")?;
     confirm_and_write(client, plan, globals, args.yes, to).await
@@ -111,7 +111,7 @@ fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
 
 async fn confirm_and_write(
     client: &Client,
-    plan: Plan,
+    plan: RevertPlan,
     globals: &Globals,
     is_confirmed: bool,
     to: &mut Streams<'_>,
@@ -135,13 +135,13 @@ fn value_of(kv: &Option<KeyValue>) -> &[u8] {
     kv.as_ref().map_or(&[], |kv| &kv.value)
 }
 
-impl Plan {
+impl RevertPlan {
     async fn new(
         client: &Client,
         changes: Vec<Change>,
         with_leases: bool,
-    ) -> Result<Plan, Failure> {
-        let mut plan = Plan::default();
+    ) -> Result<RevertPlan, Failure> {
+        let mut plan = RevertPlan::default();
         let mut is_alive = HashMap::from([(0, true)]);
         for change in changes {
             let old_lease = lease_of(&change.before);
@@ -174,7 +174,7 @@ impl Plan {
         })?;
         print_list(to, "overwrite", &self.overwritten, |it| {
             let hunks =
-                hunks(&viewer.text(value_of(&it.after)), &viewer.text(value_of(&it.before)));
+                diff_hunks(&viewer.text(value_of(&it.after)), &viewer.text(value_of(&it.before)));
             let arrows: Vec<String> =
                 hunks.iter().map(|(now, then)| format!("{now} -> {then}")).collect();
             format!("{}: {}{}", key_text(&it.key), arrows.join("; "), describe_lease(it))

@@ -4,14 +4,14 @@ use chrono::{DateTime, Local, Utc};
 use kvd_backup::TIME_FORMS;
 use kvd_client::{Client, Error, GetOptions};
 
-use super::replay::replay;
+use super::replay::read_past_events;
 use crate::args;
 use crate::failure::Failure;
 
 /// The revision of a new store, before its first write.
 const EMPTY_STORE_REVISION: i64 = 1;
-/// Part of the message for a time that precedes the server's history.
-const HISTORY_BEGINS_LATER_TEXT: &str = "the history begins later";
+/// The text shown when the user asks for a time before the server's oldest retained revision.
+const TIME_BEFORE_HISTORY_MESSAGE: &str = "the history begins later";
 
 /// Sorted `(revision, Unix time in seconds)` pairs that say when revisions were written. kvd keeps one-second
 /// resolution for a day. etcd records no such times, so the list is empty for etcd.
@@ -31,12 +31,12 @@ impl RevisionTimes {
     }
 
     /// Returns the time when a revision was written, as `2026-05-04T12:00:00Z`.
-    pub(crate) fn at(&self, revision: i64) -> Option<String> {
-        self.seconds(revision).map(kvd_backup::time)
+    pub(crate) fn formatted_time_of(&self, revision: i64) -> Option<String> {
+        self.unix_time_of(revision).map(kvd_backup::time)
     }
 
     /// Returns when a revision was written, in seconds since 1970.
-    fn seconds(&self, revision: i64) -> Option<i64> {
+    fn unix_time_of(&self, revision: i64) -> Option<i64> {
         let next = self.0.partition_point(|(recorded, _)| *recorded <= revision);
         let (_, seconds) = self.0.get(next.checked_sub(1)?)?;
         Some(*seconds)
@@ -44,7 +44,7 @@ impl RevisionTimes {
 
     /// Returns the revision that was current at the Unix time `seconds`, or 0 if that is the latest revision.
     /// Returns `None` if `seconds` precedes the first recorded time.
-    pub(crate) fn revision(&self, seconds: i64) -> Option<i64> {
+    pub(crate) fn revision_at(&self, seconds: i64) -> Option<i64> {
         let next = self.0.partition_point(|(_, recorded)| *recorded <= seconds);
         match (next, self.0.get(next)) {
             (0, _) => None,
@@ -61,9 +61,9 @@ pub(crate) struct EventTimes {
 }
 
 impl EventTimes {
-    /// Creates timestamps that use the server's recorded times for events up to the revision `until`, and the
-    /// current time for later events. If `until` is 0, all events get the current time.
-    pub(crate) async fn until(until: i64, client: &Client) -> EventTimes {
+    /// Fetches the server's recorded times for the revisions up to `until`. Events after that revision are
+    /// live, and get the current time. Pass 0 if all events are live.
+    pub(crate) async fn fetch_up_to(until: i64, client: &Client) -> EventTimes {
         let past = match until {
             0 => RevisionTimes(Vec::new()),
             _ => RevisionTimes::fetch(client).await,
@@ -77,7 +77,7 @@ impl EventTimes {
         if revision > self.until {
             return now.format("%H:%M:%S").to_string();
         }
-        let seconds = self.past.seconds(revision);
+        let seconds = self.past.unix_time_of(revision);
         let Some(time) = seconds.and_then(|seconds| DateTime::from_timestamp(seconds, 0)) else {
             return "--:--:--".to_owned();
         };
@@ -103,9 +103,10 @@ impl HistoryPoint {
             .map_err(|why| Failure::bad_args(format!("{text}: {why}")))
     }
 
-    /// If the argument `text` is a time, returns a sentence that shows it as a full local date and time.
-    /// Returns `None` if it is a revision. `revision` must be the revision that was current at that time.
-    pub(crate) fn explain(&self, text: &str, revision: i64) -> Option<String> {
+    /// Returns a sentence that shows the user how the time argument `text` was interpreted, such as "10m
+    /// means 2026-05-04 12:00:00 +02:00." Returns `None` if `text` is a revision. `revision` is the revision
+    /// at that time.
+    pub(crate) fn describe_time(&self, text: &str, revision: i64) -> Option<String> {
         let HistoryPoint::Time(time) = self else {
             return None;
         };
@@ -143,8 +144,8 @@ pub(crate) fn is_time(text: &str) -> bool {
     matches!(HistoryPoint::from_argument(text), Ok(HistoryPoint::Time(_)))
 }
 
-/// The position of a [`HistoryPoint`] in the server's history.
-enum Position {
+/// The result of looking up a user's revision or time argument in the server's history.
+enum ResolvedRevision {
     /// A revision; 0 is the current one.
     At(i64),
     /// The requested time precedes the server's history. Contains the oldest readable revision, and a
@@ -154,20 +155,20 @@ enum Position {
 
 /// Finds the revision that `text`, a revision or a time, refers to. `key` is any key that the user may read;
 /// it is needed for the requests that fetch the current and the compacted revision.
-async fn locate_in_history(client: &Client, key: &[u8], text: &str) -> Result<Position, Failure> {
+async fn locate_in_history(client: &Client, key: &[u8], text: &str) -> Result<ResolvedRevision, Failure> {
     let time = match HistoryPoint::from_argument(text)? {
-        HistoryPoint::Revision(revision) => return Ok(Position::At(revision)),
-        HistoryPoint::Time(_) if text == "now" => return Ok(Position::At(0)),
+        HistoryPoint::Revision(revision) => return Ok(ResolvedRevision::At(revision)),
+        HistoryPoint::Time(_) if text == "now" => return Ok(ResolvedRevision::At(0)),
         HistoryPoint::Time(time) => time,
     };
     let times = RevisionTimes::fetch(client).await;
-    if let Some(revision) = times.revision(time.timestamp()) {
-        return Ok(Position::At(revision));
+    if let Some(revision) = times.revision_at(time.timestamp()) {
+        return Ok(ResolvedRevision::At(revision));
     }
-    // The server has no recorded time that early. Read the current revision, which reveals an unreachable
-    // server or an empty store.
+    // No revision time is known that early. That also happens if the server is unreachable or the store is
+    // empty, so read the current revision to detect those cases.
     if current_revision(client, key).await? <= EMPTY_STORE_REVISION {
-        return Ok(Position::At(EMPTY_STORE_REVISION));
+        return Ok(ResolvedRevision::At(EMPTY_STORE_REVISION));
     }
     let Some((first, _)) = times.0.first() else {
         let message =
@@ -175,15 +176,16 @@ async fn locate_in_history(client: &Client, key: &[u8], text: &str) -> Result<Po
         return Err(Failure::error(message));
     };
     let oldest = match oldest_readable_revision(client, non_empty_key(key)).await {
-        // The times go back to the very first write, so the store was empty at the requested time.
+        // The server knows the time of its very first write, and the requested time is earlier. The store was
+        // therefore still empty.
         None if *first <= EMPTY_STORE_REVISION + 1 => {
-            return Ok(Position::At(EMPTY_STORE_REVISION));
+            return Ok(ResolvedRevision::At(EMPTY_STORE_REVISION));
         }
         compacted => compacted.unwrap_or(*first),
     };
     // The oldest revision may have no recorded time, for example in a restored store.
-    let since = times.at(oldest).map(|time| format!(" of {time}"));
-    Ok(Position::Before(oldest, format!("revision {oldest}{}", since.unwrap_or_default())))
+    let since = times.formatted_time_of(oldest).map(|time| format!(" of {time}"));
+    Ok(ResolvedRevision::Before(oldest, format!("revision {oldest}{}", since.unwrap_or_default())))
 }
 
 /// Replaces the empty prefix with the smallest key, because requests cannot have an empty key.
@@ -204,19 +206,19 @@ pub(crate) async fn resolve_revision(
     text: &str,
 ) -> Result<i64, Failure> {
     match locate_in_history(client, key, text).await? {
-        Position::At(revision) => Ok(revision),
-        Position::Before(_, oldest) => Err(Failure {
+        ResolvedRevision::At(revision) => Ok(revision),
+        ResolvedRevision::Before(_, oldest) => Err(Failure {
             is_before_history: true,
             ..Failure::error(format!(
-                "{text}: {HISTORY_BEGINS_LATER_TEXT}, with {oldest}: specify that revision or a later one"
+                "{text}: {TIME_BEFORE_HISTORY_MESSAGE}, with {oldest}: specify that revision or a later one"
             ))
         }),
     }
 }
 
-/// Like [`resolve_revision`], but rejects the argument `0`, and returns the current revision's actual number
-/// instead of 0.
-pub(crate) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
+/// Resolves `text`, a revision or a time, to a positive revision number. Fails if `text` is `0`, which would
+/// mean the current revision rather than a past one.
+pub(crate) async fn resolve_past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
     if text.parse::<i64>() == Ok(0) {
         return Err(Failure::bad_args(
             "0 means the current revision: specify an earlier revision, or a time such as 10m",
@@ -228,21 +230,22 @@ pub(crate) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Re
     }
 }
 
-/// Like [`past_revision`], but a time before the history yields the oldest revision and a note for the user.
-pub(crate) async fn past_or_oldest_revision(
+/// Resolves the `--from` argument of `diff` to a revision. If it is a time before the retained history,
+/// returns the oldest readable revision instead, with a message that tells the user so.
+pub(crate) async fn resolve_diff_start(
     client: &Client,
     key: &[u8],
     text: &str,
 ) -> Result<(i64, Option<String>), Failure> {
     if !is_time(text) {
-        return Ok((past_revision(client, key, text).await?, None));
+        return Ok((resolve_past_revision(client, key, text).await?, None));
     }
     let (first, name) = match locate_in_history(client, key, text).await? {
-        Position::Before(first, name) => (first, name),
-        Position::At(0) => return Ok((current_revision(client, key).await?, None)),
+        ResolvedRevision::Before(first, name) => (first, name),
+        ResolvedRevision::At(0) => return Ok((current_revision(client, key).await?, None)),
         // The server may have compacted a revision whose time it still knows, so check that the revision is
         // readable.
-        Position::At(revision) => {
+        ResolvedRevision::At(revision) => {
             match oldest_readable_revision(client, non_empty_key(key)).await {
                 Some(first) if first > revision => (first, format!("revision {first}")),
                 _ => return Ok((revision, None)),
@@ -250,7 +253,7 @@ pub(crate) async fn past_or_oldest_revision(
         }
     };
     let remark = format!(
-        "{text}: {HISTORY_BEGINS_LATER_TEXT}, so these are the changes since the oldest {name}."
+        "{text}: {TIME_BEFORE_HISTORY_MESSAGE}, so these are the changes since the oldest {name}."
     );
     Ok((first, Some(remark)))
 }
@@ -261,9 +264,9 @@ pub(crate) async fn revision_to_compact(
     time: &str,
 ) -> Result<Option<i64>, Failure> {
     Ok(match locate_in_history(client, b"", time).await? {
-        Position::At(0) => Some(current_revision(client, b"").await?),
-        Position::At(revision) => Some(revision),
-        Position::Before(..) => None,
+        ResolvedRevision::At(0) => Some(current_revision(client, b"").await?),
+        ResolvedRevision::At(revision) => Some(revision),
+        ResolvedRevision::Before(..) => None,
     })
 }
 
@@ -272,7 +275,7 @@ pub(crate) async fn revision_to_compact(
 async fn oldest_readable_revision(client: &Client, key: &[u8]) -> Option<i64> {
     let first = GetOptions::new().keys_only().revision(EMPTY_STORE_REVISION);
     client.get(key, first).await.err()?;
-    match replay(client, key, EMPTY_STORE_REVISION).await {
+    match read_past_events(client, key, EMPTY_STORE_REVISION).await {
         Err(Error::WatchCanceled { compact_revision, .. }) if compact_revision > 0 => {
             Some(compact_revision)
         }
@@ -289,12 +292,12 @@ mod tests {
     #[test]
     fn times_and_revisions_are_translated() {
         let times = RevisionTimes(vec![(5, 1000), (9, 1020)]);
-        assert_eq!(times.revision(999), None);
-        assert_eq!(times.revision(1000), Some(8));
-        assert_eq!(times.revision(1019), Some(8));
-        assert_eq!(times.revision(1020), Some(0));
-        assert_eq!(times.at(4), None);
-        assert_eq!(times.at(8).as_deref(), Some("1970-01-01T00:16:40Z"));
+        assert_eq!(times.revision_at(999), None);
+        assert_eq!(times.revision_at(1000), Some(8));
+        assert_eq!(times.revision_at(1019), Some(8));
+        assert_eq!(times.revision_at(1020), Some(0));
+        assert_eq!(times.formatted_time_of(4), None);
+        assert_eq!(times.formatted_time_of(8).as_deref(), Some("1970-01-01T00:16:40Z"));
     }
 
     #[test]

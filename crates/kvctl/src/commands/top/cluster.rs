@@ -15,12 +15,12 @@ use crate::failure::Failure;
 
 const CALLS_STARTED_METRIC: &str = "grpc_server_started_total";
 const METHOD_LABEL: &str = "grpc_method";
-const EVENTS_METRIC: &str = "etcd_debugging_mvcc_events_total";
+const WATCH_EVENTS_METRIC: &str = "etcd_debugging_mvcc_events_total";
 const WATCHERS_METRIC: &str = "etcd_debugging_mvcc_watcher_total";
-const KEYS_METRIC: &str = "etcd_debugging_mvcc_keys_total";
+const KEY_COUNT_METRIC: &str = "etcd_debugging_mvcc_keys_total";
 
 /// The responses of all members at one time.
-pub(super) struct Sample {
+pub(super) struct ClusterSample {
     at: Instant,
     members: Vec<(Contact, Option<MemberSample>)>,
     load: Load,
@@ -31,9 +31,9 @@ struct MemberSample {
     metrics: Metrics,
 }
 
-impl Sample {
+impl ClusterSample {
     /// Takes a sample from all members.
-    pub(super) async fn take(client: &Client) -> Result<Sample, Failure> {
+    pub(super) async fn take(client: &Client) -> Result<ClusterSample, Failure> {
         let contacts = roster::contact_members(client).await?;
         let requests = contacts.iter().map(|contact| async {
             Some(MemberSample {
@@ -42,7 +42,7 @@ impl Sample {
             })
         });
         let figures = tasks::join_all(requests).await;
-        Ok(Sample {
+        Ok(ClusterSample {
             at: Instant::now(),
             load: roster::fetch_cluster_load(client, &contacts).await,
             members: contacts.into_iter().zip(figures).collect(),
@@ -78,7 +78,7 @@ pub(super) struct MemberRow {
 }
 
 impl Overview {
-    pub(super) fn between(before: &Sample, now: &Sample) -> Overview {
+    pub(super) fn from_samples(before: &ClusterSample, now: &ClusterSample) -> Overview {
         let seconds = (now.at - before.at).as_secs_f64().max(0.001);
         let mut overview = Overview::default();
         let mut calls: BTreeMap<String, f64> = BTreeMap::new();
@@ -92,7 +92,7 @@ impl Overview {
                 overview.leader = Some(name.clone());
             }
             let Some(response) = response else {
-                overview.members.push(unreachable_row(contact));
+                overview.members.push(unreachable_member_row(contact));
                 continue;
             };
             let earlier = before
@@ -100,13 +100,13 @@ impl Overview {
                 .iter()
                 .find(|(it, _)| it.member.id == member.id)
                 .and_then(|(_, response)| response.as_ref());
-            let rates = Rates { earlier, seconds };
-            let row = response.row(member, name, committed.unwrap_or(0), &rates, &mut calls);
+            let rates = RateCalculator { earlier, seconds };
+            let row = response.to_table_row(member, name, committed.unwrap_or(0), &rates, &mut calls);
             overview.members.push(row);
             let status = &response.status;
             let revision = status.header.as_ref().map_or(0, |header| header.revision);
             overview.revision = overview.revision.max(revision);
-            overview.keys = overview.keys.max(response.metrics.sum(KEYS_METRIC) as u64);
+            overview.keys = overview.keys.max(response.metrics.sum(KEY_COUNT_METRIC) as u64);
             overview.watchers += response.metrics.sum(WATCHERS_METRIC) as u64;
         }
         overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
@@ -117,7 +117,7 @@ impl Overview {
 }
 
 /// Returns the row of a member that has not answered.
-fn unreachable_row(contact: &Contact) -> MemberRow {
+fn unreachable_member_row(contact: &Contact) -> MemberRow {
     let problem = match &contact.presence {
         Presence::Down(reason) | Presence::Refuses(_, reason) => reason.clone(),
         Presence::Rejects(refusal) => refusal.reason().to_owned(),
@@ -135,13 +135,13 @@ fn unreachable_row(contact: &Contact) -> MemberRow {
     }
 }
 
-/// A member's previous sample, and the time since then.
-struct Rates<'a> {
+/// Computes per-second rates from a member's previous sample and the seconds since that sample.
+struct RateCalculator<'a> {
     earlier: Option<&'a MemberSample>,
     seconds: f64,
 }
 
-impl Rates<'_> {
+impl RateCalculator<'_> {
     /// Returns a counter's increase per second, or 0 without a previous sample or after a restart.
     fn per_second(&self, now: f64, before: Option<f64>) -> f64 {
         before.map_or(0.0, |before| (now - before).max(0.0) / self.seconds)
@@ -150,12 +150,12 @@ impl Rates<'_> {
 
 impl MemberSample {
     /// Returns the member's table row, and adds its per-method call rates to the cluster totals in `calls`.
-    fn row(
+    fn to_table_row(
         &self,
         member: &Member,
         name: String,
         committed: u64,
-        rates: &Rates<'_>,
+        rates: &RateCalculator<'_>,
         calls: &mut BTreeMap<String, f64>,
     ) -> MemberRow {
         let status = &self.status;
@@ -182,8 +182,8 @@ impl MemberSample {
             quota_bytes: status.db_size_quota,
             calls: all,
             events: rates.per_second(
-                self.metrics.sum(EVENTS_METRIC),
-                earlier.map(|metrics| metrics.sum(EVENTS_METRIC)),
+                self.metrics.sum(WATCH_EVENTS_METRIC),
+                earlier.map(|metrics| metrics.sum(WATCH_EVENTS_METRIC)),
             ),
         }
     }

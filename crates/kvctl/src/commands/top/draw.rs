@@ -15,18 +15,19 @@ use ratatui::widgets::{Row, Table, Widget};
 
 use super::cluster::{MemberRow, Overview};
 
-/// The width of output that is not for a terminal, and the minimum width for side-by-side tables.
+/// The minimum terminal width for side-by-side tables. Output to a pipe or file also uses this width.
 const WIDE_LAYOUT_COLUMNS: u16 = 120;
-const LOAD_ROWS_MAX: usize = 10;
+const LOAD_TABLE_ROWS_MAX: usize = 10;
 /// Lines of a table besides its rows: the header and a blank line.
-const TABLE_MARGIN: usize = 2;
-/// Numeric columns are hidden to make room for names of up to this width, which fits an IPv6 address.
+const TABLE_OVERHEAD_LINES: usize = 2;
+/// The most width reserved for a prefix, client or user name, enough for an IPv6 address. A narrow terminal
+/// hides numeric columns to provide it.
 const NAME_WIDTH_MAX: usize = 40;
 /// The titles and widths of the numeric columns in the prefix, client and user tables.
-const LOAD_COLUMNS: [(&str, u16); 6] =
+const LOAD_TABLE_COLUMNS: [(&str, u16); 6] =
     [("READS/S", 8), ("WRITES/S", 9), ("EVENTS/S", 9), ("BYTES/S", 10), ("MS", 6), ("ERRORS/S", 8)];
 /// The columns that a narrow terminal may hide, the least important first.
-const OPTIONAL_LOAD_COLUMNS: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
+const HIDEABLE_COLUMNS: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
 
 /// Draws the summary line and all tables into `area`.
 pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
@@ -43,7 +44,7 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
         ("CLIENT", &overview.load.addresses),
         ("USER", &overview.load.users),
     ];
-    let [prefixes, addresses, users] = loads.map(|(_, rows)| rows.len().clamp(1, LOAD_ROWS_MAX));
+    let [prefixes, addresses, users] = loads.map(|(_, rows)| rows.len().clamp(1, LOAD_TABLE_ROWS_MAX));
     let (calls, load_areas, hidden) = if area.width >= WIDE_LAYOUT_COLUMNS {
         let [calls, right] =
             Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(rest);
@@ -51,23 +52,23 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     } else {
         let [load_areas @ .., calls] =
             stack_tables([prefixes, addresses, users, overview.calls.len()], rest);
-        let rows = loads.iter().flat_map(|(_, rows)| rows.iter().take(LOAD_ROWS_MAX));
-        (calls, load_areas, hidden_load_columns(rows, area.width))
+        let rows = loads.iter().flat_map(|(_, rows)| rows.iter().take(LOAD_TABLE_ROWS_MAX));
+        (calls, load_areas, columns_to_hide(rows, area.width))
     };
-    calls_table(&overview.calls).render(calls, buffer);
+    call_rates_table(&overview.calls).render(calls, buffer);
     for ((kind, rows), mut area) in loads.into_iter().zip(load_areas) {
-        if usize::from(area.height) > TABLE_MARGIN {
+        if usize::from(area.height) > TABLE_OVERHEAD_LINES {
             // Keep the blank line below a table even if its rows do not all fit.
             area.height -= 1;
         }
-        load_table(kind, rows, hidden).render(area, buffer);
+        build_load_table(kind, rows, hidden).render(area, buffer);
     }
 }
 
 /// Splits `area` vertically among tables whose row counts are `rows`. Shortens the longest table until all
 /// fit.
 fn stack_tables<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
-    let room = usize::from(area.height).saturating_sub(N * TABLE_MARGIN);
+    let room = usize::from(area.height).saturating_sub(N * TABLE_OVERHEAD_LINES);
     while rows.iter().sum::<usize>() > room
         && let Some(longest) = rows.iter_mut().max()
     {
@@ -77,7 +78,7 @@ fn stack_tables<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
 }
 
 fn table_height(count: usize) -> Constraint {
-    length_constraint(count + TABLE_MARGIN)
+    length_constraint(count + TABLE_OVERHEAD_LINES)
 }
 
 fn length_constraint(cells: usize) -> Constraint {
@@ -85,7 +86,7 @@ fn length_constraint(cells: usize) -> Constraint {
 }
 
 /// Returns the columns to hide so that the names of `rows` fit into a table of this `width`.
-fn hidden_load_columns<'r>(
+fn columns_to_hide<'r>(
     rows: impl Iterator<Item = &'r LoadRow>,
     width: u16,
 ) -> &'static [&'static str] {
@@ -93,9 +94,9 @@ fn hidden_load_columns<'r>(
         .map(|row| Line::raw(&row.name).width())
         .fold("PREFIX".len(), usize::max)
         .min(NAME_WIDTH_MAX);
-    for count in 0..OPTIONAL_LOAD_COLUMNS.len() {
-        let hidden = &OPTIONAL_LOAD_COLUMNS[..count];
-        let figures_width: u16 = LOAD_COLUMNS
+    for count in 0..HIDEABLE_COLUMNS.len() {
+        let hidden = &HIDEABLE_COLUMNS[..count];
+        let figures_width: u16 = LOAD_TABLE_COLUMNS
             .iter()
             .filter(|(title, _)| !hidden.contains(title))
             .map(|(_, width)| width + 1)
@@ -104,19 +105,19 @@ fn hidden_load_columns<'r>(
             return hidden;
         }
     }
-    &OPTIONAL_LOAD_COLUMNS
+    &HIDEABLE_COLUMNS
 }
 
 /// Returns the overview as lines of text.
 pub(super) fn overview_text(overview: &Overview) -> String {
     let loads = [&overview.load.prefixes, &overview.load.addresses, &overview.load.users]
-        .map(|rows| rows.len().clamp(1, LOAD_ROWS_MAX) + TABLE_MARGIN);
+        .map(|rows| rows.len().clamp(1, LOAD_TABLE_ROWS_MAX) + TABLE_OVERHEAD_LINES);
     let right: usize = loads.iter().sum();
     let height = 2 + overview.members.len() + 2 + right.max(overview.calls.len() + 2);
-    render(overview, WIDE_LAYOUT_COLUMNS, u16::try_from(height).unwrap_or(u16::MAX))
+    render_to_string(overview, WIDE_LAYOUT_COLUMNS, u16::try_from(height).unwrap_or(u16::MAX))
 }
 
-fn render(overview: &Overview, width: u16, height: u16) -> String {
+fn render_to_string(overview: &Overview, width: u16, height: u16) -> String {
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
     draw(overview, area, &mut buffer);
@@ -186,14 +187,14 @@ fn members_table(members: &[MemberRow], width: u16) -> Table<'_> {
         .header(header_row(["MEMBER", "ROLE", "STORE", "LAG", "CALLS/S", "EVENTS/S", ""]))
 }
 
-fn calls_table(calls: &[(String, f64)]) -> Table<'_> {
+fn call_rates_table(calls: &[(String, f64)]) -> Table<'_> {
     let rows = calls.iter().map(|(name, calls)| Row::new([name.clone(), format_rate(*calls)]));
     let widths = [Constraint::Length(18), Constraint::Length(8)];
     Table::new(rows, widths).header(header_row(["CALL", "/S"]))
 }
 
-fn load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
-    let rows = loads.iter().take(LOAD_ROWS_MAX).map(|load| {
+fn build_load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
+    let rows = loads.iter().take(LOAD_TABLE_ROWS_MAX).map(|load| {
         let name = match &load.name[..] {
             "" => "-".to_owned(),
             name => name.to_owned(),
@@ -208,10 +209,10 @@ fn load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> 
             format_rate(load.errors),
         ];
         let shown =
-            figures.into_iter().zip(LOAD_COLUMNS).filter(|(_, (title, _))| !hidden.contains(title));
+            figures.into_iter().zip(LOAD_TABLE_COLUMNS).filter(|(_, (title, _))| !hidden.contains(title));
         Row::new(once(name).chain(shown.map(|(figure, _)| figure)))
     });
-    let shown = LOAD_COLUMNS.into_iter().filter(|(title, _)| !hidden.contains(title));
+    let shown = LOAD_TABLE_COLUMNS.into_iter().filter(|(title, _)| !hidden.contains(title));
     let widths = shown.clone().map(|(_, width)| Constraint::Length(width));
     Table::new(rows, once(Constraint::Fill(1)).chain(widths))
         .header(header_row(once(kind).chain(shown.map(|(title, _)| title))))
@@ -282,12 +283,12 @@ mod tests {
             ..overview
         };
         for width in 60..WIDE_LAYOUT_COLUMNS {
-            let screen = render(&busy, width, 24);
+            let screen = render_to_string(&busy, width, 24);
             for text in ["/registry/pods/", address, "alice", "Range", "WRITES/S"] {
                 assert!(screen.contains(text), "{text} is missing:\n{screen}");
             }
         }
-        assert!(render(&busy, 80, 24).contains("connection"));
-        assert_eq!(render(&busy, 0, 0), "\n");
+        assert!(render_to_string(&busy, 80, 24).contains("connection"));
+        assert_eq!(render_to_string(&busy, 0, 0), "\n");
     }
 }

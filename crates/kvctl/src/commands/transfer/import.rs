@@ -1,4 +1,4 @@
-//! import: writes what `export`, etcdctl or Consul has printed.
+//! `import`: writes keys from the JSON output of `kvctl export`, etcdctl or Consul.
 //!
 //! Keys that already have the same value are skipped, so an interrupted import can be repeated. Keys with a
 //! different value are replaced only if the user confirms.
@@ -13,7 +13,7 @@ use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
 
-use super::records::{Record, Records, invalid_line_failure};
+use super::records::{Record, RecordReader, invalid_line_failure};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
 use crate::commands::output::{confirm, excerpt, notify_of_keys};
@@ -21,12 +21,12 @@ use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-const CONCURRENT_REQUESTS: usize = 64;
+const CONCURRENT_WRITES_MAX: usize = 64;
 
 /// The result of importing one key.
 enum WriteOutcome {
-    /// The key did not exist and was written. Contains the key if the input gave it a lease that was not
-    /// imported.
+    /// The key did not exist and was written. If its lease had to be dropped, this holds the key, so that the
+    /// user can be warned.
     New(Option<Vec<u8>>),
     Same,
     /// The key exists with a different value, which was kept.
@@ -61,10 +61,10 @@ impl ImportCounts {
     }
 }
 
-type InFlight = JoinSet<kvd_client::Result<WriteOutcome>>;
+type InFlightWrites = JoinSet<kvd_client::Result<WriteOutcome>>;
 
 pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Streams<'_>) -> Outcome {
-    let input = Records::new(open_input(&args.words)?, args.encoding)?;
+    let input = RecordReader::new(open_input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let ImportCounts { new, same, conflicts, expired, mut unleased, flagged } =
@@ -121,10 +121,10 @@ fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
 }
 
 /// Writes the pairs whose keys do not exist.
-async fn write_absent_keys(client: &Client, mut input: Records) -> Result<ImportCounts, Failure> {
+async fn write_absent_keys(client: &Client, mut input: RecordReader) -> Result<ImportCounts, Failure> {
     let mut leases = HashSet::new();
     let mut seen = HashSet::new();
-    let mut running = InFlight::new();
+    let mut running = InFlightWrites::new();
     let mut tally = ImportCounts::default();
     let bar = progress::key_progress_bar();
     loop {
@@ -140,13 +140,13 @@ async fn write_absent_keys(client: &Client, mut input: Records) -> Result<Import
                 tally.flagged.push(pair.key.clone());
             }
             if pair.lease != 0 && leases.insert(pair.lease) {
-                prepare_lease(client, pair).await?;
+                ensure_lease_exists(client, pair).await?;
             }
         }
         for pair in batch {
             // Before writing a key a second time, wait for all requests, so that the writes stay in order.
             let in_flight_max =
-                if seen.insert(pair.key.clone()) { CONCURRENT_REQUESTS - 1 } else { 0 };
+                if seen.insert(pair.key.clone()) { CONCURRENT_WRITES_MAX - 1 } else { 0 };
             wait_for_writes(&mut running, in_flight_max, &mut tally).await?;
             running.spawn(write_if_absent(client.clone(), pair));
             bar.inc(1);
@@ -157,7 +157,7 @@ async fn write_absent_keys(client: &Client, mut input: Records) -> Result<Import
 
 /// Waits until at most `in_flight_max` requests are in flight.
 async fn wait_for_writes(
-    running: &mut InFlight,
+    running: &mut InFlightWrites,
     in_flight_max: usize,
     tally: &mut ImportCounts,
 ) -> Outcome {
@@ -175,7 +175,7 @@ async fn wait_for_writes(
 
 /// Grants the record's lease with its original ID. If the record has no TTL, only checks that the lease
 /// already exists.
-async fn prepare_lease(client: &Client, pair: &Record) -> Outcome {
+async fn ensure_lease_exists(client: &Client, pair: &Record) -> Outcome {
     let id = pair.lease;
     if let Some(ttl) = pair.ttl {
         return match client.lease_grant(ttl, id).await {

@@ -24,13 +24,13 @@ use crate::failure::Failure;
 /// Approximate size of the records that are parsed and validated together, before any of them is written.
 const BATCH_BYTES: usize = 16 << 20;
 
-/// A key to write.
+/// A key-value pair parsed from the input of `import`.
 pub(crate) struct Record {
-    /// The line of the input on which its JSON value begins.
+    /// The input line on which the record's JSON value begins.
     pub(crate) line: usize,
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
-    /// The ID of its lease, or 0.
+    /// The ID of the key's lease, or 0 if it has none.
     pub(crate) lease: i64,
     /// The lease's time to live in seconds. etcdctl does not print it.
     pub(crate) ttl: Option<i64>,
@@ -39,13 +39,13 @@ pub(crate) struct Record {
     pub(crate) has_dropped_lease: bool,
     /// True if Consul stored flags with the key, which kvd cannot represent.
     pub(crate) has_dropped_flags: bool,
-    ambiguity: Option<Ambiguity>,
+    ambiguity: Option<FormatAmbiguity>,
 }
 
-/// A way in which a record could be misinterpreted. The input is refused if all records in its first batch
-/// have the same ambiguity.
+/// A reason why a record's format is uncertain. If all records in the first batch are ambiguous for the same
+/// reason, the import fails and asks for `--encoding`.
 #[derive(Clone, Copy, PartialEq)]
-enum Ambiguity {
+enum FormatAmbiguity {
     /// The record looks like plain text from `kvctl export`, but its key and value are also valid base64.
     Base64,
     /// The value is missing. etcdctl omits empty values, but with `--keys-only` it omits all values.
@@ -54,17 +54,18 @@ enum Ambiguity {
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a string or {\"base64\": …}")]
-enum Text {
+enum TextOrBase64 {
     Plain(String),
     Base64 { base64: String },
 }
 
-/// The union of the fields of all supported formats.
+/// A JSON object in the input of `import`. It has the fields of all supported formats: kvctl's, etcdctl's and
+/// Consul's.
 #[derive(Deserialize)]
 #[serde(expecting = "an object written by `kvctl export` or `etcdctl get -w json`")]
-struct Object {
-    key: Option<Text>,
-    value: Option<Text>,
+struct InputObject {
+    key: Option<TextOrBase64>,
+    value: Option<TextOrBase64>,
     lease: Option<Value>,
     ttl: Option<i64>,
     flags: Option<Value>,
@@ -73,7 +74,7 @@ struct Object {
     #[serde(alias = "modRevision")]
     mod_revision: Option<IgnoredAny>,
     header: Option<IgnoredAny>,
-    kvs: Option<Vec<Object>>,
+    kvs: Option<Vec<InputObject>>,
     count: Option<Value>,
     deleted: Option<IgnoredAny>,
     #[serde(default)]
@@ -81,14 +82,14 @@ struct Object {
 }
 
 /// A reader that parses the input of `import` into batches of records.
-pub(crate) struct Records {
+pub(crate) struct RecordReader {
     input: LineReader,
     /// The value of `--encoding`, if it was given.
     encoding: Option<Encoding>,
     is_first_batch: bool,
 }
 
-impl Records {
+impl RecordReader {
     pub(crate) fn new(mut input: Box<dyn BufRead>, encoding: Option<Encoding>) -> io::Result<Self> {
         // These bytes begin a UTF-16 byte order mark, as PowerShell writes it. They never occur in UTF-8.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
@@ -96,7 +97,7 @@ impl Records {
             input.read_to_end(&mut bytes)?;
             input = Box::new(Cursor::new(kvd_base::text_file::decode(bytes)?));
         }
-        Ok(Records {
+        Ok(RecordReader {
             input: LineReader { input, line: Cursor::default(), number: 0 },
             encoding,
             is_first_batch: true,
@@ -117,13 +118,13 @@ impl Records {
             let mut json = serde_json::Deserializer::from_reader(&mut self.input);
             let objects = match first_byte {
                 b'[' => Vec::deserialize(&mut json),
-                _ => Object::deserialize(&mut json).map(|object| vec![object]),
+                _ => InputObject::deserialize(&mut json).map(|object| vec![object]),
             };
             let start = batch.len();
             let mut is_document = first_byte == b'[';
             for object in objects.map_err(|error| invalid_line_failure(line, error))? {
                 is_document |= object.kvs.is_some();
-                let records = object.records(line, self.encoding);
+                let records = object.into_records(line, self.encoding);
                 for record in records.map_err(|why| invalid_line_failure(line, why))? {
                     bytes += size_of::<Record>() + record.key.len() + record.value.len();
                     batch.push(record);
@@ -133,13 +134,13 @@ impl Records {
             // input probably came from `get --keys-only`.
             let added = &batch[start..];
             let lacks_values =
-                added.iter().all(|record| record.ambiguity == Some(Ambiguity::KeysOnly));
+                added.iter().all(|record| record.ambiguity == Some(FormatAmbiguity::KeysOnly));
             if is_document && added.len() > 1 && lacks_values && self.encoding.is_none() {
-                refuse_ambiguous(added)?;
+                reject_ambiguous_batch(added)?;
             }
         }
         if std::mem::take(&mut self.is_first_batch) && self.encoding.is_none() {
-            refuse_ambiguous(&batch)?;
+            reject_ambiguous_batch(&batch)?;
         }
         Ok(batch)
     }
@@ -149,7 +150,7 @@ pub(crate) fn invalid_line_failure(line: usize, why: impl std::fmt::Display) -> 
     Failure::invalid_input(format!("line {line}: {why}"))
 }
 
-fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
+fn reject_ambiguous_batch(batch: &[Record]) -> Result<(), Failure> {
     let Some(first) = batch.first() else {
         return Ok(());
     };
@@ -159,11 +160,11 @@ fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
         .filter(|one| batch.iter().all(|record| record.ambiguity == Some(*one)))
     {
         None => return Ok(()),
-        Some(Ambiguity::Base64) => format!(
+        Some(FormatAmbiguity::Base64) => format!(
             "the key {key} and all others may be base64-encoded: add --encoding=base64 if etcdctl printed \
              them, or --encoding=text to write them as they are"
         ),
-        Some(Ambiguity::KeysOnly) => format!(
+        Some(FormatAmbiguity::KeysOnly) => format!(
             "the key {key} and all others have no value: repeat the `get` without --keys-only, or add \
              --encoding=base64 to write empty values"
         ),
@@ -171,8 +172,8 @@ fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
     Err(invalid_line_failure(first.line, why))
 }
 
-impl Object {
-    fn records(self, line: usize, encoding: Option<Encoding>) -> Result<Vec<Record>, String> {
+impl InputObject {
+    fn into_records(self, line: usize, encoding: Option<Encoding>) -> Result<Vec<Record>, String> {
         let is_empty_range =
             self.header.is_some() && self.count.is_none() && self.deleted.is_none();
         match self.kvs {
@@ -184,17 +185,17 @@ impl Object {
             Some(pairs) => {
                 pairs
                     .into_iter()
-                    .map(|pair| pair.record(line, encoding, true)).collect()
+                    .map(|pair| pair.into_record(line, encoding, true)).collect()
             }
             None if self.key.is_none() && is_empty_range => Ok(Vec::new()),
             None => {
                 let is_etcdctl = self.create_revision.is_some() || self.mod_revision.is_some();
-                Ok(vec![self.record(line, encoding, is_etcdctl)?])
+                Ok(vec![self.into_record(line, encoding, is_etcdctl)?])
             }
         }
     }
 
-    fn record(
+    fn into_record(
         self,
         line: usize,
         encoding: Option<Encoding>,
@@ -209,11 +210,11 @@ impl Object {
         let is_base64 =
             encoding.map_or(is_etcdctl || is_consul, |encoding| encoding == Encoding::Base64);
         let ambiguity = match (&key, &self.value) {
-            (_, None) if is_base64 || is_etcdctl => Some(Ambiguity::KeysOnly),
+            (_, None) if is_base64 || is_etcdctl => Some(FormatAmbiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),
-            (Text::Plain(key), Some(Text::Plain(value))) if !is_base64 && self.ttl.is_none() => {
-                (is_base64_of_text(key) && STANDARD.decode(value).is_ok())
-                    .then_some(Ambiguity::Base64)
+            (TextOrBase64::Plain(key), Some(TextOrBase64::Plain(value))) if !is_base64 && self.ttl.is_none() => {
+                (is_base64_encoded_text(key) && STANDARD.decode(value).is_ok())
+                    .then_some(FormatAmbiguity::Base64)
             }
             _ => None,
         };
@@ -242,17 +243,17 @@ impl Object {
     }
 }
 
-fn is_base64_of_text(text: &str) -> bool {
+fn is_base64_encoded_text(text: &str) -> bool {
     let decoded = STANDARD.decode(text).ok().map(String::from_utf8);
     matches!(decoded, Some(Ok(text)) if !text.is_empty() && !text.contains(is_special))
 }
 
-impl Text {
+impl TextOrBase64 {
     fn decode(self, is_base64: bool) -> Result<Vec<u8>, String> {
         let (text, remedy) = match self {
-            Text::Plain(text) if !is_base64 => return Ok(text.into_bytes()),
-            Text::Plain(text) => (text, "; add --encoding=text if it is already decoded"),
-            Text::Base64 { base64 } => (base64, ""),
+            TextOrBase64::Plain(text) if !is_base64 => return Ok(text.into_bytes()),
+            TextOrBase64::Plain(text) => (text, "; add --encoding=text if it is already decoded"),
+            TextOrBase64::Base64 { base64 } => (base64, ""),
         };
         STANDARD
             .decode(&text)
@@ -260,7 +261,8 @@ impl Text {
     }
 }
 
-/// An input that counts its lines, and drops a byte order mark at the start of each.
+/// A reader that tracks the line number for error messages, and strips a UTF-8 byte order mark from the start
+/// of each line.
 struct LineReader {
     input: Box<dyn BufRead>,
     line: Cursor<Vec<u8>>,
@@ -268,8 +270,9 @@ struct LineReader {
 }
 
 impl LineReader {
-    /// Returns the unread part of the line, or of the next one. It is empty at the end of the input.
-    fn rest(&mut self) -> io::Result<&[u8]> {
+    /// Returns the unread bytes of the current line, first reading the next line if none are left. The result
+    /// is empty at the end of the input.
+    fn unread_bytes(&mut self) -> io::Result<&[u8]> {
         if self.line.fill_buf()?.is_empty() {
             self.number += 1;
             let line = self.line.get_mut();
@@ -284,7 +287,7 @@ impl LineReader {
     /// Skips white space, and returns the next byte without consuming it, or `None` at the end of the input.
     fn skip_white_space(&mut self) -> io::Result<Option<u8>> {
         loop {
-            match self.rest()?.first().copied() {
+            match self.unread_bytes()?.first().copied() {
                 Some(byte) if byte.is_ascii_whitespace() => self.line.consume(1),
                 other => return Ok(other),
             }
@@ -294,7 +297,7 @@ impl LineReader {
 
 impl Read for LineReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.rest()?;
+        self.unread_bytes()?;
         self.line.read(buffer)
     }
 }
