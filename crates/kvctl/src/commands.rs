@@ -37,15 +37,16 @@ mod top;
 mod transfer;
 
 use cluster::{alarm, autopilot, backup, endpoint, maintenance, member, migration, upgrade};
-pub(crate) use completion::suggest_if_asked;
+pub(crate) use completion::run_completion_if_requested;
 use keys::{copy, edit, elect, find, kv, lease, lock, mirror, tree, txn, watch};
 use limits::{limit, quota};
 use session::Session;
 use transfer::{export, import};
 
-/// Runs a command. If it fails because of the endpoints, adds a diagnosis to the error.
+/// Runs a command. After some failures, such as a timeout, queries the cluster for the cause and adds it to
+/// the error.
 pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outcome {
-    if !command.asks_each_endpoint() {
+    if !command.allows_mixed_clusters() {
         build_runtime(1)?.block_on(diagnosis::check_single_cluster(globals))?;
     }
     // `diff` and `history` print ANSI colour codes, which `EscapingWriter` would escape. They bypass it, and
@@ -172,7 +173,7 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Returns the bytes of a word, which may not be UTF-8.
+/// Returns the raw bytes of a command-line argument, which need not be valid UTF-8.
 fn bytes(word: &OsString) -> Vec<u8> {
     use std::os::unix::ffi::OsStrExt as _;
     word.as_bytes().to_vec()

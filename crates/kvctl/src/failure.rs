@@ -13,20 +13,20 @@ use kvd_client::{Attempt, Code, Error};
 pub(crate) const SUCCESS: u8 = 0;
 /// Exit code: the request failed, or the command line cannot be parsed.
 pub(crate) const ERROR: u8 = 1;
-/// The client could not be created, for example because an endpoint or a size limit is invalid.
+/// Exit code: the client could not be created, for example because an endpoint or a size limit is invalid.
 pub(crate) const BAD_CONNECTION: u8 = 2;
 /// Exit code: standard input or an input file is invalid.
 pub(crate) const INVALID_INPUT: u8 = 3;
 /// Exit code: a flag has an unsupported value.
 pub(crate) const BAD_FEATURE: u8 = 4;
-/// A watch or a snapshot was interrupted by the server or by a time limit.
+/// Exit code: a watch or a snapshot was interrupted by the server or by a time limit.
 pub(crate) const INTERRUPTED: u8 = 5;
-/// Output could not be written.
+/// Exit code: output could not be written.
 pub(crate) const IO: u8 = 6;
 /// Exit code: `lock --no-wait` found the lock held. This is `EX_TEMPFAIL` from `sysexits.h`, which etcdctl
 /// does not use.
 pub(crate) const LOCKED: u8 = 75;
-/// The number of arguments is wrong, or they contradict each other.
+/// Exit code: the number of arguments is wrong, or they contradict each other.
 pub(crate) const BAD_ARGS: u8 = 128;
 
 /// The result of a command or a printer.
@@ -99,7 +99,7 @@ impl Failure {
 
     /// If `is_denied`, marks the failure as a denied permission, so that the user's permissions are printed
     /// with it.
-    pub(crate) fn denied_if(mut self, is_denied: bool) -> Self {
+    pub(crate) fn mark_denied_if(mut self, is_denied: bool) -> Self {
         if is_denied {
             self.diagnosis = Some(Diagnosis::Denied);
         }
@@ -112,8 +112,8 @@ impl Failure {
         self
     }
 
-    /// Appends the explanation `why` to the details. If `why` is not empty, first removes the generic
-    /// [`UNREACHABLE_ADVICE`] from their end.
+    /// Appends the diagnosed cause `why` to the details. Unless `why` is empty, it replaces the generic
+    /// [`UNREACHABLE_ADVICE`] if the details end with that advice.
     pub(crate) fn with_explanation(mut self, why: &str) -> Self {
         if !why.is_empty() && self.details.ends_with(UNREACHABLE_ADVICE) {
             let rest = self.details.len() - UNREACHABLE_ADVICE.len();
@@ -235,7 +235,7 @@ pub(crate) fn advice(error: &Error) -> String {
         // The server aborted in the middle of a message. tonic then reports only this decoding error, not the
         // server's gRPC status.
         _ if error.to_string().contains("Unexpected EOF decoding") => {
-            return TRUNCATED_ADVICE.to_owned();
+            return TRUNCATED_RESPONSE_ADVICE.to_owned();
         }
         _ => return error.wire().and_then(remedy_for_error).unwrap_or_default().to_owned(),
     };
@@ -267,10 +267,10 @@ pub(crate) fn advice_for_endpoint(error: &Error) -> String {
 
 fn unreachable_advice(tried: &[Attempt]) -> &'static str {
     // A failed TLS handshake proves that a server is running, so do not ask whether one is.
-    if tried.iter().any(|attempt| is_about_tls(&attempt.reason)) { "" } else { UNREACHABLE_ADVICE }
+    if tried.iter().any(|attempt| is_tls_error(&attempt.reason)) { "" } else { UNREACHABLE_ADVICE }
 }
 
-fn is_about_tls(reason: &str) -> bool {
+fn is_tls_error(reason: &str) -> bool {
     reason.contains("TLS") || reason.contains("certificate")
 }
 
@@ -280,7 +280,7 @@ const NO_SPACE_CAUSES: &str = "The same error appears when a member runs out of 
     case, give it more instead. `kvctl doctor` shows which limit was reached.";
 
 /// Advice for a truncated response.
-const TRUNCATED_ADVICE: &str = "The member aborted the response; its log has the reason. A member drops slow \
+const TRUNCATED_RESPONSE_ADVICE: &str = "The member aborted the response; its log has the reason. A member drops slow \
     readers when it is low on memory or space. Try again, or list in pages with --limit.\n";
 
 /// Returns the remedy for an error whose text does not include one.

@@ -23,7 +23,7 @@ use failure::{Failure, Outcome};
 use print::Streams;
 
 fn main() -> ExitCode {
-    if let Some(code) = commands::suggest_if_asked() {
+    if let Some(code) = commands::run_completion_if_requested() {
         return code;
     }
     let words: Vec<OsString> = std::env::args_os().skip(1).collect();

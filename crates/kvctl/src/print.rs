@@ -86,7 +86,7 @@ impl Confirmation {
         Confirmation { line: line.into(), header, version: String::new(), has_fields: true }
     }
 
-    pub(crate) fn without_fields(line: String, header: Option<ResponseHeader>) -> Self {
+    pub(crate) fn without_fields_format(line: String, header: Option<ResponseHeader>) -> Self {
         Confirmation { has_fields: false, ..Confirmation::new(line, header) }
     }
 }
@@ -101,31 +101,31 @@ pub(crate) trait Printer {
     }
 
     fn put(&self, _to: &mut Streams<'_>, _response: &PutResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn get(&self, _to: &mut Streams<'_>, _response: &RangeResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn del(&self, _to: &mut Streams<'_>, _response: &DeleteRangeResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn txn(&self, _to: &mut Streams<'_>, _response: &TxnResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn watch(&self, _to: &mut Streams<'_>, _response: &WatchOutput) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn alarm(&self, _to: &mut Streams<'_>, _response: &AlarmResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn lease_grant(&self, _to: &mut Streams<'_>, _response: &LeaseGrantResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn lease_revoke(
@@ -134,7 +134,7 @@ pub(crate) trait Printer {
         _id: i64,
         _response: &LeaseRevokeResponse,
     ) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn lease_keep_alive(
@@ -142,7 +142,7 @@ pub(crate) trait Printer {
         _to: &mut Streams<'_>,
         _response: &LeaseKeepAliveResponse,
     ) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     /// Prints the response to `lease timetolive`. `keys` is true if the request asked for the attached keys.
@@ -152,19 +152,19 @@ pub(crate) trait Printer {
         _response: &LeaseTimeToLiveResponse,
         _keys: bool,
     ) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn leases(&self, _to: &mut Streams<'_>, _response: &LeaseLeasesResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
-    fn done(&self, _to: &mut Streams<'_>, _done: &Confirmation) -> Outcome {
-        self.refuse()
+    fn confirmation(&self, _to: &mut Streams<'_>, _done: &Confirmation) -> Outcome {
+        self.unsupported_format()
     }
 
     fn member_add(&self, _to: &mut Streams<'_>, _response: &MemberAddResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     /// Prints the response to a membership change. The `simple` format prints only `line`.
@@ -174,54 +174,54 @@ pub(crate) trait Printer {
         _line: &str,
         _response: &MemberListResponse,
     ) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn member_list(&self, _to: &mut Streams<'_>, _response: &MemberListResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn auth_status(&self, _to: &mut Streams<'_>, _response: &AuthStatusResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn user_get(&self, _to: &mut Streams<'_>, _name: &str, _: &AuthUserGetResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn user_list(&self, _to: &mut Streams<'_>, _response: &AuthUserListResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn role_get(&self, _to: &mut Streams<'_>, _name: &str, _: &AuthRoleGetResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn role_list(&self, _to: &mut Streams<'_>, _response: &AuthRoleListResponse) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn endpoint_health(&self, _to: &mut Streams<'_>, _all: &[EndpointHealth]) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn endpoint_status(&self, _to: &mut Streams<'_>, _all: &[EndpointStatus]) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn endpoint_hashkv(&self, _to: &mut Streams<'_>, _all: &[EndpointHashKv]) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn autopilot(&self, _to: &mut Streams<'_>, _status: &Status) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
     fn snapshot_status(&self, _to: &mut Streams<'_>, _status: &SnapshotStatus) -> Outcome {
-        self.refuse()
+        self.unsupported_format()
     }
 
-    fn refuse(&self) -> Outcome {
+    fn unsupported_format(&self) -> Outcome {
         Err(Failure::bad_feature(format!("{} not supported as output format", self.name())))
     }
 }

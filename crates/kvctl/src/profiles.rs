@@ -96,12 +96,12 @@ pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Resu
 
 /// Returns the path of the profiles file, or `None` if there is no home directory.
 fn profiles_path() -> Option<PathBuf> {
-    let settings = read_folder_variable("XDG_CONFIG_HOME")
-        .or_else(|| Some(read_folder_variable("HOME")?.join(".config")))?;
+    let settings = directory_from_env("XDG_CONFIG_HOME")
+        .or_else(|| Some(directory_from_env("HOME")?.join(".config")))?;
     Some(settings.join("kvd/profiles.json"))
 }
 
-fn read_folder_variable(name: &str) -> Option<PathBuf> {
+fn directory_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 

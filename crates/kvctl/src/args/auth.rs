@@ -1,4 +1,5 @@
-//! Arguments of the commands about users and roles. Texts are etcdctl's, except for `auth apply`.
+//! Arguments of the `auth`, `user` and `role` commands. The help texts are copied from etcdctl, except for
+//! that of `auth apply`.
 
 use std::ffi::OsString;
 

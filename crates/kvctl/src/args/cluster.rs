@@ -1,4 +1,4 @@
-//! Arguments of the commands about members, endpoints and their storage. Most texts are etcdctl's.
+//! Arguments of the cluster maintenance commands. Most help texts are copied from etcdctl.
 
 use std::ffi::OsString;
 use std::time::Duration;

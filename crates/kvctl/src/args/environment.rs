@@ -19,12 +19,12 @@ use crate::failure::Failure;
 const VARIABLE_PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 
 /// The environment variables that `kvctl watch` reads, without the `KVCTL_` or `ETCDCTL_` prefix.
-const WATCH_KEY: &str = "WATCH_KEY";
-const WATCH_RANGE_END: &str = "WATCH_RANGE_END";
+const WATCH_KEY_VARIABLE: &str = "WATCH_KEY";
+const WATCH_RANGE_END_VARIABLE: &str = "WATCH_RANGE_END";
 /// The environment variables with the etcd login for `kvctl mirror`, without the `KVCTL_` prefix. Other
 /// commands do not warn about them, because operators often have them set in their shell.
-const DEST_USER: &str = "DEST_USER";
-const DEST_PASSWORD: &str = "DEST_PASSWORD";
+const DEST_USER_VARIABLE: &str = "DEST_USER";
+const DEST_PASSWORD_VARIABLE: &str = "DEST_PASSWORD";
 
 /// The environment variables that start with `KVCTL_` or `ETCDCTL_`.
 #[derive(Debug, Default)]
@@ -43,21 +43,21 @@ impl Environment {
 
     /// Returns the key that `watch` uses if none is given.
     pub(super) fn watch_key(&self) -> Option<OsString> {
-        self.lookup(WATCH_KEY)
+        self.lookup(WATCH_KEY_VARIABLE)
     }
 
     /// Returns the end of the range that starts at [`Environment::watch_key`].
     pub(super) fn watch_range_end(&self) -> Option<OsString> {
-        self.lookup(WATCH_RANGE_END)
+        self.lookup(WATCH_RANGE_END_VARIABLE)
     }
 
     /// Fills in the login for the destination etcd of `kvctl mirror` from the environment. A user or password
     /// on the command line takes precedence.
     pub(super) fn add_etcd_login(&self, args: &mut EtcdArgs) {
         let text = |name| self.lookup(name).map(|value| value.to_string_lossy().into_owned());
-        args.dest_user = args.dest_user.take().or_else(|| text(DEST_USER));
+        args.dest_user = args.dest_user.take().or_else(|| text(DEST_USER_VARIABLE));
         if !args.dest_user.as_ref().is_some_and(|user| user.contains(':')) {
-            args.dest_password = text(DEST_PASSWORD);
+            args.dest_password = text(DEST_PASSWORD_VARIABLE);
         }
     }
 
@@ -78,13 +78,13 @@ impl Environment {
     ) -> Result<Vec<OsString>, Failure> {
         let mut recognized = vec!["ETCDCTL_API".to_owned(), "KVCTL_API".to_owned()];
         let command_variables: &[&str] = match matches.subcommand_name() {
-            Some("watch") => &[WATCH_KEY, WATCH_RANGE_END],
+            Some("watch") => &[WATCH_KEY_VARIABLE, WATCH_RANGE_END_VARIABLE],
             _ => &[],
         };
         recognized.extend(
             command_variables
                 .iter()
-                .chain(&[DEST_USER, DEST_PASSWORD])
+                .chain(&[DEST_USER_VARIABLE, DEST_PASSWORD_VARIABLE])
                 .flat_map(|name| VARIABLE_PREFIXES.map(|prefix| format!("{prefix}{name}"))),
         );
         let mut flags = Vec::new();
@@ -92,7 +92,7 @@ impl Environment {
             let Some(name) = arg.get_long() else { continue };
             let variables = VARIABLE_PREFIXES.map(|prefix| variable_for_flag(prefix, name));
             recognized.extend(variables.iter().cloned());
-            if is_set(matches, arg.get_id().as_str()) {
+            if is_on_command_line(matches, arg.get_id().as_str()) {
                 continue;
             }
             let Some((variable, value)) = variables
@@ -128,8 +128,8 @@ pub(crate) fn variable_for_flag(prefix: &str, flag: &str) -> String {
 }
 
 /// Reports whether a flag is on the command line, before or after the command's name.
-pub(super) fn is_set(matches: &ArgMatches, id: &str) -> bool {
+pub(super) fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
     let is_set_here = matches.try_contains_id(id).is_ok()
         && matches.value_source(id) == Some(ValueSource::CommandLine);
-    is_set_here || matches.subcommand().is_some_and(|(_, sub_matches)| is_set(sub_matches, id))
+    is_set_here || matches.subcommand().is_some_and(|(_, sub_matches)| is_on_command_line(sub_matches, id))
 }

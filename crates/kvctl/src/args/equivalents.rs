@@ -20,7 +20,7 @@ const COMMAND_EQUIVALENTS: [(&str, &[&str]); 14] = [
     ("kvctl --user NAME[:PASSWORD]", &["login", "whoami"]),
 ];
 
-/// For each kvctl flag or hint, the flags of other tools that correspond to it.
+/// Maps flags of other tools (right) to the kvctl flag or advice that is suggested instead (left).
 const FLAG_EQUIVALENTS: [(&str, &[&str]); 5] = [
     (
         "--write-out=json, or -w json; also simple, table, fields and protobuf",
@@ -46,8 +46,8 @@ pub(super) fn hint_for_command(word: &str) -> Option<String> {
     Some(format!("\nDid you mean this?\n\t{equivalent}\n\n"))
 }
 
-/// Returns a hint to use kvutl, the offline tool, if `words` contain `snapshot` and later `restore`. etcdctl
-/// had that command up to 3.5, but kvctl does not.
+/// If the user typed `snapshot restore`, which kvctl does not have, returns a hint to run that command with
+/// kvutl, the offline tool.
 pub(super) fn hint_for_restore(words: &[OsString]) -> Option<String> {
     words.iter().skip_while(|word| *word != "snapshot").any(|word| word == "restore").then(|| {
         "\nSnapshots are restored offline, with kvutl:\n\tkvutl snapshot restore FILE --data-dir=DIR\n\n".to_owned()

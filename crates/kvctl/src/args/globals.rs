@@ -193,7 +193,8 @@ impl Globals {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Discovery<'g> {
     pub(crate) domain: &'g str,
-    /// Selects one of several clusters in the domain. May be empty.
+    /// The suffix of the DNS SRV service name, which selects one of several clusters in the domain. May be
+    /// empty.
     pub(crate) name: &'g str,
     /// True if endpoints without TLS are accepted.
     pub(crate) is_insecure: bool,
@@ -208,8 +209,8 @@ pub(crate) struct TlsFiles<'f> {
 }
 
 impl TlsFiles<'_> {
-    /// Builds the TLS options from these files. Returns `None`, for plain text, if there are no files and
-    /// `is_insecure` is true.
+    /// Builds the TLS options from these files. Returns `None`, which means an unencrypted connection, if no
+    /// file is given and `is_insecure` is true.
     pub(crate) fn options(self, is_insecure: bool) -> Result<Option<TlsOptions>, Failure> {
         let mut options = TlsOptions::new();
         match (self.cert, self.key) {

@@ -26,8 +26,8 @@ Examples:
 /// Names of commands are padded to at least this width.
 const COMMAND_NAME_WIDTH_MIN: usize = 11;
 
-/// Commands that etcdctl does not have. If an abbreviation matches both one of these and an etcdctl command,
-/// it selects the etcdctl command.
+/// The commands under the help heading "Everyday commands". etcdctl does not have them, so an ambiguous
+/// abbreviation selects an etcdctl command in preference to these.
 const EVERYDAY_COMMANDS: &[&str] = &[
     "certs",
     "cp",
@@ -111,7 +111,7 @@ fn first_positional(path: &[&Command], words: &[OsString]) -> Option<usize> {
             "--" => return None,
             "-" => return Some(at),
             _ if !word.starts_with('-') => return Some(at),
-            _ if takes_next_word(path, &word) => at += 2,
+            _ if flag_takes_value(path, &word) => at += 2,
             _ => at += 1,
         }
     }
@@ -138,7 +138,7 @@ fn is_kvctl_only(name: &str) -> bool {
     EVERYDAY_COMMANDS.contains(&name) || name == "replace"
 }
 
-fn takes_next_word(path: &[&Command], word: &str) -> bool {
+fn flag_takes_value(path: &[&Command], word: &str) -> bool {
     let has_no_inline_value = match word.strip_prefix("--") {
         Some(name) => !name.contains('='),
         None => word.chars().count() == 2,
@@ -150,7 +150,7 @@ fn takes_next_word(path: &[&Command], word: &str) -> bool {
         long.as_deref() == Some(word) || short.as_deref() == Some(word)
     });
     let is_help = matches!(word, "--help" | "-h");
-    has_no_inline_value && !is_help && flag.is_none_or(|arg| !type_name(arg).is_empty())
+    has_no_inline_value && !is_help && flag.is_none_or(|arg| !pflag_type_name(arg).is_empty())
 }
 
 /// Returns the command's full name, such as `kvctl member list`.
@@ -170,8 +170,8 @@ pub(super) fn help_text(path: &[&Command]) -> String {
     let examples = if path.len() == 1 { EXAMPLES } else { "" };
     let text = format!("{}\n\n{}{examples}{OPTIONS_HINT}", about.trim_end(), usage(path));
     match command.get_name() {
-        // The man page is assembled from the help of all commands, so this command's help must list the
-        // global flags.
+        // Append the global flags to the help of `kvctl options`. The man page is built from the help texts,
+        // and would otherwise omit these flags.
         "options" => format!("{text}\n{}", global_options_help()),
         _ => text,
     }
@@ -186,7 +186,7 @@ pub(super) fn usage(path: &[&Command]) -> String {
         for (title, names) in COMMAND_GROUPS {
             text.push_str(&format!("\n{title}\n"));
             for name in names {
-                text.push_str(&command_row(find_subcommand(command, name), COMMAND_NAME_WIDTH_MIN));
+                text.push_str(&format_command_row(find_subcommand(command, name), COMMAND_NAME_WIDTH_MIN));
             }
         }
     } else if command.has_subcommands() {
@@ -200,7 +200,7 @@ pub(super) fn usage(path: &[&Command]) -> String {
             .unwrap_or(0)
             .max(COMMAND_NAME_WIDTH_MIN);
         for subcommand in subcommands {
-            text.push_str(&command_row(Some(subcommand), width));
+            text.push_str(&format_command_row(Some(subcommand), width));
         }
     }
     if !is_root {
@@ -291,7 +291,7 @@ pub(crate) fn global_options_help() -> String {
     format!("The following options can be passed to any command:\n\n{}", format_flags(globals))
 }
 
-fn command_row(command: Option<&Command>, width: usize) -> String {
+fn format_command_row(command: Option<&Command>, width: usize) -> String {
     let Some(command) = command else {
         return String::new();
     };
@@ -307,7 +307,7 @@ fn usage_line(path: &[&Command]) -> String {
     let rendered = command.clone().render_usage().to_string();
     let usage = rendered.strip_prefix("Usage: ").unwrap_or(&rendered);
     // If the command has no custom usage text, show only its name instead of clap's generic usage.
-    let usage = if usage.starts_with(command.get_name()) && has_own_usage(command) {
+    let usage = if usage.starts_with(command.get_name()) && has_custom_usage(command) {
         usage
     } else {
         command.get_name()
@@ -316,7 +316,7 @@ fn usage_line(path: &[&Command]) -> String {
     if command.get_name() == "completion" { line } else { format!("{line} [flags]") }
 }
 
-fn has_own_usage(command: &Command) -> bool {
+fn has_custom_usage(command: &Command) -> bool {
     let rendered = command.clone().render_usage().to_string();
     !rendered.contains("[OPTIONS]") && !rendered.contains("[WORDS]")
 }
@@ -331,7 +331,7 @@ struct Flag {
 impl Flag {
     fn from_arg(arg: &Arg) -> Flag {
         let mut usage = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        let kind = type_name(arg);
+        let kind = pflag_type_name(arg);
         let default = arg.get_default_values().first().and_then(|value| value.to_str());
         match (kind, default.unwrap_or_default()) {
             (_, "" | "false") | ("int", "0") => {}
@@ -345,7 +345,7 @@ impl Flag {
 }
 
 /// Returns the type of a flag's value as pflag names it; empty for a boolean.
-fn type_name(arg: &Arg) -> &'static str {
+fn pflag_type_name(arg: &Arg) -> &'static str {
     let name = arg.get_value_names().and_then(|names| names.first()).map(|name| name.as_str());
     match name {
         Some("int") => "int",

@@ -1,4 +1,4 @@
-//! Arguments of the commands about keys, watches and leases. Texts are etcdctl's.
+//! Arguments of the key, watch and lease commands. The help texts are copied from etcdctl.
 
 use std::ffi::OsString;
 

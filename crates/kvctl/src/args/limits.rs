@@ -113,8 +113,8 @@ pub(super) fn rename_user_flag(
     if !matches!(&reordered[..], [limit, verb, ..] if limit == "limit" && verb != "list") {
         return reordered;
     }
-    // Skip the words that preceded `limit` on the original command line. Reordering has placed them directly
-    // after the two command names.
+    // Skip any global flags that the user typed before `limit`, because a `--user` among them is the login.
+    // In `reordered`, they directly follow `limit set` or `limit delete`.
     let moved = original.iter().zip(&reordered[2..]).take_while(|(a, b)| a == b);
     let first = 2 + moved.count();
     let word = |at: usize| reordered.get(at).and_then(|it| it.to_str());

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, FromArgMatches};
 
-use super::environment::{Environment, is_set};
+use super::environment::{Environment, is_on_command_line};
 use super::kv::{TxnLine, TxnLineOp, WatchLine};
 use super::matches::{error_context, parse_words, pflag_error_message};
 use super::tree::{CommandLine, command, txn_line_command, watch_line_command};
@@ -60,7 +60,7 @@ pub(crate) fn parse(
         }
         Command::Profile(mut profile) => {
             if let ProfileCommand::Add(add) = &mut profile {
-                add.flags = given_globals(&root, &matches);
+                add.flags = profile_from_flags(&root, &matches);
             }
             let command = Command::Profile(profile);
             Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
@@ -96,13 +96,13 @@ pub(crate) fn parse(
 }
 
 /// Returns the global flags on the command line, to be saved as a profile.
-fn given_globals(root: &clap::Command, matches: &ArgMatches) -> Profile {
+fn profile_from_flags(root: &clap::Command, matches: &ArgMatches) -> Profile {
     root.get_arguments()
         .filter(|arg| arg.is_global_set())
         .filter_map(|arg| {
             let name = arg.get_long()?;
             let id = arg.get_id().as_str();
-            if name == "profile" || !is_set(matches, id) {
+            if name == "profile" || !is_on_command_line(matches, id) {
                 return None;
             }
             let values = matches.get_raw(id)?.map(|value| value.to_string_lossy());
@@ -127,7 +127,7 @@ pub(super) fn profile_flags(
     let flags = globals.filter_map(clap::Arg::get_long);
     let flags: Vec<&str> = flags.filter(|flag| *flag != "profile").collect();
     profiles::check_flags(name.unwrap_or_default(), profile, &flags)?;
-    let others = profile.iter().filter(|(name, _)| !is_set(matches, &name.replace('-', "_")));
+    let others = profile.iter().filter(|(name, _)| !is_on_command_line(matches, &name.replace('-', "_")));
     let flags = others.map(|(name, value)| format!("--{name}={value}").into());
     Ok((name.map(str::to_owned), flags.collect()))
 }
@@ -164,7 +164,7 @@ pub(crate) fn parse_watch_line(args: Vec<Vec<u8>>) -> Result<WatchArgs, String> 
 fn from_matches(matches: &ArgMatches) -> Result<CommandLine, Failure> {
     let mut line =
         CommandLine::from_arg_matches(matches).map_err(|err| Failure::error(err.to_string()))?;
-    line.globals.is_command_timeout_given = is_set(matches, "command_timeout");
+    line.globals.is_command_timeout_given = is_on_command_line(matches, "command_timeout");
     Ok(line)
 }
 
@@ -176,7 +176,7 @@ fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) ->
     };
     // clap reports a flag's long form, but pflag reports the form that the user typed.
     let last = words.last().and_then(|word| word.to_str()).unwrap_or_default();
-    if let (true, Some(letter)) = (text.starts_with("flag needs"), short_flag(last)) {
+    if let (true, Some(letter)) = (text.starts_with("flag needs"), short_flag_letter(last)) {
         text = format!("flag needs an argument: '{letter}' in {last}");
     }
     if err.kind() == ErrorKind::InvalidSubcommand {
@@ -203,7 +203,7 @@ fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) ->
 }
 
 /// Returns the letter of a word such as `-w`.
-fn short_flag(word: &str) -> Option<char> {
+fn short_flag_letter(word: &str) -> Option<char> {
     let mut letters = word.strip_prefix('-')?.chars();
     let letter = letters.next().filter(|letter| *letter != '-')?;
     letters.next().is_none().then_some(letter)

@@ -124,7 +124,7 @@ fn complete_flag(arg: Arg) -> Arg {
         return arg.value_hint(ValueHint::FilePath);
     }
     match FLAG_VALUE_SUGGESTIONS.iter().find(|(name, _)| *name == id) {
-        Some((_, values)) => arg.add(fixed_values(values)),
+        Some((_, values)) => arg.add(fixed_value_completer(values)),
         None => arg,
     }
 }
@@ -143,12 +143,12 @@ fn complete_argument(
         ArgumentKind::User => arg.add(server_completer(sources.users, typed.to_vec())),
         ArgumentKind::Role => arg.add(server_completer(sources.roles, typed.to_vec())),
         ArgumentKind::File => arg.value_hint(ValueHint::AnyPath),
-        ArgumentKind::Shell => arg.add(fixed_values(&["bash", "zsh", "fish", "powershell"])),
+        ArgumentKind::Shell => arg.add(fixed_value_completer(&["bash", "zsh", "fish", "powershell"])),
         ArgumentKind::Nothing => arg,
     }
 }
 
-fn fixed_values(values: &'static [&'static str]) -> ArgValueCandidates {
+fn fixed_value_completer(values: &'static [&'static str]) -> ArgValueCandidates {
     ArgValueCandidates::new(|| values.iter().map(CompletionCandidate::new).collect())
 }
 

@@ -17,11 +17,11 @@ use super::tools::CheckCommand;
 use super::{Command, LimitCommand, QuotaCommand, RoleCommand};
 use crate::failure::{Failure, Outcome};
 
-const CLIENT_ADVICE: &str = "specify the client with --user or --address";
+const SPECIFY_CLIENT_ADVICE: &str = "specify the client with --user or --address";
 const ENDPOINTS_ADVICE: &str = "specify servers with --endpoints";
 const NO_ARGS_ADVICE: &str = "this command takes no arguments";
 const RANGE_ADVICE: &str = "expected only a key and a range end; quote a key with spaces";
-const VALUE_ADVICE: &str = "quote a value with spaces";
+const QUOTE_VALUE_ADVICE: &str = "quote a value with spaces";
 
 /// Fails if `command` has more arguments than it uses.
 pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
@@ -31,13 +31,13 @@ pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
         Command::Watch(args) => check_watch_args(args),
         Command::Endpoint(args) => match &args.command {
             Some(EndpointCommand::Health(args) | EndpointCommand::Status(args)) => {
-                allow_at_most(0, &args.words, ENDPOINTS_ADVICE)
+                check_arg_count(0, &args.words, ENDPOINTS_ADVICE)
             }
-            Some(EndpointCommand::Hashkv(args)) => allow_at_most(0, &args.words, ENDPOINTS_ADVICE),
+            Some(EndpointCommand::Hashkv(args)) => check_arg_count(0, &args.words, ENDPOINTS_ADVICE),
             None => Ok(()),
         },
-        Command::Defrag(args) => allow_at_most(0, &args.words, ENDPOINTS_ADVICE),
-        Command::Member(MemberCommand::List(args)) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Defrag(args) => check_arg_count(0, &args.words, ENDPOINTS_ADVICE),
+        Command::Member(MemberCommand::List(args)) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Lease(LeaseCommand::List(args))
         | Command::Downgrade(DowngradeCommand::Cancel(args))
         | Command::Upgrade(UpgradeCommand::Status(args) | UpgradeCommand::Finalize(args))
@@ -53,29 +53,29 @@ pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
         | Command::Quota(QuotaCommand::List(args))
         | Command::Limit(LimitCommand::List(args))
         | Command::Version(args)
-        | Command::Options(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
-        Command::Doctor(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        | Command::Options(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
+        Command::Doctor(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Follow(FollowCommand::Check(args)) => {
-            allow_at_most(0, &args.words, NO_ARGS_ADVICE)
+            check_arg_count(0, &args.words, NO_ARGS_ADVICE)
         }
         Command::Follow(FollowCommand::TakeOver(args)) => {
-            allow_at_most(0, &args.quiet.words, NO_ARGS_ADVICE)
+            check_arg_count(0, &args.quiet.words, NO_ARGS_ADVICE)
         }
-        Command::Check(CheckCommand::Perf(args)) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Check(CheckCommand::Perf(args)) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Check(CheckCommand::Datascale(args)) => {
-            allow_at_most(0, &args.words, NO_ARGS_ADVICE)
+            check_arg_count(0, &args.words, NO_ARGS_ADVICE)
         }
         Command::Limit(LimitCommand::Set(args)) => {
-            allow_at_most(0, &args.limited.words, CLIENT_ADVICE)
+            check_arg_count(0, &args.limited.words, SPECIFY_CLIENT_ADVICE)
         }
-        Command::Limit(LimitCommand::Delete(args)) => allow_at_most(0, &args.words, CLIENT_ADVICE),
-        Command::Top(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
-        Command::Playground(args) => allow_at_most(0, &args.words, NO_ARGS_ADVICE),
+        Command::Limit(LimitCommand::Delete(args)) => check_arg_count(0, &args.words, SPECIFY_CLIENT_ADVICE),
+        Command::Top(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
+        Command::Playground(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Role(RoleCommand::GrantPermission(args)) => {
-            allow_at_most(4, &args.words, RANGE_ADVICE)
+            check_arg_count(4, &args.words, RANGE_ADVICE)
         }
         Command::Role(RoleCommand::RevokePermission(args)) => {
-            allow_at_most(3, &args.words, RANGE_ADVICE)
+            check_arg_count(3, &args.words, RANGE_ADVICE)
         }
         _ => Ok(()),
     }
@@ -91,20 +91,20 @@ pub(super) fn check_txn_line_args(op: &TxnLineOp) -> Outcome {
 }
 
 fn check_get_args(args: &GetArgs) -> Outcome {
-    allow_at_most(2, &args.keys, RANGE_ADVICE)
+    check_arg_count(2, &args.keys, RANGE_ADVICE)
 }
 
 fn check_put_args(args: &PutArgs) -> Outcome {
-    allow_at_most(2, &args.words, VALUE_ADVICE)
+    check_arg_count(2, &args.words, QUOTE_VALUE_ADVICE)
 }
 
 /// Fails if `watch` has more arguments than a key and a range end.
 pub(super) fn check_watch_args(args: &WatchArgs) -> Outcome {
-    allow_at_most(2, &args.keys, "to run a command, put -- before it")
+    check_arg_count(2, &args.keys, "to run a command, put -- before it")
 }
 
 /// Fails with `advice` if there are more than `words_max` words.
-fn allow_at_most(words_max: usize, words: &[OsString], advice: &str) -> Outcome {
+fn check_arg_count(words_max: usize, words: &[OsString], advice: &str) -> Outcome {
     let Some(word) = words.get(words_max) else {
         return Ok(());
     };

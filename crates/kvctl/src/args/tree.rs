@@ -208,9 +208,9 @@ impl Command {
         )
     }
 
-    /// Returns true if the endpoints may belong to different clusters, because the command contacts each one
-    /// separately or contacts none.
-    pub(crate) fn asks_each_endpoint(&self) -> bool {
+    /// Returns true if the command allows `--endpoints` to span several clusters. Such a command contacts
+    /// each endpoint separately, or contacts no server at all.
+    pub(crate) fn allows_mixed_clusters(&self) -> bool {
         matches!(
             self,
             Command::Endpoint(_)
@@ -341,22 +341,22 @@ const COMPLETION_LONG_HELP: &str = "To load completions:\n\n\
 
 /// Returns the clap definition of the command line, adjusted to parse as pflag and cobra do.
 pub(crate) fn command() -> clap::Command {
-    like_cobra(CommandLine::command())
+    apply_cobra_rules(CommandLine::command())
 }
 
 /// Returns the clap definition of a `put`, `get` or `del` line in the input of `kvctl txn`.
 pub(super) fn txn_line_command() -> clap::Command {
-    like_cobra(TxnLine::command())
+    apply_cobra_rules(TxnLine::command())
 }
 
 /// Returns the clap definition of a `watch` line in the input of `kvctl watch --interactive`.
 pub(super) fn watch_line_command() -> clap::Command {
-    like_cobra(WatchLine::command())
+    apply_cobra_rules(WatchLine::command())
 }
 
 /// Applies the rules of pflag and cobra: the last of a repeated flag wins, a boolean flag is bare or has
 /// `=value`, and a command may be abbreviated to any unique prefix.
-fn like_cobra(command: clap::Command) -> clap::Command {
+fn apply_cobra_rules(command: clap::Command) -> clap::Command {
     command
         .args_override_self(true)
         .infer_subcommands(true)
@@ -375,5 +375,5 @@ fn like_cobra(command: clap::Command) -> clap::Command {
                 .value_parser(number::parse_bool);
             if has_default { arg } else { arg.default_value("false") }
         })
-        .mut_subcommands(like_cobra)
+        .mut_subcommands(apply_cobra_rules)
 }

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_client::{Client, Error, PermissionType, prefix_end};
 
-use super::output::{notify, star_warning};
-use super::prompt::{self, exact_args, no_args};
+use super::output::{notify, wildcard_warning};
+use super::prompt::{self, exact_args, require_no_args};
 use super::{Session, bytes};
 use crate::args::{
     AuthCommand, Globals, GrantPermissionArgs, RevokePermissionArgs, RoleCommand, UserAddArgs,
@@ -32,7 +32,7 @@ pub(crate) async fn auth(
         AuthCommand::Apply(args) => apply::run(globals, args, to).await,
         AuthCommand::Enable(args) => {
             let usage_error = "auth enable command does not accept any arguments";
-            no_args(&args.words, usage_error)?;
+            require_no_args(&args.words, usage_error)?;
             let session = Session::open(globals, to).await?;
             enable_auth(&session.client).await?;
             writeln!(to.out, "Authentication Enabled")?;
@@ -40,7 +40,7 @@ pub(crate) async fn auth(
         }
         AuthCommand::Disable(args) => {
             let usage_error = "auth disable command does not accept any arguments";
-            no_args(&args.words, usage_error)?;
+            require_no_args(&args.words, usage_error)?;
             let session = Session::open(globals, to).await?;
             session.client.auth_disable().await?;
             writeln!(to.out, "Authentication Disabled")?;
@@ -48,7 +48,7 @@ pub(crate) async fn auth(
         }
         AuthCommand::Status(args) => {
             let usage_error = "auth status command does not accept any arguments";
-            no_args(&args.words, usage_error)?;
+            require_no_args(&args.words, usage_error)?;
             let session = Session::open(globals, to).await?;
             let response = session.client.auth_status().await?;
             session.printer.auth_status(to, &response)
@@ -56,7 +56,8 @@ pub(crate) async fn auth(
     }
 }
 
-/// Turns authentication on. If the user `root` lacks only the role `root`, grants it first.
+/// Turns authentication on. If the user `root` exists but lacks the required role `root`, grants that role
+/// first.
 async fn enable_auth(client: &Client) -> Result<(), Error> {
     loop {
         match client.auth_enable().await {
@@ -85,10 +86,10 @@ pub(crate) async fn user(
             let session = Session::open(globals, to).await?;
             let response = session.client.user_delete(&name).await?;
             let line = format!("User {name} deleted");
-            session.printer.done(to, &Confirmation::new(line, response.header))
+            session.printer.confirmation(to, &Confirmation::new(line, response.header))
         }
         UserCommand::List(args) => {
-            no_args(&args.words, "user list command requires no arguments")?;
+            require_no_args(&args.words, "user list command requires no arguments")?;
             let session = Session::open(globals, to).await?;
             let response = session.client.user_list().await?;
             session.printer.user_list(to, &response)
@@ -99,7 +100,7 @@ pub(crate) async fn user(
             let session = Session::open(globals, to).await?;
             let response = session.client.user_grant_role(&name, &role).await?;
             let line = format!("Role {role} is granted to user {name}");
-            session.printer.done(to, &Confirmation::new(line, response.header))
+            session.printer.confirmation(to, &Confirmation::new(line, response.header))
         }
         UserCommand::RevokeRole(args) => {
             let usage_error = "user revoke-role requires user name and role name as its argument";
@@ -107,7 +108,7 @@ pub(crate) async fn user(
             let session = Session::open(globals, to).await?;
             let response = session.client.user_revoke_role(&name, &role).await?;
             let line = format!("Role {role} is revoked from user {name}");
-            session.printer.done(to, &Confirmation::new(line, response.header))
+            session.printer.confirmation(to, &Confirmation::new(line, response.header))
         }
     }
 }
@@ -123,7 +124,7 @@ async fn user_add(globals: &Globals, args: &UserAddArgs, to: &mut Streams<'_>) -
         match prompt::split_user_and_password(&word) {
             ("", Some(_)) => return Err(Failure::bad_args("empty user name is not allowed")),
             (name, Some(password)) => (name, Some(password.to_owned())),
-            (name, None) if args.interactive => (name, Some(prompt::new_password(name, to).await?)),
+            (name, None) if args.interactive => (name, Some(prompt::ask_new_password(name, to).await?)),
             (name, None) => (name, Some(prompt::password_from_stdin())),
         }
     };
@@ -133,7 +134,7 @@ async fn user_add(globals: &Globals, args: &UserAddArgs, to: &mut Streams<'_>) -
         None => session.client.user_add_without_password(name).await?,
     };
     let line = format!("User {name} created");
-    session.printer.done(to, &Confirmation::new(line, response.header))
+    session.printer.confirmation(to, &Confirmation::new(line, response.header))
 }
 
 async fn user_get(globals: &Globals, args: &UserGetArgs, to: &mut Streams<'_>) -> Outcome {
@@ -157,13 +158,14 @@ async fn user_passwd(globals: &Globals, args: &UserPasswdArgs, to: &mut Streams<
     let usage_error = "user passwd command requires user name as its argument";
     let [name] = exact_args(&args.words, usage_error)?;
     let password = if args.interactive {
-        prompt::new_password(&name, to).await?
+        prompt::ask_new_password(&name, to).await?
     } else {
         prompt::password_from_stdin()
     };
     let session = Session::open(globals, to).await?;
     let response = session.client.user_change_password(&name, &password).await?;
-    // Differs from etcd: etcdctl also reports success for a user who cannot have a password.
+    // Log in to verify the new password, because the server silently ignores the change for a user created
+    // with `--no-password`. Differs from etcd: etcdctl reports success in that case.
     match current::can_log_in(&session.client, &name, &password).await {
         Ok(true) => {}
         Ok(false) if password.is_empty() => {
@@ -172,11 +174,11 @@ async fn user_passwd(globals: &Globals, args: &UserPasswdArgs, to: &mut Streams<
                 "Warning: the password is empty, so the user cannot log in with a password"
             )?;
         }
-        Ok(false) => return Err(current::password_without_effect(&name)),
+        Ok(false) => return Err(current::ignored_password_failure(&name)),
         Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => {}
         Err(error) => writeln!(to.err, "Warning: cannot test the new password: {error}")?,
     }
-    session.printer.done(to, &Confirmation::new("Password updated", response.header))
+    session.printer.confirmation(to, &Confirmation::new("Password updated", response.header))
 }
 
 pub(crate) async fn role(
@@ -191,7 +193,7 @@ pub(crate) async fn role(
             let session = Session::open(globals, to).await?;
             let response = session.client.role_add(&name).await?;
             let line = format!("Role {name} created");
-            session.printer.done(to, &Confirmation::new(line, response.header))
+            session.printer.confirmation(to, &Confirmation::new(line, response.header))
         }
         RoleCommand::Delete(args) => {
             let usage_error = "role delete command requires role name as its argument";
@@ -199,7 +201,7 @@ pub(crate) async fn role(
             let session = Session::open(globals, to).await?;
             let response = session.client.role_delete(&name).await?;
             let line = format!("Role {name} deleted");
-            session.printer.done(to, &Confirmation::new(line, response.header))
+            session.printer.confirmation(to, &Confirmation::new(line, response.header))
         }
         RoleCommand::Get(args) => {
             let usage_error = "role get command requires role name as its argument";
@@ -209,7 +211,7 @@ pub(crate) async fn role(
             session.printer.role_get(to, &name, &response)
         }
         RoleCommand::List(args) => {
-            no_args(&args.words, "role list command requires no arguments")?;
+            require_no_args(&args.words, "role list command requires no arguments")?;
             let session = Session::open(globals, to).await?;
             let response = session.client.role_list().await?;
             session.printer.role_list(to, &response)
@@ -242,12 +244,12 @@ async fn grant_permission(
     let (key, end) = permission_range(keys, args.prefix, args.from_key)?;
     let name = name.to_string_lossy();
     let session = Session::open(globals, to).await?;
-    if let Some(warning) = star_warning(&key) {
+    if let Some(warning) = wildcard_warning(&key) {
         notify(to, &format!("warning: {warning}"))?;
     }
     let response = session.client.role_grant_permission(&name, kind, key, end).await?;
     let line = format!("Role {name} updated");
-    session.printer.done(to, &Confirmation::new(line, response.header))
+    session.printer.confirmation(to, &Confirmation::new(line, response.header))
 }
 
 fn missing_grant_args_failure() -> Failure {
@@ -277,7 +279,7 @@ async fn revoke_permission(
         end => format!("range [{key}, {})", String::from_utf8_lossy(end)),
     };
     let line = format!("Permission of {what} is revoked from role {name}");
-    session.printer.done(to, &Confirmation::new(line, response.header))
+    session.printer.confirmation(to, &Confirmation::new(line, response.header))
 }
 
 /// Returns the first key and the end of a permission's range. An empty key is replaced with the smallest

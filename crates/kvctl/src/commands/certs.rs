@@ -32,7 +32,7 @@ pub(crate) fn run(command: &CertsCommand, to: &mut Streams<'_>) -> Outcome {
 }
 
 fn issue_member_certificate(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome {
-    let words = words(args);
+    let words = positional_args(args);
     let Some((name, hosts @ [_, ..])) = words.split_first() else {
         return Err(Failure::bad_args(
             "certs member requires a name and the hosts in the member's URLs, such as: m0 10.0.0.1 \
@@ -45,7 +45,7 @@ fn issue_member_certificate(args: &CertsArgs, common_name: &str, to: &mut Stream
         hosts: hosts.map(parse_host).collect::<Result<_, _>>()?,
     };
     let [cert, key, ca] = issue_certificate(args, name, subject, to)?;
-    // A JSON string is also a valid YAML string.
+    // Quote the values as JSON strings, which are also valid in the YAML configuration printed below.
     let [cert, key, ca, common_name] = [&cert, &key, &ca, common_name].map(serde_json::Value::from);
     let port = format!(
         "  cert-file: {cert}\n  key-file: {key}\n  trusted-ca-file: {ca}\n  client-cert-auth: true"
@@ -60,7 +60,7 @@ fn issue_member_certificate(args: &CertsArgs, common_name: &str, to: &mut Stream
 }
 
 fn issue_user_certificate(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
-    let [name] = &words(args)[..] else {
+    let [name] = &positional_args(args)[..] else {
         return Err(Failure::bad_args("certs user requires one name, such as root"));
     };
     if name == MEMBER_COMMON_NAME {
@@ -75,23 +75,23 @@ fn issue_user_certificate(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
 }
 
 fn renew_certificates(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
-    let validity = validity(args)?;
-    let mut names = words(args);
+    let validity = validity_period(args)?;
+    let mut names = positional_args(args);
     let mut authority = Authority::open(&args.dir)?;
     if names.is_empty() {
-        names = authority.names()?;
+        names = authority.certificate_names()?;
     }
     if names.iter().any(|name| name == CA) {
         authority.renew_ca()?;
-        writeln!(to.err, "Renewed {}.", authority.file(CA, "crt"))?;
+        writeln!(to.err, "Renewed {}.", authority.absolute_path(CA, "crt"))?;
     }
     for name in names.iter().filter(|name| *name != CA) {
         check_name(name)?;
-        if authority.subject(name)?.is_none() {
-            return Err(Failure::error(format!("{} is missing", authority.file(name, "crt"))));
+        if authority.read_subject(name)?.is_none() {
+            return Err(Failure::error(format!("{} is missing", authority.absolute_path(name, "crt"))));
         }
         authority.renew(name, validity)?;
-        writeln!(to.err, "Renewed {} for {} days.", authority.file(name, "crt"), args.days)?;
+        writeln!(to.err, "Renewed {} for {} days.", authority.absolute_path(name, "crt"), args.days)?;
     }
     writeln!(to.err, "Copy the files over the old ones. Members reload them without a restart.")?;
     warn_of_expiry(args, &authority, to)
@@ -106,26 +106,26 @@ fn issue_certificate(
     to: &mut Streams<'_>,
 ) -> Result<[String; 3], Failure> {
     check_name(name)?;
-    let validity = validity(args)?;
+    let validity = validity_period(args)?;
     let is_new = Authority::create_if_missing(&args.dir)?;
     let authority = Authority::open(&args.dir)?;
     if is_new {
         writeln!(
             to.err,
             "Made a CA. Keep {} secret: no member needs it.",
-            authority.file(CA, "key")
+            authority.absolute_path(CA, "key")
         )?;
     }
     let files =
-        [(name, "crt"), (name, "key"), (CA, "crt")].map(|(name, kind)| authority.file(name, kind));
-    if authority.subject(name)?.is_some_and(|old| old.is_member() != subject.is_member()) {
+        [(name, "crt"), (name, "key"), (CA, "crt")].map(|(name, kind)| authority.absolute_path(name, kind));
+    if authority.read_subject(name)?.is_some_and(|old| old.is_member() != subject.is_member()) {
         return Err(Failure::error(format!(
             "{} already exists, and a member and a user cannot share a name: choose another name",
             files[0]
         )));
     }
     if subject.is_member() {
-        add_loopback(&mut subject, &authority, to)?;
+        add_loopback_hosts(&mut subject, &authority, to)?;
     }
     if Path::new(&files[1]).exists() {
         writeln!(
@@ -143,17 +143,17 @@ fn issue_certificate(
 
 /// Adds the loopback hosts that the CA's name constraints allow. A single forbidden host would make the whole
 /// certificate invalid.
-fn add_loopback(subject: &mut Subject, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
+fn add_loopback_hosts(subject: &mut Subject, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
     for host in &subject.hosts {
-        if !authority.may_sign(host)? {
+        if !authority.may_sign_for_host(host)? {
             return Err(Failure::error(format!(
                 "the name constraints of {} forbid the host {host}: leave it out, or use another CA",
-                authority.file(CA, "crt")
+                authority.absolute_path(CA, "crt")
             )));
         }
     }
     for host in LOOPBACK_HOSTS {
-        if authority.may_sign(host)? {
+        if authority.may_sign_for_host(host)? {
             subject.hosts.insert(host.to_owned());
         } else {
             writeln!(to.err, "Left out {host}, which the CA's name constraints forbid.")?;
@@ -163,7 +163,7 @@ fn add_loopback(subject: &mut Subject, authority: &Authority, to: &mut Streams<'
 }
 
 fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
-    if authority.expires_within(validity(args)?) {
+    if authority.expires_within(validity_period(args)?) {
         let dir = shell_word(args.dir.as_os_str().as_encoded_bytes());
         writeln!(
             to.err,
@@ -174,11 +174,11 @@ fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>)
     Ok(())
 }
 
-fn words(args: &CertsArgs) -> Vec<String> {
+fn positional_args(args: &CertsArgs) -> Vec<String> {
     args.words.iter().map(|word| word.to_string_lossy().into_owned()).collect()
 }
 
-fn validity(args: &CertsArgs) -> Result<Duration, Failure> {
+fn validity_period(args: &CertsArgs) -> Result<Duration, Failure> {
     match u32::try_from(args.days) {
         Ok(days @ 1..=VALIDITY_DAYS_MAX) => Ok(DAY * days),
         _ => Err(Failure::bad_args(format!("--days must be from 1 to {VALIDITY_DAYS_MAX}"))),

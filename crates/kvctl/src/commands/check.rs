@@ -25,7 +25,8 @@ const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 /// Time limit for deleting the check's keys, and again for compacting them.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which new keys are queued for the clients to put. Timers are too imprecise for a shorter one.
+/// Interval at which the load generator queues keys for the clients to put. A shorter interval would be below
+/// the timer's precision.
 const KEY_DISPATCH_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A workload that the cluster must sustain.
@@ -38,7 +39,7 @@ struct Workload {
 }
 
 impl Workload {
-    fn named(name: &str) -> Result<Workload, Failure> {
+    fn from_name(name: &str) -> Result<Workload, Failure> {
         let (rate, clients) = match name {
             "s" | "small" => (150, 50),
             "m" | "medium" => (1_000, 200),
@@ -51,7 +52,7 @@ impl Workload {
 }
 
 pub(crate) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_>) -> Outcome {
-    let load = Workload::named(&args.load)?;
+    let load = Workload::from_name(&args.load)?;
     let session = Session::open(globals, to).await?;
     let first = session.client.clone();
     let options = GetOptions::new().prefix().limit(1);
@@ -81,7 +82,7 @@ struct Measurements {
 }
 
 impl Measurements {
-    fn rate(&self) -> f64 {
+    fn puts_per_second(&self) -> f64 {
         if self.elapsed_seconds > 0.0 {
             self.latencies.len() as f64 / self.elapsed_seconds
         } else {
@@ -89,11 +90,11 @@ impl Measurements {
         }
     }
 
-    fn slowest(&self) -> f64 {
+    fn max_latency(&self) -> f64 {
         self.latencies.iter().copied().fold(0.0, f64::max)
     }
 
-    fn deviation(&self) -> f64 {
+    fn latency_stddev(&self) -> f64 {
         let count = self.latencies.len().max(1) as f64;
         let mean = self.latencies.iter().sum::<f64>() / count;
         let squares: f64 = self.latencies.iter().map(|one| (one - mean).powi(2)).sum();
@@ -110,7 +111,7 @@ async fn run_workload(clients: Vec<Client>, load: Workload, prefix: &str) -> Mea
     for client in clients {
         workers.spawn(put_queued_keys(client, Arc::clone(&queue)));
     }
-    let bar = ProgressBar::new(load.duration.as_secs()).with_style(bar_style());
+    let bar = ProgressBar::new(load.duration.as_secs()).with_style(progress_bar_style());
     produce_keys(keys, load, prefix, &bar).await;
     bar.finish();
     if !bar.is_hidden() {
@@ -133,7 +134,7 @@ async fn run_workload(clients: Vec<Client>, load: Workload, prefix: &str) -> Mea
     measurements
 }
 
-pub(crate) fn bar_style() -> ProgressStyle {
+pub(crate) fn progress_bar_style() -> ProgressStyle {
     // Fall back to the default style if the template is invalid, because only the appearance is affected.
     ProgressStyle::with_template("{pos} / {len} [{bar:40}] {percent}% {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -250,7 +251,7 @@ fn print_verdict(measurements: &Measurements, load: Workload, to: &mut Streams<'
             writeln!(to.out, "FAIL: ERROR({error}) -> {count}")?;
         }
     }
-    let rate = measurements.rate();
+    let rate = measurements.puts_per_second();
     let rounded_rate = rate as u64 + 1;
     if rate / load.rate as f64 <= 0.9 {
         writeln!(to.out, "FAIL: Throughput too low: {rounded_rate} writes/s")?;
@@ -258,14 +259,14 @@ fn print_verdict(measurements: &Measurements, load: Workload, to: &mut Streams<'
     } else {
         writeln!(to.out, "PASS: Throughput is {rounded_rate} writes/s")?;
     }
-    let slowest = measurements.slowest();
+    let slowest = measurements.max_latency();
     if slowest > 0.5 {
         writeln!(to.out, "Slowest request took too long: {slowest:.6}s")?;
         passed = false;
     } else {
         writeln!(to.out, "PASS: Slowest request took {slowest:.6}s")?;
     }
-    let deviation = measurements.deviation();
+    let deviation = measurements.latency_stddev();
     if deviation > 0.1 {
         writeln!(to.out, "Stddev too high: {deviation:.6}s")?;
         passed = false;

@@ -36,11 +36,11 @@ pub(crate) fn build_command(words: &[OsString]) -> Command {
 }
 
 pub(crate) async fn run(mut command: Command, words: &[OsString]) -> Result<(), ChildError> {
-    check_status(command.status().await, words)
+    check_exit_status(command.status().await, words)
 }
 
 /// Converts a child's exit status to a result.
-pub(crate) fn check_status(
+pub(crate) fn check_exit_status(
     status: io::Result<ExitStatus>,
     words: &[OsString],
 ) -> Result<(), ChildError> {
@@ -78,7 +78,7 @@ fn spawn_error(err: &io::Error, words: &[OsString]) -> ChildError {
     ChildError { text, code: failure::ERROR }
 }
 
-/// Go's name of a signal.
+/// Returns the name that Go prints for a signal, so that messages match etcdctl's.
 fn signal_name(number: i32) -> String {
     match number {
         1 => "hangup",
@@ -125,8 +125,9 @@ impl Signals {
     }
 }
 
-/// Returns true if this process ignores `signal`. Rust has no safe API for this, so it runs a shell, which
-/// cannot trap a signal that was ignored when it started. Returns false if there is no shell.
+/// Returns true if this process ignores `signal`. Rust has no safe API to check that, so this tests whether a
+/// child shell can trap the signal: a shell cannot trap a signal that its parent ignores. Returns false if
+/// there is no shell.
 fn is_ignored(signal: Signal) -> bool {
     let script = format!("trap 'exit 1' {0}; kill -{0} $$; exit 0", signal.as_raw());
     let shell = std::process::Command::new("/bin/sh").args(["-c", &script]).env_clear().output();

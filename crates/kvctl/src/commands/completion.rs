@@ -44,18 +44,18 @@ fn usage() -> String {
 
 /// If a completion script started kvctl, prints the suggestions and returns the exit code. Otherwise returns
 /// `None`.
-pub(crate) fn suggest_if_asked() -> Option<ExitCode> {
+pub(crate) fn run_completion_if_requested() -> Option<ExitCode> {
     kvd_completion::complete_if_requested("kvctl", |words| {
         command_with_completers(NAME_LOOKUPS, words)
     })
 }
 
-type DescribedNames = Vec<(String, String)>;
+type Suggestions = Vec<(String, String)>;
 
 /// Runs a lookup on the server. Returns no names if it fails or times out.
-fn query_server<F>(globals: &Globals, names: impl FnOnce(Client) -> F) -> DescribedNames
+fn query_server<F>(globals: &Globals, names: impl FnOnce(Client) -> F) -> Suggestions
 where
-    F: Future<Output = Result<DescribedNames>>,
+    F: Future<Output = Result<Suggestions>>,
 {
     let client = non_interactive_client(globals, LOOKUP_TIMEOUT);
     let (Some(client), Ok(runtime)) = (client, build_runtime(1)) else {
@@ -68,7 +68,7 @@ where
 }
 
 /// Returns the keys that start with `prefix`, cut after the next slash as in file name completion.
-fn complete_keys(globals: &Globals, prefix: &str) -> DescribedNames {
+fn complete_keys(globals: &Globals, prefix: &str) -> Suggestions {
     query_server(globals, |client| async move {
         let options = GetOptions::new().prefix().keys_only().limit(SUGGESTED_KEYS_MAX);
         let page = client.get(prefix, options.serializable()).await?;
@@ -89,20 +89,20 @@ fn complete_keys(globals: &Globals, prefix: &str) -> DescribedNames {
     })
 }
 
-fn complete_users(globals: &Globals, prefix: &str) -> DescribedNames {
+fn complete_users(globals: &Globals, prefix: &str) -> Suggestions {
     query_server(globals, |client| async move {
         Ok(filter_by_prefix(client.user_list().await?.users, prefix))
     })
 }
 
-fn complete_roles(globals: &Globals, prefix: &str) -> DescribedNames {
+fn complete_roles(globals: &Globals, prefix: &str) -> Suggestions {
     query_server(globals, |client| async move {
         Ok(filter_by_prefix(client.role_list().await?.roles, prefix))
     })
 }
 
 /// Returns the names that begin with `prefix` and would not be read as flags.
-fn filter_by_prefix(names: Vec<String>, prefix: &str) -> DescribedNames {
+fn filter_by_prefix(names: Vec<String>, prefix: &str) -> Suggestions {
     names
         .into_iter()
         .filter(|name| name.starts_with(prefix) && !name.starts_with('-'))
@@ -110,12 +110,12 @@ fn filter_by_prefix(names: Vec<String>, prefix: &str) -> DescribedNames {
         .collect()
 }
 
-async fn list_members(client: Client) -> Result<DescribedNames> {
+async fn list_members(client: Client) -> Result<Suggestions> {
     let members = client.member_list(false).await?.members;
     Ok(members.into_iter().map(|member| (format!("{:x}", member.id), member.name)).collect())
 }
 
-async fn list_leases(client: Client) -> Result<DescribedNames> {
+async fn list_leases(client: Client) -> Result<Suggestions> {
     let leases = client.leases().await?.leases;
     Ok(leases.into_iter().map(|lease| (format!("{:x}", lease.id), String::new())).collect())
 }

@@ -15,7 +15,7 @@ use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
 use tokio::task::JoinSet;
 
 use super::Session;
-use super::check::{bar_style, compact, defragment, random_key};
+use super::check::{progress_bar_style, compact, defragment, random_key};
 use crate::args::{DatascaleArgs, Globals};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
@@ -31,7 +31,7 @@ struct Workload {
 }
 
 impl Workload {
-    fn named(name: &str) -> Result<Workload, Failure> {
+    fn from_name(name: &str) -> Result<Workload, Failure> {
         let (keys, clients) = match name {
             "s" | "small" => (10_000, 50),
             "m" | "medium" => (100_000, 200),
@@ -44,7 +44,7 @@ impl Workload {
 }
 
 pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Streams<'_>) -> Outcome {
-    let scale = Workload::named(&args.load)?;
+    let scale = Workload::from_name(&args.load)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let options = GetOptions::new().prefix().limit(1);
@@ -71,7 +71,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     while clients.len() < scale.clients {
         clients.push(session.new_client(globals, session.endpoints())?);
     }
-    let errors = put_all(clients, scale.keys, &args.prefix).await;
+    let errors = put_random_keys(clients, scale.keys, &args.prefix).await;
     let after = resident_memory(client, &endpoint, "after", to).await?;
     let deleted = client.delete(args.prefix.clone(), DeleteOptions::new().prefix()).await?;
     if args.auto_compact {
@@ -93,8 +93,8 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     Ok(())
 }
 
-async fn put_all(clients: Vec<Client>, keys: u64, prefix: &str) -> BTreeMap<String, usize> {
-    let bar = ProgressBar::new(keys).with_style(bar_style());
+async fn put_random_keys(clients: Vec<Client>, keys: u64, prefix: &str) -> BTreeMap<String, usize> {
+    let bar = ProgressBar::new(keys).with_style(progress_bar_style());
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
     for client in clients {

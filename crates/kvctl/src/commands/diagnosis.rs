@@ -159,11 +159,11 @@ async fn explain_leaderless_member(client: &Client, endpoint: &str) -> String {
     let Ok(metrics) = client.metrics(endpoint).await.map(Metrics) else {
         return String::new();
     };
-    let others = metrics.sum(roster::KNOWN_PEERS) - 1.0;
+    let others = metrics.sum(roster::KNOWN_PEERS_METRIC) - 1.0;
     if others < 1.0 || metrics.has_leader() {
         return String::new();
     }
-    let connected = metrics.sum(roster::ACTIVE_PEERS);
+    let connected = metrics.sum(roster::ACTIVE_PEERS_METRIC);
     format!(
         "{endpoint} has no leader, so it accepts no logins or writes. It reaches {connected} of \
          {others} other members.\n  {QUORUM_LOSS_REMEDY} If they are permanently lost, `kvctl doctor` \

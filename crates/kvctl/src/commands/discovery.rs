@@ -15,12 +15,12 @@ pub(crate) async fn discover_endpoints(
 ) -> Result<Vec<String>, Failure> {
     let mut endpoints = kvd_client::discover(discovery.domain, discovery.name).await?;
     if !discovery.is_insecure {
-        drop_insecure(&mut endpoints, to)?;
+        drop_insecure_endpoints(&mut endpoints, to)?;
     }
     Ok(endpoints)
 }
 
-fn drop_insecure(endpoints: &mut Vec<String>, to: &mut Streams<'_>) -> Outcome {
+fn drop_insecure_endpoints(endpoints: &mut Vec<String>, to: &mut Streams<'_>) -> Outcome {
     let (insecure, secure) = std::mem::take(endpoints)
         .into_iter()
         .partition::<Vec<_>, _>(|endpoint| endpoint.starts_with("http://"));
@@ -42,7 +42,7 @@ mod tests {
         let mut err = Vec::new();
         let mut to = Streams { out: &mut out, err: &mut err };
         let mut endpoints = vec!["https://a:1".to_owned(), "http://b:2".to_owned()];
-        drop_insecure(&mut endpoints, &mut to).expect("written");
+        drop_insecure_endpoints(&mut endpoints, &mut to).expect("written");
         assert_eq!(endpoints, ["https://a:1"]);
         assert_eq!(
             String::from_utf8(err).expect("text"),

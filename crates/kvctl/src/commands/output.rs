@@ -48,11 +48,11 @@ pub(crate) async fn folder_hint(client: &Client, key: &[u8]) -> String {
 }
 
 /// Returns a warning if the key or prefix of a permission or quota contains `*`, which is not a wildcard.
-pub(crate) fn star_warning(key: &[u8]) -> Option<String> {
+pub(crate) fn wildcard_warning(key: &[u8]) -> Option<String> {
     let before_star = &key[..key.iter().position(|byte| *byte == b'*')?];
     let remedy = match before_star {
-        // For a star in the middle, suggest no prefix: the text before the star would match more keys than
-        // the user intends.
+        // If `*` is in the middle, as in `/a/*/b`, do not suggest the prefix `/a/` instead: it would match
+        // more keys than the user intends.
         _ if key[before_star.len()..].iter().any(|byte| *byte != b'*') => {
             "there are no wildcards".to_owned()
         }
@@ -72,16 +72,16 @@ pub(crate) fn as_json(bytes: &[u8]) -> Value {
 
 /// Formats a key or value for one line of text. Control characters are escaped, and long input is truncated.
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
-    excerpt_of(bytes, VALUE_CHARACTERS_MAX)
+    excerpt_with_limit(bytes, VALUE_CHARACTERS_MAX)
 }
 
 /// Like [`excerpt`], but with a higher limit, so that similar keys remain distinguishable.
 pub(crate) fn key_text(key: &[u8]) -> String {
-    excerpt_of(key, KEY_CHARACTERS_MAX)
+    excerpt_with_limit(key, KEY_CHARACTERS_MAX)
 }
 
 /// Returns true if [`excerpt`] shows all of a value.
-pub(crate) fn is_short(bytes: &[u8]) -> bool {
+pub(crate) fn fits_in_excerpt(bytes: &[u8]) -> bool {
     prefix_byte_len(bytes, VALUE_CHARACTERS_MAX) == bytes.len()
 }
 
@@ -97,7 +97,7 @@ fn prefix_byte_len(bytes: &[u8], characters: usize) -> usize {
         .sum()
 }
 
-pub(crate) fn excerpt_of(bytes: &[u8], characters: usize) -> String {
+pub(crate) fn excerpt_with_limit(bytes: &[u8], characters: usize) -> String {
     let cut = &bytes[..prefix_byte_len(bytes, characters)];
     let mut line = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains(is_special) => text[..cut.len()].to_owned(),
@@ -110,7 +110,7 @@ pub(crate) fn excerpt_of(bytes: &[u8], characters: usize) -> String {
 }
 
 /// If `keys` is not empty, reports on standard error what happened to them, and lists the first few.
-pub(crate) fn notify_of_keys(
+pub(crate) fn print_key_summary(
     to: &mut Streams<'_>,
     keys: &[impl AsRef<[u8]>],
     what: &str,
@@ -118,15 +118,15 @@ pub(crate) fn notify_of_keys(
     if keys.is_empty() {
         return Ok(());
     }
-    notify(to, &name_keys(keys, what))
+    notify(to, &summarize_keys(keys, what))
 }
 
 /// Returns a summary such as `5 keys deleted: a, b, c, …`, where `what` is `deleted`.
-pub(crate) fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
-    const LISTED_KEYS: usize = 3;
+pub(crate) fn summarize_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
+    const LISTED_KEYS_MAX: usize = 3;
     let names: Vec<String> =
-        keys.iter().take(LISTED_KEYS).map(|key| key_text(key.as_ref())).collect();
-    let more = if keys.len() > LISTED_KEYS { ", …" } else { "" };
+        keys.iter().take(LISTED_KEYS_MAX).map(|key| key_text(key.as_ref())).collect();
+    let more = if keys.len() > LISTED_KEYS_MAX { ", …" } else { "" };
     let count = counted(keys.len() as u64, "key");
     format!("{count} {what}: {}{more}", names.join(", "))
 }

@@ -29,13 +29,13 @@ struct Members(Vec<(String, Child)>);
 
 impl Members {
     /// Lists each member's process ID, so that the user can stop or pause it.
-    fn processes(&self) -> String {
+    fn describe_pids(&self) -> String {
         let names = self.0.iter().map(|(name, child)| format!("{name} is process {}", child.id()));
         Vec::from_iter(names).join(", ")
     }
 
     /// Waits until a member exits. Returns a sentence about it, and the last line of its log.
-    async fn next_exit(&mut self, folder: &Path) -> Result<String, Failure> {
+    async fn wait_for_member_exit(&mut self, folder: &Path) -> Result<String, Failure> {
         loop {
             for index in 0..self.0.len() {
                 if let Some(status) = self.0[index].1.try_wait()? {
@@ -65,7 +65,7 @@ impl Members {
                 // then.
                 biased;
                 _ = signals.next() => return Ok(()),
-                exit = self.next_exit(folder) => notify(to, &exit?)?,
+                exit = self.wait_for_member_exit(folder) => notify(to, &exit?)?,
             }
         }
         notify(to, "All members have exited. Ctrl-C removes the logs and the data.")?;
@@ -118,7 +118,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     };
     tokio::select! {
         outcome = ready => outcome?,
-        exit = members.next_exit(folder.path()) => return Err(Failure::error(exit?)),
+        exit = members.wait_for_member_exit(folder.path()) => return Err(Failure::error(exit?)),
         _ = signals.next() => return Ok(()),
     }
     let count = counted(clients.len() as u64, "member");
@@ -128,7 +128,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
         let file = kvd_base::escape::shell_word(ca_file.as_os_str().as_encoded_bytes());
         writeln!(to.out, "export KVCTL_CACERT={file}")?;
     }
-    notify(to, &format!("\n{}.", members.processes()))?;
+    notify(to, &format!("\n{}.", members.describe_pids()))?;
     let page = format!("The web UI is at {}/ui/.", clients[0]);
     let end = "Ctrl-C stops the cluster and removes its data.";
     notify(to, &format!("{page} {end}"))?;

@@ -45,7 +45,7 @@ pub(crate) async fn ask_password(prompt: &str, to: &mut Streams<'_>) -> Result<S
 }
 
 /// Asks twice for a new password, which must not be empty.
-pub(crate) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
+pub(crate) async fn ask_new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
     let first =
         ask_password(&format!("Password of {name}: "), to).await.map_err(explain_prompt_failure)?;
     if first.is_empty() {
@@ -132,6 +132,6 @@ pub(crate) fn exact_args<const N: usize>(
 }
 
 /// Fails with the message `usage_error` if there are any arguments.
-pub(crate) fn no_args(words: &[std::ffi::OsString], usage_error: &str) -> Outcome {
+pub(crate) fn require_no_args(words: &[std::ffi::OsString], usage_error: &str) -> Outcome {
     exact_args::<0>(words, usage_error).map(drop)
 }

@@ -141,9 +141,9 @@ pub(crate) fn common_name(globals: &Globals) -> Option<String> {
     Certificate::read(&certificate).ok()?.common_name
 }
 
-/// How long refused connections are retried, unless the user set a time limit. It gives a server that was
-/// started just before the command time to listen.
-const REFUSED_RETRY_TIMEOUT: Duration = Duration::from_millis(750);
+/// How long kvctl retries after `connection refused`, unless the user set a time limit. This lets a server
+/// that has just been started open its port.
+const CONNECT_RETRY_TIMEOUT: Duration = Duration::from_millis(750);
 /// A timeout that is effectively infinite.
 const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
@@ -194,7 +194,7 @@ pub(crate) fn client(
         .request_timeout(globals.command_timeout)
         .keep_alive(globals.keepalive_time, globals.keepalive_timeout);
     if globals.given_command_timeout().is_none() {
-        builder = builder.refused_max(REFUSED_RETRY_TIMEOUT);
+        builder = builder.refused_max(CONNECT_RETRY_TIMEOUT);
     }
     if let Some(bytes) = size_limit_from_flag(globals.max_request_bytes) {
         builder = builder.send_bytes_max(bytes);
@@ -270,7 +270,7 @@ fn print_debug_settings(globals: &Globals, to: &mut Streams<'_>) -> Result<(), F
             "keepalive-timeout" => format_duration(globals.keepalive_timeout),
             "max-request-bytes" => globals.max_request_bytes.to_string(),
             "max-recv-bytes" => globals.max_recv_bytes.to_string(),
-            // Other flags may be secret, or have no value unless they are given.
+            // Print no other flags, because they may contain secrets or have no default value.
             _ => continue,
         };
         writeln!(to.err, "{}={value}", variable_for_flag("KVCTL_", name))?;

@@ -21,10 +21,10 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    fn header(&self, to: &mut Streams<'_>, header: Option<&ResponseHeader>) -> Outcome {
+    fn print_header(&self, to: &mut Streams<'_>, header: Option<&ResponseHeader>) -> Outcome {
         let header = header.copied().unwrap_or_default();
-        self.id(to, "ClusterID", header.cluster_id)?;
-        self.id(to, "MemberID", header.member_id)?;
+        self.print_id(to, "ClusterID", header.cluster_id)?;
+        self.print_id(to, "MemberID", header.member_id)?;
         if header.revision > 0 {
             writeln!(to.out, "\"Revision\" : {}", header.revision)?;
         }
@@ -32,7 +32,7 @@ impl Fields {
         Ok(())
     }
 
-    fn id(&self, to: &mut Streams<'_>, name: &str, id: u64) -> Outcome {
+    fn print_id(&self, to: &mut Streams<'_>, name: &str, id: u64) -> Outcome {
         if self.hex {
             writeln!(to.out, "\"{name}\" : {id:x}")?;
         } else {
@@ -41,7 +41,7 @@ impl Fields {
         Ok(())
     }
 
-    fn lease(&self, to: &mut Streams<'_>, id: i64) -> Outcome {
+    fn print_lease_id(&self, to: &mut Streams<'_>, id: i64) -> Outcome {
         if self.hex {
             writeln!(to.out, "\"ID\" : {id:016x}")?;
         } else {
@@ -50,7 +50,7 @@ impl Fields {
         Ok(())
     }
 
-    fn pair(&self, to: &mut Streams<'_>, prefix: &str, kv: &KeyValue) -> Outcome {
+    fn print_key_value(&self, to: &mut Streams<'_>, prefix: &str, kv: &KeyValue) -> Outcome {
         writeln!(to.out, "\"{prefix}Key\" : {}", quote(&kv.key))?;
         writeln!(to.out, "\"{prefix}CreateRevision\" : {}", kv.create_revision)?;
         writeln!(to.out, "\"{prefix}ModRevision\" : {}", kv.mod_revision)?;
@@ -64,9 +64,9 @@ impl Fields {
         Ok(())
     }
 
-    fn status(&self, to: &mut Streams<'_>, endpoint: &EndpointStatus) -> Outcome {
+    fn print_status(&self, to: &mut Streams<'_>, endpoint: &EndpointStatus) -> Outcome {
         let status = &endpoint.status;
-        self.header(to, status.header.as_ref())?;
+        self.print_header(to, status.header.as_ref())?;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         for (name, value) in [
             ("Version", quote(status.version.as_bytes())),
@@ -96,26 +96,26 @@ impl Printer for Fields {
     }
 
     fn put(&self, to: &mut Streams<'_>, response: &PutResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
-        response.prev_kv.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
+        self.print_header(to, response.header.as_ref())?;
+        response.prev_kv.iter().try_for_each(|kv| self.print_key_value(to, "Prev", kv))
     }
 
     fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
-        decode(response)?.iter().try_for_each(|kv| self.pair(to, "", kv))?;
+        self.print_header(to, response.header.as_ref())?;
+        decode(response)?.iter().try_for_each(|kv| self.print_key_value(to, "", kv))?;
         writeln!(to.out, "\"More\" : {}", response.more)?;
         writeln!(to.out, "\"Count\" : {}", response.count)?;
         Ok(())
     }
 
     fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         writeln!(to.out, "\"Deleted\" : {}", response.deleted)?;
-        response.prev_kvs.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
+        response.prev_kvs.iter().try_for_each(|kv| self.print_key_value(to, "Prev", kv))
     }
 
     fn txn(&self, to: &mut Streams<'_>, response: &TxnResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         writeln!(to.out, "\"Succeeded\" : {}", response.succeeded)?;
         for op in &response.responses {
             match &op.response {
@@ -132,19 +132,19 @@ impl Printer for Fields {
     }
 
     fn watch(&self, to: &mut Streams<'_>, response: &WatchOutput) -> Outcome {
-        self.header(to, Some(&response.header))?;
+        self.print_header(to, Some(&response.header))?;
         for event in &response.events {
             writeln!(to.out, "\"Type\" : {}", event.r#type().as_str_name())?;
-            event.prev_kv.iter().try_for_each(|kv| self.pair(to, "Prev", kv))?;
-            self.pair(to, "", &event.kv.clone().unwrap_or_default())?;
+            event.prev_kv.iter().try_for_each(|kv| self.print_key_value(to, "Prev", kv))?;
+            self.print_key_value(to, "", &event.kv.clone().unwrap_or_default())?;
         }
         Ok(())
     }
 
     fn alarm(&self, to: &mut Streams<'_>, response: &AlarmResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         for alarm in &response.alarms {
-            self.id(to, "MemberID", alarm.member_id)?;
+            self.print_id(to, "MemberID", alarm.member_id)?;
             writeln!(to.out, "\"AlarmType\" : {}", alarm_name(alarm.alarm))?;
             writeln!(to.out)?;
         }
@@ -152,8 +152,8 @@ impl Printer for Fields {
     }
 
     fn lease_grant(&self, to: &mut Streams<'_>, response: &LeaseGrantResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
-        self.lease(to, response.id)?;
+        self.print_header(to, response.header.as_ref())?;
+        self.print_lease_id(to, response.id)?;
         writeln!(to.out, "\"TTL\" : {}", response.ttl)?;
         Ok(())
     }
@@ -164,12 +164,12 @@ impl Printer for Fields {
         _: i64,
         response: &LeaseRevokeResponse,
     ) -> Outcome {
-        self.header(to, response.header.as_ref())
+        self.print_header(to, response.header.as_ref())
     }
 
     fn lease_keep_alive(&self, to: &mut Streams<'_>, response: &LeaseKeepAliveResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
-        self.lease(to, response.id)?;
+        self.print_header(to, response.header.as_ref())?;
+        self.print_lease_id(to, response.id)?;
         writeln!(to.out, "\"TTL\" : {}", response.ttl)?;
         Ok(())
     }
@@ -180,8 +180,8 @@ impl Printer for Fields {
         response: &LeaseTimeToLiveResponse,
         _: bool,
     ) -> Outcome {
-        self.header(to, response.header.as_ref())?;
-        self.lease(to, response.id)?;
+        self.print_header(to, response.header.as_ref())?;
+        self.print_lease_id(to, response.id)?;
         writeln!(to.out, "\"TTL\" : {}", response.ttl)?;
         writeln!(to.out, "\"GrantedTTL\" : {}", response.granted_ttl)?;
         for key in &response.keys {
@@ -191,24 +191,24 @@ impl Printer for Fields {
     }
 
     fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         for lease in &response.leases {
-            self.lease(to, lease.id)?;
+            self.print_lease_id(to, lease.id)?;
         }
         Ok(())
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
+    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         if !done.has_fields {
-            return self.refuse();
+            return self.unsupported_format();
         }
-        self.header(to, done.header.as_ref())
+        self.print_header(to, done.header.as_ref())
     }
 
     fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         for member in &response.members {
-            self.id(to, "ID", member.id)?;
+            self.print_id(to, "ID", member.id)?;
             writeln!(to.out, "\"Name\" : {}", quote(member.name.as_bytes()))?;
             for url in &member.peer_ur_ls {
                 writeln!(to.out, "\"PeerURL\" : {}", quote(url.as_bytes()))?;
@@ -223,7 +223,7 @@ impl Printer for Fields {
     }
 
     fn role_get(&self, to: &mut Streams<'_>, _: &str, response: &AuthRoleGetResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         for permission in &response.perm {
             let kind = permission.perm_type().as_str_name();
             // The two spaces after the colon are deliberate: they match etcdctl's output.
@@ -235,7 +235,7 @@ impl Printer for Fields {
     }
 
     fn role_list(&self, to: &mut Streams<'_>, response: &AuthRoleListResponse) -> Outcome {
-        self.header(to, response.header.as_ref())?;
+        self.print_header(to, response.header.as_ref())?;
         let roles: String =
             response.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
         writeln!(to.out, "\"Roles\" :{roles}")?;
@@ -254,7 +254,7 @@ impl Printer for Fields {
     }
 
     fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
-        endpoints.iter().try_for_each(|endpoint| self.status(to, endpoint))
+        endpoints.iter().try_for_each(|endpoint| self.print_status(to, endpoint))
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
@@ -268,7 +268,7 @@ impl Printer for Fields {
 
     fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {
         for endpoint in endpoints {
-            self.header(to, endpoint.hash.header.as_ref())?;
+            self.print_header(to, endpoint.hash.header.as_ref())?;
             writeln!(to.out, "\"Endpoint\" : {}", quote(endpoint.endpoint.as_bytes()))?;
             writeln!(to.out, "\"Hash\" : {}", endpoint.hash.hash)?;
             writeln!(to.out, "\"HashRevision\" : {}", endpoint.hash.hash_revision)?;

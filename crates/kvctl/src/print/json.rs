@@ -24,8 +24,9 @@ pub(super) struct Json {
 }
 
 impl Json {
-    /// Formats the response of a member command, the only kind with hexadecimal IDs.
-    fn members(
+    /// Formats the response of a `member` command as JSON. Only these responses print IDs in hexadecimal with
+    /// `--hex`.
+    fn format_members(
         &self,
         response_header: Option<&ResponseHeader>,
         added: Option<String>,
@@ -34,7 +35,7 @@ impl Json {
         let members = members.iter().map(|one| format_member(one, self.hex));
         let text = Object::new();
         if self.hex {
-            text.raw("header", &response_header.map_or("null".to_owned(), header_hex))
+            text.raw("header", &response_header.map_or("null".to_owned(), format_hex_header))
                 .optional("member", added)
                 .raw("members", &array(members))
         } else {
@@ -91,7 +92,7 @@ impl Printer for Json {
     }
 
     fn lease_grant(&self, to: &mut Streams<'_>, response: &LeaseGrantResponse) -> Outcome {
-        let text = embedded_header(response.header.as_ref())
+        let text = object_with_header(response.header.as_ref())
             .raw("ID", &response.id.to_string())
             .raw("TTL", &response.ttl.to_string())
             .raw("Error", &string(&response.error));
@@ -109,7 +110,7 @@ impl Printer for Json {
     }
 
     fn lease_keep_alive(&self, to: &mut Streams<'_>, response: &LeaseKeepAliveResponse) -> Outcome {
-        let text = embedded_header(response.header.as_ref())
+        let text = object_with_header(response.header.as_ref())
             .raw("ID", &response.id.to_string())
             .raw("TTL", &response.ttl.to_string());
         print_line(to, &text.finish())
@@ -126,7 +127,7 @@ impl Printer for Json {
         } else {
             array(response.keys.iter().map(|key| base64(key)))
         };
-        let text = embedded_header(response.header.as_ref())
+        let text = object_with_header(response.header.as_ref())
             .raw("id", &response.id.to_string())
             .raw("ttl", &response.ttl.to_string())
             .raw("granted-ttl", &response.granted_ttl.to_string())
@@ -139,11 +140,11 @@ impl Printer for Json {
             .leases
             .iter()
             .map(|lease| Object::new().raw("id", &lease.id.to_string()).finish());
-        let text = embedded_header(response.header.as_ref()).raw("leases", &array(leases));
+        let text = object_with_header(response.header.as_ref()).raw("leases", &array(leases));
         print_line(to, &text.finish())
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
+    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         let text = Object::new()
             .optional("header", format_header(done.header.as_ref()))
             .string("version", &done.version);
@@ -152,7 +153,7 @@ impl Printer for Json {
 
     fn member_add(&self, to: &mut Streams<'_>, response: &MemberAddResponse) -> Outcome {
         let added = response.member.as_ref().map(|one| format_member(one, self.hex));
-        let text = self.members(response.header.as_ref(), added, &response.members);
+        let text = self.format_members(response.header.as_ref(), added, &response.members);
         print_line(to, &text)
     }
 
@@ -166,7 +167,7 @@ impl Printer for Json {
     }
 
     fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
-        let text = self.members(response.header.as_ref(), None, &response.members);
+        let text = self.format_members(response.header.as_ref(), None, &response.members);
         print_line(to, &text)
     }
 
@@ -291,7 +292,7 @@ fn format_header(header: Option<&ResponseHeader>) -> Option<String> {
 }
 
 /// Starts a JSON object with the header's fields at its top level, as Go encodes an embedded struct.
-fn embedded_header(header: Option<&ResponseHeader>) -> Object {
+fn object_with_header(header: Option<&ResponseHeader>) -> Object {
     let header = header.copied().unwrap_or_default();
     Object::new()
         .uint("cluster_id", header.cluster_id)
@@ -300,7 +301,7 @@ fn embedded_header(header: Option<&ResponseHeader>) -> Object {
         .uint("raft_term", header.raft_term)
 }
 
-fn header_hex(header: &ResponseHeader) -> String {
+fn format_hex_header(header: &ResponseHeader) -> String {
     Object::new()
         .raw("cluster_id", &format!("\"{:x}\"", header.cluster_id))
         .raw("member_id", &format!("\"{:x}\"", header.member_id))

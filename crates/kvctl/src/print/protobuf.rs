@@ -92,7 +92,7 @@ impl Printer for Protobuf {
         print_header(to, response.header)
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
+    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         // Encode every confirmation as a `DowngradeResponse`, which gives the same bytes as the original
         // response: the header is always field 1, and an empty version is omitted.
         let message = DowngradeResponse { header: done.header, version: done.version.clone() };

@@ -26,14 +26,14 @@ impl Simple {
         Simple { hex, values_only: false }
     }
 
-    fn pair(&self, to: &mut Streams<'_>, kv: &KeyValue) -> Outcome {
+    fn print_key_value(&self, to: &mut Streams<'_>, kv: &KeyValue) -> Outcome {
         if !self.values_only {
-            self.line(to, &kv.key)?;
+            self.print_line(to, &kv.key)?;
         }
-        self.line(to, &kv.value)
+        self.print_line(to, &kv.value)
     }
 
-    fn line(&self, to: &mut Streams<'_>, bytes: &[u8]) -> Outcome {
+    fn print_line(&self, to: &mut Streams<'_>, bytes: &[u8]) -> Outcome {
         if self.hex {
             for byte in bytes {
                 write!(to.out, "\\x{byte:02x}")?;
@@ -97,16 +97,16 @@ impl Printer for Simple {
 
     fn put(&self, to: &mut Streams<'_>, response: &PutResponse) -> Outcome {
         writeln!(to.out, "OK")?;
-        response.prev_kv.iter().try_for_each(|kv| self.pair(to, kv))
+        response.prev_kv.iter().try_for_each(|kv| self.print_key_value(to, kv))
     }
 
     fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
-        decode(response)?.iter().try_for_each(|kv| self.pair(to, kv))
+        decode(response)?.iter().try_for_each(|kv| self.print_key_value(to, kv))
     }
 
     fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
         writeln!(to.out, "{}", response.deleted)?;
-        response.prev_kvs.iter().try_for_each(|kv| self.pair(to, kv))
+        response.prev_kvs.iter().try_for_each(|kv| self.print_key_value(to, kv))
     }
 
     fn txn(&self, to: &mut Streams<'_>, response: &TxnResponse) -> Outcome {
@@ -126,8 +126,8 @@ impl Printer for Simple {
     fn watch(&self, to: &mut Streams<'_>, response: &WatchOutput) -> Outcome {
         for event in &response.events {
             writeln!(to.out, "{}", event.r#type().as_str_name())?;
-            event.prev_kv.iter().try_for_each(|kv| self.pair(to, kv))?;
-            self.pair(to, &event.kv.clone().unwrap_or_default())?;
+            event.prev_kv.iter().try_for_each(|kv| self.print_key_value(to, kv))?;
+            self.print_key_value(to, &event.kv.clone().unwrap_or_default())?;
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn done(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
+    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
         writeln!(to.out, "{}", done.line)?;
         Ok(())
     }

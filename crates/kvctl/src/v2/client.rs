@@ -50,7 +50,7 @@ impl Error {
         Error::One(RequestError::other(text))
     }
 
-    fn is_connection(&self) -> bool {
+    fn is_connection_error(&self) -> bool {
         match self {
             Error::One(error) => error.is_connection,
             Error::All(errors) => errors.iter().all(|error| error.is_connection),
@@ -100,7 +100,7 @@ impl Client {
     ///
     /// Fails if the domain has no endpoints, only one of the certificate and its key is given, or the
     /// password is missing.
-    pub(super) async fn without_sync(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
+    pub(super) async fn without_member_sync(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
         let mut endpoints = discover_endpoints(words, to).await?;
         if endpoints.is_empty() {
             endpoints = endpoints_from_flags(words);
@@ -108,7 +108,7 @@ impl Client {
         endpoints.shuffle(&mut rand::rng());
         let credentials = Credentials {
             tls: tls_from_flags(words)?,
-            authorization: authorization(words, to).await?,
+            authorization: authorization_header(words, to).await?,
         };
         let client = Client {
             endpoints,
@@ -134,7 +134,7 @@ impl Client {
     ///
     /// Fails if no endpoint can be reached, or the members publish none.
     pub(super) async fn new(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
-        let mut client = Client::without_sync(words, to).await?;
+        let mut client = Client::without_member_sync(words, to).await?;
         if !words.is_set("no-sync") {
             if client.debug {
                 let endpoints = client.endpoints.join(",");
@@ -159,7 +159,7 @@ impl Client {
                     client.endpoints = urls;
                     client.pinned = 0;
                 }
-                Err(error) if error.is_connection() => {
+                Err(error) if error.is_connection_error() => {
                     return Err(error.into_failure(BAD_CONNECTION));
                 }
                 // As in etcdctl, ignore other errors from listing the members, and keep the given endpoints.
@@ -195,7 +195,7 @@ impl Client {
             let position = (self.pinned + attempt) % self.endpoints.len();
             let endpoint = self.endpoints[position].clone();
             if self.debug {
-                // A message that cannot be printed does not stop the command.
+                // Ignore a write error, because failing to print debug output should not fail the command.
                 let _ = writeln!(to.err, "cURL Command: {}", curl_command(&endpoint, request));
             }
             let sent = exchange::send(&endpoint, request, &self.credentials, self.limit);
@@ -290,7 +290,7 @@ fn tls_from_flags(words: &CommandLine) -> Outcome<TlsOptions> {
 }
 
 /// Reads `--username` and asks for a missing password.
-async fn authorization(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Option<String>> {
+async fn authorization_header(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Option<String>> {
     let user = match words.text("username") {
         "" => return Ok(None),
         user if user.contains(':') => user.to_owned(),

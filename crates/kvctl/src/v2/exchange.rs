@@ -34,7 +34,7 @@ pub(super) struct HttpResponse {
     pub(super) body: Bytes,
 }
 
-/// A request that can go to any endpoint.
+/// An HTTP request without a host, so that it can be sent to each endpoint in turn.
 #[derive(Clone, Debug)]
 pub(super) struct HttpRequest {
     pub(super) method: Method,
@@ -115,7 +115,7 @@ async fn exchange(
     let server =
         Endpoint::parse(endpoint).map_err(|error| RequestError::other(error.to_string()))?;
     let stream = connect_http1(&server, &credentials.tls).await.map_err(|error| {
-        RequestError::connection(if is_unknown_name(&error) {
+        RequestError::connection(if is_unknown_host(&error) {
             format!("dial tcp: lookup {}: no such host", uri.host().unwrap_or_default())
         } else {
             format!("dial tcp {address}: connect: {}", go_error_text(&error))
@@ -142,7 +142,7 @@ async fn exchange(
 }
 
 /// Reports whether the host name is unknown. The system resolver indicates that only in its message.
-fn is_unknown_name(error: &std::io::Error) -> bool {
+fn is_unknown_host(error: &std::io::Error) -> bool {
     error.to_string().starts_with("failed to lookup address information")
 }
 

@@ -26,7 +26,7 @@ enum HealthResponse {
 
 /// Runs `cluster-health`, which exits with code 5 unless all members are healthy.
 pub(super) async fn cluster_health(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let mut client = Client::without_sync(words, to).await?;
+    let mut client = Client::without_member_sync(words, to).await?;
     let members = match client.members(to).await {
         Ok(members) => members,
         Err(error) => {

@@ -1,4 +1,4 @@
-//! Help of API 2 in etcdctl's layout.
+//! Builds the help texts of the v2 API commands, in etcdctl's layout.
 
 use kvd_api::ETCD_VERSION;
 

@@ -11,7 +11,7 @@ use crate::print::Streams;
 
 /// Builds the URL path and query for a key. It adds a leading slash, collapses repeated slashes and keeps a
 /// trailing one.
-pub(super) fn request_target(key: &str, query: Vec<(&str, String)>) -> String {
+pub(super) fn path_and_query(key: &str, query: Vec<(&str, String)>) -> String {
     let mut elements: Vec<&str> = Vec::new();
     for element in key.split('/') {
         match element {
@@ -60,7 +60,7 @@ async fn read(
         ("sorted", words.is_set("sort").to_string()),
         ("quorum", words.is_set("quorum").to_string()),
     ];
-    send(words, HttpRequest::new(Method::GET, request_target(key, query)), false, to).await
+    send(words, HttpRequest::new(Method::GET, path_and_query(key, query)), false, to).await
 }
 
 /// Runs `get KEY`, which prints a key's value and fails for a directory.
@@ -104,7 +104,7 @@ async fn put(
     once: bool,
     to: &mut Streams<'_>,
 ) -> Outcome<Reply> {
-    let mut request = HttpRequest::new(Method::PUT, request_target(key, query));
+    let mut request = HttpRequest::new(Method::PUT, path_and_query(key, query));
     request.body = Some(form_body(words, value));
     send(words, request, once, to).await
 }
@@ -122,7 +122,7 @@ fn form_body(words: &CommandLine, value: Option<String>) -> (&'static str, Strin
 
 /// Returns the `prevValue` and `prevIndex` query parameters for a conditional write. `value` and `index` are
 /// the names of the flags to read them from.
-fn swap_conditions<'a>(words: &CommandLine, value: &str, index: &str) -> Vec<(&'a str, String)> {
+fn compare_and_swap_params<'a>(words: &CommandLine, value: &str, index: &str) -> Vec<(&'a str, String)> {
     let mut query = Vec::new();
     if !words.text(value).is_empty() {
         query.push(("prevValue", words.text(value).to_owned()));
@@ -138,7 +138,7 @@ fn swap_conditions<'a>(words: &CommandLine, value: &str, index: &str) -> Vec<(&'
 pub(super) async fn set(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
     let value = words.value()?;
-    let query = swap_conditions(words, "swap-with-value", "swap-with-index");
+    let query = compare_and_swap_params(words, "swap-with-value", "swap-with-index");
     let reply = put(words, key, query, Some(value), false, to).await?;
     print::print_reply(words, &reply, to)
 }
@@ -148,7 +148,7 @@ pub(super) async fn mk(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
     let value = words.value()?;
     let reply = if words.is_set("in-order") {
-        let mut request = HttpRequest::new(Method::POST, request_target(key, Vec::new()));
+        let mut request = HttpRequest::new(Method::POST, path_and_query(key, Vec::new()));
         request.body = Some(form_body(words, Some(value)));
         // Never retry this POST, because a retry could create a second key. etcdctl does retry it.
         send(words, request, true, to).await?
@@ -189,14 +189,14 @@ pub(super) async fn set_directory(
 /// Runs `rm KEY` or `rmdir KEY`, which delete a key or a directory.
 pub(super) async fn rm(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     let key = words.key()?;
-    let mut query = swap_conditions(words, "with-value", "with-index");
+    let mut query = compare_and_swap_params(words, "with-value", "with-index");
     if words.is_set("dir") || words.command == "rmdir" {
         query.push(("dir", "true".to_owned()));
     }
     if words.is_set("recursive") {
         query.push(("recursive", "true".to_owned()));
     }
-    let request = HttpRequest::new(Method::DELETE, request_target(key, query));
+    let request = HttpRequest::new(Method::DELETE, path_and_query(key, query));
     let reply = send(words, request, true, to).await?;
     if reply.node.dir && words.output() == "simple" {
         return Ok(());
@@ -218,7 +218,7 @@ mod tests {
             ("/a b", "/v2/keys/a%20b"),
             ("/a/../b", "/v2/keys/b"),
         ] {
-            assert_eq!(request_target(key, Vec::new()), want, "{key}");
+            assert_eq!(path_and_query(key, Vec::new()), want, "{key}");
         }
     }
 }

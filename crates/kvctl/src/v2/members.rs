@@ -18,7 +18,7 @@ struct ErrorResponse {
 }
 
 /// Converts an error to a failure without the prefix `Error:`, as etcdctl's member commands print it.
-fn plain_failure(error: Error) -> Failure {
+fn unprefixed_failure(error: Error) -> Failure {
     Failure::new(BAD_ARGS, format!("{}\n", error.text()))
 }
 
@@ -32,7 +32,7 @@ pub(super) async fn list(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
         return Err(failure("No arguments accepted"));
     }
     let mut client = Client::new(words, to).await?;
-    let members = client.members(to).await.map_err(plain_failure)?;
+    let members = client.members(to).await.map_err(unprefixed_failure)?;
     let leader = fetch_leader(&mut client, to).await.map_err(|error| {
         Failure::new(BAD_ARGS, format!("Failed to get leader:  {}\n", error.text()))
     })?;
@@ -69,8 +69,8 @@ pub(super) async fn add(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
     check_url(url)?;
     let mut request = HttpRequest::new(Method::POST, "/v2/members");
     request.body = Some(("application/json", peer_urls_json([url.as_str()])));
-    let response = client.send(&request, false, to).await.map_err(plain_failure)?;
-    expect_status(&response, &[201, 409]).map_err(plain_failure)?;
+    let response = client.send(&request, false, to).await.map_err(unprefixed_failure)?;
+    expect_status(&response, &[201, 409]).map_err(unprefixed_failure)?;
     if response.status.as_u16() != 201 {
         return Err(refusal_failure(&response.body));
     }
@@ -78,7 +78,7 @@ pub(super) async fn add(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
         serde_json::from_slice(&response.body).map_err(|error| failure(error.to_string()))?;
     writeln!(to.out, "Added member named {name} with ID {} to cluster", added.id)?;
     let mut initial = Vec::new();
-    for member in client.members(to).await.map_err(plain_failure)? {
+    for member in client.members(to).await.map_err(unprefixed_failure)? {
         let member_name = if member.id == added.id { name } else { &member.name };
         for url in &member.peer_urls {
             initial.push(format!("{member_name}={url}"));
@@ -142,8 +142,8 @@ pub(super) async fn update(words: &CommandLine, to: &mut Streams<'_>) -> Outcome
     }
     let mut request = HttpRequest::new(Method::PUT, format!("/v2/members/{}", encode_key_path(id)));
     request.body = Some(("application/json", peer_urls_json(peer_urls.split(','))));
-    let response = client.send(&request, false, to).await.map_err(plain_failure)?;
-    expect_status(&response, &[204, 404, 409]).map_err(plain_failure)?;
+    let response = client.send(&request, false, to).await.map_err(unprefixed_failure)?;
+    expect_status(&response, &[204, 404, 409]).map_err(unprefixed_failure)?;
     if response.status.as_u16() != 204 {
         return Err(refusal_failure(&response.body));
     }

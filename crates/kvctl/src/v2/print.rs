@@ -1,4 +1,4 @@
-//! Reads and prints answers of `/v2/keys`.
+//! Parses and prints the responses of `/v2/keys`.
 
 use serde::Deserialize;
 

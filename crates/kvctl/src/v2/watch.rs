@@ -9,7 +9,7 @@ use super::args::CommandLine;
 use super::client::Client;
 use super::exchange::HttpRequest;
 use super::failure::{BAD_ARGS, Failure, Outcome, SERVER_ERROR};
-use super::keys::request_target;
+use super::keys::path_and_query;
 use super::print::{self, Reply};
 use crate::print::Streams;
 
@@ -40,7 +40,7 @@ impl<'a> Watcher<'a> {
                 ("waitIndex", self.index.to_string()),
                 ("recursive", self.recursive.to_string()),
             ];
-            let mut request = HttpRequest::new(Method::GET, request_target(self.key, query));
+            let mut request = HttpRequest::new(Method::GET, path_and_query(self.key, query));
             request.is_long_poll = true;
             let response = self.client.send(&request, false, to).await;
             let reply = response
@@ -73,7 +73,7 @@ pub(super) async fn watch(words: &CommandLine, to: &mut Streams<'_>) -> Outcome 
             }
         }
     };
-    until_interrupted(run).await
+    run_until_interrupted(run).await
 }
 
 /// Runs `exec-watch KEY -- COMMAND [ARGS...]`, which starts the command for every change.
@@ -103,7 +103,7 @@ pub(super) async fn exec_watch(words: &CommandLine, to: &mut Streams<'_>) -> Out
                 .stdin(Stdio::null())
                 .spawn();
             match child {
-                // The thread waits for the command, so that it does not become a zombie.
+                // Wait for the child process on a background thread, so that it does not become a zombie.
                 Ok(mut child) => drop(tasks::spawn_blocking(move || child.wait())),
                 Err(error) => {
                     let text = format!("exec: {program:?}: {error}\n");
@@ -112,11 +112,11 @@ pub(super) async fn exec_watch(words: &CommandLine, to: &mut Streams<'_>) -> Out
             }
         }
     };
-    until_interrupted(run).await
+    run_until_interrupted(run).await
 }
 
 /// Runs until `run` finishes or the user interrupts it, which counts as success.
-async fn until_interrupted(run: impl Future<Output = Outcome>) -> Outcome {
+async fn run_until_interrupted(run: impl Future<Output = Outcome>) -> Outcome {
     tokio::select! {
         outcome = run => outcome,
         _ = tokio::signal::ctrl_c() => Ok(()),

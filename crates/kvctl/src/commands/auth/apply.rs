@@ -12,7 +12,7 @@ use kvd_base::amounts::counted;
 use kvd_client::{Client, Code, RateLimit};
 use serde_json::json;
 
-use super::current::{CurrentAuthState, can_log_in, fetch_permissions, password_without_effect};
+use super::current::{CurrentAuthState, can_log_in, fetch_permissions, ignored_password_failure};
 use super::file;
 use super::model::Change;
 use super::plan::{Plan, Planner};
@@ -143,8 +143,8 @@ async fn apply_change(
     Ok(None)
 }
 
-/// Sets a rate limit, and reverts it if it blocks the caller. That must be tested with a request, because
-/// only the member knows the caller's address.
+/// Sets a rate limit, and reverts it if it locks out this kvctl. Only the server knows which address it sees
+/// for kvctl, so a test request is the only way to find out.
 async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLimit>) -> Outcome {
     client.rate_limit_set(limit.clone()).await?;
     // Test with two requests whether the new limit blocks us. A bytes-per-second limit may admit the first
@@ -172,7 +172,7 @@ async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLim
 async fn verify_passwords(client: &Client, planner: &Planner<'_>, changes: &[Change]) -> Outcome {
     for change in changes {
         if let Change::SetPassword(user, password) = change
-            && !planner.will_be_blocked(user)
+            && !planner.will_have_zero_limit(user)
             && !can_log_in(client, user, password.expose()).await.map_err(|error| {
                 Failure::with_context(
                     &format!("cannot test the new password of user {user:?}"),
@@ -180,7 +180,7 @@ async fn verify_passwords(client: &Client, planner: &Planner<'_>, changes: &[Cha
                 )
             })?
         {
-            return Err(password_without_effect(user));
+            return Err(ignored_password_failure(user));
         }
     }
     Ok(())

@@ -32,7 +32,7 @@ impl CurrentAuthState {
         desired: &DesiredAuthState,
     ) -> Result<CurrentAuthState, Failure> {
         let mut current = CurrentAuthState {
-            is_enabled: is_enabled(client).await?,
+            is_enabled: is_auth_enabled(client).await?,
             ..CurrentAuthState::default()
         };
         for user in client.user_list().await?.users {
@@ -65,7 +65,7 @@ impl CurrentAuthState {
     }
 }
 
-async fn is_enabled(client: &Client) -> Result<bool, Error> {
+async fn is_auth_enabled(client: &Client) -> Result<bool, Error> {
     match client.auth_status().await {
         // etcd 3.4 has no AuthStatus RPC, so try to log in: the error shows whether authentication is on.
         Err(error) if error.code() == Some(Code::Unimplemented) => match can_log_in(client, "", "")
@@ -78,7 +78,8 @@ async fn is_enabled(client: &Client) -> Result<bool, Error> {
     }
 }
 
-/// Returns a role's permissions. etcd may list a range twice, and then allows what either entry allows.
+/// Returns a role's permissions. If etcd lists a key range twice, the two entries are merged, because etcd
+/// grants the access of both.
 pub(super) async fn fetch_permissions(client: &Client, role: &str) -> Result<Permissions, Error> {
     let mut permissions = Permissions::new();
     for permission in client.role_get(role).await?.perm {
@@ -97,7 +98,7 @@ pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> R
     match client.with_token(None).authenticate(user, password).await {
         Ok(_) => Ok(true),
         Err(error) if error.wire() == Some(WireError::AuthFailed) => Ok(false),
-        // For a user who was created without a password, etcd returns an error that only its text identifies.
+        // etcd has no distinct error code for a login as a user without a password, so match the message.
         Err(Error::Etcd { message, .. }) if message.starts_with("auth: authentication failed") => {
             Ok(false)
         }
@@ -107,7 +108,7 @@ pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> R
 
 /// Returns true if an endpoint confirms that it authenticates clients by their certificate's common name.
 /// etcd does not report this.
-pub(super) async fn has_certificate_login(client: &Client) -> bool {
+pub(super) async fn supports_certificate_login(client: &Client) -> bool {
     for endpoint in client.endpoints() {
         if let Ok(metrics) = client.metrics(endpoint).await.map(Metrics)
             && metrics.sums_by_label("kvd_setting_enabled", "setting").get("certificate_login")
@@ -120,7 +121,7 @@ pub(super) async fn has_certificate_login(client: &Client) -> bool {
 }
 
 /// Returns the failure for a user who cannot log in with a password that was just set.
-pub(super) fn password_without_effect(user: &str) -> Failure {
+pub(super) fn ignored_password_failure(user: &str) -> Failure {
     Failure::error(format!("the new password had no effect: user {user:?} cannot log in with it")).with_details(
         "A user who was created with --no-password can log in only with a certificate. To give such a user \
          a password, delete the user and add it again.\n",

@@ -60,7 +60,7 @@ async fn read_grants(client: &Client, user: &str) -> Result<Option<Grants>, Erro
     for role in roles {
         match client.role_get(&role).await {
             Ok(response) => permissions.extend(response.perm),
-            // The role was revoked or deleted a moment ago.
+            // Skip a role that was revoked or deleted after the user's roles were listed.
             Err(error) if error.wire() == Some(WireError::PermissionDenied) => {}
             Err(error) => return Err(error),
         }

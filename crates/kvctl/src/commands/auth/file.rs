@@ -16,7 +16,7 @@ use kvd_client::{PermissionType, Quota, RateLimit};
 use serde::{Deserialize, Deserializer};
 
 use super::model::{Permissions, ROOT, limit_key};
-use crate::commands::output::star_warning;
+use crate::commands::output::wildcard_warning;
 use crate::failure::Failure;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -44,10 +44,10 @@ impl DesiredAuthState {
             }
         }
         for (role, permissions) in self.roles.iter().flatten() {
-            let stars = permissions.keys().filter_map(|range| star_warning(&range.key));
+            let stars = permissions.keys().filter_map(|range| wildcard_warning(&range.key));
             warnings.extend(stars.map(|warning| format!("role {role:?}: {warning}")));
         }
-        let stars = self.quotas.iter().flatten().filter_map(|(prefix, _)| star_warning(prefix));
+        let stars = self.quotas.iter().flatten().filter_map(|(prefix, _)| wildcard_warning(prefix));
         warnings.extend(stars.map(|warning| format!("quota: {warning}")));
         warnings
     }

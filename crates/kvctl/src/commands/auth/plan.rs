@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use kvd_client::{Client, PermissionType};
 
-use super::current::{CurrentAuthState, can_log_in, has_certificate_login, is_passwordless};
+use super::current::{CurrentAuthState, can_log_in, supports_certificate_login, is_passwordless};
 use super::file::DesiredAuthState;
 use super::model::{Change, ROOT};
 use crate::commands::limits::limit::blocks_all_requests;
@@ -44,7 +44,7 @@ impl Planner<'_> {
         self.plan_passwords(client, &mut plan).await?;
         match (self.desired.enabled, self.current.is_enabled) {
             (Some(true), false) => {
-                self.check_administrator(client).await?;
+                self.check_admin_can_log_in(client).await?;
                 plan.changes.push(Change::Enable);
             }
             (Some(false), true) => {
@@ -60,12 +60,12 @@ impl Planner<'_> {
         Ok(plan)
     }
 
-    fn is_caller(&self, user: &str) -> bool {
+    fn is_current_user(&self, user: &str) -> bool {
         self.login.or(self.common_name) == Some(user)
     }
 
-    /// Returns true if `--prune` deletes the user, role, quota or limit `key`. That is the case if the file
-    /// has the section `listed`, but `key` is not in it.
+    /// Returns true if `--prune` deletes the user, role, quota or limit named `key`. `listed` is the file's
+    /// section for that kind: `key` is deleted if the section exists and omits it.
     fn is_pruned<K: Ord, V>(&self, listed: &Option<BTreeMap<K, V>>, key: &K) -> bool {
         self.prunes && listed.as_ref().is_some_and(|listed| !listed.contains_key(key))
     }
@@ -105,7 +105,7 @@ impl Planner<'_> {
             )));
         }
         for ((user, _), limit) in self.desired.limits.iter().flatten() {
-            if blocks_all_requests(limit) && (user == ROOT || self.is_caller(user)) {
+            if blocks_all_requests(limit) && (user == ROOT || self.is_current_user(user)) {
                 return Err(Failure::invalid_input(format!(
                     "a rate of 0 would lock out the administrator {user:?}: remove it from the file's limits"
                 )));
@@ -116,11 +116,11 @@ impl Planner<'_> {
 
     /// Fails if turning authentication on could lock the caller out, because no administrator would have a
     /// usable password or certificate.
-    async fn check_administrator(&self, client: &Client) -> Outcome {
+    async fn check_admin_can_log_in(&self, client: &Client) -> Outcome {
         if self.will_be_administrator(ROOT) {
             if self.common_name.is_some_and(|name| {
-                (name == ROOT || self.is_caller(name)) && self.will_be_administrator(name)
-            }) && has_certificate_login(client).await
+                (name == ROOT || self.is_current_user(name)) && self.will_be_administrator(name)
+            }) && supports_certificate_login(client).await
             {
                 return Ok(());
             }
@@ -154,8 +154,8 @@ impl Planner<'_> {
                 changes.push(Change::AddRole(role.clone()));
             }
             for (range, access) in permissions {
-                // A grant overwrites the role's permission for this range. Include the old access, so that
-                // nothing is revoked until all grants are done.
+                // A grant overwrites the role's permission for this range, so grant the union of the old and
+                // the new access. Any excess is revoked later, after all grants.
                 let combined = match existing.and_then(|it| it.get(range)) {
                     None => *access,
                     Some(old) if old == access || *old == PermissionType::Readwrite => continue,
@@ -181,7 +181,7 @@ impl Planner<'_> {
                 let surplus = roles.difference(&user.roles);
                 changes.extend(surplus.map(|role| Change::RevokeRole(name.clone(), role.clone())));
             } else if self.is_pruned(&self.desired.users, name) && name != ROOT {
-                if self.is_caller(name) {
+                if self.is_current_user(name) {
                     notes
                         .push(format!("user {name:?} is not pruned, because it is your own login"));
                 } else {
@@ -212,7 +212,7 @@ impl Planner<'_> {
     fn unlisted_users_warning(&self) -> Option<String> {
         let listed = self.desired.users.as_ref().filter(|_| !self.prunes)?;
         let names: Vec<String> = (self.current.users.keys())
-            .filter(|name| !listed.contains_key(*name) && *name != ROOT && !self.is_caller(name))
+            .filter(|name| !listed.contains_key(*name) && *name != ROOT && !self.is_current_user(name))
             .map(|name| format!("{name:?}"))
             .collect();
         (!names.is_empty()).then(|| {
@@ -253,7 +253,7 @@ impl Planner<'_> {
     }
 
     /// Returns true if `user` will have a rate limit of 0, which blocks logins, once the file is applied.
-    pub(super) fn will_be_blocked(&self, user: &str) -> bool {
+    pub(super) fn will_have_zero_limit(&self, user: &str) -> bool {
         let key = (user.to_owned(), String::new());
         let listed = self.desired.limits.as_ref().and_then(|limits| limits.get(&key));
         !self.is_pruned(&self.desired.limits, &key)
@@ -263,7 +263,7 @@ impl Planner<'_> {
     async fn plan_passwords(&self, client: &Client, Plan { changes, notes }: &mut Plan) -> Outcome {
         let mut users = Vec::from_iter(self.desired.users.iter().flatten());
         users.retain(|(name, _)| self.current.users.contains_key(*name));
-        users.sort_by_key(|(name, _)| self.is_caller(name));
+        users.sort_by_key(|(name, _)| self.is_current_user(name));
         for (name, user) in users {
             let Some(password) = &user.password else {
                 notes.push(format!(
@@ -284,7 +284,7 @@ impl Planner<'_> {
                 notes.push(format!(
                     "{subject} was not compared, because a rate of 0 blocks its logins"
                 ));
-                self.will_be_blocked(name)
+                self.will_have_zero_limit(name)
             } else {
                 can_log_in(client, name, password.expose()).await.map_err(|error| {
                     Failure::with_context(&format!("cannot compare {subject}"), &error)

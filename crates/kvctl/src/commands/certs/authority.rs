@@ -27,7 +27,7 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::ParsedExtension;
 
-use super::content::Content;
+use super::content::TbsCertificate;
 use crate::failure::{Failure, Outcome};
 
 /// The base name of the CA's files.
@@ -66,33 +66,33 @@ pub(super) struct Authority {
 impl Authority {
     /// Creates the directory and a CA in it. Returns false if a CA already exists.
     pub(super) fn create_if_missing(dir: &Path) -> Result<bool, Failure> {
-        if path(dir, CA, "crt").exists() {
+        if file_path(dir, CA, "crt").exists() {
             return Ok(false);
         }
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error(dir))?;
-        let key = read_or_make_key(&path(dir, CA, "key"))?;
+        let key = read_or_make_key(&file_path(dir, CA, "key"))?;
         let certificate = ca_parameters().self_signed(&key).map_err(file_error(dir))?;
-        write_atomically(&path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
+        write_atomically(&file_path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
         Ok(true)
     }
 
     pub(super) fn open(dir: &Path) -> Result<Authority, Failure> {
         let dir = std::path::absolute(dir).map_err(file_error(dir))?;
         let hint = "Set --dir to the directory that contains the CA's certificate and key.\n";
-        let file = path(&dir, CA, "crt");
+        let file = file_path(&dir, CA, "crt");
         read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
-        let key = read_key(&path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;
+        let key = read_key(&file_path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;
         let position = CertificateDer::pem_file_iter(&file)
             .map_err(file_error(&file))?
-            .position(|der| der.is_ok_and(|der| has_key(&der, &key)))
+            .position(|der| der.is_ok_and(|der| certificate_matches_key(&der, &key)))
             .unwrap_or(0);
         let (der, certificate) = read_certificate(&file, position)?;
         Ok(Authority { dir, position, der, certificate, key })
     }
 
     /// Returns the absolute path of `NAME.crt` or `NAME.key`, depending on `kind`.
-    pub(super) fn file(&self, name: &str, kind: &str) -> String {
-        path(&self.dir, name, kind).display().to_string()
+    pub(super) fn absolute_path(&self, name: &str, kind: &str) -> String {
+        file_path(&self.dir, name, kind).display().to_string()
     }
 
     pub(super) fn expires_within(&self, time: Duration) -> bool {
@@ -101,8 +101,8 @@ impl Authority {
     }
 
     /// Returns false if the name constraints of this CA, or of its issuers in `ca.crt`, forbid a host.
-    pub(super) fn may_sign(&self, host: &str) -> Result<bool, Failure> {
-        let file = path(&self.dir, CA, "crt");
+    pub(super) fn may_sign_for_host(&self, host: &str) -> Result<bool, Failure> {
+        let file = file_path(&self.dir, CA, "crt");
         let mut others = Vec::from_iter(
             CertificateDer::pem_file_iter(&file).map_err(file_error(&file))?.flatten(),
         );
@@ -120,7 +120,7 @@ impl Authority {
     }
 
     /// Returns the names of all certificates in the directory, except the CA's.
-    pub(super) fn names(&self) -> Result<Vec<String>, Failure> {
+    pub(super) fn certificate_names(&self) -> Result<Vec<String>, Failure> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir).map_err(file_error(&self.dir))? {
             let file = entry.map_err(file_error(&self.dir))?.file_name();
@@ -132,8 +132,8 @@ impl Authority {
     }
 
     /// Returns the holder of a certificate, or `None` if there is no such file.
-    pub(super) fn subject(&self, name: &str) -> Result<Option<Subject>, Failure> {
-        let file = path(&self.dir, name, "crt");
+    pub(super) fn read_subject(&self, name: &str) -> Result<Option<Subject>, Failure> {
+        let file = file_path(&self.dir, name, "crt");
         if !file.exists() {
             return Ok(None);
         }
@@ -152,7 +152,7 @@ impl Authority {
 
     /// Writes a certificate. Generates a key only if neither a key nor a certificate exists under this name.
     pub(super) fn issue(&self, name: &str, subject: &Subject, validity: Duration) -> Outcome {
-        let file = path(&self.dir, name, "crt");
+        let file = file_path(&self.dir, name, "crt");
         let hosts = Vec::from_iter(subject.hosts.iter().cloned());
         let mut parameters = certificate_parameters(&subject.common_name, validity);
         parameters.subject_alt_names =
@@ -163,28 +163,28 @@ impl Authority {
         if subject.is_member() {
             parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key_file = path(&self.dir, name, "key");
+        let key_file = file_path(&self.dir, name, "key");
         // If a certificate exists, its key must too: a new key would not match the copies that are deployed.
         let key = if file.exists() { read_key(&key_file)? } else { read_or_make_key(&key_file)? };
-        let content = self.content(parameters, &key)?;
+        let content = self.build_unsigned(parameters, &key)?;
         write_atomically(&file, &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?), 0o644)
     }
 
     /// Renews a certificate's validity, and keeps its key, names and extensions.
     pub(super) fn renew(&self, name: &str, validity: Duration) -> Outcome {
-        let file = path(&self.dir, name, "crt");
+        let file = file_path(&self.dir, name, "crt");
         let position = if name == CA { self.position } else { 0 };
         let mut content =
-            Content::from_der(&read_certificate(&file, position)?.0).map_err(file_error(&file))?;
+            TbsCertificate::from_der(&read_certificate(&file, position)?.0).map_err(file_error(&file))?;
         let mut parameters = certificate_parameters(name, validity);
-        // A renewed CA certificate keeps its old start date. Members re-verify open connections against the
-        // new certificate as of their handshake time, so a later start date would fail those connections.
+        // Keep the start date (`notBefore`) when renewing the CA. After a reload, members check that each
+        // open connection was valid at its handshake time, which a later start date would make false.
         if name == CA {
             let seconds = u64::try_from(self.certificate.not_before).unwrap_or(0);
             let start = UNIX_EPOCH + Duration::from_secs(seconds);
             parameters.not_before = start.min(SystemTime::now()).into();
         }
-        let fresh = self.content(parameters, &self.key)?;
+        let fresh = self.build_unsigned(parameters, &self.key)?;
         // A CA keeps its serial number, because the certificates that it has signed may refer to it.
         if name != CA {
             content.add_authority_key_id(&fresh);
@@ -210,7 +210,7 @@ impl Authority {
 
     /// Renews the CA's certificate. The certificates that it has signed stay valid.
     pub(super) fn renew_ca(&mut self) -> Outcome {
-        let file = path(&self.dir, CA, "crt");
+        let file = file_path(&self.dir, CA, "crt");
         if !kvd_tls::has_issued(&self.der, &self.der) {
             return Err(file_error(&file)(
                 "this CA certificate is not self-signed: renew it with the CA that issued it",
@@ -223,12 +223,12 @@ impl Authority {
 
     /// Builds the to-be-signed fields of a new certificate, with this CA's subject copied verbatim as the
     /// issuer.
-    fn content(
+    fn build_unsigned(
         &self,
         mut parameters: CertificateParams,
         key: &KeyPair,
-    ) -> Result<Content, Failure> {
-        let file = path(&self.dir, CA, "crt");
+    ) -> Result<TbsCertificate, Failure> {
+        let file = file_path(&self.dir, CA, "crt");
         let (_, ca_certificate) =
             x509_parser::parse_x509_certificate(&self.der).map_err(file_error(&file))?;
         let mut issuer = ca_parameters();
@@ -241,13 +241,13 @@ impl Authority {
         let draft = parameters
             .signed_by(key, &Issuer::new(issuer, &self.key))
             .map_err(file_error(&file))?;
-        let mut content = Content::from_der(draft.der()).map_err(file_error(&file))?;
+        let mut content = TbsCertificate::from_der(draft.der()).map_err(file_error(&file))?;
         content.issuer = ca_certificate.subject().as_raw().to_vec();
         Ok(content)
     }
 
     /// Signs a certificate. Returns its PEM body, without the BEGIN and END lines.
-    fn sign(&self, content: Content) -> Result<String, Failure> {
+    fn sign(&self, content: TbsCertificate) -> Result<String, Failure> {
         let der = CertificateDer::from(content.sign(&self.key).map_err(file_error(&self.dir))?);
         if !kvd_tls::has_issued(&self.der, &der) {
             return Err(file_error(&self.dir)("ca.key does not match ca.crt: use another --dir"));
@@ -265,8 +265,8 @@ fn certificate_parameters(common_name: &str, validity: Duration) -> CertificateP
     parameters.distinguished_name.push(DnType::CommonName, common_name);
     (parameters.not_before, parameters.not_after) =
         ((now - CLOCK_SKEW_MARGIN).into(), (now + validity).into());
-    // The default serial number derives from the key, so revoking a certificate would also revoke its
-    // renewal.
+    // Use a random serial number. By default it is derived from the key, which a renewal keeps, so revoking
+    // the old certificate would also revoke the renewed one.
     parameters.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
     parameters
 }
@@ -278,7 +278,7 @@ fn ca_parameters() -> CertificateParams {
     parameters
 }
 
-fn path(dir: &Path, name: &str, kind: &str) -> PathBuf {
+fn file_path(dir: &Path, name: &str, kind: &str) -> PathBuf {
     dir.join(format!("{name}.{kind}"))
 }
 
@@ -298,13 +298,13 @@ fn read_certificate(
 }
 
 fn read_key(file: &Path) -> Result<KeyPair, Failure> {
-    // OpenSSL may write the parameters of the curve before the key.
+    // Search the file for the key's PEM section, because OpenSSL may write `EC PARAMETERS` before it.
     let der = PrivateKeyDer::from_pem_file(file)
         .map_err(|error| file_error(file)(format!("no unencrypted key in PEM format: {error}")))?;
     KeyPair::try_from(&der).map_err(file_error(file))
 }
 
-fn has_key(der: &[u8], key: &KeyPair) -> bool {
+fn certificate_matches_key(der: &[u8], key: &KeyPair) -> bool {
     x509_parser::parse_x509_certificate(der)
         .is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.public_key_raw())
 }
@@ -332,7 +332,8 @@ fn replace_file(file: &Path, text: &str, mode: u32) -> io::Result<()> {
     new.write_all(text.as_bytes())?;
     if let Ok(old) = fs::metadata(file) {
         let chown_result = fchown(&new, Some(old.uid()), Some(old.gid()));
-        // Only root may change the owner. A failure is harmless if the file is world-readable.
+        // Changing a file's owner requires root. Report the failure only if the file is not world-readable,
+        // because the old owner could then no longer read it.
         if mode & 0o004 == 0 {
             chown_result?;
         }

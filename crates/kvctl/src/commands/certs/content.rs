@@ -10,9 +10,9 @@ use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, Tag};
 const VERSION_TAG: u8 = 0xa0;
 const EXTENSIONS_TAG: u8 = 0xa3;
 /// The encoded OID of the extension `authorityKeyIdentifier`.
-const AUTHORITY_KEY_ID: &[u8] = &[6, 3, 0x55, 0x1d, 0x23];
+const AUTHORITY_KEY_ID_OID: &[u8] = &[6, 3, 0x55, 0x1d, 0x23];
 
-pub(super) struct Content {
+pub(super) struct TbsCertificate {
     /// Empty in an X.509 version 1 certificate.
     version: Vec<u8>,
     pub(super) serial: Vec<u8>,
@@ -25,8 +25,8 @@ pub(super) struct Content {
     extensions: Vec<Vec<u8>>,
 }
 
-impl Content {
-    pub(super) fn from_der(certificate: &[u8]) -> ASN1Result<Content> {
+impl TbsCertificate {
+    pub(super) fn from_der(certificate: &[u8]) -> ASN1Result<TbsCertificate> {
         let truncated = ASN1Error::new(ASN1ErrorKind::Eof);
         let mut fields =
             parse_der_sequence(parse_der_sequence(certificate)?.first().ok_or(truncated)?)?;
@@ -37,7 +37,7 @@ impl Content {
             None => Vec::new(),
         };
         let mut fields = fields.into_iter().peekable();
-        Ok(Content {
+        Ok(TbsCertificate {
             version: fields.next_if(|first| first.starts_with(&[VERSION_TAG])).unwrap_or_default(),
             serial: fields.next().ok_or(truncated)?,
             algorithm: fields.next().ok_or(truncated)?,
@@ -50,7 +50,7 @@ impl Content {
     }
 
     /// Copies the authority key identifier from `other` if it is missing, because strict clients require it.
-    pub(super) fn add_authority_key_id(&mut self, other: &Content) {
+    pub(super) fn add_authority_key_id(&mut self, other: &TbsCertificate) {
         if !self.version.is_empty() && self.authority_key_id().is_none() {
             self.extensions.extend(other.authority_key_id().cloned());
         }
@@ -59,7 +59,7 @@ impl Content {
     fn authority_key_id(&self) -> Option<&Vec<u8>> {
         self.extensions.iter().find(|extension| {
             parse_der_sequence(extension)
-                .is_ok_and(|parts| parts.first().is_some_and(|oid| oid == AUTHORITY_KEY_ID))
+                .is_ok_and(|parts| parts.first().is_some_and(|oid| oid == AUTHORITY_KEY_ID_OID))
         })
     }
 

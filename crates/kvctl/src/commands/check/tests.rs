@@ -15,11 +15,11 @@ fn loads_go_by_short_and_long_names() {
         ("l", "large", 8_000, 500),
         ("xl", "xLarge", 15_000, 1_000),
     ] {
-        let load = Workload::named(short).expect(short);
+        let load = Workload::from_name(short).expect(short);
         assert_eq!((load.rate, load.clients), (rate, clients));
-        assert_eq!(Workload::named(long), Ok(load));
+        assert_eq!(Workload::from_name(long), Ok(load));
     }
-    assert_eq!(Workload::named("bogus"), Err(Failure::bad_feature("unknown load option bogus")));
+    assert_eq!(Workload::from_name("bogus"), Err(Failure::bad_feature("unknown load option bogus")));
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn status_rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     };
     let mut rows = vec![
         ("place", status.to.clone()),
-        ("newest", describe_newest(status)),
+        ("newest", describe_last_upload(status)),
         ("full copy", full_backup),
     ];
     if let Some(since) = status.restorable_since {
@@ -102,7 +102,7 @@ fn status_rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     rows
 }
 
-fn describe_newest(status: &Report) -> String {
+fn describe_last_upload(status: &Report) -> String {
     if status.waits_for_take_over {
         return "nothing: the backup waits for the copy of the source cluster".to_owned();
     }

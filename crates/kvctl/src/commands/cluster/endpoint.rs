@@ -156,7 +156,7 @@ async fn print_status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) ->
     let mut all = Vec::new();
     let mut last_error = None;
     for (endpoint, contact) in resolve_targets(&session, cluster, false).await? {
-        let indirect = contact.as_ref().filter(|it| !it.answers_as_advertised());
+        let indirect = contact.as_ref().filter(|it| !it.responds_at_client_url());
         if let Some((contact, status)) = indirect.and_then(|it| Some((it, it.status()?.clone()))) {
             if contact.url.is_none() {
                 let note =
@@ -204,7 +204,7 @@ async fn hashkv(
             let is_denied = err.wire() == Some(WireError::PermissionDenied);
             Err(Failure::error(failure::etcdctl_error_text(&err))
                 .with_details(hint)
-                .denied_if(is_denied))
+                .mark_denied_if(is_denied))
         }
         None => Ok(()),
     }

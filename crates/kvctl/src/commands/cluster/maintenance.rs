@@ -56,7 +56,7 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
         }
     }
     if has_failed {
-        return Err(Failure::silent(failure::ERROR).denied_if(is_denied));
+        return Err(Failure::silent(failure::ERROR).mark_denied_if(is_denied));
     }
     Ok(())
 }
@@ -72,13 +72,13 @@ pub(crate) async fn move_leader(
     let word = word.to_string_lossy();
     let session = Session::open(globals, to).await?;
     let target = member::member_id(&session.client, &word).await?;
-    // If the argument is a name, find the leader among all members. If it is an ID, one of the endpoints must
-    // be the leader, as in etcdctl.
+    // If the user specified the new leader by name, search the whole cluster for the current leader. If by
+    // ID, the current leader must be among `--endpoints`, as in etcdctl.
     if number::parse_uint(&word, 16) != Ok(target) {
         let contacts = roster::contact_members(&session.client).await?;
         if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
             leader.move_leader(&session.client, target).await?;
-            return session.printer.done(to, &report_move(leader.member.id, target, None));
+            return session.printer.confirmation(to, &transfer_confirmation(leader.member.id, target, None));
         }
     }
     let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
@@ -90,15 +90,15 @@ pub(crate) async fn move_leader(
         }
         let leader = session.client.only(endpoint)?;
         let response = leader.move_leader(target).await?;
-        return session.printer.done(to, &report_move(member, target, response.header));
+        return session.printer.confirmation(to, &transfer_confirmation(member, target, response.header));
     }
     let endpoints = endpoints.join(" ");
     Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))
 }
 
-fn report_move(from: u64, target: u64, header: Option<ResponseHeader>) -> Confirmation {
+fn transfer_confirmation(from: u64, target: u64, header: Option<ResponseHeader>) -> Confirmation {
     let line = format!("Leadership transferred from {from:x} to {target:x}");
-    Confirmation::without_fields(line, header)
+    Confirmation::without_fields_format(line, header)
 }
 
 pub(crate) async fn downgrade(
@@ -119,9 +119,9 @@ pub(crate) async fn downgrade(
     let response = session.client.downgrade(action, &version).await?;
     let now = &response.version;
     let line = format!("Downgrade {name} success, cluster version {now}");
-    let mut done = Confirmation::without_fields(line, response.header);
+    let mut done = Confirmation::without_fields_format(line, response.header);
     done.version = response.version;
-    session.printer.done(to, &done)
+    session.printer.confirmation(to, &done)
 }
 
 fn parse_target_version(words: &[OsString]) -> Result<String, Failure> {

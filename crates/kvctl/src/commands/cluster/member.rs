@@ -68,16 +68,17 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     let added = response.member.map_or(0, |member| member.id);
     let cluster = initial_cluster(&response.members, added, name);
     writeln!(to.out)?;
-    writeln!(to.out, "ETCD_NAME={}", quote_variable(name))?;
-    writeln!(to.out, "ETCD_INITIAL_CLUSTER={}", quote_variable(&cluster))?;
-    let urls = quote_variable(&args.peer_urls);
+    writeln!(to.out, "ETCD_NAME={}", quote_for_shell(name))?;
+    writeln!(to.out, "ETCD_INITIAL_CLUSTER={}", quote_for_shell(&cluster))?;
+    let urls = quote_for_shell(&args.peer_urls);
     writeln!(to.out, "ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}")?;
     writeln!(to.out, "ETCD_INITIAL_CLUSTER_STATE=\"existing\"")?;
     Ok(())
 }
 
-fn quote_variable(text: &str) -> String {
-    // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
+fn quote_for_shell(text: &str) -> String {
+    // Use single quotes if a shell would expand the text inside double quotes. Differs from etcd: etcdctl
+    // always uses double quotes.
     if text.contains(['$', '`', '!']) {
         kvd_base::escape::shell_word(text)
     } else {
@@ -86,31 +87,31 @@ fn quote_variable(text: &str) -> String {
 }
 
 async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let word = member_argument(words)?;
+    let word = parse_member_argument(words)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let response = session.client.member_remove(id).await?;
-    print_change(&session, to, id, "removed from", response.header, response.members)
+    print_member_change(&session, to, id, "removed from", response.header, response.members)
 }
 
 async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>) -> Outcome {
-    let word = member_argument(&args.words)?;
+    let word = parse_member_argument(&args.words)?;
     let urls = parse_peer_urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let response = session.client.member_update(id, urls).await?;
-    print_change(&session, to, id, "updated in", response.header, response.members)
+    print_member_change(&session, to, id, "updated in", response.header, response.members)
 }
 
 async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let word = member_argument(words)?;
+    let word = parse_member_argument(words)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let response = session.client.member_promote(id).await?;
-    print_change(&session, to, id, "promoted in", response.header, response.members)
+    print_member_change(&session, to, id, "promoted in", response.header, response.members)
 }
 
-fn print_change(
+fn print_member_change(
     session: &Session,
     to: &mut Streams<'_>,
     id: u64,
@@ -131,7 +132,7 @@ pub(crate) fn parse_peer_urls(flag: &str) -> Result<Vec<String>, Failure> {
         return Err(Failure::bad_args("member peer urls not provided"));
     }
     flag.split(',')
-        .map(|url| check_url(url).map(|()| url.to_owned()).map_err(Failure::error))
+        .map(|url| check_peer_url(url).map(|()| url.to_owned()).map_err(Failure::error))
         .collect()
 }
 
@@ -139,7 +140,7 @@ pub(crate) fn parse_peer_urls(flag: &str) -> Result<Vec<String>, Failure> {
 /// server validates the URLs of an added member, but not those of an update.
 ///
 /// Source: etcd `client/pkg/types/urls.go`; Go `net/url`.
-fn check_url(text: &str) -> Result<(), String> {
+fn check_peer_url(text: &str) -> Result<(), String> {
     let text = text.trim();
     let cannot_be_read = |why: &str| format!("parse {}: {why}", quote(text.as_bytes()));
     let unknown_scheme = || format!("URL scheme must be http, https, unix, or unixs: {text}");
@@ -183,7 +184,7 @@ fn check_url(text: &str) -> Result<(), String> {
 }
 
 /// Returns the single argument, which is a member's name or ID.
-pub(crate) fn member_argument(words: &[OsString]) -> Result<String, Failure> {
+pub(crate) fn parse_member_argument(words: &[OsString]) -> Result<String, Failure> {
     match words {
         [word] => Ok(word.to_string_lossy().into_owned()),
         _ => Err(Failure::bad_args("member ID is not provided")),
@@ -245,7 +246,7 @@ mod tests {
             "http://u@a:1",
             "unix:///x",
         ] {
-            assert_eq!(check_url(url), Ok(()), "{url}");
+            assert_eq!(check_peer_url(url), Ok(()), "{url}");
         }
         for (url, why) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
@@ -263,7 +264,7 @@ mod tests {
             ("http://a b:1", "parse \"http://a b:1\": invalid character \" \" in host name"),
             ("http://a:1/", "URL must not contain a path: http://a:1/"),
         ] {
-            assert_eq!(check_url(url), Err(why.to_owned()), "{url}");
+            assert_eq!(check_peer_url(url), Err(why.to_owned()), "{url}");
         }
     }
 }

@@ -41,11 +41,11 @@ impl Metrics {
     }
 
     /// Returns true if the `kvd_health_condition` metric reports the health check named `condition` as bad.
-    pub(crate) fn is_bad(&self, condition: &str) -> bool {
+    pub(crate) fn is_condition_failing(&self, condition: &str) -> bool {
         self.samples("kvd_health_condition").any(|(labels, value)| {
             value > 0.0
-                && value_of(labels, "condition") == Some(condition)
-                && value_of(labels, "state") == Some("bad")
+                && label_value(labels, "condition") == Some(condition)
+                && label_value(labels, "state") == Some("bad")
         })
     }
 
@@ -56,7 +56,7 @@ impl Metrics {
         label: &'m str,
     ) -> impl Iterator<Item = (String, f64)> {
         self.samples(name)
-            .filter_map(move |(labels, value)| Some((value_of(labels, label)?.to_owned(), value)))
+            .filter_map(move |(labels, value)| Some((label_value(labels, label)?.to_owned(), value)))
     }
 
     /// Returns the sums of a metric, grouped by `label`.
@@ -79,7 +79,7 @@ impl Metrics {
 
 /// Returns the value of a label. It does not handle escaped quotes, which the labels that kvctl reads never
 /// contain.
-fn value_of<'l>(labels: &'l str, name: &str) -> Option<&'l str> {
+fn label_value<'l>(labels: &'l str, name: &str) -> Option<&'l str> {
     // A value may contain commas.
     labels.split("\",").find_map(|label| {
         let (label_name, value) = label.split_once("=\"")?;

@@ -100,8 +100,9 @@ fn format_condition_line(condition: &Condition) -> String {
     }
 }
 
-/// Awaits `request`, and shows its progress. The server answers it only once no client has written straight
-/// to the source cluster, bypassing this cluster, for `quiet_for`.
+/// Awaits the response to `follow check` or `follow take-over`, while showing a spinner and the reason for
+/// the wait. The server responds only after the migration's source cluster has had no direct client writes
+/// for the duration `quiet_for`.
 async fn await_with_progress<T>(
     client: &Client,
     quiet_for: Duration,
@@ -117,7 +118,7 @@ async fn await_with_progress<T>(
     };
     // Ignore errors here: the main request reports an unreachable cluster.
     let status = report.ok().and_then(|report| read_report(&report).ok());
-    if let Some(notice) = status.and_then(|status| wait_notice(&status, quiet_for)) {
+    if let Some(notice) = status.and_then(|status| describe_wait_reason(&status, quiet_for)) {
         spinner.suspend(|| writeln!(to.err, "{notice}").and_then(|()| to.err.flush()))?;
     }
     request.await.map_err(to_failure)
@@ -125,7 +126,7 @@ async fn await_with_progress<T>(
 
 /// Returns a message that says what `follow check` or `follow take-over` is waiting for, or `None` if
 /// `status` shows no reason.
-fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
+fn describe_wait_reason(status: &Status, quiet_for: Duration) -> Option<String> {
     let quiet_for_ms = millis(quiet_for);
     let quiet = status.quiet_ms.unwrap_or(u64::MAX);
     let quiet_for_text = kvd_base::go::format_duration(quiet_for);

@@ -11,7 +11,7 @@ use kvd_client::{Client, Error, WireError};
 use kvd_health::initial_cluster;
 use tokio::time::{Instant, sleep};
 
-use super::member::{find_member_id, member_argument, parse_peer_urls};
+use super::member::{find_member_id, parse_member_argument, parse_peer_urls};
 use super::roster::{self, Contact};
 use crate::args::{Globals, MemberReplaceArgs};
 use crate::commands::{Session, progress};
@@ -30,7 +30,7 @@ pub(crate) async fn replace(
     args: &MemberReplaceArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let word = member_argument(&args.words)?;
+    let word = parse_member_argument(&args.words)?;
     let new_urls = args.peer_urls.as_deref().map(parse_peer_urls).transpose()?;
     let session = Session::open(globals, to).await?;
     let contacts = roster::contact_members(&session.client).await?;
@@ -44,7 +44,7 @@ pub(crate) async fn replace(
         .find(|member| member.id == id)
         .ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
     let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());
-    let client = session.new_client(globals, other_endpoints(&contacts, old, &peer_urls)?)?;
+    let client = session.new_client(globals, remaining_voter_urls(&contacts, old, &peer_urls)?)?;
     let name = shell_word(&old.name);
     retry_membership_change(|| client.member_remove(id)).await?;
     writeln!(to.err, "Removed {name}, which had the ID {id:x}.")?;
@@ -87,7 +87,7 @@ pub(crate) async fn replace(
 
 /// Checks that the cluster keeps its quorum without `old`, and returns the URLs at which the other voters
 /// respond.
-fn other_endpoints(
+fn remaining_voter_urls(
     contacts: &[Contact],
     old: &Member,
     peer_urls: &[String],

@@ -32,10 +32,11 @@ use crate::failure::{self, Failure};
 /// The timeout of each request. It must exceed 2 s, which is how long a member that relays a request waits
 /// for the target member.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// How much longer to wait for a member's own URL, once the member has responded through a relay.
-const DIRECT_PROBE_GRACE: Duration = Duration::from_millis(500);
-pub(crate) const KNOWN_PEERS: &str = "etcd_network_known_peers";
-pub(crate) const ACTIVE_PEERS: &str = "etcd_network_active_peers";
+/// Extra time to wait for a direct response from a member, after its status has already arrived through
+/// another member.
+const DIRECT_PROBE_GRACE_PERIOD: Duration = Duration::from_millis(500);
+pub(crate) const KNOWN_PEERS_METRIC: &str = "etcd_network_known_peers";
+pub(crate) const ACTIVE_PEERS_METRIC: &str = "etcd_network_active_peers";
 
 /// A member, and the routes by which kvctl can reach it.
 #[derive(Clone)]
@@ -46,15 +47,15 @@ pub(crate) struct Contact {
     pub(crate) url: Option<String>,
     /// True for a learner, and for a new voter that does not vote until it has caught up.
     pub(crate) lacks_vote: bool,
-    /// The reason why this member refuses calls from the member that kvctl is connected to. It may still
-    /// respond to kvctl directly.
+    /// Set if this member rejects peer connections from the member that relays kvctl's requests. Contains the
+    /// reason.
     pub(crate) refusal: Option<PeerRefusal>,
-    /// The member's response to the Inspect RPC, relayed by one of the endpoints. `None` if the member did
-    /// not respond.
+    /// The member's status and metrics, fetched through another member with kvd's Inspect RPC. `None` if the
+    /// member did not respond.
     pub(crate) inspection: Option<Inspection>,
 }
 
-/// An endpoint or URL, with its response.
+/// A URL, and the result of the Status request that kvctl sent to it.
 type ProbeResult = (String, Result<StatusResponse, Error>);
 
 /// Lists the members, and asks each for its status. It needs no leader.
@@ -72,10 +73,10 @@ pub(crate) async fn contact_listed_members(
     let locating = listed
         .members
         .into_iter()
-        .map(|member| locate_member(client, member, cluster_id, &endpoints));
+        .map(|member| probe_member(client, member, cluster_id, &endpoints));
     let mut contacts = tasks::join_all(locating).await;
     if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
-        infer_presence_from_peers(client, &mut contacts).await;
+        infer_liveness_from_peers(client, &mut contacts).await;
     }
     contacts
 }
@@ -92,20 +93,20 @@ async fn probe_status(client: &Client, url: &str) -> ProbeResult {
     (url.to_owned(), client.status(url).await)
 }
 
-async fn locate_member(
+async fn probe_member(
     client: &Client,
     member: Member,
     cluster_id: u64,
     endpoints: &[ProbeResult],
 ) -> Contact {
     let (direct, inspection) = {
-        let mut direct = pin!(find_url(client, &member, cluster_id, endpoints));
+        let mut direct = pin!(find_reachable_url(client, &member, cluster_id, endpoints));
         let mut inspecting = pin!(client.inspect(member.id));
         tokio::select! {
             direct = &mut direct => (direct, inspecting.await.ok()),
             inspection = &mut inspecting => match inspection.ok() {
                 Some(inspection) if inspection.status.is_some() => {
-                    let direct = timeout(DIRECT_PROBE_GRACE, direct).await;
+                    let direct = timeout(DIRECT_PROBE_GRACE_PERIOD, direct).await;
                     (direct.unwrap_or_else(|late| Err(late.to_string())), Some(inspection))
                 }
                 failed => (direct.await, failed),
@@ -136,25 +137,25 @@ async fn locate_member(
 
 /// Returns an endpoint or advertised URL at which `member` answers, with its status, or the reason why there
 /// is none.
-async fn find_url(
+async fn find_reachable_url(
     client: &Client,
     member: &Member,
     cluster_id: u64,
     endpoints: &[ProbeResult],
 ) -> Result<(String, StatusResponse), String> {
     if let Some(response) =
-        endpoints.iter().find_map(|it| check_identity(cluster_id, member, it).ok())
+        endpoints.iter().find_map(|it| verify_member_identity(cluster_id, member, it).ok())
     {
         return Ok(response);
     }
     let url = member.client_ur_ls.first().ok_or("it has no client URL")?;
     match endpoints.iter().find(|(endpoint, _)| endpoint == url) {
-        Some(endpoint) => check_identity(cluster_id, member, endpoint),
-        None => check_identity(cluster_id, member, &probe_status(client, url).await),
+        Some(endpoint) => verify_member_identity(cluster_id, member, endpoint),
+        None => verify_member_identity(cluster_id, member, &probe_status(client, url).await),
     }
 }
 
-fn check_identity(
+fn verify_member_identity(
     cluster_id: u64,
     member: &Member,
     (url, response): &ProbeResult,
@@ -170,10 +171,10 @@ fn check_identity(
 
 /// Decides whether each unreachable member is running, from the peer connections that the other members
 /// report.
-async fn infer_presence_from_peers(client: &Client, contacts: &mut [Contact]) {
+async fn infer_liveness_from_peers(client: &Client, contacts: &mut [Contact]) {
     let metrics = tasks::join_all(contacts.iter().map(|it| it.metrics(client))).await;
     let views: Vec<_> =
-        (metrics.iter().map(|it| it.sums_by_label(ACTIVE_PEERS, "Remote"))).collect();
+        (metrics.iter().map(|it| it.sums_by_label(ACTIVE_PEERS_METRIC, "Remote"))).collect();
     for contact in contacts {
         let Presence::Unknown(reason) = &contact.presence else {
             continue;
@@ -206,7 +207,7 @@ impl Contact {
     }
 
     /// Returns true if the member responded at one of its advertised client URLs.
-    pub(crate) fn answers_as_advertised(&self) -> bool {
+    pub(crate) fn responds_at_client_url(&self) -> bool {
         (self.url.as_ref()).is_some_and(|url| self.member.client_ur_ls.contains(url))
     }
 
@@ -233,7 +234,8 @@ impl Contact {
     /// Returns the URL at which to send requests to the member, or `None` if one of the endpoints should
     /// relay them. Relaying is preferred, because it reaches the right member even behind a load balancer.
     fn direct_url(&self) -> Option<&str> {
-        // Every version of kvd that includes metrics in an inspection also supports the Relay RPC.
+        // Detect support for relaying from the Inspect response: a kvd version that includes metrics there
+        // also has the Relay RPC.
         let supports_relay = (self.inspection.as_ref()).is_some_and(|it| !it.metrics.is_empty());
         if supports_relay { None } else { self.url.as_deref() }
     }

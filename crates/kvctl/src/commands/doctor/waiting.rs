@@ -16,7 +16,7 @@ use kvd_health::{Finding, RECOVERY_RUNBOOK, refused_member, repair_remedy};
 use super::copies::{self, Survivor};
 use super::{BACKUP_WAIT, REEXAMINE_PAUSE};
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
+use crate::commands::cluster::roster::{ACTIVE_PEERS_METRIC, KNOWN_PEERS_METRIC};
 use crate::failure::{Diagnosis, Failure};
 
 const REFUSING_PEERS_METRIC: &str = "kvd_network_refusing_peers";
@@ -106,8 +106,8 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
         tokio::time::sleep(REEXAMINE_PAUSE).await;
         survivors = leaderless_members(client).await?;
     }
-    let members = member_ids_in_metric(&survivors, KNOWN_PEERS, "Remote");
-    let mut reached = member_ids_in_metric(&survivors, ACTIVE_PEERS, "Remote");
+    let members = member_ids_in_metric(&survivors, KNOWN_PEERS_METRIC, "Remote");
+    let mut reached = member_ids_in_metric(&survivors, ACTIVE_PEERS_METRIC, "Remote");
     reached.extend(member_ids_in_metric(&survivors, "etcd_server_id", "server_id"));
     let down = Vec::from_iter(members.difference(&reached).cloned()).join(", ");
     let all = members.len();
@@ -123,7 +123,7 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
             ),
             format!(
                 "An election may be in progress, so try again. If the problem persists, read the \
-                 members' logs. In /metrics, {ACTIVE_PEERS} is 1 for each member that is connected."
+                 members' logs. In /metrics, {ACTIVE_PEERS_METRIC} is 1 for each member that is connected."
             ),
         ));
     }
@@ -214,7 +214,7 @@ async fn find_unjoined_member(client: &Client, endpoint: &str) -> Option<Finding
             "Start the other members in its --initial-cluster, and check that they can reach each \
              other's peer URLs. Its log lists the members that it cannot reach.",
         )
-    } else if metrics.is_bad("disk_space") {
+    } else if metrics.is_condition_failing("disk_space") {
         (
             "its disk is too full",
             "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",

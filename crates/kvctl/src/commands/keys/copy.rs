@@ -12,14 +12,14 @@ use kvd_client::{
 
 use super::pages::Pages;
 use crate::args::{CopyArgs, Globals};
-use crate::commands::output::{excerpt, folder_hint, notify_of_keys};
+use crate::commands::output::{excerpt, folder_hint, print_key_summary};
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// Maximum number of keys per transaction. Servers allow 128 conditions by default, and two are needed for
-/// the source and destination folders.
+/// Maximum number of keys per transaction. Each key needs one comparison, servers allow 128 by default, and
+/// two are reserved for checking the source and destination prefixes.
 const BATCH_KEYS_MAX: usize = 126;
 /// A batch is complete once its values total this many bytes.
 const BATCH_BYTES_MAX: usize = 512 << 10;
@@ -51,7 +51,7 @@ pub(crate) async fn copy(
     let mut unleased = Vec::new();
     let outcome =
         progress::with_spinner("writing the keys", job.run(client, &batches, &mut unleased)).await;
-    notify_of_keys(to, &unleased, "had a lease, and will no longer expire")?;
+    print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
     outcome?;
     let keys = counted(pairs.len() as u64, "key");
     let done = if is_move { "moved" } else { "copied" };
@@ -175,7 +175,7 @@ impl CopyJob<'_> {
     /// Returns the transaction that copies one batch. For a move with only one batch, it also deletes the old
     /// keys.
     fn copy_txn(&self, batch: &[KeyValue], is_single_batch: bool, is_first: bool) -> Txn {
-        let mut conditions = unchanged_conditions(batch);
+        let mut conditions = compare_mod_revisions(batch);
         if !self.overwrite && is_first {
             let mut is_free = Compare::create_revision(self.into).equal(0);
             if is_folder(self.into) {
@@ -205,11 +205,11 @@ impl CopyJob<'_> {
     /// Returns the transaction that deletes the source keys of a batch.
     fn delete_txn(batch: &[KeyValue]) -> Txn {
         let deletions = batch.iter().map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
-        Txn::new().when(unchanged_conditions(batch)).and_then(deletions)
+        Txn::new().when(compare_mod_revisions(batch)).and_then(deletions)
     }
 }
 
-fn unchanged_conditions(batch: &[KeyValue]) -> Vec<Compare> {
+fn compare_mod_revisions(batch: &[KeyValue]) -> Vec<Compare> {
     batch.iter().map(|pair| Compare::mod_revision(&pair.key).equal(pair.mod_revision)).collect()
 }
 

@@ -51,7 +51,7 @@ impl ValueFormat {
         }
     }
 
-    fn suffix(self) -> &'static str {
+    fn file_extension(self) -> &'static str {
         match self {
             ValueFormat::Json => ".json",
             ValueFormat::Yaml => ".yaml",
@@ -69,7 +69,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let before = session.client.get(&key, GetOptions::new()).await?.kvs.into_iter().next();
     let old = before.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
     let format = ValueFormat::detect(&old);
-    let mut file = tempfile::Builder::new().prefix("kvctl-").suffix(format.suffix()).tempfile()?;
+    let mut file = tempfile::Builder::new().prefix("kvctl-").suffix(format.file_extension()).tempfile()?;
     file.write_all(&old)?;
     file.flush()?;
     run_editor(&file)?;
@@ -95,7 +95,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     if let Some(syntax_error) = format.syntax_error(&new)
         && !confirm(&format!("{syntax_error}. Save it anyway?"), to)?
     {
-        return Err(keep_file(file, &syntax_error)?);
+        return Err(fail_keeping_draft(file, &syntax_error)?);
     }
     let old_revision = before.as_ref().map_or(0, |kv| kv.mod_revision);
     let options = match before {
@@ -110,10 +110,10 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let response = client.txn(txn).await;
     match response {
         Ok(response) if response.succeeded => Ok(writeln!(to.out, "OK")?),
-        Ok(_) => Err(keep_file(file, "another client changed the key while you were editing it")?),
+        Ok(_) => Err(fail_keeping_draft(file, "another client changed the key while you were editing it")?),
         Err(error) => {
             let failure = Failure::from(error);
-            let advice = keep_file(file, "")?;
+            let advice = fail_keeping_draft(file, "")?;
             Err(failure.append_details(&advice.details))
         }
     }
@@ -138,7 +138,7 @@ fn run_editor(file: &NamedTempFile) -> Outcome {
 }
 
 /// Keeps the edited file instead of deleting it, and returns a failure that tells the user its path.
-fn keep_file(file: NamedTempFile, why: &str) -> Result<Failure, Failure> {
+fn fail_keeping_draft(file: NamedTempFile, why: &str) -> Result<Failure, Failure> {
     let (_, path) = file.keep().map_err(|error| Failure::from(error.error))?;
     let details = format!("Nothing was written. Your text is in {}\n", path.display());
     Ok(Failure::error(why).with_details(details))

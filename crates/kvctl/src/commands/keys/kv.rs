@@ -18,7 +18,7 @@ use crate::commands::{Session, bytes, is_serializable, past, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// Time in which the user can interrupt a range delete.
+/// Delay between the warning about a range delete and the request, so that the user can press Ctrl-C.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>) -> Outcome {
@@ -170,7 +170,7 @@ pub(crate) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>)
     let Some(ttl) = args.ttl else {
         return session.printer.put(to, &client.put(key, value, options).await?);
     };
-    // If the put fails, the lease expires without a key.
+    // The lease needs no cleanup if the put fails, because it expires by itself.
     let lease = client.lease_grant(ttl, 0).await?;
     let response = client.put(key, value, options.lease(lease.id)).await?;
     session.printer.put(to, &response)
@@ -183,7 +183,7 @@ pub(crate) fn put_request(
     may_read: bool,
 ) -> Result<(Bytes, Bytes, PutOptions), Failure> {
     let Some(key) = args.words.first() else {
-        return Err(refuse_missing_value());
+        return Err(missing_value_failure());
     };
     let value = match args.words.get(1) {
         Some(_) if args.ignore_value => {
@@ -195,13 +195,13 @@ pub(crate) fn put_request(
         None if args.ignore_value => Vec::new(),
         None if may_read => {
             let mut value = Vec::new();
-            std::io::stdin().lock().read_to_end(&mut value).map_err(|_| refuse_missing_value())?;
+            std::io::stdin().lock().read_to_end(&mut value).map_err(|_| missing_value_failure())?;
             if value.is_empty() {
-                return Err(refuse_missing_value());
+                return Err(missing_value_failure());
             }
             value
         }
-        None => return Err(refuse_missing_value()),
+        None => return Err(missing_value_failure()),
     };
     let lease_id = number::parse_int(&args.lease, 16)
         .map_err(|why| Failure::bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
@@ -223,13 +223,13 @@ pub(crate) fn put_request(
     Ok((bytes(key).into(), value.into(), options))
 }
 
-fn refuse_missing_value() -> Failure {
+fn missing_value_failure() -> Failure {
     Failure::bad_args("put command needs 1 argument and input from stdin or 2 arguments")
 }
 
 pub(crate) async fn del(globals: &Globals, args: &DelArgs, to: &mut Streams<'_>) -> Outcome {
     let (key, options) = del_request(args)?;
-    warn_of_range(args, to).await?;
+    warn_of_range_delete(args, to).await?;
     let session = Session::open(globals, to).await?;
     let response = session.client.delete(key, options).await?;
     session.printer.del(to, &response)
@@ -252,7 +252,7 @@ pub(crate) fn del_request(args: &DelArgs) -> Result<(Bytes, DeleteOptions), Fail
 }
 
 /// Warns before a whole range is deleted, and waits so that the user can interrupt.
-pub(crate) async fn warn_of_range(args: &DelArgs, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn warn_of_range_delete(args: &DelArgs, to: &mut Streams<'_>) -> Outcome {
     if let ([from, end], false) = (&args.keys[..], args.range) {
         writeln!(
             to.err,
@@ -277,7 +277,7 @@ pub(crate) async fn compaction(
     let word = revision.to_string_lossy();
     let revision = match args::parse_revision(&word) {
         Ok(revision) => revision,
-        Err(_) if past::times::is_time(&word) => return compact_until(globals, &word, to).await,
+        Err(_) if past::times::is_time(&word) => return compact_up_to_time(globals, &word, to).await,
         Err(why) => return Err(Failure::error(why)),
     };
     let session = Session::open(globals, to).await?;
@@ -294,7 +294,7 @@ pub(crate) async fn compaction(
 }
 
 /// Compacts up to a time, and waits until the revisions are removed. Succeeds if they already are.
-async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
+async fn compact_up_to_time(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let Some(revision) = past::times::revision_to_compact(&session.client, time).await? else {
         return Ok(writeln!(to.out, "the history begins later: nothing to compact")?);

@@ -38,7 +38,7 @@ async fn grant(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> O
 }
 
 async fn revoke(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let id = lease_id(&single_arg(words, "lease revoke command needs 1 argument")?)?;
+    let id = parse_lease_id(&single_arg(words, "lease revoke command needs 1 argument")?)?;
     let session = Session::open(globals, to).await?;
     let response = session
         .client
@@ -55,15 +55,15 @@ async fn time_to_live(
     to: &mut Streams<'_>,
 ) -> Outcome {
     let word = single_arg(words, "lease timetolive command needs lease ID as argument")?;
-    let id = lease_id(&word)?;
+    let id = parse_lease_id(&word)?;
     let session = Session::open(globals, to).await?;
     let response = session.client.lease_time_to_live(id, keys).await;
-    session.printer.lease_time_to_live(to, &response.map_err(bad_connection)?, keys)
+    session.printer.lease_time_to_live(to, &response.map_err(connection_failure)?, keys)
 }
 
 async fn list(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let response = session.client.leases().await.map_err(bad_connection)?;
+    let response = session.client.leases().await.map_err(connection_failure)?;
     session.printer.leases(to, &response)
 }
 
@@ -74,11 +74,11 @@ async fn keep_alive(
     to: &mut Streams<'_>,
 ) -> Outcome {
     let word = single_arg(words, "lease keep-alive command needs lease ID as argument")?;
-    let id = lease_id(&word)?;
+    let id = parse_lease_id(&word)?;
     let session = Session::open(globals, to).await?;
     if once {
         let response = session.client.lease_keep_alive_once(id).await;
-        return session.printer.lease_keep_alive(to, &response.map_err(bad_connection)?);
+        return session.printer.lease_keep_alive(to, &response.map_err(connection_failure)?);
     }
     let mut renewals = session.client.lease_keep_alive(id);
     while let Some(response) = renewals.next().await {
@@ -98,7 +98,7 @@ fn single_arg(words: &[OsString], usage_error: &str) -> Result<String, Failure> 
     }
 }
 
-fn lease_id(word: &str) -> Result<i64, Failure> {
+fn parse_lease_id(word: &str) -> Result<i64, Failure> {
     number::parse_int(word, 16)
         .map_err(|why| Failure::bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
 }
@@ -114,6 +114,6 @@ fn lease_failure(what: &str, error: kvd_client::Error) -> Failure {
 
 /// Converts any error to a failure with the exit code `BAD_CONNECTION`, as etcdctl does for `lease
 /// timetolive`, `list` and `keep-alive`.
-fn bad_connection(error: kvd_client::Error) -> Failure {
+fn connection_failure(error: kvd_client::Error) -> Failure {
     Failure { code: failure::BAD_CONNECTION, ..Failure::from(error) }
 }

@@ -54,7 +54,7 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
         let mut lock = pin!(mutex.lock_unless(stop));
         tokio::select! {
             locked = &mut lock => locked,
-            () = report_holder(&session.client, &name) => lock.await,
+            () = report_lock_holder(&session.client, &name) => lock.await,
         }
     };
     let outcome = match locked {
@@ -70,7 +70,7 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
 }
 
 /// If acquiring the lock is slow and standard error is a terminal, reports who holds it.
-async fn report_holder(client: &Client, name: &[u8]) {
+async fn report_lock_holder(client: &Client, name: &[u8]) {
     if !io::stderr().is_terminal() {
         return;
     }
@@ -145,12 +145,13 @@ async fn run_under_lock(
         },
         Err(error) => Err(error),
     };
-    // The command may have ended before kvctl learned of the loss, for example while kvctl was paused.
-    if is_lost(lease, mutex).await {
-        return Err(lost_lock(lease));
+    // Check the lock once more. It may have been lost while the command ran without kvctl noticing, for
+    // example because kvctl was suspended.
+    if is_lock_lost(lease, mutex).await {
+        return Err(lock_lost_failure(lease));
     }
     let unlocked = mutex.unlock().await;
-    child::check_status(status, command).map_err(to_failure)?;
+    child::check_exit_status(status, command).map_err(to_failure)?;
     Ok(unlocked?)
 }
 
@@ -201,8 +202,8 @@ async fn wait_forwarding_signals(
     Ok(status)
 }
 
-/// Waits for the processes that have outlived the command. Any further signal sends them SIGTERM, because
-/// background processes ignore Ctrl-C.
+/// Waits for the processes that have outlived the command. If kvctl receives another signal, it sends them
+/// SIGTERM, because background processes ignore the SIGINT from Ctrl-C.
 async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) -> io::Result<()> {
     let mut is_reported = false;
     loop {
@@ -211,7 +212,7 @@ async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) 
             _ = signals.next() => running.signal(Signal::TERM),
             () = sleep(WAIT_NOTICE_DELAY), if !is_reported => {
                 is_reported = true;
-                let ids = Vec::from_iter(running.running().iter().map(ToString::to_string));
+                let ids = Vec::from_iter(running.running_pids().iter().map(ToString::to_string));
                 notify(&format!(
                     "Holding the lock until the command's remaining processes have exited: {}. \
                      Interrupt kvctl to send them SIGTERM.",
@@ -224,7 +225,7 @@ async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) 
 
 /// Stops the command after the loss of the lock. Always fails.
 async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
-    let failure = lost_lock(lease);
+    let failure = lock_lost_failure(lease);
     let seconds = process_tree::SIGTERM_GRACE_PERIOD.as_secs();
     notify(&format!(
         "Lost the lock: sending SIGTERM to the command, and SIGKILL after {seconds} s."
@@ -237,7 +238,7 @@ async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
 
 /// Asks the cluster whether the lock's key is gone. If the cluster does not respond, returns whether the
 /// lease has expired.
-async fn is_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
+async fn is_lock_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
     let key = mutex.key().cloned().unwrap_or_default();
     match lease.client().get(key, GetOptions::new()).await {
         Ok(response) => response.kvs.first().map(|kv| kv.create_revision) != mutex.fencing_token(),
@@ -245,7 +246,7 @@ async fn is_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
     }
 }
 
-fn lost_lock(lease: &Lease) -> Failure {
+fn lock_lost_failure(lease: &Lease) -> Failure {
     let reason = ownership::loss_reason(lease);
     Failure::error(format!("the lock was lost while the command ran: {reason}"))
 }

@@ -20,7 +20,7 @@ use crate::commands::outage::notify;
 
 /// Time between SIGTERM and SIGKILL.
 pub(super) const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Time between two rounds of SIGKILL, because a process may be forked during a round.
+/// Interval at which SIGKILL is sent again, to catch processes that were forked while it was last being sent.
 const SIGKILL_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process. The start time distinguishes it from a later process with the same ID.
@@ -60,7 +60,7 @@ impl ProcessTree {
 
     /// Returns the IDs of the running processes, parents first. Signalling in this order stops a shell script
     /// before its child exits, so the script cannot start its next line.
-    pub(super) fn running(&self) -> Vec<Pid> {
+    pub(super) fn running_pids(&self) -> Vec<Pid> {
         let descendants = find_descendants(&self.inherited).into_iter();
         let others =
             descendants.map(|it| it.id).filter(|id| self.status.is_some() || *id != self.command);
@@ -70,7 +70,7 @@ impl ProcessTree {
 
     /// Sends a signal to the command and its descendants.
     pub(super) fn signal(&self, signal: Signal) {
-        for id in self.running() {
+        for id in self.running_pids() {
             match kill_process(id, signal) {
                 Ok(()) | Err(Errno::SRCH) => {}
                 // Do not report this error on every round of SIGKILL: it was already reported for SIGTERM.
@@ -94,7 +94,7 @@ impl ProcessTree {
     /// Waits until the command and all its descendants have ended. Safe to cancel.
     pub(super) async fn wait_for_all(&mut self) -> io::Result<()> {
         loop {
-            let is_empty = self.running().is_empty();
+            let is_empty = self.running_pids().is_empty();
             // A process that exited while `/proc` was being read may have left a child that the scan missed,
             // so scan again.
             if self.reap()? > 0 {

@@ -26,7 +26,7 @@ use crate::print::Streams;
 const PAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The prefix whose keys are counted, the number of folder levels, and whether sizes are summed too.
-struct CountScope<'w> {
+struct KeyCountOptions<'w> {
     prefix: &'w [u8],
     depth: usize,
     with_sizes: bool,
@@ -44,7 +44,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
             )));
         }
     };
-    let scope = CountScope {
+    let scope = KeyCountOptions {
         prefix: &prefix,
         depth: usize::try_from(args.depth).unwrap_or(0).max(1),
         with_sizes,
@@ -73,7 +73,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
     } else {
         write_text(&folders, &quotas, with_sizes, to)?
     }
-    notify_of_other_quotas(&prefix, &folders, &quotas, to)?;
+    print_overlapping_quotas(&prefix, &folders, &quotas, to)?;
     let sum = |part: fn(&Folder) -> u64| folders.iter().map(part).sum::<u64>();
     let keys = counted(sum(|folder| folder.keys), "key");
     let bytes = if with_sizes {
@@ -87,7 +87,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
 }
 
 /// Prints to standard error the quotas that overlap `prefix`, except those already shown beside a folder.
-fn notify_of_other_quotas(
+fn print_overlapping_quotas(
     prefix: &[u8],
     folders: &[Folder],
     quotas: &[QuotaUsage],
@@ -103,7 +103,7 @@ fn notify_of_other_quotas(
     Ok(())
 }
 
-fn quota_of<'q>(folder: &Folder, quotas: &'q [QuotaUsage]) -> Option<&'q QuotaUsage> {
+fn find_folder_quota<'q>(folder: &Folder, quotas: &'q [QuotaUsage]) -> Option<&'q QuotaUsage> {
     quotas.iter().find(|quota| quota.prefix() == folder.name)
 }
 
@@ -127,7 +127,7 @@ struct FolderEntry {
 /// Asks the server to count. Returns `None` if it cannot, because it is an etcd or an older kvd.
 async fn count_on_server(
     client: &Client,
-    scope: &CountScope<'_>,
+    scope: &KeyCountOptions<'_>,
 ) -> Result<Option<Folders>, Failure> {
     let mut counted = Folders::default();
     let mut from = Some(Vec::new());
@@ -178,7 +178,7 @@ fn percent_encode(bytes: &[u8]) -> String {
 }
 
 /// Reads all keys, and counts them in kvctl.
-async fn count_locally(client: &Client, scope: &CountScope<'_>) -> Result<Folders, Failure> {
+async fn count_locally(client: &Client, scope: &KeyCountOptions<'_>) -> Result<Folders, Failure> {
     let mut pages = Pages::new(client, scope.prefix, 0);
     if !scope.with_sizes {
         pages = pages.keys_only();
@@ -217,7 +217,7 @@ fn write_json(
             line["bytes"] = json!(folder.bytes);
             line["history_bytes"] = json!(folder.history_bytes);
         }
-        if let Some(quota) = quota_of(folder, quotas) {
+        if let Some(quota) = find_folder_quota(folder, quotas) {
             line["quota"] = quota::quota_json(quota);
         }
         writeln!(to.out, "{line}")?;
@@ -245,7 +245,7 @@ fn write_text(
             };
             line.push_str(&format!("  {:>10}  {history}", size(folder.bytes)));
         }
-        if let Some(quota) = quota_of(folder, quotas) {
+        if let Some(quota) = find_folder_quota(folder, quotas) {
             line = format!("{}  quota: {}", line.trim_end(), quota::describe_quota(quota));
         }
         writeln!(to.out, "{}", line.trim_end())?;

@@ -107,7 +107,7 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
         }
         TxnLineOp::Del(args) => {
             let (key, options) = kv::del_request(&args)?;
-            kv::warn_of_range(&args, to).await?;
+            kv::warn_of_range_delete(&args, to).await?;
             Op::delete(key, options)
         }
     })
@@ -140,7 +140,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
     let integer = |builder: CompareBuilder<i64>| {
         let digits = String::from_utf8_lossy(&value);
         let number = match &target[..] {
-            "lease" => lease_id(&digits),
+            "lease" => parse_lease_id(&digits),
             _ => number::parse_int(&digits, 10),
         }
         .map_err(|_| format!("invalid txn compare request: {text}"))?;
@@ -158,7 +158,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
 
 /// Parses a lease ID. Up to 16 digits are hexadecimal, as `lease list` prints them, and a longer ID is
 /// decimal, as in JSON. etcdctl cannot compare leases at all.
-fn lease_id(text: &str) -> Result<i64, String> {
+fn parse_lease_id(text: &str) -> Result<i64, String> {
     match text.strip_prefix("0x") {
         Some(hex) => number::parse_int(hex, 16),
         None if text.len() > 16 => number::parse_int(text, 10),

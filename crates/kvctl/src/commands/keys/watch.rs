@@ -63,11 +63,11 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     loop {
         let next = events.next().await;
         let wire_error = next.as_ref().err().and_then(Error::wire);
-        let ended = display.show(next, &args.command, to).await?;
+        let ended = display.handle_response(next, &args.command, to).await?;
         if ended {
             let failure = Failure::new(failure::INTERRUPTED, "watch is canceled by the server");
             return Err(
-                failure.denied_if(wire_error == Some(kvd_client::WireError::PermissionDenied))
+                failure.mark_denied_if(wire_error == Some(kvd_client::WireError::PermissionDenied))
             );
         }
     }
@@ -138,7 +138,7 @@ struct EventPrinter<'s> {
 
 impl EventPrinter<'_> {
     /// Prints a response and runs the command for its events. Returns true if it was the last response.
-    async fn show(
+    async fn handle_response(
         &self,
         next: Result<WatchResponse, Error>,
         command: &[OsString],
@@ -162,8 +162,8 @@ impl EventPrinter<'_> {
             writeln!(to.out, "progress notify: {}", output.header.revision)?;
         }
         if self.by_line {
-            // `--diff` prints each event's time. With `--rev`, events up to the first response's revision
-            // happened in the past, so their times must be fetched from the server.
+            // `--diff` prints the time of each event. If `--rev` replays old events, fetch their times from
+            // the server, up to the revision in the first response's header.
             let until = if self.replays { output.header.revision } else { 0 };
             let reading = EventTimes::fetch_up_to(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
@@ -232,14 +232,14 @@ async fn run_interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'
     loop {
         tokio::select! {
             next = printed.recv() => if let Some((next, command)) = next {
-                display.show(next, &command, to).await?;
+                display.handle_response(next, &command, to).await?;
             },
             line = lines.recv() => {
                 let line = line.unwrap_or_else(|| Err("EOF".to_owned())).map_err(|why| {
                     Failure::invalid_input(format!("error reading watch request line: {why}"))
                 })?;
-                match parse_instruction(&line, args)? {
-                    Instruction::Watch(key, options, revision, command) => {
+                match parse_interactive_command(&line, args)? {
+                    InteractiveCommand::Watch(key, options, revision, command) => {
                         let mut begin =
                             std::pin::pin!(ResumingWatch::begin(&stream, &key, options, revision));
                         // Wait until the watch exists, because the server would ignore a `progress` request
@@ -248,7 +248,7 @@ async fn run_interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'
                             tokio::select! {
                                 started = &mut begin => break started,
                                 next = printed.recv() => if let Some((next, command)) = next {
-                                    display.show(next, &command, to).await?;
+                                    display.handle_response(next, &command, to).await?;
                                 },
                             }
                         };
@@ -258,8 +258,8 @@ async fn run_interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'
                         };
                         tasks::spawn(forward_responses(events, command, responses.clone()));
                     }
-                    Instruction::Progress => stream.request_progress().await?,
-                    Instruction::Nothing(refusal) => writeln!(to.err, "{refusal}")?,
+                    InteractiveCommand::Progress => stream.request_progress().await?,
+                    InteractiveCommand::Nothing(refusal) => writeln!(to.err, "{refusal}")?,
                 }
             }
         }
@@ -282,7 +282,7 @@ async fn forward_responses(
 }
 
 /// One parsed line of an interactive watch.
-enum Instruction {
+enum InteractiveCommand {
     /// The key, the options, the first revision, and the command for each event.
     Watch(Vec<u8>, WatchOptions, i64, Vec<OsString>),
     Progress,
@@ -290,24 +290,24 @@ enum Instruction {
     Nothing(String),
 }
 
-fn parse_instruction(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
+fn parse_interactive_command(line: &[u8], args: &WatchArgs) -> Result<InteractiveCommand, Failure> {
     let text = String::from_utf8_lossy(line);
     let words = argify(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
     let Some(first) = words.first() else {
         let refusal = format!("Invalid command: {text} (watch and progress supported)");
-        return Ok(Instruction::Nothing(refusal));
+        return Ok(InteractiveCommand::Nothing(refusal));
     };
     match &first[..] {
         b"watch" => {}
-        b"progress" => return Ok(Instruction::Progress),
+        b"progress" => return Ok(InteractiveCommand::Progress),
         _ => {
             let refusal = format!("Invalid command {text} (only support watch)");
-            return Ok(Instruction::Nothing(refusal));
+            return Ok(InteractiveCommand::Nothing(refusal));
         }
     }
     if words.len() < 2 && args.env_key.is_none() {
         let refusal = format!("Invalid command {text} (command type or key is not provided)");
-        return Ok(Instruction::Nothing(refusal));
+        return Ok(InteractiveCommand::Nothing(refusal));
     }
     let mut watch_args = parse_watch_line(words).map_err(Failure::bad_args)?;
     if watch_args.is_separated && watch_args.command.is_empty() {
@@ -316,17 +316,17 @@ fn parse_instruction(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failu
     }
     if watch_args.is_separated && watch_args.keys.is_empty() && args.env_key.is_none() {
         let refusal = format!("Invalid command {text} (bad number of arguments)");
-        return Ok(Instruction::Nothing(refusal));
+        return Ok(InteractiveCommand::Nothing(refusal));
     }
     watch_args.env_key = args.env_key.clone();
     watch_args.env_range_end = args.env_range_end.clone();
     if watch_args.keys.len() == 2 && watch_args.prefix {
         let refusal =
             format!("Invalid command {text} (`range_end` and `--prefix` are mutually exclusive)");
-        return Ok(Instruction::Nothing(refusal));
+        return Ok(InteractiveCommand::Nothing(refusal));
     }
     let (key, options) = key_and_options(&watch_args)?;
-    Ok(Instruction::Watch(key, options, watch_args.rev, watch_args.command))
+    Ok(InteractiveCommand::Watch(key, options, watch_args.rev, watch_args.command))
 }
 
 /// Returns the lines of standard input. A read cannot be cancelled, so it runs on a separate thread, which

@@ -6,7 +6,7 @@ use kvd_client::{Client, Code, Error, Quota, QuotaUsage};
 use serde_json::{Value, json};
 
 use crate::args::{Globals, QuotaCommand};
-use crate::commands::output::{as_json, key_text, notify, star_warning, wants_json};
+use crate::commands::output::{as_json, key_text, notify, wildcard_warning, wants_json};
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -20,7 +20,7 @@ pub(crate) async fn quota(
     let quotas = match command {
         QuotaCommand::Set(args) => {
             let quota = Quota {
-                prefix: only_prefix(&args.words)?.into(),
+                prefix: parse_prefix_argument(&args.words)?.into(),
                 bytes: args.bytes,
                 keys: args.keys,
                 history_bytes: args.history_bytes,
@@ -35,7 +35,7 @@ pub(crate) async fn quota(
             let client =
                 client.with_timeout(globals.given_command_timeout().unwrap_or(QUOTA_TIMEOUT));
             let usage = client.quota_set(quota).await.map_err(explain_unsupported)?;
-            if let Some(warning) = star_warning(usage.prefix()) {
+            if let Some(warning) = wildcard_warning(usage.prefix()) {
                 notify(to, &format!("warning: {warning}"))?;
             }
             if !usage.warning.is_empty() {
@@ -48,7 +48,7 @@ pub(crate) async fn quota(
             client.quota_list(false).await.map_err(explain_unsupported)?
         }
         QuotaCommand::Delete(args) => {
-            let prefix = only_prefix(&args.words)?;
+            let prefix = parse_prefix_argument(&args.words)?;
             let name = key_text(&prefix);
             let client = Session::open(globals, to).await?.client;
             return if client.quota_delete(&prefix).await.map_err(explain_unsupported)? {
@@ -73,7 +73,7 @@ pub(crate) async fn quota(
 /// Default time limit for `quota set`. It is long because the members must count the existing keys.
 pub(crate) const QUOTA_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
+fn parse_prefix_argument(words: &[OsString]) -> Result<Vec<u8>, Failure> {
     match words {
         [prefix] => Ok(bytes(prefix)),
         _ => Err(Failure::bad_args("specify one prefix, such as /tenant-a/")),

@@ -16,7 +16,7 @@ use super::hunks::diff_hunks;
 use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::Pages;
-use crate::commands::output::{as_json, excerpt, is_short, key_text, notify, wants_json};
+use crate::commands::output::{as_json, excerpt, fits_in_excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
 use crate::commands::{Session, prefix};
 use crate::failure::{Failure, Outcome};
@@ -413,5 +413,5 @@ pub(crate) fn write_value_diff(before: &[u8], after: &[u8], to: &mut Streams<'_>
 fn is_multiline(text: &str) -> bool {
     // Ignore a trailing newline in a long value, so that the value is shown as excerpts instead of as one
     // huge line.
-    if is_short(text.as_bytes()) { text.contains('\n') } else { text.trim_end().contains('\n') }
+    if fits_in_excerpt(text.as_bytes()) { text.contains('\n') } else { text.trim_end().contains('\n') }
 }

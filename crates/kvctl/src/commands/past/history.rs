@@ -13,7 +13,7 @@ use super::replay::{key_or_prefix_span, read_past_events};
 use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
-    as_json, excerpt, folder_hint, key_text, name_keys, notify, wants_json,
+    as_json, excerpt, folder_hint, key_text, summarize_keys, notify, wants_json,
 };
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
@@ -107,7 +107,7 @@ fn show_deletions(
             writeln!(to.out, "{}", json!({ "revision": revision, "time": time, "keys": keys }))?;
         } else {
             let time = time.map_or_else(String::new, |time| format!(" at {time}"));
-            writeln!(to.out, "revision {revision}{time}: {}", name_keys(&keys, "deleted"))?;
+            writeln!(to.out, "revision {revision}{time}: {}", summarize_keys(&keys, "deleted"))?;
         }
     }
     notify(to, "`kvctl revert PREFIX --undo=REVISION` undoes one of these deletions.")

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kvd_base::amounts::size;
 use similar::{Algorithm, DiffTag, capture_diff_slices_deadline};
 
-use crate::commands::output::{excerpt, excerpt_of, is_short};
+use crate::commands::output::{excerpt, excerpt_with_limit, fits_in_excerpt};
 
 /// Number of equal bytes that are shown before and after a difference.
 const CONTEXT_BYTES: usize = 24;
@@ -24,7 +24,7 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 /// Returns the old and the new text of each difference between two values. Two short values are returned
 /// whole.
 pub(crate) fn diff_hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
-    if before == after || is_short(before) && is_short(after) {
+    if before == after || fits_in_excerpt(before) && fits_in_excerpt(after) {
         return vec![(excerpt(before), excerpt(after))];
     }
     let ranges = differing_ranges(before, after);
@@ -93,7 +93,7 @@ fn excerpt_with_context(value: &[u8], part: &Range<usize>) -> String {
         start = (0..=start).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
         end = (end..value.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(value.len());
     }
-    let text = excerpt_of(&value[start..end], HUNK_CHARACTERS_MAX);
+    let text = excerpt_with_limit(&value[start..end], HUNK_CHARACTERS_MAX);
     let opening = if start > 0 { "…" } else { "" };
     let closing = if end < value.len() { "…" } else { "" };
     format!("{opening}{text}{closing}")

@@ -23,7 +23,7 @@ use crate::failure::{self, Diagnosis, Failure, Outcome};
 use crate::print::Streams;
 
 /// The hint after a timeout. The cluster may have lost its quorum, which makes logging in impossible.
-const OFFLINE_HINT: &str =
+const OFFLINE_SNAPSHOT_HINT: &str =
     "To save a stopped member without a login, run `kvutl snapshot save FILE --data-dir=DIR`.\n";
 
 pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
@@ -48,7 +48,7 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
         Ok(version) => version,
         Err(mut failure) => {
             if failure.diagnosis == Some(Diagnosis::Timeout) {
-                failure.details.insert_str(0, OFFLINE_HINT);
+                failure.details.insert_str(0, OFFLINE_SNAPSHOT_HINT);
             }
             let cleanup_error = destination.discard().await;
             return Err(failure.append_details(&cleanup_error.unwrap_or_default()));

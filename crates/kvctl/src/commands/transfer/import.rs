@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::records::{Record, RecordReader, invalid_line_failure};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
-use crate::commands::output::{confirm, excerpt, notify_of_keys};
+use crate::commands::output::{confirm, excerpt, print_key_summary};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -69,17 +69,17 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let client = &session.client;
     let ImportCounts { new, same, conflicts, expired, mut unleased, flagged } =
         write_absent_keys(client, input).await?;
-    notify_of_keys(
+    print_key_summary(
         to,
         &expired,
         "skipped, because the lease had already expired at the time of the export",
     )?;
-    notify_of_keys(
+    print_key_summary(
         to,
         &std::mem::take(&mut unleased),
         "had a lease without \"ttl\", and will not expire",
     )?;
-    notify_of_keys(to, &flagged, "had Consul flags, which kvd does not store")?;
+    print_key_summary(to, &flagged, "had Consul flags, which kvd does not store")?;
     let replaced = conflicts.len();
     if !conflicts.is_empty() {
         let keys = counted(conflicts.len() as u64, "key");
@@ -102,7 +102,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
             unleased.push(pair.key);
         }
     }
-    notify_of_keys(to, &unleased, "had a lease, and will no longer expire")?;
+    print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
     writeln!(to.err, "{new} written, {replaced} replaced, {same} already there")?;
     Ok(())
 }
