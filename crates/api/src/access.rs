@@ -186,7 +186,9 @@ impl fmt::Display for Grants {
             [(Type::Readwrite, "read and write"), (Type::Read, "read"), (Type::Write, "write")];
         let clauses: Vec<String> = kinds
             .into_iter()
-            .filter_map(|(access, verb)| Some(format!("may {verb} {}", self.describe_ranges(access)?)))
+            .filter_map(|(access, verb)| {
+                Some(format!("may {verb} {}", self.describe_ranges(access)?))
+            })
             .collect();
         if clauses.is_empty() {
             return write!(f, "{user} has no role that permits any key");

@@ -70,8 +70,10 @@ pub fn complete_if_requested(
             suggestions.retain(|suggestion| !(expands_tilde && suggestion.value.starts_with('~')));
             // fish inserts the suggestion `%self` unquoted, and would then expand it to fish's process ID.
             suggestions.retain(|suggestion| !(shell == "fish" && suggestion.value == "%self"));
-            let lines: Vec<String> =
-                suggestions.iter().filter_map(|suggestion| suggestion.format_for_shell(&shell)).collect();
+            let lines: Vec<String> = suggestions
+                .iter()
+                .filter_map(|suggestion| suggestion.format_for_shell(&shell))
+                .collect();
             let separator = env::var("_CLAP_IFS").unwrap_or_else(|_| "\n".to_owned());
             Some(lines.join(&separator).into_bytes())
         }

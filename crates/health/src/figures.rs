@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use kvd_api::health::{
-    Condition, FULL_STORE_REMEDY, DATA_MISMATCH_REMEDY, member_name, no_space_remedy, replacement_advice,
+    Condition, DATA_MISMATCH_REMEDY, FULL_STORE_REMEDY, member_name, no_space_remedy,
+    replacement_advice,
 };
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
 use kvd_base::amounts::{counted, size};

@@ -10,7 +10,7 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::flow::{FlowControl, ConsumedBytesCounter};
+use crate::flow::{ConsumedBytesCounter, FlowControl};
 
 /// Maximum number of bytes that a handler gets from one read of the request body. Small chunks keep flow
 /// control effective: if the handler stops reading in the middle of a message, the rest counts as unread and

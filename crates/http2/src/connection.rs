@@ -89,8 +89,11 @@ where
             Err(Error::PingTimeout) => Duration::ZERO,
             _ => FLUSH_TIMEOUT,
         };
-        self.closing =
-            Some(ClosingState { result, timeout: Box::pin(sleep(timeout)), is_write_closed: false });
+        self.closing = Some(ClosingState {
+            result,
+            timeout: Box::pin(sleep(timeout)),
+            is_write_closed: false,
+        });
     }
 
     /// Flushes the output, then waits until the client closes its side or the timeout expires.

@@ -251,7 +251,10 @@ impl FlowControl {
     /// `is_last` means that the request has outgrown the buffer and will be streamed from here on. All
     /// consumed bytes are then returned to the window, however few.
     #[inline]
-    pub(crate) fn take_unary_window_update(stream: &mut StreamWindows, is_last: bool) -> Option<u32> {
+    pub(crate) fn take_unary_window_update(
+        stream: &mut StreamWindows,
+        is_last: bool,
+    ) -> Option<u32> {
         let used = i64::from(STREAM_WINDOW) - stream.receive_window;
         debug_assert!(used >= 0, "only a streaming request can exceed the initial window");
         let batch_min = if is_last { 1 } else { WINDOW_UPDATE_THRESHOLD_BYTES };

@@ -61,7 +61,11 @@ pub fn frames(data: &[u8]) {
         session.writer.output.clear();
     }
     session.close_all();
-    assert_eq!(session.flow().receive_window_after_updates(), full_window, "the receive window leaked");
+    assert_eq!(
+        session.flow().receive_window_after_updates(),
+        full_window,
+        "the receive window leaked"
+    );
 }
 
 /// Checks that header blocks decode to the same result with and without the cache of decoded requests. `data`

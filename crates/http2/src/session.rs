@@ -172,7 +172,9 @@ impl<H: Handler> Session<H> {
                 // cannot grow.
                 PollOutcome::Pending | PollOutcome::Blocked(_) if !fits => self.shed_stream(slot),
                 PollOutcome::Pending | PollOutcome::Blocked(BlockedOn::Stream) => {}
-                PollOutcome::Blocked(BlockedOn::Connection) => self.streams.park_until_window_update(slot),
+                PollOutcome::Blocked(BlockedOn::Connection) => {
+                    self.streams.park_until_window_update(slot)
+                }
                 PollOutcome::OutputFull => self.streams.queue(slot),
                 PollOutcome::Done if is_request_complete => self.close_stream(slot),
                 // The response is complete, so tell the client to stop sending the request.
@@ -306,7 +308,8 @@ impl<H: Handler> Session<H> {
             }
             Request::Streaming(pipe) => {
                 pipe.push(data);
-                let exceeds_throttled_window = pipe.unread_bytes() > self.options.fast_path_bytes_max + 1;
+                let exceeds_throttled_window =
+                    pipe.unread_bytes() > self.options.fast_path_bytes_max + 1;
                 if exceeds_throttled_window && !self.may_buffer_request_data() {
                     self.shed_stream(slot);
                 }

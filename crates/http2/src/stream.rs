@@ -159,7 +159,8 @@ impl<H: Handler> Stream<H> {
             return;
         };
         let batch = pipe.take_window_increment();
-        if let Some(increment) = flow.take_stream_window_update(&mut self.windows, batch, || pipe.reader_wants_data())
+        if let Some(increment) =
+            flow.take_stream_window_update(&mut self.windows, batch, || pipe.reader_wants_data())
         {
             writer.write_window_update(self.id, increment);
         }
@@ -188,7 +189,11 @@ impl<H: Handler> Stream<H> {
         }
         let ends_stream = body.is_end_stream();
         writer.write_headers(self.id, Some(parts.status), &parts.headers, ends_stream);
-        (!ends_stream).then(|| ResponseInFlight { body: Some(body), unsent: Bytes::new(), end: None })
+        (!ends_stream).then(|| ResponseInFlight {
+            body: Some(body),
+            unsent: Bytes::new(),
+            end: None,
+        })
     }
 
     fn send_body(
@@ -222,7 +227,9 @@ impl<H: Handler> Stream<H> {
                 Some(FinalFrame::Trailers(trailers))
                     if self.is_unary
                         && self.needs_reset_on_abort()
-                        && trailers.get("grpc-status").is_some_and(|it| it == GRPC_STATUS_UNAVAILABLE) =>
+                        && trailers
+                            .get("grpc-status")
+                            .is_some_and(|it| it == GRPC_STATUS_UNAVAILABLE) =>
                 {
                     writer.write_reset(self.id, Reason::EnhanceYourCalm);
                 }
@@ -283,7 +290,11 @@ impl<H: Handler> Stream<H> {
 
     /// Accounts for a DATA frame. Fails with a stream error if the request has already ended, or if the frame
     /// exceeds the receive window or the `content-length`.
-    pub(crate) fn record_data_frame(&mut self, frame_bytes: usize, data_bytes: usize) -> Result<(), Reason> {
+    pub(crate) fn record_data_frame(
+        &mut self,
+        frame_bytes: usize,
+        data_bytes: usize,
+    ) -> Result<(), Reason> {
         if self.is_request_complete() {
             return Err(Reason::StreamClosed);
         }

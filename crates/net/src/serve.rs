@@ -43,7 +43,7 @@ mod workers;
 pub use body::{ReplyBody, RequestBody};
 pub use connection::{ListenerTls, Options};
 pub use listener::{BindError, Listener, resolve_url};
-pub use server::{ServerHandle, start, start_client_server, start_axum_server};
+pub use server::{ServerHandle, start, start_axum_server, start_client_server};
 pub use services::{
     FastPathCall, FastPathCallFuture, FastPathRouter, GrpcService, Protocols, Serve, Services,
 };

@@ -65,7 +65,9 @@ pub fn available() -> u64 {
         return u64::MAX;
     };
     let meminfo = fs::read_to_string(procfs.join("meminfo")).unwrap_or_default();
-    Cgroups::of_this_process().lowest_memory_limit().min(parse_mem_total(&meminfo).unwrap_or(u64::MAX))
+    Cgroups::of_this_process()
+        .lowest_memory_limit()
+        .min(parse_mem_total(&meminfo).unwrap_or(u64::MAX))
 }
 
 /// Returns how many bytes of applied writes the store may buffer before they are flushed, given a memory

@@ -8,7 +8,9 @@ use anyhow::{Context, ensure};
 use kvd_base::urls::Url;
 use kvd_member::replica::context::MemberContext;
 use kvd_net::serve::{Listener, ListenerTls, resolve_url};
-use kvd_net::tls::{self, PeerDialer, PeerFinder, Port, ReloadableTls, TlsReporter, CertificateWatcher};
+use kvd_net::tls::{
+    self, CertificateWatcher, PeerDialer, PeerFinder, Port, ReloadableTls, TlsReporter,
+};
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
 use tracing::info;

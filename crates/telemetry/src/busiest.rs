@@ -145,8 +145,8 @@ impl RecentLoadWindows {
     fn rotate(&mut self, now: Instant) {
         if now.duration_since(self.current.began) >= WINDOW_LENGTH {
             let finished = std::mem::replace(&mut self.current, LoadWindow::new(now));
-            self.last =
-                Some(finished).filter(|finished| now.duration_since(finished.began) < 2 * WINDOW_LENGTH);
+            self.last = Some(finished)
+                .filter(|finished| now.duration_since(finished.began) < 2 * WINDOW_LENGTH);
         }
     }
 }

@@ -115,7 +115,10 @@ impl Hierarchy {
 
     fn read_memory_limit(&self, folder: &Path) -> Option<u64> {
         let texts = self.names.limits.iter().flat_map(|file| fs::read_to_string(folder.join(file)));
-        texts.flat_map(|text| text.trim().parse::<u64>()).filter(|it| *it < NO_LIMIT_THRESHOLD).min()
+        texts
+            .flat_map(|text| text.trim().parse::<u64>())
+            .filter(|it| *it < NO_LIMIT_THRESHOLD)
+            .min()
     }
 
     fn memory_usage(&self) -> Option<MemoryUsage> {
@@ -179,7 +182,8 @@ mod tests {
         let cgroups = Cgroups::parse("0::/pods/kvd", root);
         assert_eq!(cgroups.memory_usage(), None);
         write(root, "pods/kvd/memory.max", "2000\n");
-        let charges = MemoryUsage { limit: 2000, processes: 1000, sockets: 500, files: 40, kernel: 7 };
+        let charges =
+            MemoryUsage { limit: 2000, processes: 1000, sockets: 500, files: 40, kernel: 7 };
         assert_eq!(cgroups.memory_usage(), Some(charges));
     }
 }

@@ -132,8 +132,10 @@ pub fn span(name: &'static str) -> Option<Span> {
 
 impl Span {
     fn begin(tracer: &Tracer, parent: Option<SpanIds>, name: &str, kind: Kind) -> Span {
-        let ids =
-            SpanIds { trace: parent.map_or_else(random_bytes, |parent| parent.trace), span: random_bytes() };
+        let ids = SpanIds {
+            trace: parent.map_or_else(random_bytes, |parent| parent.trace),
+            span: random_bytes(),
+        };
         Span {
             tracer: tracer.clone(),
             ids,
@@ -217,7 +219,8 @@ mod tests {
         assert!(span("outside").is_none());
         let parent =
             HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-        let mut call = tracer.start_call_span("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
+        let mut call =
+            tracer.start_call_span("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
         call.in_scope(async { drop(span("inside")) }).await;
         call.set_grpc_code(Code::Internal);
         drop(call);

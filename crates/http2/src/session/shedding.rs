@@ -12,7 +12,7 @@ use super::Session;
 use crate::error::Reason;
 use crate::handler::{Handler, MemoryPressureSignal};
 use crate::head::ClientKind;
-use crate::stream::{Reply, GRPC_STATUS_UNAVAILABLE};
+use crate::stream::{GRPC_STATUS_UNAVAILABLE, Reply};
 
 /// Number of streams that a connection may open even when memory is short.
 const GUARANTEED_STREAMS: usize = 16;
@@ -43,7 +43,8 @@ impl<H: Handler> Session<H> {
             return true;
         };
         let before = stream.counted_bytes;
-        let buffered = Some(stream.buffered_bytes()).filter(|bytes| *bytes > BUDGET_EXEMPT_BYTES_MAX);
+        let buffered =
+            Some(stream.buffered_bytes()).filter(|bytes| *bytes > BUDGET_EXEMPT_BYTES_MAX);
         stream.counted_bytes = buffered.unwrap_or(0);
         self.memory_usage.buffered = self.memory_usage.buffered - before + stream.counted_bytes;
         self.memory_usage.reclaim = None;
@@ -89,7 +90,8 @@ impl<H: Handler> Session<H> {
         if buffered == 0 {
             return;
         }
-        let mut reclaim = reclaim.unwrap_or_else(|| self.handler.wait_for_memory_pressure(buffered));
+        let mut reclaim =
+            reclaim.unwrap_or_else(|| self.handler.wait_for_memory_pressure(buffered));
         if reclaim.as_mut().poll(context).is_pending() {
             self.memory_usage.reclaim = Some(reclaim);
             return;
@@ -110,7 +112,9 @@ impl<H: Handler> Session<H> {
             return;
         };
         let has_sent_headers = matches!(stream.reply, Reply::Sending(_));
-        if stream.client_kind == ClientKind::Http || has_sent_headers && stream.needs_reset_on_abort() {
+        if stream.client_kind == ClientKind::Http
+            || has_sent_headers && stream.needs_reset_on_abort()
+        {
             return self.reset_and_close(slot, Reason::EnhanceYourCalm);
         }
         let message =

@@ -131,5 +131,6 @@ pub(crate) fn variable_for_flag(prefix: &str, flag: &str) -> String {
 pub(super) fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
     let is_set_here = matches.try_contains_id(id).is_ok()
         && matches.value_source(id) == Some(ValueSource::CommandLine);
-    is_set_here || matches.subcommand().is_some_and(|(_, sub_matches)| is_on_command_line(sub_matches, id))
+    is_set_here
+        || matches.subcommand().is_some_and(|(_, sub_matches)| is_on_command_line(sub_matches, id))
 }

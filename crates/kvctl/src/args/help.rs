@@ -186,7 +186,10 @@ pub(super) fn usage(path: &[&Command]) -> String {
         for (title, names) in COMMAND_GROUPS {
             text.push_str(&format!("\n{title}\n"));
             for name in names {
-                text.push_str(&format_command_row(find_subcommand(command, name), COMMAND_NAME_WIDTH_MIN));
+                text.push_str(&format_command_row(
+                    find_subcommand(command, name),
+                    COMMAND_NAME_WIDTH_MIN,
+                ));
             }
         }
     } else if command.has_subcommands() {

@@ -127,7 +127,8 @@ pub(super) fn profile_flags(
     let flags = globals.filter_map(clap::Arg::get_long);
     let flags: Vec<&str> = flags.filter(|flag| *flag != "profile").collect();
     profiles::check_flags(name.unwrap_or_default(), profile, &flags)?;
-    let others = profile.iter().filter(|(name, _)| !is_on_command_line(matches, &name.replace('-', "_")));
+    let others =
+        profile.iter().filter(|(name, _)| !is_on_command_line(matches, &name.replace('-', "_")));
     let flags = others.map(|(name, value)| format!("--{name}={value}").into());
     Ok((name.map(str::to_owned), flags.collect()))
 }

@@ -143,7 +143,9 @@ fn complete_argument(
         ArgumentKind::User => arg.add(server_completer(sources.users, typed.to_vec())),
         ArgumentKind::Role => arg.add(server_completer(sources.roles, typed.to_vec())),
         ArgumentKind::File => arg.value_hint(ValueHint::AnyPath),
-        ArgumentKind::Shell => arg.add(fixed_value_completer(&["bash", "zsh", "fish", "powershell"])),
+        ArgumentKind::Shell => {
+            arg.add(fixed_value_completer(&["bash", "zsh", "fish", "powershell"]))
+        }
         ArgumentKind::Nothing => arg,
     }
 }

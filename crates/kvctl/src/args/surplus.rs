@@ -33,11 +33,15 @@ pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
             Some(EndpointCommand::Health(args) | EndpointCommand::Status(args)) => {
                 check_arg_count(0, &args.words, ENDPOINTS_ADVICE)
             }
-            Some(EndpointCommand::Hashkv(args)) => check_arg_count(0, &args.words, ENDPOINTS_ADVICE),
+            Some(EndpointCommand::Hashkv(args)) => {
+                check_arg_count(0, &args.words, ENDPOINTS_ADVICE)
+            }
             None => Ok(()),
         },
         Command::Defrag(args) => check_arg_count(0, &args.words, ENDPOINTS_ADVICE),
-        Command::Member(MemberCommand::List(args)) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
+        Command::Member(MemberCommand::List(args)) => {
+            check_arg_count(0, &args.words, NO_ARGS_ADVICE)
+        }
         Command::Lease(LeaseCommand::List(args))
         | Command::Downgrade(DowngradeCommand::Cancel(args))
         | Command::Upgrade(UpgradeCommand::Status(args) | UpgradeCommand::Finalize(args))
@@ -68,7 +72,9 @@ pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
         Command::Limit(LimitCommand::Set(args)) => {
             check_arg_count(0, &args.limited.words, SPECIFY_CLIENT_ADVICE)
         }
-        Command::Limit(LimitCommand::Delete(args)) => check_arg_count(0, &args.words, SPECIFY_CLIENT_ADVICE),
+        Command::Limit(LimitCommand::Delete(args)) => {
+            check_arg_count(0, &args.words, SPECIFY_CLIENT_ADVICE)
+        }
         Command::Top(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Playground(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Role(RoleCommand::GrantPermission(args)) => {

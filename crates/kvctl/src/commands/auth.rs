@@ -124,7 +124,9 @@ async fn user_add(globals: &Globals, args: &UserAddArgs, to: &mut Streams<'_>) -
         match prompt::split_user_and_password(&word) {
             ("", Some(_)) => return Err(Failure::bad_args("empty user name is not allowed")),
             (name, Some(password)) => (name, Some(password.to_owned())),
-            (name, None) if args.interactive => (name, Some(prompt::ask_new_password(name, to).await?)),
+            (name, None) if args.interactive => {
+                (name, Some(prompt::ask_new_password(name, to).await?))
+            }
             (name, None) => (name, Some(prompt::password_from_stdin())),
         }
     };

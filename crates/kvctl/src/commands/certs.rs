@@ -88,10 +88,18 @@ fn renew_certificates(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     for name in names.iter().filter(|name| *name != CA) {
         check_name(name)?;
         if authority.read_subject(name)?.is_none() {
-            return Err(Failure::error(format!("{} is missing", authority.absolute_path(name, "crt"))));
+            return Err(Failure::error(format!(
+                "{} is missing",
+                authority.absolute_path(name, "crt")
+            )));
         }
         authority.renew(name, validity)?;
-        writeln!(to.err, "Renewed {} for {} days.", authority.absolute_path(name, "crt"), args.days)?;
+        writeln!(
+            to.err,
+            "Renewed {} for {} days.",
+            authority.absolute_path(name, "crt"),
+            args.days
+        )?;
     }
     writeln!(to.err, "Copy the files over the old ones. Members reload them without a restart.")?;
     warn_of_expiry(args, &authority, to)
@@ -116,8 +124,8 @@ fn issue_certificate(
             authority.absolute_path(CA, "key")
         )?;
     }
-    let files =
-        [(name, "crt"), (name, "key"), (CA, "crt")].map(|(name, kind)| authority.absolute_path(name, kind));
+    let files = [(name, "crt"), (name, "key"), (CA, "crt")]
+        .map(|(name, kind)| authority.absolute_path(name, kind));
     if authority.read_subject(name)?.is_some_and(|old| old.is_member() != subject.is_member()) {
         return Err(Failure::error(format!(
             "{} already exists, and a member and a user cannot share a name: choose another name",
@@ -143,7 +151,11 @@ fn issue_certificate(
 
 /// Adds the loopback hosts that the CA's name constraints allow. A single forbidden host would make the whole
 /// certificate invalid.
-fn add_loopback_hosts(subject: &mut Subject, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
+fn add_loopback_hosts(
+    subject: &mut Subject,
+    authority: &Authority,
+    to: &mut Streams<'_>,
+) -> Outcome {
     for host in &subject.hosts {
         if !authority.may_sign_for_host(host)? {
             return Err(Failure::error(format!(

@@ -15,7 +15,7 @@ use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
 use tokio::task::JoinSet;
 
 use super::Session;
-use super::check::{progress_bar_style, compact, defragment, random_key};
+use super::check::{compact, defragment, progress_bar_style, random_key};
 use crate::args::{DatascaleArgs, Globals};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;

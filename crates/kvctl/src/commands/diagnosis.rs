@@ -72,7 +72,8 @@ pub(crate) async fn explain_failure(
             tasks::join_all(findings).await.concat()
         }
         Diagnosis::Unimplemented => {
-            let findings = endpoints.iter().map(|endpoint| explain_peer_port_mistake(&client, endpoint));
+            let findings =
+                endpoints.iter().map(|endpoint| explain_peer_port_mistake(&client, endpoint));
             tasks::join_all(findings).await.concat()
         }
     }

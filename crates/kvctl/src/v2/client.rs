@@ -100,7 +100,10 @@ impl Client {
     ///
     /// Fails if the domain has no endpoints, only one of the certificate and its key is given, or the
     /// password is missing.
-    pub(super) async fn without_member_sync(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
+    pub(super) async fn without_member_sync(
+        words: &CommandLine,
+        to: &mut Streams<'_>,
+    ) -> Outcome<Client> {
         let mut endpoints = discover_endpoints(words, to).await?;
         if endpoints.is_empty() {
             endpoints = endpoints_from_flags(words);
@@ -290,7 +293,10 @@ fn tls_from_flags(words: &CommandLine) -> Outcome<TlsOptions> {
 }
 
 /// Reads `--username` and asks for a missing password.
-async fn authorization_header(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Option<String>> {
+async fn authorization_header(
+    words: &CommandLine,
+    to: &mut Streams<'_>,
+) -> Outcome<Option<String>> {
     let user = match words.text("username") {
         "" => return Ok(None),
         user if user.contains(':') => user.to_owned(),

@@ -122,7 +122,11 @@ fn form_body(words: &CommandLine, value: Option<String>) -> (&'static str, Strin
 
 /// Returns the `prevValue` and `prevIndex` query parameters for a conditional write. `value` and `index` are
 /// the names of the flags to read them from.
-fn compare_and_swap_params<'a>(words: &CommandLine, value: &str, index: &str) -> Vec<(&'a str, String)> {
+fn compare_and_swap_params<'a>(
+    words: &CommandLine,
+    value: &str,
+    index: &str,
+) -> Vec<(&'a str, String)> {
     let mut query = Vec::new();
     if !words.text(value).is_empty() {
         query.push(("prevValue", words.text(value).to_owned()));

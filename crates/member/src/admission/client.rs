@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn the_connections_of_a_unix_socket_are_those_of_one_client() {
-        let [one, other] = [(); 2].map(|()| ClientId::new(None, &PeerInfo::for_new_connection(None)));
+        let [one, other] =
+            [(); 2].map(|()| ClientId::new(None, &PeerInfo::for_new_connection(None)));
         assert!(one != other && one.whole() == other.whole());
     }
 

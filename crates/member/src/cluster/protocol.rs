@@ -14,7 +14,7 @@ use kvd_api::member_status::PolledMember;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::UpgradeStatus;
-use kvd_api::{PROTOCOL_LEVEL, PREVIOUS_PROTOCOL_LEVEL};
+use kvd_api::{PREVIOUS_PROTOCOL_LEVEL, PROTOCOL_LEVEL};
 use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::error::{Error, Result};

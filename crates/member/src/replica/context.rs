@@ -160,7 +160,11 @@ impl MemberContext {
             raft: RaftView::new(&parts.node, parts.applied),
             rate_limiter: RateLimiter::new(parts.rate_limits, &parts.metrics),
             requests: Requests::new(parts.waiters, &parts.metrics, config.auth.bcrypt_cost),
-            budget: Budget::new(config.memory_limit, config.memory_available, cached_anonymous_memory),
+            budget: Budget::new(
+                config.memory_limit,
+                config.memory_available,
+                cached_anonymous_memory,
+            ),
             upstream: parts.upstream,
             cluster_id: parts.identity.cluster_id,
             member_id: parts.identity.member_id,

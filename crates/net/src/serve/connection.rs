@@ -24,13 +24,13 @@ use tracing::debug;
 use super::body::{BoxError, RequestBody};
 use super::greeting::{Protocol, detect_protocol};
 use super::http2::Handler;
-use super::pending::{PendingConnectionLimiter, PendingConnectionGuard};
+use super::pending::{PendingConnectionGuard, PendingConnectionLimiter};
 use super::rewind::Rewind;
 use super::services::{Protocols, Serve, Services};
 use super::stop::ShutdownSignals;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
-use crate::tls::{HandshakeOptions, CloseSignals, ReloadableTls};
+use crate::tls::{CloseSignals, HandshakeOptions, ReloadableTls};
 
 /// The receive window of an HTTP/2 connection, in bytes. Nothing is allocated for it. It is large so that a
 /// few slow streams, each with a 1 MiB window, cannot block the others.
@@ -124,7 +124,10 @@ impl Options {
 
     /// Returns the guard if this port counts a connection as pending until its first request. Otherwise drops
     /// the guard, which stops counting the connection towards `pending_max`.
-    fn keep_guard_until_request(&self, pending_guard: PendingConnectionGuard) -> Option<PendingConnectionGuard> {
+    fn keep_guard_until_request(
+        &self,
+        pending_guard: PendingConnectionGuard,
+    ) -> Option<PendingConnectionGuard> {
         self.pending_until_request.then_some(pending_guard)
     }
 }
@@ -171,7 +174,8 @@ pub(super) async fn run<G: Serve, H: Serve>(
 ) {
     let options = &listener.options;
     let pending_guard = listener.pending.register();
-    let greeting = detect_protocol(&mut stream, options.first_bytes_timeout, stop, &pending_guard).await;
+    let greeting =
+        detect_protocol(&mut stream, options.first_bytes_timeout, stop, &pending_guard).await;
     let Some((protocol, first_bytes)) = greeting else {
         return;
     };
@@ -255,8 +259,10 @@ impl Handshake<'_> {
                 return refusal::log_slow_handshake(address, port_tls, error);
             }
         };
-        let stop =
-            ShutdownSignals { drain: accepted.closing.drain.clone(), cut: accepted.closing.cut.clone() };
+        let stop = ShutdownSignals {
+            drain: accepted.closing.drain.clone(),
+            cut: accepted.closing.cut.clone(),
+        };
         let limit = options.first_bytes_timeout;
         let greeting = detect_protocol(&mut accepted.stream, limit, &stop, &pending_guard).await;
         let Some((protocol, first_bytes)) = greeting else {
@@ -476,7 +482,9 @@ async fn first_request_timeout(limit: Duration, request_arrived: oneshot::Receiv
 
 /// Resolves when this connection, which has sent no request, must close to make room for a newer one. Never
 /// resolves if `pending_guard` is `None`.
-fn wait_for_eviction(pending_guard: Option<&PendingConnectionGuard>) -> impl Future<Output = ()> + use<> {
+fn wait_for_eviction(
+    pending_guard: Option<&PendingConnectionGuard>,
+) -> impl Future<Output = ()> + use<> {
     let eviction = pending_guard.map(PendingConnectionGuard::eviction_token);
     async move {
         match eviction {

@@ -87,7 +87,12 @@ pub(super) fn with_hangup_detection<S, C>(
     }));
     let (open, closed) = oneshot::channel();
     let hangup_stream = HangupDetectingStream { input: Arc::clone(&input), _open: open };
-    HangupDetectingConnection { input, connection: Box::pin(connect(hangup_stream)), hung_up, closed }
+    HangupDetectingConnection {
+        input,
+        connection: Box::pin(connect(hangup_stream)),
+        hung_up,
+        closed,
+    }
 }
 
 impl<S, C> HangupDetectingConnection<S, C> {

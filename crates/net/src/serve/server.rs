@@ -176,7 +176,9 @@ impl ListeningSocket {
     fn register(bound: BoundSocket) -> io::Result<ListeningSocket> {
         Ok(match bound {
             BoundSocket::Tcp(socket) => ListeningSocket::Tcp(TcpListener::from_std(socket)?),
-            BoundSocket::Unix(socket, file) => ListeningSocket::Unix(UnixListener::from_std(socket)?, file),
+            BoundSocket::Unix(socket, file) => {
+                ListeningSocket::Unix(UnixListener::from_std(socket)?, file)
+            }
         })
     }
 

@@ -118,7 +118,12 @@ pub(super) struct Runtimes {
 
 impl Runtimes {
     fn new(handles: Vec<Handle>, consensus_runtime: Option<Handle>) -> Runtimes {
-        Runtimes { handles, next: AtomicUsize::new(0), consensus_runtime, load: CpuLoadMonitor::new() }
+        Runtimes {
+            handles,
+            next: AtomicUsize::new(0),
+            consensus_runtime,
+            load: CpuLoadMonitor::new(),
+        }
     }
 
     /// Returns the runtime that accepts connections.
@@ -189,7 +194,9 @@ impl Future for MigratingConnection {
         if let (Some(consensus_runtime), ThreadKind::Consensus) =
             (&self.runtimes.consensus_runtime, self.thread_kind)
         {
-            self.runtimes.load.sample_thread_usage(consensus_runtime, *poll_began.insert(Instant::now()));
+            self.runtimes
+                .load
+                .sample_thread_usage(consensus_runtime, *poll_began.insert(Instant::now()));
         }
         let thread_kind = self.runtimes.choose_thread(self.thread_kind);
         if thread_kind != self.thread_kind

@@ -93,7 +93,11 @@ impl RejectedConnection {
 
 impl RejectedConnection {
     /// Describes a certificate that passed the handshake, but failed a later check.
-    fn from_certificate(certificate: &Certificate, server_name: &str, error: String) -> RejectedConnection {
+    fn from_certificate(
+        certificate: &Certificate,
+        server_name: &str,
+        error: String,
+    ) -> RejectedConnection {
         let addresses = certificate.addresses.iter();
         RejectedConnection {
             server_name: server_name.to_owned(),

@@ -42,7 +42,9 @@ const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60);
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
     let years = u32::try_from(years).unwrap_or(u32::MAX);
     if years == 0 {
-        return Err(unusable_config_error("selfSignedCertValidity is invalid,it should be greater than 0"));
+        return Err(unusable_config_error(
+            "selfSignedCertValidity is invalid,it should be greater than 0",
+        ));
     }
     let cert_path = dir.join("cert.pem");
     let key_path = dir.join("key.pem");

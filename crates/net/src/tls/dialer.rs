@@ -124,8 +124,8 @@ impl PeerDialer {
     /// Opens a test connection to each connected member. The tests run concurrently, so that an unresponsive
     /// member does not delay noticing that another one rejects this member's certificate.
     async fn probe_members(&self) -> io::Result<()> {
-        let probes =
-            self.port_tls.registry.connected_members().into_iter().map(|(url, address)| async move {
+        let probes = self.port_tls.registry.connected_members().into_iter().map(
+            |(url, address)| async move {
                 let greeting = async {
                     let mut connection =
                         self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
@@ -139,7 +139,8 @@ impl PeerDialer {
                     .await
                     .unwrap_or_else(|elapsed| Err(elapsed.into()))
                     .map_err(|error| prefix_error_with_url(&url, &error))
-            });
+            },
+        );
         tasks::join_all(probes).await.into_iter().collect()
     }
 

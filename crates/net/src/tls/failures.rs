@@ -50,7 +50,8 @@ impl PeerTlsFailures {
     pub(super) fn persistent_failures(&self) -> Vec<(String, TlsFailure)> {
         (self.0.lock().iter())
             .filter(|(_, it)| {
-                it.last - it.first >= PERSISTENT_FAILURE_DURATION_MIN && it.last.elapsed() < FAILURE_STREAK_TTL
+                it.last - it.first >= PERSISTENT_FAILURE_DURATION_MIN
+                    && it.last.elapsed() < FAILURE_STREAK_TTL
             })
             .map(|(url, streak)| (url.clone(), streak.failure.clone()))
             .collect()

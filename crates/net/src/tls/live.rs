@@ -14,10 +14,10 @@ use tracing::{error, info, warn};
 
 use super::error::Error;
 use super::failures::PeerTlsFailures;
-use super::files::{TlsFileContents, FileStamps};
+use super::files::{FileStamps, TlsFileContents};
 use super::material::RustlsConfigs;
 use super::options::Options;
-use super::registry::{OpenConnection, ConnectionRegistry, RemoteEnd};
+use super::registry::{ConnectionRegistry, OpenConnection, RemoteEnd};
 use super::trust::verify_again;
 
 /// Time after which files are read even if their metadata did not change, because some file systems
@@ -234,7 +234,12 @@ impl ReloadableTls {
     }
 
     /// Records that the files are unusable, and logs the error the second time in a row that it occurs.
-    fn record_failure(&self, last_read: &mut LastFileRead, contents: Option<TlsFileContents>, why: String) {
+    fn record_failure(
+        &self,
+        last_read: &mut LastFileRead,
+        contents: Option<TlsFileContents>,
+        why: String,
+    ) {
         let is_repeated = last_read
             .unusable
             .as_ref()
@@ -304,7 +309,11 @@ impl ReloadableTls {
     }
 }
 
-fn verify_open_connection(material: &RustlsConfigs, open: &OpenConnection, time: i64) -> Result<(), rustls::Error> {
+fn verify_open_connection(
+    material: &RustlsConfigs,
+    open: &OpenConnection,
+    time: i64,
+) -> Result<(), rustls::Error> {
     match &open.end {
         RemoteEnd::Client => match &material.client_verifier {
             Some(verifier) => verifier.verify_again(&open.chain, time),

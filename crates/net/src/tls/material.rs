@@ -14,7 +14,7 @@ use rustls::{ClientConfig, ServerConfig};
 use super::error::{Error, bad_file_error, setup_error, unusable_config_error};
 use super::files::{self, TlsFileContents};
 use super::options::Options;
-use super::trust::{ClientVerifier, CertificateRules, build_server_verifier};
+use super::trust::{CertificateRules, ClientVerifier, build_server_verifier};
 
 /// The rustls server and client configurations of a port, all built from one read of the TLS files.
 pub(super) struct RustlsConfigs {
@@ -77,7 +77,10 @@ impl Identity {
         earliest_expiry(&self.cert_path, self.chain.iter())
     }
 
-    fn certificate_resolver(&self, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, Error> {
+    fn certificate_resolver(
+        &self,
+        provider: &CryptoProvider,
+    ) -> Result<Arc<SingleCertAndKey>, Error> {
         kvd_tls::identity(self.chain.clone(), self.key.clone_key(), provider)
             .map_err(|error| self.unusable_config_error(error))
     }
@@ -112,7 +115,10 @@ impl RustlsConfigs {
     /// Builds the configurations from `contents`, which holds the files that `options` specifies.
     ///
     /// Fails with an error that names the file that cannot be used, and the reason.
-    pub(super) fn build(options: &Options, contents: &TlsFileContents) -> Result<RustlsConfigs, Error> {
+    pub(super) fn build(
+        options: &Options,
+        contents: &TlsFileContents,
+    ) -> Result<RustlsConfigs, Error> {
         let provider = options.protocol.provider();
         let server_identity = Identity::read(
             (&options.cert_file, &contents.cert),
@@ -134,8 +140,9 @@ impl RustlsConfigs {
             (Some(path), Some(pem)) => {
                 let certificates = files::parse_certificates(path, pem)?;
                 expiries.push(("trusted-ca-file", earliest_expiry(path, certificates.iter())?));
-                let roots = Roots::new(certificates)
-                    .map_err(|why| bad_file_error(path, format!("no certificate to trust: {why}")))?;
+                let roots = Roots::new(certificates).map_err(|why| {
+                    bad_file_error(path, format!("no certificate to trust: {why}"))
+                })?;
                 Some(Arc::new(roots))
             }
             _ => None,
@@ -204,7 +211,10 @@ fn system_roots() -> Result<Arc<Roots>, Error> {
     })
 }
 
-fn build_trust_rules(options: &Options, contents: &TlsFileContents) -> Result<CertificateRules, Error> {
+fn build_trust_rules(
+    options: &Options,
+    contents: &TlsFileContents,
+) -> Result<CertificateRules, Error> {
     let mut revoked = HashSet::new();
     if let (Some(path), Some(bytes)) = (&options.crl_file, &contents.crl) {
         for list in files::parse_revocation_lists(path, bytes)? {
@@ -275,7 +285,9 @@ impl DialConfigInputs {
             .with_custom_certificate_verifier(Arc::clone(&trust) as _);
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
-            Some(identity) => builder.with_client_cert_resolver(identity.certificate_resolver(&self.provider)?),
+            Some(identity) => {
+                builder.with_client_cert_resolver(identity.certificate_resolver(&self.provider)?)
+            }
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = rustls::client::Resumption::disabled();

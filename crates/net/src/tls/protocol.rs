@@ -33,7 +33,11 @@ impl Protocol {
     /// default.
     ///
     /// Fails if the versions or suites cannot be used, with etcd's message where one exists.
-    pub fn parse(min: &str, max: &str, names: &[String]) -> Result<ProtocolAndUnsupportedSuites, String> {
+    pub fn parse(
+        min: &str,
+        max: &str,
+        names: &[String],
+    ) -> Result<ProtocolAndUnsupportedSuites, String> {
         let min_version = parse_version(min)?;
         let max_version = parse_version(max)?;
         if max_version.is_some_and(|max_version| min_version.unwrap_or_default() > max_version) {

@@ -26,7 +26,10 @@ impl CertificateWatcher {
     /// (`--tls-recheck-interval`).
     ///
     /// Fails if the thread cannot be started.
-    pub fn start(ports: Vec<Arc<ReloadableTls>>, recheck_interval: Duration) -> io::Result<CertificateWatcher> {
+    pub fn start(
+        ports: Vec<Arc<ReloadableTls>>,
+        recheck_interval: Duration,
+    ) -> io::Result<CertificateWatcher> {
         let (stop, stopped) = channel();
         let interval = (recheck_interval / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
         let grace = (recheck_interval / 2).min(CLOSE_GRACE_MAX);

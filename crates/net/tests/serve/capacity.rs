@@ -218,5 +218,7 @@ async fn random_bytes_on_a_tls_port_harm_nobody() {
 
 #[test]
 fn the_descriptor_limit_bounds_connections() {
-    assert!(limits::client_connection_permits().expect("enough for a test").available_permits() > 0);
+    assert!(
+        limits::client_connection_permits().expect("enough for a test").available_permits() > 0
+    );
 }

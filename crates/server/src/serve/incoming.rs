@@ -146,7 +146,8 @@ impl Reader {
         }
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
-            let end = length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_PROGRESS_STEPS));
+            let end =
+                length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_PROGRESS_STEPS));
             let memory = Resource::Memory((length * COPIES) as u64);
             let reclaimed = Box::pin(self.resources.clone().reclaimed(memory));
             tokio::select! {

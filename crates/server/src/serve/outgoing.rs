@@ -57,7 +57,8 @@ fn gzip(framed: Bytes) -> Result<Bytes, Status> {
         .write_all(&framed[GRPC_PREFIX_BYTES..])
         .and_then(|()| encoder.finish())
         .map_err(|error| internal(format!("Error compressing: {error}")))?;
-    let prefix = grpc_prefix((bytes.len() - GRPC_PREFIX_BYTES) as u64).ok_or(WireError::AnswerTooLong)?;
+    let prefix =
+        grpc_prefix((bytes.len() - GRPC_PREFIX_BYTES) as u64).ok_or(WireError::AnswerTooLong)?;
     bytes[..GRPC_PREFIX_BYTES].copy_from_slice(&prefix);
     bytes[0] = 1;
     // Keep the uncompressed message alive until this one is sent, because it holds the memory reservation.

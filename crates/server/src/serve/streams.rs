@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
-use kvd_api::call::{SPLIT_RESPONSE_MARKER, PeerInfo, with_deadline};
+use kvd_api::call::{PeerInfo, SPLIT_RESPONSE_MARKER, with_deadline};
 use kvd_api::error::{deadline_exceeded, undecodable};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::PAGE_MAX;

@@ -340,7 +340,8 @@ where
 fn plain(body: &Bytes, limit: usize) -> Option<Bytes> {
     let [is_compressed, length @ ..] = body.first_chunk::<GRPC_PREFIX_BYTES>()?;
     let length = u32::from_be_bytes(*length) as usize;
-    let is_plain = *is_compressed == 0 && length == body.len() - GRPC_PREFIX_BYTES && length <= limit;
+    let is_plain =
+        *is_compressed == 0 && length == body.len() - GRPC_PREFIX_BYTES && length <= limit;
     is_plain.then(|| body.slice(GRPC_PREFIX_BYTES..))
 }
 

@@ -41,7 +41,10 @@ impl BootstrapServer {
         let Ports { listeners, security, workers, connections } = *ports;
         let cloned_listeners =
             listeners.try_clone().context("cannot start the listeners for bootstrapping")?;
-        let start = |listeners: Vec<Listener>, router, options, limit: &limits::ConnectionPermits| {
+        let start = |listeners: Vec<Listener>,
+                     router,
+                     options,
+                     limit: &limits::ConnectionPermits| {
             serve::start_axum_server(listeners, &Services::single(router), options, workers, limit)
                 .context("cannot start the listeners for bootstrapping")
         };
@@ -52,7 +55,12 @@ impl BootstrapServer {
         client_listeners.extend(cloned_listeners.client_http);
         Ok(BootstrapServer {
             servers: vec![
-                start(cloned_listeners.peer, peers, peer_options, &limits::peer_connection_permits())?,
+                start(
+                    cloned_listeners.peer,
+                    peers,
+                    peer_options,
+                    &limits::peer_connection_permits(),
+                )?,
                 start(client_listeners, clients.clone(), client_options, connections)?,
                 start(cloned_listeners.metrics, clients, metrics_options, connections)?,
             ],

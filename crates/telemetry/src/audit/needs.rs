@@ -57,7 +57,8 @@ pub(super) fn for_delete(delete: &DeleteRangeRequest) -> Vec<RequiredAccess> {
 }
 
 pub(super) fn for_txn(request: &TxnRequest) -> Vec<RequiredAccess> {
-    let compares = request.compare.iter().map(|it| range_access(Type::Read, &it.key, &it.range_end));
+    let compares =
+        request.compare.iter().map(|it| range_access(Type::Read, &it.key, &it.range_end));
     let ops = request.success.iter().chain(&request.failure).flat_map(|op| match &op.request {
         Some(Op::RequestRange(range)) => for_read(&range.key, &range.range_end),
         Some(Op::RequestPut(nested)) => for_put(nested),
@@ -69,7 +70,11 @@ pub(super) fn for_txn(request: &TxnRequest) -> Vec<RequiredAccess> {
 }
 
 /// Returns the permissions for a lock or an election, which consists of the keys under `NAME/`.
-pub(super) fn for_lock_or_election(access: Type, name: &[u8], lease_id: i64) -> Vec<RequiredAccess> {
+pub(super) fn for_lock_or_election(
+    access: Type,
+    name: &[u8],
+    lease_id: i64,
+) -> Vec<RequiredAccess> {
     let mut needs = vec![RequiredAccess::Keys(access, KeyRange::prefix([name, b"/"].concat()))];
     needs.extend(for_lease(Type::Write, lease_id));
     needs

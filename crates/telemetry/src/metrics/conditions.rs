@@ -139,8 +139,9 @@ mod tests {
     #[test]
     fn slow_values_leave_the_window_after_enough_fast_ones() {
         let mut window = RecentBuckets::default();
-        let mut read =
-            |fast: f64, slow: f64| window.recent_buckets(vec![(0.1, fast), (f64::INFINITY, fast + slow)]);
+        let mut read = |fast: f64, slow: f64| {
+            window.recent_buckets(vec![(0.1, fast), (f64::INFINITY, fast + slow)])
+        };
         assert_eq!(read(970.0, 30.0), [(0.1, 970.0), (f64::INFINITY, 1000.0)]);
         assert_eq!(read(1500.0, 30.0), [(0.1, 1500.0), (f64::INFINITY, 1530.0)]);
         assert_eq!(read(2000.0, 30.0), [(0.1, 1030.0), (f64::INFINITY, 1030.0)]);

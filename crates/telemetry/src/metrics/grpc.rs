@@ -237,8 +237,12 @@ pub(super) fn register_methods(
     let counters = public_methods().into_iter().map(|(service, method)| {
         let is_client_stream = method.client_streaming;
         let is_server_stream = method.server_streaming;
-        let counters =
-            families.counters_for_method(&service, &method.name, is_client_stream, is_server_stream);
+        let counters = families.counters_for_method(
+            &service,
+            &method.name,
+            is_client_stream,
+            is_server_stream,
+        );
         (counters.path.clone(), Arc::new(counters))
     });
     counters.collect()
@@ -279,9 +283,10 @@ struct MethodDescriptor {
 
 /// Returns all public RPCs, with the full name of the service.
 fn public_methods() -> Vec<(String, MethodDescriptor)> {
-    let files = [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].into_iter().flat_map(|bytes| {
-        FileDescriptorSet::decode(bytes).expect("the descriptors come from this build").files
-    });
+    let files =
+        [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].into_iter().flat_map(|bytes| {
+            FileDescriptorSet::decode(bytes).expect("the descriptors come from this build").files
+        });
     let mut methods = Vec::new();
     for file in files {
         for service in file.services {

@@ -51,7 +51,8 @@ impl ProcessStats {
             virtual_bytes: parse_status_bytes(&status, "VmSize:"),
             virtual_max_bytes: getrlimit(Resource::As).current.unwrap_or(u64::MAX),
             cpu_seconds: cpu_seconds(&stat),
-            start_seconds: parse_boot_time(&system_stat) + parse_stat_field(&stat, 22) / TICKS_PER_SECOND,
+            start_seconds: parse_boot_time(&system_stat)
+                + parse_stat_field(&stat, 22) / TICKS_PER_SECOND,
             open_fds: open_fds as u64,
             max_fds: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         }

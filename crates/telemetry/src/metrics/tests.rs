@@ -103,7 +103,9 @@ fn counts_proposals_status_and_requests() {
     metrics.client_request_counter("/etcdserverpb.KV/Range", Some("3.7")).inc();
     metrics.client_request_counter("/etcdserverpb.Watch/Watch", Some("unknown")).inc();
     for number in 0..2 * CLIENT_API_VERSIONS_MAX {
-        metrics.client_request_counter("/etcdserverpb.KV/Range", Some(&format!("made-up-{number}"))).inc();
+        metrics
+            .client_request_counter("/etcdserverpb.KV/Range", Some(&format!("made-up-{number}")))
+            .inc();
     }
     metrics.client_request_counter("/etcdserverpb.KV/Range", Some("3.7")).inc();
     metrics.reads.range.observe(false, Duration::from_millis(3));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use kvd_client::{Client, PermissionType};
 
-use super::current::{CurrentAuthState, can_log_in, supports_certificate_login, is_passwordless};
+use super::current::{CurrentAuthState, can_log_in, is_passwordless, supports_certificate_login};
 use super::file::DesiredAuthState;
 use super::model::{Change, ROOT};
 use crate::commands::limits::limit::blocks_all_requests;
@@ -212,7 +212,9 @@ impl Planner<'_> {
     fn unlisted_users_warning(&self) -> Option<String> {
         let listed = self.desired.users.as_ref().filter(|_| !self.prunes)?;
         let names: Vec<String> = (self.current.users.keys())
-            .filter(|name| !listed.contains_key(*name) && *name != ROOT && !self.is_current_user(name))
+            .filter(|name| {
+                !listed.contains_key(*name) && *name != ROOT && !self.is_current_user(name)
+            })
             .map(|name| format!("{name:?}"))
             .collect();
         (!names.is_empty()).then(|| {

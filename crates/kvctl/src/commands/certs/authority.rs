@@ -81,7 +81,8 @@ impl Authority {
         let hint = "Set --dir to the directory that contains the CA's certificate and key.\n";
         let file = file_path(&dir, CA, "crt");
         read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
-        let key = read_key(&file_path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;
+        let key =
+            read_key(&file_path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;
         let position = CertificateDer::pem_file_iter(&file)
             .map_err(file_error(&file))?
             .position(|der| der.is_ok_and(|der| certificate_matches_key(&der, &key)))
@@ -174,8 +175,8 @@ impl Authority {
     pub(super) fn renew(&self, name: &str, validity: Duration) -> Outcome {
         let file = file_path(&self.dir, name, "crt");
         let position = if name == CA { self.position } else { 0 };
-        let mut content =
-            TbsCertificate::from_der(&read_certificate(&file, position)?.0).map_err(file_error(&file))?;
+        let mut content = TbsCertificate::from_der(&read_certificate(&file, position)?.0)
+            .map_err(file_error(&file))?;
         let mut parameters = certificate_parameters(name, validity);
         // Keep the start date (`notBefore`) when renewing the CA. After a reload, members check that each
         // open connection was valid at its handshake time, which a later start date would make false.

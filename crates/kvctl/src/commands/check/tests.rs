@@ -19,7 +19,10 @@ fn loads_go_by_short_and_long_names() {
         assert_eq!((load.rate, load.clients), (rate, clients));
         assert_eq!(Workload::from_name(long), Ok(load));
     }
-    assert_eq!(Workload::from_name("bogus"), Err(Failure::bad_feature("unknown load option bogus")));
+    assert_eq!(
+        Workload::from_name("bogus"),
+        Err(Failure::bad_feature("unknown load option bogus"))
+    );
 }
 
 #[test]

@@ -78,7 +78,9 @@ pub(crate) async fn move_leader(
         let contacts = roster::contact_members(&session.client).await?;
         if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
             leader.move_leader(&session.client, target).await?;
-            return session.printer.confirmation(to, &transfer_confirmation(leader.member.id, target, None));
+            return session
+                .printer
+                .confirmation(to, &transfer_confirmation(leader.member.id, target, None));
         }
     }
     let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
@@ -90,7 +92,9 @@ pub(crate) async fn move_leader(
         }
         let leader = session.client.only(endpoint)?;
         let response = leader.move_leader(target).await?;
-        return session.printer.confirmation(to, &transfer_confirmation(member, target, response.header));
+        return session
+            .printer
+            .confirmation(to, &transfer_confirmation(member, target, response.header));
     }
     let endpoints = endpoints.join(" ");
     Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))

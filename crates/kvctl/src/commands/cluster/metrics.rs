@@ -55,8 +55,9 @@ impl Metrics {
         name: &'m str,
         label: &'m str,
     ) -> impl Iterator<Item = (String, f64)> {
-        self.samples(name)
-            .filter_map(move |(labels, value)| Some((label_value(labels, label)?.to_owned(), value)))
+        self.samples(name).filter_map(move |(labels, value)| {
+            Some((label_value(labels, label)?.to_owned(), value))
+        })
     }
 
     /// Returns the sums of a metric, grouped by `label`.

@@ -187,7 +187,8 @@ impl EndpointProbe {
             pages.extend(inspections.await.into_iter().flatten().map(|it| it.metrics));
         }
         let processes = pages.into_iter().map(Metrics);
-        response.processes = processes.filter_map(|it| ProcessIdentity::from_metrics(&it)).collect();
+        response.processes =
+            processes.filter_map(|it| ProcessIdentity::from_metrics(&it)).collect();
         Ok(response)
     }
 

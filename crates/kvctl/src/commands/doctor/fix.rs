@@ -87,7 +87,10 @@ pub(super) async fn apply_remedies(
     Ok(true)
 }
 
-fn find_member_report<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e MemberReport> {
+fn find_member_report<'e>(
+    examination: &'e Examination,
+    contact: &Contact,
+) -> Option<&'e MemberReport> {
     (examination.reports.iter()).find(|report| report.view.member.id == contact.member.id)
 }
 
@@ -104,7 +107,8 @@ async fn disarm_alarms(
 ) -> Outcome {
     for contact in roster::contact_members(client).await?.iter().filter(|it| it.is_running()) {
         let name = contact.name();
-        let Some((status, report)) = contact.status().zip(find_member_report(before, contact)) else {
+        let Some((status, report)) = contact.status().zip(find_member_report(before, contact))
+        else {
             return notify(
                 to,
                 &format!("NOSPACE was not disarmed: {name} cannot be checked for free space"),

@@ -28,7 +28,8 @@ const ASK_ANOTHER_MEMBER_ADVICE: &str =
 /// unless some endpoint is running without serving clients.
 pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
     let findings =
-        tasks::join_all(client.endpoints().map(|it| diagnose_peer_connection_failure(client, it))).await;
+        tasks::join_all(client.endpoints().map(|it| diagnose_peer_connection_failure(client, it)))
+            .await;
     if let Some(finding) = findings.into_iter().flatten().next() {
         return vec![finding];
     }

@@ -120,7 +120,11 @@ pub(super) struct ClusterIdentity {
 }
 
 impl Cluster {
-    pub(super) fn new(kind: ClusterKind, client: Client, has_tls_files: bool) -> Result<Cluster, Failure> {
+    pub(super) fn new(
+        kind: ClusterKind,
+        client: Client,
+        has_tls_files: bool,
+    ) -> Result<Cluster, Failure> {
         let members = client.endpoints().map(|endpoint| client.only(endpoint));
         let has_https = client.endpoints().any(|it| it.starts_with("https://"));
         Ok(Cluster {
@@ -142,7 +146,9 @@ impl Cluster {
                 "Raise etcd's --quota-backend-bytes or defragment it, and run `etcdctl alarm disarm`. To \
                  defragment a single member, stop it and use `etcdutl defrag`.",
             ),
-            (ClusterKind::Etcd, Some(WireError::CorruptCluster)) => blocked_error(cause, ETCD_FENCED_REMEDY),
+            (ClusterKind::Etcd, Some(WireError::CorruptCluster)) => {
+                blocked_error(cause, ETCD_FENCED_REMEDY)
+            }
             (
                 _,
                 Some(
@@ -264,7 +270,10 @@ async fn cluster_id_of(member: &Client) -> Option<u64> {
 
 /// Checks that `kvd` is a kvd cluster that is not replicating another cluster (`--follow`), and that `etcd`
 /// is a single, different cluster. Returns kvd's migration status.
-pub(super) async fn check_source_and_destination(kvd: &Cluster, etcd: &Cluster) -> MirrorResult<Status> {
+pub(super) async fn check_source_and_destination(
+    kvd: &Cluster,
+    etcd: &Cluster,
+) -> MirrorResult<Status> {
     let report = match kvd.client.report(Subject::Follow).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
             return Err(fatal_error(

@@ -11,8 +11,8 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{
-    Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, MirrorError, MirrorResult, check_source_and_destination,
-    fatal_error,
+    Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, MirrorError, MirrorResult,
+    check_source_and_destination, fatal_error,
 };
 use super::fence::{self, HandoverStage};
 use super::history::{self, HashComparison, OnDisconnect, RevisionFeed};
@@ -197,12 +197,16 @@ impl Handover<'_> {
         Ok(status.auth_revision)
     }
 
-    async fn start_comparing_revisions(&self, auth_revision: u64) -> MirrorResult<RevisionComparator> {
+    async fn start_comparing_revisions(
+        &self,
+        auth_revision: u64,
+    ) -> MirrorResult<RevisionComparator> {
         let revision = self.etcd.revision().await?;
         match history::compare_histories(self.kvd, self.etcd, revision).await? {
             HashComparison::Equal => Ok(RevisionComparator {
                 kvd: RevisionFeed::watch_after(self.kvd, revision, OnDisconnect::Reconnect).await?,
-                etcd: RevisionFeed::watch_after(self.etcd, revision, OnDisconnect::Reconnect).await?,
+                etcd: RevisionFeed::watch_after(self.etcd, revision, OnDisconnect::Reconnect)
+                    .await?,
                 equal_through: revision,
                 auth_revision,
             }),
@@ -269,8 +273,10 @@ impl Handover<'_> {
             _ = signals.next() => Err(MirrorError::Retry("interrupted".to_owned())),
         };
         if let Err(error) = sync_result {
-            let fence_advice = match with_retries(async || self.cancel_handover(&mut comparison).await)
-                .await
+            let fence_advice = match with_retries(async || {
+                self.cancel_handover(&mut comparison).await
+            })
+            .await
             {
                 Ok(()) => {
                     "The fence is lifted, and kvd accepts writes again. Leave the clients on kvd.\n"
@@ -304,7 +310,8 @@ impl Handover<'_> {
 
     async fn raise_alarm(&self, alarm: &AlarmMember) -> MirrorResult {
         let kvd = self.kvd;
-        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).map_cluster_err(kvd)).await
+        with_retries(async || kvd.client.alarm_raise(alarm).await.map(drop).map_cluster_err(kvd))
+            .await
     }
 
     /// Waits until etcd has exactly the revisions of the read-only kvd, and makes etcd's leases match kvd's.
@@ -328,7 +335,10 @@ impl Handover<'_> {
         self.check_etcd_has_no_client_writes(comparison).await
     }
 
-    async fn check_etcd_has_no_client_writes(&self, comparison: &mut RevisionComparator) -> MirrorResult {
+    async fn check_etcd_has_no_client_writes(
+        &self,
+        comparison: &mut RevisionComparator,
+    ) -> MirrorResult {
         let revision = self.etcd.revision().await?;
         let kvd_revision = self.kvd.revision().await?;
         if revision > kvd_revision {
@@ -336,8 +346,7 @@ impl Handover<'_> {
                 "etcd is at revision {revision}, but kvd only at {kvd_revision}"
             )));
         }
-        let comparison_result =
-            timeout(HANDOVER_TIMEOUT, comparison.compare_up_to(revision)).await;
+        let comparison_result = timeout(HANDOVER_TIMEOUT, comparison.compare_up_to(revision)).await;
         comparison_result.unwrap_or_else(|_| {
             Err(MirrorError::Retry(
                 "etcd's latest revisions could not be read in time to compare them with kvd's"

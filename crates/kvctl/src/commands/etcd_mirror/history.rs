@@ -14,7 +14,9 @@ use kvd_client::{
 };
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, blocked_error, fatal_error};
+use super::cluster::{
+    Cluster, ClusterResultExt as _, MirrorError, MirrorResult, blocked_error, fatal_error,
+};
 
 const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
     clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \

@@ -10,8 +10,8 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::{
-    Cluster, ClusterIdentity, ClusterResultExt as _, MirrorError, MirrorResult, check_source_and_destination,
-    fatal_error, format_warning,
+    Cluster, ClusterIdentity, ClusterResultExt as _, MirrorError, MirrorResult,
+    check_source_and_destination, fatal_error, format_warning,
 };
 use super::fence::{self, HandoverStage};
 use super::history::{self, HashComparison, OnDisconnect, RevisionFeed};
@@ -26,7 +26,8 @@ const MIRROR_LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and c
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The shortest and longest pause between retries after an error that only the operator can fix. Each retry
 /// hashes both stores, so within these bounds, pause = last hashing time * [`BLOCKED_RETRY_PAUSE_FACTOR`].
-const BLOCKED_RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BLOCKED_RETRY_PAUSE_RANGE: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(30));
 const BLOCKED_RETRY_PAUSE_FACTOR: u32 = 10;
 /// How long a transaction that was in flight when etcd became unreachable is assumed to have been applied.
 /// During this time, etcd counts as one revision ahead of the last revision it confirmed.
@@ -200,8 +201,10 @@ impl Mirror<'_> {
                          leases if etcd allows it.",
                         format_warning(&failure)
                     ));
-                    let pause = self.verify_duration.unwrap_or_default() * BLOCKED_RETRY_PAUSE_FACTOR;
-                    sleep(pause.clamp(BLOCKED_RETRY_PAUSE_RANGE.0, BLOCKED_RETRY_PAUSE_RANGE.1)).await;
+                    let pause =
+                        self.verify_duration.unwrap_or_default() * BLOCKED_RETRY_PAUSE_FACTOR;
+                    sleep(pause.clamp(BLOCKED_RETRY_PAUSE_RANGE.0, BLOCKED_RETRY_PAUSE_RANGE.1))
+                        .await;
                 }
                 Err(MirrorError::Fatal(failure)) => return Err(failure),
             }
@@ -302,7 +305,8 @@ impl Mirror<'_> {
                 "Run only one mirror per etcd cluster.",
             ));
         }
-        let mut feed = RevisionFeed::watch_after(&self.kvd, self.revision, OnDisconnect::Abort).await?;
+        let mut feed =
+            RevisionFeed::watch_after(&self.kvd, self.revision, OnDisconnect::Abort).await?;
         let mut next_upkeep_at = Instant::now();
         let mut next_report_at = Instant::now();
         loop {

@@ -69,7 +69,8 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let before = session.client.get(&key, GetOptions::new()).await?.kvs.into_iter().next();
     let old = before.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
     let format = ValueFormat::detect(&old);
-    let mut file = tempfile::Builder::new().prefix("kvctl-").suffix(format.file_extension()).tempfile()?;
+    let mut file =
+        tempfile::Builder::new().prefix("kvctl-").suffix(format.file_extension()).tempfile()?;
     file.write_all(&old)?;
     file.flush()?;
     run_editor(&file)?;
@@ -110,7 +111,10 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let response = client.txn(txn).await;
     match response {
         Ok(response) if response.succeeded => Ok(writeln!(to.out, "OK")?),
-        Ok(_) => Err(fail_keeping_draft(file, "another client changed the key while you were editing it")?),
+        Ok(_) => Err(fail_keeping_draft(
+            file,
+            "another client changed the key while you were editing it",
+        )?),
         Err(error) => {
             let failure = Failure::from(error);
             let advice = fail_keeping_draft(file, "")?;

@@ -277,7 +277,9 @@ pub(crate) async fn compaction(
     let word = revision.to_string_lossy();
     let revision = match args::parse_revision(&word) {
         Ok(revision) => revision,
-        Err(_) if past::times::is_time(&word) => return compact_up_to_time(globals, &word, to).await,
+        Err(_) if past::times::is_time(&word) => {
+            return compact_up_to_time(globals, &word, to).await;
+        }
         Err(why) => return Err(Failure::error(why)),
     };
     let session = Session::open(globals, to).await?;

@@ -88,7 +88,8 @@ impl ResumingWatch {
     async fn connect(&mut self) -> Result<i64, Error> {
         loop {
             let options = self.options.clone().revision(self.next);
-            let started = self.outage.report_while_awaiting(self.stream.watch(&self.key, options)).await;
+            let started =
+                self.outage.report_while_awaiting(self.stream.watch(&self.key, options)).await;
             match started {
                 Ok(watch) => {
                     let revision = watch.created().revision;

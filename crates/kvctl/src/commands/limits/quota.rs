@@ -6,7 +6,7 @@ use kvd_client::{Client, Code, Error, Quota, QuotaUsage};
 use serde_json::{Value, json};
 
 use crate::args::{Globals, QuotaCommand};
-use crate::commands::output::{as_json, key_text, notify, wildcard_warning, wants_json};
+use crate::commands::output::{as_json, key_text, notify, wants_json, wildcard_warning};
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;

@@ -11,7 +11,7 @@ use kvd_viewer::Viewer;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::from_backup::{FROM_BACKUP_FLAG_HINT, Backup, ClusterConnection};
+use super::from_backup::{Backup, ClusterConnection, FROM_BACKUP_FLAG_HINT};
 use super::hunks::diff_hunks;
 use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
@@ -413,5 +413,9 @@ pub(crate) fn write_value_diff(before: &[u8], after: &[u8], to: &mut Streams<'_>
 fn is_multiline(text: &str) -> bool {
     // Ignore a trailing newline in a long value, so that the value is shown as excerpts instead of as one
     // huge line.
-    if fits_in_excerpt(text.as_bytes()) { text.contains('\n') } else { text.trim_end().contains('\n') }
+    if fits_in_excerpt(text.as_bytes()) {
+        text.contains('\n')
+    } else {
+        text.trim_end().contains('\n')
+    }
 }

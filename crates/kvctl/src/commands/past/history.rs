@@ -7,13 +7,13 @@ use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
 use kvd_viewer::Viewer;
 use serde_json::json;
 
-use super::changes::{write_value_diff, write_indented};
-use super::from_backup::{self, Backup, KeyHistory, ClusterConnection};
+use super::changes::{write_indented, write_value_diff};
+use super::from_backup::{self, Backup, ClusterConnection, KeyHistory};
 use super::replay::{key_or_prefix_span, read_past_events};
 use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
-    as_json, excerpt, folder_hint, key_text, summarize_keys, notify, wants_json,
+    as_json, excerpt, folder_hint, key_text, notify, summarize_keys, wants_json,
 };
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
@@ -130,7 +130,9 @@ async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<KeyHis
         progress::with_spinner("reading the history", fetch_events(client, key)).await?;
     if events.is_empty() {
         let failure = no_changes_error(key, compacted).with_details(folder_hint(client, key).await);
-        return Err(failure.append_details(compacted.map_or("", |_| from_backup::FROM_BACKUP_FLAG_HINT)));
+        return Err(
+            failure.append_details(compacted.map_or("", |_| from_backup::FROM_BACKUP_FLAG_HINT))
+        );
     }
     Ok(KeyHistory { events, compacted, times: RevisionTimes::fetch(client).await })
 }

@@ -65,7 +65,9 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
             (format!("at revision {revision}"), format!("Undoing revision {revision}"))
         }
         None => {
-            remarks.extend(HistoryPoint::from_argument(&args.to)?.describe_time(&args.to, old_revision));
+            remarks.extend(
+                HistoryPoint::from_argument(&args.to)?.describe_time(&args.to, old_revision),
+            );
             (
                 format!("since revision {old_revision}"),
                 format!("Reverting to revision {old_revision}"),

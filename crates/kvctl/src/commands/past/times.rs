@@ -155,7 +155,11 @@ enum ResolvedRevision {
 
 /// Finds the revision that `text`, a revision or a time, refers to. `key` is any key that the user may read;
 /// it is needed for the requests that fetch the current and the compacted revision.
-async fn locate_in_history(client: &Client, key: &[u8], text: &str) -> Result<ResolvedRevision, Failure> {
+async fn locate_in_history(
+    client: &Client,
+    key: &[u8],
+    text: &str,
+) -> Result<ResolvedRevision, Failure> {
     let time = match HistoryPoint::from_argument(text)? {
         HistoryPoint::Revision(revision) => return Ok(ResolvedRevision::At(revision)),
         HistoryPoint::Time(_) if text == "now" => return Ok(ResolvedRevision::At(0)),
@@ -218,7 +222,11 @@ pub(crate) async fn resolve_revision(
 
 /// Resolves `text`, a revision or a time, to a positive revision number. Fails if `text` is `0`, which would
 /// mean the current revision rather than a past one.
-pub(crate) async fn resolve_past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
+pub(crate) async fn resolve_past_revision(
+    client: &Client,
+    key: &[u8],
+    text: &str,
+) -> Result<i64, Failure> {
     if text.parse::<i64>() == Ok(0) {
         return Err(Failure::bad_args(
             "0 means the current revision: specify an earlier revision, or a time such as 10m",

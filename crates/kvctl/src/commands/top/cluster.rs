@@ -101,7 +101,8 @@ impl Overview {
                 .find(|(it, _)| it.member.id == member.id)
                 .and_then(|(_, response)| response.as_ref());
             let rates = RateCalculator { earlier, seconds };
-            let row = response.to_table_row(member, name, committed.unwrap_or(0), &rates, &mut calls);
+            let row =
+                response.to_table_row(member, name, committed.unwrap_or(0), &rates, &mut calls);
             overview.members.push(row);
             let status = &response.status;
             let revision = status.header.as_ref().map_or(0, |header| header.revision);

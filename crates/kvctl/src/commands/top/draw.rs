@@ -44,7 +44,8 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
         ("CLIENT", &overview.load.addresses),
         ("USER", &overview.load.users),
     ];
-    let [prefixes, addresses, users] = loads.map(|(_, rows)| rows.len().clamp(1, LOAD_TABLE_ROWS_MAX));
+    let [prefixes, addresses, users] =
+        loads.map(|(_, rows)| rows.len().clamp(1, LOAD_TABLE_ROWS_MAX));
     let (calls, load_areas, hidden) = if area.width >= WIDE_LAYOUT_COLUMNS {
         let [calls, right] =
             Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(rest);
@@ -208,8 +209,10 @@ fn build_load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str
             load.latency_ms.map_or_else(|| "-".to_owned(), format_rate),
             format_rate(load.errors),
         ];
-        let shown =
-            figures.into_iter().zip(LOAD_TABLE_COLUMNS).filter(|(_, (title, _))| !hidden.contains(title));
+        let shown = figures
+            .into_iter()
+            .zip(LOAD_TABLE_COLUMNS)
+            .filter(|(_, (title, _))| !hidden.contains(title));
         Row::new(once(name).chain(shown.map(|(figure, _)| figure)))
     });
     let shown = LOAD_TABLE_COLUMNS.into_iter().filter(|(title, _)| !hidden.contains(title));

@@ -121,7 +121,10 @@ fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
 }
 
 /// Writes the pairs whose keys do not exist.
-async fn write_absent_keys(client: &Client, mut input: RecordReader) -> Result<ImportCounts, Failure> {
+async fn write_absent_keys(
+    client: &Client,
+    mut input: RecordReader,
+) -> Result<ImportCounts, Failure> {
     let mut leases = HashSet::new();
     let mut seen = HashSet::new();
     let mut running = InFlightWrites::new();

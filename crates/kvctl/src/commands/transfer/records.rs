@@ -212,7 +212,9 @@ impl InputObject {
         let ambiguity = match (&key, &self.value) {
             (_, None) if is_base64 || is_etcdctl => Some(FormatAmbiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),
-            (TextOrBase64::Plain(key), Some(TextOrBase64::Plain(value))) if !is_base64 && self.ttl.is_none() => {
+            (TextOrBase64::Plain(key), Some(TextOrBase64::Plain(value)))
+                if !is_base64 && self.ttl.is_none() =>
+            {
                 (is_base64_encoded_text(key) && STANDARD.decode(value).is_ok())
                     .then_some(FormatAmbiguity::Base64)
             }

@@ -60,9 +60,9 @@ impl Call {
         let hint = match user {
             Some(_) if is_stranger => Some("no user has this name".to_owned()),
             None if is_stranger => Some("the client certificate has no common name".to_owned()),
-            Some(user) => missing
-                .filter(|missing| missing.lease.is_none())
-                .and_then(|missing| view.grants(user)?.slash_mismatch_hint(missing.access, &missing.range)),
+            Some(user) => missing.filter(|missing| missing.lease.is_none()).and_then(|missing| {
+                view.grants(user)?.slash_mismatch_hint(missing.access, &missing.range)
+            }),
             None => None,
         };
         tracing::warn!(
