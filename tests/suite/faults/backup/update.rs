@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_api::{PROTOCOL_LEVEL, PREVIOUS_PROTOCOL_LEVEL};
+use kvd_api::{PREVIOUS_PROTOCOL_LEVEL, PROTOCOL_LEVEL};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::programs;
