@@ -1,4 +1,4 @@
 //! Compressed headers of an HTTP/2 client.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| kvd_http2::fuzzing::headers(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| kvd_http2::fuzzing::fuzz_header_blocks(data));

@@ -122,7 +122,7 @@ struct Answers;
 impl Handler for Answers {
     type Route = ();
     type FastPathFuture = Ready<FastPathResponse<Empty<Bytes>>>;
-    type Reply = Ready<Response<Empty<Bytes>>>;
+    type CallFuture = Ready<Response<Empty<Bytes>>>;
     type Body = Empty<Bytes>;
 
     fn route(&self, _: &Request<()>) -> Option<()> {
@@ -133,7 +133,7 @@ impl Handler for Answers {
         std::future::ready(FastPathResponse::Message(body))
     }
 
-    fn call(&self, _: Request<Body>) -> Self::Reply {
+    fn call(&self, _: Request<Body>) -> Self::CallFuture {
         std::future::ready(Response::default())
     }
 }

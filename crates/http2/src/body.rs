@@ -138,7 +138,7 @@ impl BodyPipe {
         let mut state = self.state.lock();
         debug_assert!(state.end.is_none(), "data after the end of the body");
         if state.is_abandoned {
-            self.consume(&mut state, data.len());
+            self.record_consumed(&mut state, data.len());
             return;
         }
         state.data.extend_from_slice(data);
@@ -192,7 +192,7 @@ impl BodyPipe {
             } else {
                 std::mem::take(&mut state.data).freeze()
             };
-            self.consume(&mut state, data.len());
+            self.record_consumed(&mut state, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         match &mut state.end {
@@ -218,13 +218,13 @@ impl BodyPipe {
         state.is_abandoned = true;
         state.reader = None;
         let rest = std::mem::take(&mut state.data).len();
-        self.consume(&mut state, rest);
+        self.record_consumed(&mut state, rest);
     }
 
     /// Tells flow control that `bytes` were read or discarded, and wakes the connection if a window update is
     /// due.
-    fn consume(&self, state: &mut PipeState, bytes: usize) {
-        if state.counter.consume(bytes) {
+    fn record_consumed(&self, state: &mut PipeState, bytes: usize) {
+        if state.counter.consume_and_check_update_due(bytes) {
             self.stream_waker.wake_by_ref();
         }
     }

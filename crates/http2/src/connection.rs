@@ -23,7 +23,7 @@ const FRAMES_PER_READ: usize = 4;
 /// Maximum number of socket reads before the connection polls its streams and writes its output.
 const SOCKET_READS_PER_ROUND_MAX: usize = 4;
 /// How long a closing connection waits for the client to accept the remaining output.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a closing connection discards input after it has flushed its output. Closing a socket with unread
 /// bytes sends a TCP reset, and the client could lose what it has not read, including the GOAWAY that
 /// explains the error.
@@ -50,8 +50,8 @@ pub struct Connection<S, H: Handler> {
 /// A connection that is closing. It flushes its output and ignores further frames.
 struct ClosingState {
     result: Result<(), Error>,
-    /// The timer that ends the closing phase. It first allows [`FLUSH_TIMEOUT`] for sending the remaining
-    /// output, and then [`CLOSE_LINGER_TIMEOUT`] for the client to close its side.
+    /// The timer that ends the closing phase. It first allows [`CLOSE_FLUSH_TIMEOUT`] for sending the
+    /// remaining output, and then [`CLOSE_LINGER_TIMEOUT`] for the client to close its side.
     timeout: Pin<Box<Sleep>>,
     /// True once the output is flushed and the socket is shut down for writing.
     is_write_closed: bool,
@@ -68,7 +68,7 @@ where
             options.ping_interval.map(|interval| Pinger::new(interval, options.ping_timeout));
         Connection {
             stream,
-            payload_max: options.payload_max(),
+            payload_max: options.frame_payload_max(),
             session: Session::new(handler, options),
             partial_frame: Vec::new(),
             has_preface: false,
@@ -84,10 +84,10 @@ where
 
     /// Drops the open streams and starts closing the connection, which will resolve to `result`.
     fn begin_close(&mut self, result: Result<(), Error>) {
-        self.session.close_all();
+        self.session.close_all_streams();
         let timeout = match result {
             Err(Error::PingTimeout) => Duration::ZERO,
-            _ => FLUSH_TIMEOUT,
+            _ => CLOSE_FLUSH_TIMEOUT,
         };
         self.closing = Some(ClosingState {
             result,
@@ -128,12 +128,12 @@ where
     }
 
     /// Reads and handles the frames that have arrived. Returns true if the socket may have more.
-    fn read_frames(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
+    fn read_available_frames(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
         for _ in 0..SOCKET_READS_PER_ROUND_MAX {
             if self.session.writer.output.is_full() {
                 return Ok(true);
             }
-            match READ_BUFFER.with_borrow_mut(|buffer| self.poll_read_frames(buffer, context)) {
+            match READ_BUFFER.with_borrow_mut(|buffer| self.poll_read_once(buffer, context)) {
                 Poll::Ready(Ok(true)) => {}
                 Poll::Ready(Ok(false)) => {
                     self.begin_close(Ok(()));
@@ -147,7 +147,7 @@ where
     }
 
     /// Reads from the socket once, and handles the complete frames. Returns false at end of file.
-    fn poll_read_frames(
+    fn poll_read_once(
         &mut self,
         buffer: &mut [u8],
         context: &mut Context<'_>,
@@ -199,7 +199,7 @@ where
         Poll::Ready(Ok(true))
     }
 
-    fn keep_alive(&mut self, context: &mut Context<'_>) -> Result<(), Error> {
+    fn drive_keepalive(&mut self, context: &mut Context<'_>) -> Result<(), Error> {
         let Some(pinger) = &mut self.pinger else {
             return Ok(());
         };
@@ -217,8 +217,8 @@ where
 
     /// Reads, polls the streams and writes. Returns true if another round may find work without waiting.
     fn run_io_round(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
-        let has_more = self.read_frames(context)?;
-        self.keep_alive(context)?;
+        let has_more = self.read_available_frames(context)?;
+        self.drive_keepalive(context)?;
         self.session.poll_streams()?;
         self.session.shed_streams_under_pressure(context);
         match self.session.writer.output.poll_send(&mut self.stream, context) {
@@ -230,7 +230,7 @@ where
         if self.session.is_drained() {
             self.begin_close(Ok(()));
         }
-        Ok(has_more || !self.session.register_waker_if_idle(context.waker()))
+        Ok(has_more || !self.session.try_register_idle_waker(context.waker()))
     }
 }
 

@@ -25,16 +25,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::error::{Error, Reason};
 
 /// The initial receive window of a stream, in bytes.
-pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
+pub(crate) const STREAM_RECEIVE_WINDOW: u32 = 1 << 20;
 /// The protocol's initial size for every window, in bytes.
-pub(crate) const DEFAULT_WINDOW: u32 = 65_535;
+pub(crate) const PROTOCOL_DEFAULT_WINDOW: u32 = 65_535;
 /// The largest window that the protocol allows, in bytes.
 pub(crate) const WINDOW_MAX: i64 = 0x7fff_ffff;
 /// Number of consumed bytes at which a stream sends a window update.
-const WINDOW_UPDATE_THRESHOLD_BYTES: u32 = STREAM_WINDOW / 2;
+const WINDOW_UPDATE_THRESHOLD_BYTES: u32 = STREAM_RECEIVE_WINDOW / 2;
 
 /// The send window that keeps a stream from sending.
-pub(crate) enum BlockedOn {
+pub(crate) enum ExhaustedWindow {
     Connection,
     Stream,
 }
@@ -49,21 +49,21 @@ pub(crate) struct StreamWindows {
     send_window_offset: i64,
     /// True once a WINDOW_UPDATE has given this stream its full receive window back, after the server shrank
     /// all windows to throttle uploads.
-    is_unthrottled: bool,
+    is_restored_after_throttling: bool,
 }
 
 impl StreamWindows {
     #[inline]
     pub(crate) fn new() -> StreamWindows {
         StreamWindows {
-            receive_window: STREAM_WINDOW.into(),
+            receive_window: STREAM_RECEIVE_WINDOW.into(),
             send_window_offset: 0,
-            is_unthrottled: false,
+            is_restored_after_throttling: false,
         }
     }
 
-    pub(crate) fn is_unthrottled(&self) -> bool {
-        self.is_unthrottled
+    pub(crate) fn is_restored_after_throttling(&self) -> bool {
+        self.is_restored_after_throttling
     }
 }
 
@@ -89,10 +89,10 @@ impl FlowControl {
     /// Starts a connection whose preface announces a receive window of `unread_max` bytes.
     pub(crate) fn new(unread_max: u32) -> FlowControl {
         // The protocol has no way to shrink a connection's window below the default.
-        let receive_window_max = unread_max.max(DEFAULT_WINDOW);
+        let receive_window_max = unread_max.max(PROTOCOL_DEFAULT_WINDOW);
         FlowControl {
-            send_window: DEFAULT_WINDOW.into(),
-            initial_send_window: DEFAULT_WINDOW.into(),
+            send_window: PROTOCOL_DEFAULT_WINDOW.into(),
+            initial_send_window: PROTOCOL_DEFAULT_WINDOW.into(),
             receive_window: receive_window_max.into(),
             receive_window_max,
             consumed: Arc::default(),
@@ -102,14 +102,14 @@ impl FlowControl {
 
     /// Returns how many bytes `stream` may send, which is at least one, or the window that blocks it.
     #[inline]
-    pub(crate) fn send_capacity(&self, stream: &StreamWindows) -> Result<usize, BlockedOn> {
+    pub(crate) fn send_capacity(&self, stream: &StreamWindows) -> Result<usize, ExhaustedWindow> {
         if self.send_window <= 0 {
-            return Err(BlockedOn::Connection);
+            return Err(ExhaustedWindow::Connection);
         }
         // A stream's window becomes negative if the client lowers the initial size after data was sent.
         let stream_window = self.stream_send_window(stream);
         if stream_window <= 0 {
-            return Err(BlockedOn::Stream);
+            return Err(ExhaustedWindow::Stream);
         }
         Ok(self.send_window.min(stream_window) as usize)
     }
@@ -159,8 +159,8 @@ impl FlowControl {
     }
 
     /// Charges a DATA frame, including its padding, to the connection's receive window. Each byte must later
-    /// be reported exactly once to [`FlowControl::consume`] or a [`ConsumedBytesCounter`]. Otherwise the
-    /// window never regains that byte.
+    /// be reported exactly once to [`FlowControl::record_consumed`] or a [`ConsumedBytesCounter`]. Otherwise
+    /// the window never regains that byte.
     ///
     /// Fails if the client has exceeded the window.
     #[inline]
@@ -193,7 +193,7 @@ impl FlowControl {
     /// Marks `bytes` as ready to be credited back to the connection's receive window. Use it for bytes that
     /// no [`ConsumedBytesCounter`] counts, such as padding.
     #[inline]
-    pub(crate) fn consume(&self, bytes: usize) {
+    pub(crate) fn record_consumed(&self, bytes: usize) {
         self.consumed.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -219,8 +219,9 @@ impl FlowControl {
         (self.receive_window_max / 4) as usize
     }
 
-    /// Returns the WINDOW_UPDATE increment for a streaming request, or `None` if no update is due. `batch` is
-    /// the number of bytes that the handler has read, if they are enough for an update.
+    /// Returns the WINDOW_UPDATE increment for a streaming request, or `None` if no update is due.
+    /// `consumed_bytes` is the number of bytes that the handler has read or discarded since the last update.
+    /// It is `None` while that number is below [`WINDOW_UPDATE_THRESHOLD_BYTES`].
     ///
     /// While uploads are throttled, all streams have a small window. This stream gets its full window back as
     /// soon as `reader_wants_data` returns true, which means that the handler is ready for the rest of the
@@ -228,17 +229,17 @@ impl FlowControl {
     pub(crate) fn take_stream_window_update(
         &self,
         stream: &mut StreamWindows,
-        batch: Option<u32>,
+        consumed_bytes: Option<u32>,
         reader_wants_data: impl FnOnce() -> bool,
     ) -> Option<u32> {
-        let mut increment = batch.unwrap_or(0);
-        if self.withheld > 0 && !stream.is_unthrottled && reader_wants_data() {
-            stream.is_unthrottled = true;
+        let mut increment = consumed_bytes.unwrap_or(0);
+        if self.withheld > 0 && !stream.is_restored_after_throttling && reader_wants_data() {
+            stream.is_restored_after_throttling = true;
             increment += self.withheld;
         }
         stream.receive_window += i64::from(increment);
         debug_assert!(
-            stream.is_unthrottled || stream.receive_window <= i64::from(STREAM_WINDOW),
+            stream.is_restored_after_throttling || stream.receive_window <= i64::from(STREAM_RECEIVE_WINDOW),
             "consumed more than the stream received"
         );
         (increment > 0).then_some(increment)
@@ -248,27 +249,27 @@ impl FlowControl {
     /// if one is due.
     ///
     /// Buffered bytes count as consumed on arrival, because nothing reads the message until it is complete.
-    /// `is_last` means that the request has outgrown the buffer and will be streamed from here on. All
-    /// consumed bytes are then returned to the window, however few.
+    /// `is_switching_to_streaming` means that the request has outgrown the buffer and will be streamed from
+    /// here on. All consumed bytes are then returned to the window, however few.
     #[inline]
     pub(crate) fn take_unary_window_update(
         stream: &mut StreamWindows,
-        is_last: bool,
+        is_switching_to_streaming: bool,
     ) -> Option<u32> {
-        let used = i64::from(STREAM_WINDOW) - stream.receive_window;
+        let used = i64::from(STREAM_RECEIVE_WINDOW) - stream.receive_window;
         debug_assert!(used >= 0, "only a streaming request can exceed the initial window");
-        let batch_min = if is_last { 1 } else { WINDOW_UPDATE_THRESHOLD_BYTES };
+        let batch_min = if is_switching_to_streaming { 1 } else { WINDOW_UPDATE_THRESHOLD_BYTES };
         if used < i64::from(batch_min) {
             return None;
         }
-        stream.receive_window = STREAM_WINDOW.into();
+        stream.receive_window = STREAM_RECEIVE_WINDOW.into();
         Some(used as u32)
     }
 
     /// Records the `SETTINGS_INITIAL_WINDOW_SIZE` that the server announces when it starts or stops
     /// throttling uploads.
     pub(crate) fn set_initial_receive_window(&mut self, window: u32) {
-        self.withheld = STREAM_WINDOW - window;
+        self.withheld = STREAM_RECEIVE_WINDOW - window;
     }
 
     /// Returns the number of request bytes, on all streams, that have arrived but were neither read nor
@@ -286,11 +287,11 @@ impl FlowControl {
         self.receive_window + self.consumed.load(Ordering::Relaxed) as i64
     }
 
-    /// Creates the counter of consumed bytes for a streaming request body. The first `prepaid` bytes were
-    /// buffered before streaming began and already count as consumed, so the counter skips them.
-    pub(crate) fn new_consumed_counter(&self, prepaid: usize) -> ConsumedBytesCounter {
+    /// Creates the counter of consumed bytes for a streaming request body. The first `already_counted` bytes
+    /// were buffered before streaming began and already count as consumed, so the counter skips them.
+    pub(crate) fn new_consumed_counter(&self, already_counted: usize) -> ConsumedBytesCounter {
         ConsumedBytesCounter {
-            prepaid,
+            already_counted,
             consumed: 0,
             connection_consumed: Arc::clone(&self.consumed),
             window_update_threshold: self.window_update_threshold(),
@@ -304,7 +305,7 @@ impl FlowControl {
 pub(crate) struct ConsumedBytesCounter {
     /// Number of bytes that were buffered before the body began to stream. Flow control counted them as
     /// consumed on arrival, so reading them must not count them again.
-    prepaid: usize,
+    already_counted: usize,
     /// Bytes that were read or discarded since the stream's last window update.
     consumed: usize,
     connection_consumed: Arc<AtomicUsize>,
@@ -314,10 +315,10 @@ pub(crate) struct ConsumedBytesCounter {
 impl ConsumedBytesCounter {
     /// Counts bytes that were read or dropped. Returns true if the stream or the connection is due for a
     /// window update.
-    pub(crate) fn consume(&mut self, bytes: usize) -> bool {
-        let prepaid = self.prepaid.min(bytes);
-        self.prepaid -= prepaid;
-        let bytes = bytes - prepaid;
+    pub(crate) fn consume_and_check_update_due(&mut self, bytes: usize) -> bool {
+        let already_counted = self.already_counted.min(bytes);
+        self.already_counted -= already_counted;
+        let bytes = bytes - already_counted;
         self.consumed += bytes;
         let total = self.connection_consumed.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.is_window_update_due() || total >= self.window_update_threshold

@@ -6,7 +6,7 @@ use crate::error::{Error, Reason};
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) const HEADER_BYTES: usize = 9;
 /// The protocol's default for the largest frame payload, in bytes.
-pub(crate) const PAYLOAD_MAX: usize = 16 * 1024;
+pub(crate) const DEFAULT_PAYLOAD_MAX: usize = 16 * 1024;
 /// The largest frame payload that a client may send with [`Options::allows_large_frames`](crate::Options).
 pub(crate) const LARGE_PAYLOAD_MAX: usize = 64 * 1024;
 

@@ -18,7 +18,7 @@ struct EchoHandler;
 impl Handler for EchoHandler {
     type Route = ();
     type FastPathFuture = Ready<FastPathResponse<Body>>;
-    type Reply = Ready<Response<Body>>;
+    type CallFuture = Ready<Response<Body>>;
     type Body = Body;
 
     fn route(&self, head: &Request<()>) -> Option<()> {
@@ -29,14 +29,14 @@ impl Handler for EchoHandler {
         ready(FastPathResponse::Message(body))
     }
 
-    fn call(&self, request: Request<Body>) -> Self::Reply {
+    fn call(&self, request: Request<Body>) -> Self::CallFuture {
         ready(Response::new(request.into_body()))
     }
 }
 
 /// Feeds the frames in `data` to a session. The first byte selects the session's limits, and how many frames
 /// arrive between polls.
-pub fn frames(data: &[u8]) {
+pub fn fuzz_frames(data: &[u8]) {
     let Some((mode, mut data)) = data.split_first() else {
         return;
     };
@@ -49,7 +49,7 @@ pub fn frames(data: &[u8]) {
     let mut session = Session::new(EchoHandler, options);
     let full_window = session.flow().receive_window_after_updates();
     for count in 0_u32.. {
-        let Ok(Some(frame)) = Frame::parse(&mut data, crate::frame::PAYLOAD_MAX) else {
+        let Ok(Some(frame)) = Frame::parse(&mut data, crate::frame::DEFAULT_PAYLOAD_MAX) else {
             break;
         };
         if session.receive(frame).is_err() {
@@ -60,7 +60,7 @@ pub fn frames(data: &[u8]) {
         }
         session.writer.output.clear();
     }
-    session.close_all();
+    session.close_all_streams();
     assert_eq!(
         session.flow().receive_window_after_updates(),
         full_window,
@@ -71,7 +71,7 @@ pub fn frames(data: &[u8]) {
 /// Checks that header blocks decode to the same result with and without the cache of decoded requests. `data`
 /// holds header blocks, each prefixed with a length byte. Each block is decoded twice, so that the second
 /// time can hit the cache.
-pub fn headers(mut data: &[u8]) {
+pub fn fuzz_header_blocks(mut data: &[u8]) {
     let mut head_decoder = HeadDecoder::new(4096);
     let mut uncached = HeadDecoder::new(4096);
     while let Some((length, rest)) = data.split_first() {
@@ -85,12 +85,12 @@ pub fn headers(mut data: &[u8]) {
                 assert_eq!(decoded.is_err(), expected.is_err());
                 return;
             };
-            assert_eq!(describe(decoded), describe(expected));
+            assert_eq!(describe_header_block(decoded), describe_header_block(expected));
         }
     }
 }
 
-fn describe(block: &HeaderBlock<()>) -> String {
+fn describe_header_block(block: &HeaderBlock<()>) -> String {
     match block {
         HeaderBlock::Request(head) => format!("{:?} {:?}", head.request, head.content_length),
         HeaderBlock::Trailers(trailers) => format!("{trailers:?}"),
@@ -141,7 +141,7 @@ mod tests {
                     kind => frame(kind, flags, stream, &payload),
                 });
             }
-            frames(&data);
+            fuzz_frames(&data);
         }
 
         #[test]
@@ -154,7 +154,7 @@ mod tests {
                 data.push(block.len() as u8);
                 data.extend(block);
             }
-            headers(&data);
+            fuzz_header_blocks(&data);
         }
     }
 }

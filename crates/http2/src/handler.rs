@@ -30,7 +30,7 @@ pub trait Handler {
     /// The future that [`call_fast_path`](Handler::call_fast_path) returns.
     type FastPathFuture: Future<Output = FastPathResponse<Self::Body>> + Unpin;
     /// The future that [`call`](Handler::call) returns.
-    type Reply: Future<Output = Response<Self::Body>> + Unpin;
+    type CallFuture: Future<Output = Response<Self::Body>> + Unpin;
     /// The body of a response.
     type Body: HttpBody<Data = Bytes> + Unpin;
 
@@ -43,7 +43,7 @@ pub trait Handler {
 
     /// Starts a request that [`call_fast_path`](Handler::call_fast_path) does not serve, such as a streaming
     /// RPC, plain HTTP, or a unary call with a large body.
-    fn call(&self, request: Request<Body>) -> Self::Reply;
+    fn call(&self, request: Request<Body>) -> Self::CallFuture;
 
     /// Returns a future that resolves when the connection must free the `bytes` that it buffers for a stalled
     /// client.
@@ -53,13 +53,13 @@ pub trait Handler {
 
     /// Returns true if the process is short of memory. The connection checks this before it polls its
     /// streams, and throttles large uploads while it is true.
-    fn lacks_memory(&self) -> bool {
+    fn is_memory_low(&self) -> bool {
         false
     }
 
-    /// Asks the memory budget whether the connection may buffer `bytes` in total. `is_large` selects the
-    /// separate budget for large unary calls.
-    fn may_buffer(&mut self, _is_large: bool, _bytes: usize) -> bool {
+    /// Asks the memory budget whether the connection may buffer `bytes` in total. `is_large_unary_call`
+    /// selects the separate budget for large unary calls.
+    fn may_buffer(&mut self, _is_large_unary_call: bool, _bytes: usize) -> bool {
         true
     }
 
@@ -67,5 +67,5 @@ pub trait Handler {
     fn release_reserved_memory(&mut self) {}
 
     /// Records that the connection aborted a stream to free memory.
-    fn record_aborted_stream(&self) {}
+    fn record_shed_stream(&self) {}
 }

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 
 use crate::error::Error;
 use crate::handler::Handler;
-use crate::hpack::{Decoder, Field, Name};
+use crate::hpack::{Decoder, Field, FieldName};
 
 /// Number of decoded request heads (method, URI and headers) that a connection caches. Above it, the oldest
 /// is evicted.
@@ -173,11 +173,11 @@ impl RequestBuilder {
             return;
         };
         let pseudo_header = match &field.name {
-            Name::Method => &mut self.method,
-            Name::Scheme => &mut self.scheme,
-            Name::Authority => &mut self.authority,
-            Name::Path => &mut self.path,
-            Name::Header(name) => {
+            FieldName::Method => &mut self.method,
+            FieldName::Scheme => &mut self.scheme,
+            FieldName::Authority => &mut self.authority,
+            FieldName::Path => &mut self.path,
+            FieldName::Header(name) => {
                 // HTTP/2 forbids connection-specific headers, and allows `te` only with `trailers`.
                 self.is_malformed |=
                     name == TE && value != "trailers" || is_connection_specific(name.as_str());
@@ -185,7 +185,7 @@ impl RequestBuilder {
                 self.is_malformed |= self.headers.try_append(name.clone(), value.clone()).is_err();
                 return;
             }
-            Name::OtherPseudo | Name::Malformed => {
+            FieldName::OtherPseudo | FieldName::Malformed => {
                 self.is_malformed = true;
                 return;
             }
@@ -219,7 +219,7 @@ impl RequestBuilder {
             }
             _ => return None,
         }
-        let length = content_length(&self.headers)?;
+        let length = parse_content_length(&self.headers)?;
         let mut request = Request::new(());
         *request.method_mut() = method;
         *request.uri_mut() = Uri::from_parts(uri).ok()?;
@@ -230,7 +230,7 @@ impl RequestBuilder {
 }
 
 /// Returns `Some(None)` if there is no `content-length`, and `None` if its values are invalid or disagree.
-fn content_length(headers: &HeaderMap) -> Option<Option<u64>> {
+fn parse_content_length(headers: &HeaderMap) -> Option<Option<u64>> {
     let mut length = None;
     for value in headers.get_all(CONTENT_LENGTH) {
         let digits = value.to_str().ok()?;

@@ -12,12 +12,12 @@ mod table;
 
 pub(crate) use decoder::Decoder;
 pub(crate) use encoder::Encoder;
-pub(crate) use field::{Field, Name};
+pub(crate) use field::{Field, FieldName};
 
 /// The protocol's default size of a dynamic table. The server never allows a larger one.
 const DEFAULT_TABLE_BYTES: usize = 4096;
 /// Bytes that a field counts for in addition to its name and value (RFC 7541, section 4.1).
-const FIELD_OVERHEAD: usize = 32;
+const FIELD_OVERHEAD_BYTES: usize = 32;
 
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,7 @@ thread_local! {
 
 /// The bytes to send: first `chunks`, then `buffer`.
 #[derive(Debug, Default)]
-pub(crate) struct Output {
+pub(crate) struct OutputBuffer {
     chunks: VecDeque<Bytes>,
     buffer: Vec<u8>,
     /// Number of bytes at the front of the buffer that were sent.
@@ -36,9 +36,9 @@ pub(crate) struct Output {
     needs_flush: bool,
 }
 
-impl Output {
+impl OutputBuffer {
     /// Lets `write` append to the buffer.
-    pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn append_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if self.buffer.capacity() == 0 {
             self.buffer = SPARE_BUFFER.take();
         }
@@ -50,7 +50,7 @@ impl Output {
     /// Adds a payload, without a copy if it is large.
     pub(crate) fn push_payload(&mut self, payload: Bytes) {
         if payload.len() < ZERO_COPY_BYTES_MIN {
-            return self.write(|out| out.extend_from_slice(&payload));
+            return self.append_with(|out| out.extend_from_slice(&payload));
         }
         if self.sent < self.buffer.len() {
             let mut chunk = Bytes::from(std::mem::take(&mut self.buffer));
@@ -69,7 +69,7 @@ impl Output {
     /// Drops everything, as if the client had read it.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn clear(&mut self) {
-        *self = Output::default();
+        *self = OutputBuffer::default();
     }
 
     /// Writes and flushes all unsent bytes.

@@ -18,12 +18,12 @@ use http::{HeaderMap, StatusCode};
 
 use crate::body::{Body, BodyPipe};
 use crate::error::{Error, Reason};
-use crate::flow::{BlockedOn, FlowControl, StreamWindows};
+use crate::flow::{ExhaustedWindow, FlowControl, StreamWindows};
 use crate::frame::{Frame, flag, kind};
 use crate::handler::Handler;
 use crate::head::{HeadDecoder, HeaderBlock, RequestHead};
 use crate::settings::Options;
-use crate::stream::{PollOutcome, Reply, Request, Stream};
+use crate::stream::{StreamPollOutcome, ResponseState, RequestState, Stream};
 use crate::streams::Streams;
 use crate::wake::WakeQueue;
 use crate::writer::FrameWriter;
@@ -41,7 +41,7 @@ const SHUTDOWN_PING_PAYLOAD: [u8; 8] = *b"farewell";
 const REMEMBERED_RESET_STREAMS_MAX: usize = 10_000;
 /// The connection is closed if an encoded header block exceeds the header size limit (`head_bytes_max`) by
 /// this factor. Otherwise endless CONTINUATION frames would fill the memory.
-const HEADER_BLOCK_LIMIT_FACTOR: usize = 4;
+const ENCODED_HEADERS_LIMIT_FACTOR: usize = 4;
 
 /// A header block that CONTINUATION frames have yet to complete.
 struct PartialHeaderBlock {
@@ -52,7 +52,7 @@ struct PartialHeaderBlock {
 
 /// The phase of a graceful shutdown, which takes two GOAWAY frames (RFC 9113, section 6.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shutdown {
+enum ShutdownPhase {
     NotStarted,
     /// The first GOAWAY was sent. New streams are accepted, because the client may not have seen it.
     Announced,
@@ -74,7 +74,7 @@ pub(crate) struct Session<H: Handler> {
     last_stream_id: u32,
     /// Streams that the server has reset or ignored, but on which the client may have frames in flight.
     reset_streams: BTreeSet<u32>,
-    shutdown: Shutdown,
+    shutdown: ShutdownPhase,
     /// True if the client has changed `SETTINGS_INITIAL_WINDOW_SIZE` since the streams were last polled.
     has_new_initial_window: bool,
     flow: FlowControl,
@@ -89,7 +89,7 @@ impl<H: Handler> Session<H> {
     pub(crate) fn new(handler: H, options: Options) -> Session<H> {
         let wake_queue = Arc::new(WakeQueue::default());
         let mut writer = FrameWriter::default();
-        writer.output.write(|out| options.write_preface(out));
+        writer.output.append_with(|out| options.write_preface(out));
         Session {
             handler,
             head_decoder: HeadDecoder::new(options.head_bytes_max),
@@ -100,7 +100,7 @@ impl<H: Handler> Session<H> {
             partial_headers: None,
             last_stream_id: 0,
             reset_streams: BTreeSet::new(),
-            shutdown: Shutdown::NotStarted,
+            shutdown: ShutdownPhase::NotStarted,
             has_new_initial_window: false,
             flow: FlowControl::new(options.unread_max),
             time_slice: TimeSlice::default(),
@@ -112,8 +112,8 @@ impl<H: Handler> Session<H> {
 
     /// Starts a graceful shutdown. Open requests are still answered.
     pub(crate) fn begin_shutdown(&mut self) {
-        if self.shutdown == Shutdown::NotStarted {
-            self.shutdown = Shutdown::Announced;
+        if self.shutdown == ShutdownPhase::NotStarted {
+            self.shutdown = ShutdownPhase::Announced;
             self.writer.write_go_away(STREAM_ID_MAX, Reason::NoError, "");
             self.ping(SHUTDOWN_PING_PAYLOAD);
         }
@@ -124,18 +124,18 @@ impl<H: Handler> Session<H> {
     }
 
     /// Tells the client why the connection is about to close.
-    pub(crate) fn send_go_away(&mut self, reason: Reason, why: &str) {
-        self.writer.write_go_away(self.last_stream_id, reason, why);
+    pub(crate) fn send_go_away(&mut self, reason: Reason, debug_data: &str) {
+        self.writer.write_go_away(self.last_stream_id, reason, debug_data);
     }
 
     /// Returns true once a graceful shutdown has finished its last stream.
     pub(crate) fn is_drained(&self) -> bool {
-        self.shutdown == Shutdown::Final && self.streams.len() == 0
+        self.shutdown == ShutdownPhase::Final && self.streams.len() == 0
     }
 
     /// Arranges for `task` to be woken when a stream becomes ready. Returns false if one is ready already.
-    pub(crate) fn register_waker_if_idle(&self, task: &Waker) -> bool {
-        !self.streams.has_queued() && self.wake_queue.register_waker_if_idle(task)
+    pub(crate) fn try_register_idle_waker(&self, task: &Waker) -> bool {
+        !self.streams.has_queued_streams() && self.wake_queue.try_register_idle_waker(task)
     }
 
     /// Polls the streams that can make progress.
@@ -143,9 +143,9 @@ impl<H: Handler> Session<H> {
     /// Fails if the client's new initial window size makes a stream's send window too large.
     pub(crate) fn poll_streams(&mut self) -> Result<(), Error> {
         if std::mem::take(&mut self.has_new_initial_window) {
-            self.apply_initial_window()?;
+            self.apply_initial_send_window()?;
         }
-        self.streams.queue_woken();
+        self.streams.queue_woken_streams();
         if let Some(increment) = self.flow.take_connection_window_update() {
             self.writer.write_window_update(0, increment);
         }
@@ -160,28 +160,28 @@ impl<H: Handler> Session<H> {
             let Some((stream, waker)) = self.streams.get(slot) else {
                 continue;
             };
-            let advance = || stream.advance(&self.handler, &mut self.writer, &mut self.flow, waker);
+            let drive = || stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, waker);
             // A panic in one handler must not end the other streams. The panic hook logs it.
-            let progress = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(PollOutcome::Failed);
+            let progress = catch_unwind(AssertUnwindSafe(drive)).unwrap_or(StreamPollOutcome::Failed);
             let is_request_complete = stream.is_request_complete();
             let is_counted = stream.counted_bytes > 0 || stream.has_unsent_data();
-            let fits = !is_counted || self.recount_buffered_bytes(slot);
+            let fits = !is_counted || self.recount_and_check_budget(slot);
             match progress {
                 // Abort a waiting stream whose buffered data exceeds the memory budget. A stream that waits
                 // only for the socket (`OutputFull`) is spared: all streams are paused then, so memory use
                 // cannot grow.
-                PollOutcome::Pending | PollOutcome::Blocked(_) if !fits => self.shed_stream(slot),
-                PollOutcome::Pending | PollOutcome::Blocked(BlockedOn::Stream) => {}
-                PollOutcome::Blocked(BlockedOn::Connection) => {
+                StreamPollOutcome::Pending | StreamPollOutcome::Blocked(_) if !fits => self.shed_stream(slot),
+                StreamPollOutcome::Pending | StreamPollOutcome::Blocked(ExhaustedWindow::Stream) => {}
+                StreamPollOutcome::Blocked(ExhaustedWindow::Connection) => {
                     self.streams.park_until_window_update(slot)
                 }
-                PollOutcome::OutputFull => self.streams.queue(slot),
-                PollOutcome::Done if is_request_complete => self.close_stream(slot),
+                StreamPollOutcome::OutputFull => self.streams.queue_for_poll(slot),
+                StreamPollOutcome::Done if is_request_complete => self.close_stream(slot),
                 // The response is complete, so tell the client to stop sending the request.
-                PollOutcome::Done => self.reset_and_close(slot, Reason::NoError),
-                PollOutcome::Failed => self.reset_and_close(slot, Reason::Internal),
+                StreamPollOutcome::Done => self.reset_and_close(slot, Reason::NoError),
+                StreamPollOutcome::Failed => self.reset_and_close(slot, Reason::Internal),
             }
-            if self.time_slice.record_poll() {
+            if self.time_slice.should_yield_after_poll() {
                 break;
             }
         }
@@ -205,8 +205,8 @@ impl<H: Handler> Session<H> {
     }
 
     /// Drops all streams without notifying the client.
-    pub(crate) fn close_all(&mut self) {
-        let slots: Vec<u32> = self.streams.all().map(|(slot, _)| slot).collect();
+    pub(crate) fn close_all_streams(&mut self) {
+        let slots: Vec<u32> = self.streams.iter_open().map(|(slot, _)| slot).collect();
         for slot in slots {
             self.close_stream(slot);
         }
@@ -226,11 +226,11 @@ impl<H: Handler> Session<H> {
     fn send_reset(&mut self, stream: u32, is_request_complete: bool, reason: Reason) {
         self.writer.write_reset(stream, reason);
         if !is_request_complete {
-            self.remember_reset(stream);
+            self.remember_reset_stream(stream);
         }
     }
 
-    fn remember_reset(&mut self, stream: u32) {
+    fn remember_reset_stream(&mut self, stream: u32) {
         self.reset_streams.insert(stream);
         if self.reset_streams.len() > REMEMBERED_RESET_STREAMS_MAX {
             self.reset_streams.pop_first();
@@ -271,17 +271,17 @@ impl<H: Handler> Session<H> {
         let length = frame.payload.len();
         self.flow.record_received(length)?;
         let Some(slot) = self.find_slot(frame.stream)? else {
-            self.flow.consume(length);
+            self.flow.record_consumed(length);
             self.discard_closed_stream_frame(frame.stream, frame.has_flag(flag::END_STREAM));
             return Ok(());
         };
         let padding = length - data.len();
-        self.flow.consume(padding);
+        self.flow.record_consumed(padding);
         let Some((stream, _)) = self.streams.get(slot) else {
             return Ok(());
         };
         if let Err(reason) = stream.record_data_frame(length, data.len()) {
-            self.flow.consume(data.len());
+            self.flow.record_consumed(data.len());
             self.reset_and_close(slot, reason);
             return Ok(());
         }
@@ -289,10 +289,10 @@ impl<H: Handler> Session<H> {
             self.writer.write_window_update(frame.stream, padding as u32);
         }
         match &mut stream.request {
-            Request::Buffering(_, message) => {
+            RequestState::Buffering(_, message) => {
                 // Credit the bytes back to the connection's receive window at once. Otherwise incomplete
                 // messages could fill the window, and none could ever complete.
-                self.flow.consume(data.len());
+                self.flow.record_consumed(data.len());
                 message.extend_from_slice(data);
                 let is_large = message.len() > self.options.fast_path_bytes_max;
                 if let Some(increment) =
@@ -302,11 +302,11 @@ impl<H: Handler> Session<H> {
                 }
                 if is_large {
                     self.switch_to_streaming(slot);
-                } else if !frame.has_flag(flag::END_STREAM) && !self.recount_buffered_bytes(slot) {
+                } else if !frame.has_flag(flag::END_STREAM) && !self.recount_and_check_budget(slot) {
                     self.shed_stream(slot);
                 }
             }
-            Request::Streaming(pipe) => {
+            RequestState::Streaming(pipe) => {
                 pipe.push(data);
                 let exceeds_throttled_window =
                     pipe.unread_bytes() > self.options.fast_path_bytes_max + 1;
@@ -314,7 +314,7 @@ impl<H: Handler> Session<H> {
                     self.shed_stream(slot);
                 }
             }
-            Request::Complete => {}
+            RequestState::Complete => {}
         }
         if frame.has_flag(flag::END_STREAM) {
             self.end_request(slot, None);
@@ -331,7 +331,7 @@ impl<H: Handler> Session<H> {
             self.writer.write_reset(stream, Reason::StreamClosed);
         }
         if !ends_stream {
-            self.remember_reset(stream);
+            self.remember_reset_stream(stream);
         }
     }
 
@@ -351,11 +351,11 @@ impl<H: Handler> Session<H> {
         let Some((stream, waker)) = self.streams.get(slot) else {
             return;
         };
-        if let Request::Buffering(head, message) = &mut stream.request {
+        if let RequestState::Buffering(head, message) = &mut stream.request {
             let pipe = Arc::new(BodyPipe::new(&self.flow, message, waker.clone()));
-            stream.reply = Reply::Ready(Arc::clone(head), Body::streaming(Arc::clone(&pipe)));
-            stream.request = Request::Streaming(pipe);
-            self.streams.queue(slot);
+            stream.reply = ResponseState::Ready(Arc::clone(head), Body::streaming(Arc::clone(&pipe)));
+            stream.request = RequestState::Streaming(pipe);
+            self.streams.queue_for_poll(slot);
         }
     }
 
@@ -367,13 +367,13 @@ impl<H: Handler> Session<H> {
         if stream.content_remaining.is_some_and(|bytes| bytes > 0) {
             return self.reset_and_close(slot, Reason::Protocol);
         }
-        match std::mem::replace(&mut stream.request, Request::Complete) {
-            Request::Buffering(head, message) => {
-                stream.reply = Reply::Ready(head, Body::whole(Bytes::from(message)));
-                self.streams.queue(slot);
+        match std::mem::replace(&mut stream.request, RequestState::Complete) {
+            RequestState::Buffering(head, message) => {
+                stream.reply = ResponseState::Ready(head, Body::whole(Bytes::from(message)));
+                self.streams.queue_for_poll(slot);
             }
-            Request::Streaming(pipe) => pipe.finish(trailers),
-            Request::Complete => {}
+            RequestState::Streaming(pipe) => pipe.finish(trailers),
+            RequestState::Complete => {}
         }
     }
 
@@ -399,7 +399,7 @@ impl<H: Handler> Session<H> {
             return Err(Error::protocol("CONTINUATION without HEADERS"));
         };
         partial.block.extend_from_slice(frame.payload);
-        if partial.block.len() > HEADER_BLOCK_LIMIT_FACTOR * self.options.head_bytes_max as usize {
+        if partial.block.len() > ENCODED_HEADERS_LIMIT_FACTOR * self.options.head_bytes_max as usize {
             let what = "the headers far exceed the size limit";
             return Err(Error::new(Reason::EnhanceYourCalm, what));
         }
@@ -442,9 +442,9 @@ impl<H: Handler> Session<H> {
             return Ok(());
         }
         self.last_stream_id = stream;
-        if self.shutdown == Shutdown::Final {
+        if self.shutdown == ShutdownPhase::Final {
             // The final GOAWAY has told the client that this stream will not be processed.
-            self.remember_reset(stream);
+            self.remember_reset_stream(stream);
             return Ok(());
         }
         let refusal = match block {
@@ -482,13 +482,13 @@ impl<H: Handler> Session<H> {
         let is_unary = head.route.is_some();
         let expects_continue = head.expects_continue && !ends_stream;
         let (request, reply) = if ends_stream {
-            (Request::Complete, Reply::Ready(head, Body::whole(Bytes::new())))
+            (RequestState::Complete, ResponseState::Ready(head, Body::whole(Bytes::new())))
         } else if is_unary {
-            (Request::Buffering(head, Vec::new()), Reply::AwaitingMessage)
+            (RequestState::Buffering(head, Vec::new()), ResponseState::AwaitingMessage)
         } else {
             let pipe = Arc::new(BodyPipe::new(&self.flow, &[], waker.clone()));
             let body = Body::streaming(Arc::clone(&pipe));
-            (Request::Streaming(pipe), Reply::Ready(head, body))
+            (RequestState::Streaming(pipe), ResponseState::Ready(head, body))
         };
         let stream = Stream {
             id,
@@ -504,7 +504,7 @@ impl<H: Handler> Session<H> {
         self.streams.open(slot, stream);
         debug_assert!(self.streams.len() <= self.options.streams_max as usize, "too many streams");
         if self.may_open_stream() {
-            self.streams.queue(slot);
+            self.streams.queue_for_poll(slot);
         } else {
             self.shed_stream(slot);
         }

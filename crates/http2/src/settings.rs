@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::{Error, Reason};
-use crate::flow::{DEFAULT_WINDOW, STREAM_WINDOW, WINDOW_MAX};
+use crate::flow::{PROTOCOL_DEFAULT_WINDOW, STREAM_RECEIVE_WINDOW, WINDOW_MAX};
 use crate::frame::{self, Frame, kind};
 
 /// Identifiers of settings (RFC 9113, section 6.5.2).
@@ -57,18 +57,18 @@ impl Default for Options {
 
 impl Options {
     /// Returns the maximum payload of a client's frame.
-    pub(crate) fn payload_max(&self) -> usize {
-        if self.allows_large_frames { frame::LARGE_PAYLOAD_MAX } else { frame::PAYLOAD_MAX }
+    pub(crate) fn frame_payload_max(&self) -> usize {
+        if self.allows_large_frames { frame::LARGE_PAYLOAD_MAX } else { frame::DEFAULT_PAYLOAD_MAX }
     }
 
     /// Writes the server's preface: SETTINGS, and a WINDOW_UPDATE that opens the connection's receive window.
     pub(crate) fn write_preface(&self, out: &mut Vec<u8>) {
         let mut settings = vec![
-            (id::INITIAL_WINDOW_SIZE, STREAM_WINDOW),
+            (id::INITIAL_WINDOW_SIZE, STREAM_RECEIVE_WINDOW),
             (id::MAX_HEADER_LIST_SIZE, self.head_bytes_max),
         ];
         if self.allows_large_frames {
-            settings.push((id::MAX_FRAME_SIZE, self.payload_max() as u32));
+            settings.push((id::MAX_FRAME_SIZE, self.frame_payload_max() as u32));
         }
         if self.streams_max < u32::MAX {
             settings.push((id::MAX_CONCURRENT_STREAMS, self.streams_max));
@@ -79,7 +79,7 @@ impl Options {
             out.extend(value.to_be_bytes());
         }
         if let Some(increment) =
-            self.unread_max.checked_sub(DEFAULT_WINDOW).filter(|increment| *increment > 0)
+            self.unread_max.checked_sub(PROTOCOL_DEFAULT_WINDOW).filter(|increment| *increment > 0)
         {
             out.extend(frame::encode_header(4, kind::WINDOW_UPDATE, 0, 0));
             out.extend(increment.to_be_bytes());
@@ -88,7 +88,7 @@ impl Options {
 }
 
 /// Returns a SETTINGS payload that sets the receive window of every stream.
-pub(crate) fn initial_window_payload(window: u32) -> [u8; 6] {
+pub(crate) fn encode_initial_window_setting(window: u32) -> [u8; 6] {
     let [a, b] = id::INITIAL_WINDOW_SIZE.to_be_bytes();
     let [c, d, e, f] = window.to_be_bytes();
     [a, b, c, d, e, f]

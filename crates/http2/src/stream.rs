@@ -12,7 +12,7 @@ use http_body::Body as HttpBody;
 
 use crate::body::{Body, BodyPipe};
 use crate::error::Reason;
-use crate::flow::{BlockedOn, FlowControl, StreamWindows};
+use crate::flow::{ExhaustedWindow, FlowControl, StreamWindows};
 use crate::handler::{FastPathResponse, Handler};
 use crate::head::{ClientKind, RequestHead};
 use crate::writer::FrameWriter;
@@ -21,7 +21,7 @@ use crate::writer::FrameWriter;
 pub(crate) const GRPC_STATUS_UNAVAILABLE: &str = "14";
 
 /// The receiving half of a stream.
-pub(crate) enum Request<R> {
+pub(crate) enum RequestState<R> {
     /// A small unary request, which the connection buffers until it is complete.
     Buffering(Arc<RequestHead<R>>, Vec<u8>),
     /// A body that the handler reads as it arrives.
@@ -31,7 +31,7 @@ pub(crate) enum Request<R> {
 }
 
 /// The sending half of a stream.
-pub(crate) enum Reply<H: Handler> {
+pub(crate) enum ResponseState<H: Handler> {
     /// The handler starts only after the whole unary request has been buffered.
     AwaitingMessage,
     /// The next poll starts the handler.
@@ -39,7 +39,7 @@ pub(crate) enum Reply<H: Handler> {
     /// Waiting for [`Handler::call_fast_path`].
     FastPath(H::FastPathFuture),
     /// Waiting for [`Handler::call`] to return the response headers.
-    Call(H::Reply, Method),
+    Call(H::CallFuture, Method),
     /// The headers were sent, and the body is being sent.
     Sending(ResponseInFlight<H::Body>),
 }
@@ -66,11 +66,11 @@ enum FinalFrame {
 }
 
 /// The outcome of polling a stream.
-pub(crate) enum PollOutcome {
+pub(crate) enum StreamPollOutcome {
     /// The stream waits for its handler or for more of the request.
     Pending,
     /// A send window is exhausted, so the stream waits for a window update from the client.
-    Blocked(BlockedOn),
+    Blocked(ExhaustedWindow),
     /// The stream has more to send once the connection's output has drained.
     OutputFull,
     /// The response is complete.
@@ -85,7 +85,7 @@ pub(crate) struct Stream<H: Handler> {
     pub(crate) client_kind: ClientKind,
     /// True if the call has one message in each direction, whether its request is buffered or streamed.
     pub(crate) is_unary: bool,
-    pub(crate) request: Request<H::Route>,
+    pub(crate) request: RequestState<H::Route>,
     /// Body bytes that are still to come, if the request has a `content-length`.
     pub(crate) content_remaining: Option<u64>,
     /// True while the client waits for 100 Continue before it sends the body.
@@ -93,31 +93,31 @@ pub(crate) struct Stream<H: Handler> {
     pub(crate) windows: StreamWindows,
     /// The stream's [buffered bytes](Stream::buffered_bytes), as last counted towards the memory budget.
     pub(crate) counted_bytes: usize,
-    pub(crate) reply: Reply<H>,
+    pub(crate) reply: ResponseState<H>,
 }
 
 impl<H: Handler> Stream<H> {
     /// Runs the handler and sends its response, until the stream finishes or has to wait.
-    pub(crate) fn advance(
+    pub(crate) fn drive_response(
         &mut self,
         handler: &H,
         writer: &mut FrameWriter,
         flow: &mut FlowControl,
         waker: &Waker,
-    ) -> PollOutcome {
+    ) -> StreamPollOutcome {
         self.send_window_update(writer, flow);
         if self.expects_continue {
-            self.send_continue(writer);
+            self.send_100_continue_if_due(writer);
         }
         let context = &mut Context::from_waker(waker);
         loop {
-            match std::mem::replace(&mut self.reply, Reply::AwaitingMessage) {
-                Reply::AwaitingMessage => return PollOutcome::Pending,
-                Reply::Ready(head, body) => self.reply = start_handler(handler, head, body),
-                Reply::FastPath(mut future) => match Pin::new(&mut future).poll(context) {
+            match std::mem::replace(&mut self.reply, ResponseState::AwaitingMessage) {
+                ResponseState::AwaitingMessage => return StreamPollOutcome::Pending,
+                ResponseState::Ready(head, body) => self.reply = start_handler(handler, head, body),
+                ResponseState::FastPath(mut future) => match Pin::new(&mut future).poll(context) {
                     Poll::Ready(FastPathResponse::Message(message)) => {
                         writer.write_grpc_headers(self.id);
-                        self.reply = Reply::Sending(ResponseInFlight {
+                        self.reply = ResponseState::Sending(ResponseInFlight {
                             body: None,
                             unsent: message,
                             end: Some(FinalFrame::GrpcOk),
@@ -125,28 +125,28 @@ impl<H: Handler> Stream<H> {
                     }
                     Poll::Ready(FastPathResponse::Response(response)) => {
                         match self.send_headers(response, &Method::POST, writer) {
-                            Some(sending) => self.reply = Reply::Sending(sending),
-                            None => return PollOutcome::Done,
+                            Some(sending) => self.reply = ResponseState::Sending(sending),
+                            None => return StreamPollOutcome::Done,
                         }
                     }
                     Poll::Pending => {
-                        self.reply = Reply::FastPath(future);
-                        return PollOutcome::Pending;
+                        self.reply = ResponseState::FastPath(future);
+                        return StreamPollOutcome::Pending;
                     }
                 },
-                Reply::Call(mut call, method) => match Pin::new(&mut call).poll(context) {
+                ResponseState::Call(mut call, method) => match Pin::new(&mut call).poll(context) {
                     Poll::Ready(response) => match self.send_headers(response, &method, writer) {
-                        Some(sending) => self.reply = Reply::Sending(sending),
-                        None => return PollOutcome::Done,
+                        Some(sending) => self.reply = ResponseState::Sending(sending),
+                        None => return StreamPollOutcome::Done,
                     },
                     Poll::Pending => {
-                        self.reply = Reply::Call(call, method);
-                        return PollOutcome::Pending;
+                        self.reply = ResponseState::Call(call, method);
+                        return StreamPollOutcome::Pending;
                     }
                 },
-                Reply::Sending(mut sending) => {
+                ResponseState::Sending(mut sending) => {
                     let progress = self.send_body(&mut sending, writer, flow, context);
-                    self.reply = Reply::Sending(sending);
+                    self.reply = ResponseState::Sending(sending);
                     return progress;
                 }
             }
@@ -155,22 +155,22 @@ impl<H: Handler> Stream<H> {
 
     /// Sends a window update for a streaming request if one is due. Updates are batched: see [`crate::flow`].
     fn send_window_update(&mut self, writer: &mut FrameWriter, flow: &FlowControl) {
-        let Request::Streaming(pipe) = &self.request else {
+        let RequestState::Streaming(pipe) = &self.request else {
             return;
         };
-        let batch = pipe.take_window_increment();
+        let consumed_bytes = pipe.take_window_increment();
         if let Some(increment) =
-            flow.take_stream_window_update(&mut self.windows, batch, || pipe.reader_wants_data())
+            flow.take_stream_window_update(&mut self.windows, consumed_bytes, || pipe.reader_wants_data())
         {
             writer.write_window_update(self.id, increment);
         }
     }
 
     /// Sends 100 Continue once the handler waits for the body, unless the final response has begun.
-    fn send_continue(&mut self, writer: &mut FrameWriter) {
+    fn send_100_continue_if_due(&mut self, writer: &mut FrameWriter) {
         let is_awaited =
-            matches!(&self.request, Request::Streaming(pipe) if pipe.has_waiting_reader());
-        if is_awaited && !matches!(self.reply, Reply::Sending(_)) {
+            matches!(&self.request, RequestState::Streaming(pipe) if pipe.has_waiting_reader());
+        if is_awaited && !matches!(self.reply, ResponseState::Sending(_)) {
             self.expects_continue = false;
             writer.write_headers(self.id, Some(StatusCode::CONTINUE), &HeaderMap::new(), false);
         }
@@ -202,15 +202,15 @@ impl<H: Handler> Stream<H> {
         writer: &mut FrameWriter,
         flow: &mut FlowControl,
         context: &mut Context<'_>,
-    ) -> PollOutcome {
+    ) -> StreamPollOutcome {
         loop {
             while !sending.unsent.is_empty() {
                 if writer.output.is_full() {
-                    return PollOutcome::OutputFull;
+                    return StreamPollOutcome::OutputFull;
                 }
                 let capacity = match flow.send_capacity(&self.windows) {
                     Ok(capacity) => capacity,
-                    Err(window) => return PollOutcome::Blocked(window),
+                    Err(window) => return StreamPollOutcome::Blocked(window),
                 };
                 let length = sending.unsent.len().min(capacity).min(writer.frame_size_max());
                 let chunk = sending.unsent.split_to(length);
@@ -219,7 +219,7 @@ impl<H: Handler> Stream<H> {
                 flow.record_sent(&mut self.windows, length);
                 writer.write_data(self.id, chunk, is_last);
                 if is_last {
-                    return PollOutcome::Done;
+                    return StreamPollOutcome::Done;
                 }
             }
             match &sending.end {
@@ -237,13 +237,13 @@ impl<H: Handler> Stream<H> {
                     writer.write_headers(self.id, None, trailers, true)
                 }
                 Some(FinalFrame::GrpcOk) => writer.write_grpc_trailers(self.id),
-                None => match sending.poll_chunk(context) {
+                None => match sending.poll_try_load_chunk(context) {
                     Poll::Ready(true) => continue,
-                    Poll::Ready(false) => return PollOutcome::Failed,
-                    Poll::Pending => return PollOutcome::Pending,
+                    Poll::Ready(false) => return StreamPollOutcome::Failed,
+                    Poll::Pending => return StreamPollOutcome::Pending,
                 },
             }
-            return PollOutcome::Done;
+            return StreamPollOutcome::Done;
         }
     }
 
@@ -259,33 +259,33 @@ impl<H: Handler> Stream<H> {
     /// Returns true if this is a unary call whose request or response may be large. Only a call that is
     /// already sending a [`FastPathResponse::Message`] is known to be small.
     pub(crate) fn is_large_unary_call(&self) -> bool {
-        self.is_unary && !matches!(&self.reply, Reply::Sending(sending) if sending.body.is_none())
+        self.is_unary && !matches!(&self.reply, ResponseState::Sending(sending) if sending.body.is_none())
     }
 
     /// Returns true if response data is waiting for a send window or for the output to drain.
     pub(crate) fn has_unsent_data(&self) -> bool {
-        matches!(&self.reply, Reply::Sending(sending) if !sending.unsent.is_empty())
+        matches!(&self.reply, ResponseState::Sending(sending) if !sending.unsent.is_empty())
     }
 
     /// Returns the number of buffered bytes that stay in memory until the client makes progress: unsent
     /// response data, or a partial request message.
     pub(crate) fn buffered_bytes(&self) -> usize {
         match (&self.request, &self.reply) {
-            (_, Reply::Sending(sending)) => sending.unsent.len(),
-            (Request::Buffering(_, message), _) => message.len(),
+            (_, ResponseState::Sending(sending)) => sending.unsent.len(),
+            (RequestState::Buffering(_, message), _) => message.len(),
             _ => 0,
         }
     }
 
     /// Fails the request body, if the handler is still receiving it.
     pub(crate) fn abort_request_body(&self) {
-        if let Request::Streaming(pipe) = &self.request {
+        if let RequestState::Streaming(pipe) = &self.request {
             pipe.abort();
         }
     }
 
     pub(crate) fn is_request_complete(&self) -> bool {
-        matches!(self.request, Request::Complete)
+        matches!(self.request, RequestState::Complete)
     }
 
     /// Accounts for a DATA frame. Fails with a stream error if the request has already ended, or if the frame
@@ -310,7 +310,7 @@ impl<H: Handler> Stream<H> {
 impl<B: HttpBody<Data = Bytes> + Unpin> ResponseInFlight<B> {
     /// Loads the body's next chunk into `unsent`, or records how the body ends. Returns false if the body
     /// failed.
-    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<bool> {
+    fn poll_try_load_chunk(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         debug_assert!(self.unsent.is_empty(), "the next chunk would overwrite unsent data");
         let Some(body) = &mut self.body else {
             return Poll::Ready(false);
@@ -341,10 +341,10 @@ fn start_handler<H: Handler>(
     handler: &H,
     head: Arc<RequestHead<H::Route>>,
     body: Body,
-) -> Reply<H> {
+) -> ResponseState<H> {
     let body = match (&head.route, body.into_whole()) {
         (Some(route), Ok(message)) => {
-            return Reply::FastPath(handler.call_fast_path(route, message));
+            return ResponseState::FastPath(handler.call_fast_path(route, message));
         }
         (None, Ok(message)) => Body::whole(message),
         (_, Err(body)) => body,
@@ -354,7 +354,7 @@ fn start_handler<H: Handler>(
         Err(head) => head.request.clone(),
     };
     let method = request.method().clone();
-    Reply::Call(handler.call(request.map(|()| body)), method)
+    ResponseState::Call(handler.call(request.map(|()| body)), method)
 }
 
 /// Adds `content-length` and `date` to a response that is not gRPC, unless the handler has set them.

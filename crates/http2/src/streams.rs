@@ -36,7 +36,7 @@ impl Hasher for StreamIdHasher {
 
 /// Storage for one stream. Successive streams reuse the slot and its waker, which saves an allocation per
 /// call at the price of an occasional spurious poll.
-struct Slot<H: Handler> {
+struct StreamSlot<H: Handler> {
     slot_waker: Arc<SlotWaker>,
     waker: Waker,
     /// True if the slot is in the queue of slots to poll.
@@ -48,7 +48,7 @@ struct Slot<H: Handler> {
 
 /// The open streams, addressed by slot index.
 pub(crate) struct Streams<H: Handler> {
-    slots: Vec<Slot<H>>,
+    slots: Vec<StreamSlot<H>>,
     free: Vec<u32>,
     by_id: HashMap<u32, u32, BuildHasherDefault<StreamIdHasher>>,
     wake_queue: Arc<WakeQueue>,
@@ -56,7 +56,7 @@ pub(crate) struct Streams<H: Handler> {
     queue: VecDeque<u32>,
     /// Slots whose streams are blocked on the connection's send window.
     blocked: Vec<u32>,
-    /// A reusable buffer for [`Streams::queue_woken`].
+    /// A reusable buffer for [`Streams::queue_woken_streams`].
     woken: Vec<u32>,
 }
 
@@ -88,7 +88,7 @@ impl<H: Handler> Streams<H> {
         let index = self.free.pop().unwrap_or_else(|| {
             let index = self.slots.len() as u32;
             let slot_waker = SlotWaker::new(index, Arc::clone(&self.wake_queue));
-            self.slots.push(Slot {
+            self.slots.push(StreamSlot {
                 waker: Arc::clone(&slot_waker).into(),
                 slot_waker,
                 is_queued: false,
@@ -114,7 +114,7 @@ impl<H: Handler> Streams<H> {
     }
 
     /// Returns all open streams with their slot indexes.
-    pub(crate) fn all(&mut self) -> impl Iterator<Item = (u32, &mut Stream<H>)> {
+    pub(crate) fn iter_open(&mut self) -> impl Iterator<Item = (u32, &mut Stream<H>)> {
         let slots = self.slots.iter_mut().zip(0..);
         slots.filter_map(|(slot, index)| Some((index, slot.stream.as_mut()?)))
     }
@@ -137,7 +137,7 @@ impl<H: Handler> Streams<H> {
     }
 
     /// Queues a slot to be polled, unless it is queued already.
-    pub(crate) fn queue(&mut self, index: u32) {
+    pub(crate) fn queue_for_poll(&mut self, index: u32) {
         if let Some(slot) = self.slots.get_mut(index as usize)
             && !std::mem::replace(&mut slot.is_queued, true)
         {
@@ -155,20 +155,20 @@ impl<H: Handler> Streams<H> {
     }
 
     /// Queues the streams that were blocked on the connection's send window.
-    pub(crate) fn unblock_all(&mut self) {
+    pub(crate) fn queue_parked_streams(&mut self) {
         for index in std::mem::take(&mut self.blocked) {
             if let Some(slot) = self.slots.get_mut(index as usize) {
                 slot.is_blocked = false;
             }
-            self.queue(index);
+            self.queue_for_poll(index);
         }
     }
 
-    pub(crate) fn queue_woken(&mut self) {
+    pub(crate) fn queue_woken_streams(&mut self) {
         let mut woken = std::mem::take(&mut self.woken);
         self.wake_queue.take_woken_slots(&mut woken);
         for index in woken.drain(..) {
-            self.queue(index);
+            self.queue_for_poll(index);
         }
         self.woken = woken;
     }
@@ -178,12 +178,12 @@ impl<H: Handler> Streams<H> {
         let index = self.queue.pop_front()?;
         if let Some(slot) = self.slots.get_mut(index as usize) {
             slot.is_queued = false;
-            slot.slot_waker.reset();
+            slot.slot_waker.rearm();
         }
         Some(index)
     }
 
-    pub(crate) fn has_queued(&self) -> bool {
+    pub(crate) fn has_queued_streams(&self) -> bool {
         !self.queue.is_empty()
     }
 }

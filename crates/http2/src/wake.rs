@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 /// The streams that were woken since the connection last checked, as indexes into its stream table.
 #[derive(Debug)]
 pub(crate) struct WakeQueue {
-    state: Mutex<WakeList>,
+    state: Mutex<WakeQueueState>,
 }
 
 #[derive(Debug)]
-struct WakeList {
+struct WakeQueueState {
     slots: Vec<u32>,
     /// The waker of the connection's task.
     task: Waker,
@@ -25,7 +25,7 @@ struct WakeList {
 impl Default for WakeQueue {
     fn default() -> WakeQueue {
         WakeQueue {
-            state: Mutex::new(WakeList {
+            state: Mutex::new(WakeQueueState {
                 slots: Vec::new(),
                 task: Waker::noop().clone(),
                 is_asleep: false,
@@ -44,7 +44,7 @@ impl WakeQueue {
 
     /// Arranges for `task` to be woken when any stream is woken. Returns false if a woken stream is already
     /// waiting.
-    pub(crate) fn register_waker_if_idle(&self, task: &Waker) -> bool {
+    pub(crate) fn try_register_idle_waker(&self, task: &Waker) -> bool {
         let mut state = self.state.lock();
         if !state.task.will_wake(task) {
             state.task = task.clone();
@@ -69,7 +69,7 @@ impl SlotWaker {
     }
 
     /// Rearms the waker. Call this before polling the stream, or a wake-up during the poll would be lost.
-    pub(crate) fn reset(&self) {
+    pub(crate) fn rearm(&self) {
         self.is_woken.store(false, Ordering::SeqCst);
     }
 }

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 
 use crate::error::Reason;
-use crate::frame::{self, HEADER_BYTES, PAYLOAD_MAX, flag, kind};
+use crate::frame::{self, HEADER_BYTES, DEFAULT_PAYLOAD_MAX, flag, kind};
 use crate::hpack::Encoder;
 use crate::output::Output;
 
 /// Writes the frames of all streams. The caller is responsible for flow control.
 #[derive(Debug)]
 pub(crate) struct FrameWriter {
-    pub(crate) output: Output,
+    pub(crate) output: OutputBuffer,
     encoder: Encoder,
     /// The client's `SETTINGS_MAX_FRAME_SIZE`.
     frame_size_max: usize,
@@ -20,9 +20,9 @@ pub(crate) struct FrameWriter {
 impl Default for FrameWriter {
     fn default() -> FrameWriter {
         FrameWriter {
-            output: Output::default(),
+            output: OutputBuffer::default(),
             encoder: Encoder::default(),
-            frame_size_max: PAYLOAD_MAX,
+            frame_size_max: DEFAULT_PAYLOAD_MAX,
         }
     }
 }
@@ -45,7 +45,7 @@ impl FrameWriter {
 
     /// Writes a frame, copying its payload.
     pub(crate) fn write_frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        self.output.write(|out| {
+        self.output.append_with(|out| {
             out.extend(frame::encode_header(payload.len(), kind, flags, stream));
             out.extend(payload);
         });
@@ -75,7 +75,7 @@ impl FrameWriter {
         debug_assert!(data.len() <= self.frame_size_max, "the frame exceeds the client's limit");
         let flags = if ends_stream { flag::END_STREAM } else { 0 };
         let header = frame::encode_header(data.len(), kind::DATA, flags, stream);
-        self.output.write(|out| out.extend(header));
+        self.output.append_with(|out| out.extend(header));
         self.output.push_payload(data);
     }
 
@@ -112,7 +112,7 @@ impl FrameWriter {
         let flags = if ends_stream { flag::END_STREAM } else { 0 };
         let encoder = &mut self.encoder;
         let frame_size_max = self.frame_size_max;
-        self.output.write(|out| {
+        self.output.append_with(|out| {
             let start = out.len();
             out.extend([0; HEADER_BYTES]);
             encode(encoder, out);

@@ -79,7 +79,7 @@ impl Rpcs for ThroughGateway {
         let startup_gate = Arc::clone(&self.startup_gate);
         let call = self.port.pass(path, &metadata, peer, messages);
         Box::pin(async move {
-            startup_gate.opened().await;
+            startup_gate.wait_until_open().await;
             call.await
         })
     }

@@ -60,7 +60,7 @@ impl ServedMember {
 
     /// Comes before each request for keys of API version 2.
     async fn admit_v2(&self) -> Result<(), MemberError> {
-        self.startup_gate.opened().await;
+        self.startup_gate.wait_until_open().await;
         self.v2.admit().map_err(client_error)
     }
 
@@ -106,7 +106,7 @@ impl Member for ServedMember {
             }
             self.member.check_can_serve().await.map_err(MemberError::new)?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
-            self.startup_gate.ready().await;
+            self.startup_gate.wait_until_ready().await;
             self.read()
         })
     }
@@ -274,7 +274,7 @@ impl Member for ServedMember {
     }
 
     fn opened(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.startup_gate.opened())
+        Box::pin(self.startup_gate.wait_until_open())
     }
 
     fn is_audited(&self) -> bool {

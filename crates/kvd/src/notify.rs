@@ -113,7 +113,7 @@ fn activity_of(member: &MemberContext, startup_gate: &StartupGate) -> Activity {
     }
     let status = member.status();
     let voters = status.voters.len();
-    let is_ready = startup_gate.ready().now_or_never().is_some();
+    let is_ready = startup_gate.wait_until_ready().now_or_never().is_some();
     let text = match (status.doubt, status.leader) {
         (Some(doubt), _) => format!("waiting for other members: {doubt}"),
         (None, Some(_)) if is_ready => match member.upstream.check_users_known() {

@@ -172,7 +172,7 @@ impl Run<'_> {
             () = self.startup_gate.wait_for_startup(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),
             ending = start::wait_for_early_exclusion(&server, &self.security) => Some(ending),
-            never = self.startup_gate.serve_if_leaderless(server.member()) => match never {},
+            never = self.startup_gate.open_if_leaderless(server.member()) => match never {},
             never = self.notifier.track(server.member(), &self.startup_gate) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
@@ -202,7 +202,7 @@ impl Run<'_> {
 
     fn announce_ready(&self, client_listeners: &[ListenerAnnouncement]) {
         self.startup_gate.set_ready();
-        client_listeners.iter().for_each(ListenerAnnouncement::emit);
+        client_listeners.iter().for_each(ListenerAnnouncement::log);
         info!("ready to serve client requests");
         self.print_addresses();
     }

@@ -19,7 +19,7 @@ use tracing::warn;
 
 /// How long a starting member waits for a leader before it serves serializable reads and status requests
 /// without one.
-const LEADER_WAIT: Duration = Duration::from_secs(5);
+const STARTUP_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks whether a starting member is *open* (accepts client requests, even without a leader) and whether it
 /// is *ready* (has finished starting). A ready member is always open.
@@ -66,20 +66,20 @@ impl StartupGate {
     }
 
     /// Waits until the member serves client requests.
-    pub async fn opened(&self) {
+    pub async fn wait_until_open(&self) {
         self.open.wait().await;
     }
 
     /// Waits until the member has finished starting.
-    pub async fn ready(&self) {
+    pub async fn wait_until_ready(&self) {
         self.ready.wait().await;
     }
 
-    /// Lets the member serve clients if it finds no leader for [`LEADER_WAIT`]. Never returns.
+    /// Lets the member serve clients if it finds no leader for [`STARTUP_LEADER_TIMEOUT`]. Never returns.
     ///
     /// This does not apply to a member without data, whose reads would return nothing, or to a member that
     /// must first enable authentication.
-    pub async fn serve_if_leaderless(&self, member: &MemberContext) -> Infallible {
+    pub async fn open_if_leaderless(&self, member: &MemberContext) -> Infallible {
         let mut status = member.node.status();
         while !self.is_open() && member.store.applied().is_some() {
             // An error means that the member is stopping.
@@ -87,11 +87,11 @@ impl StartupGate {
                 break;
             }
             let election = status.wait_for(|now| now.leader.is_some());
-            if timeout(LEADER_WAIT, election).await.is_err() && !self.is_root_setup_pending(member)
+            if timeout(STARTUP_LEADER_TIMEOUT, election).await.is_err() && !self.is_root_setup_pending(member)
             {
                 warn!(
-                    "no leader for {LEADER_WAIT:?}: serving only serializable reads and status; check \
-                     that a majority of the members is running and reachable"
+                    "no leader for {STARTUP_LEADER_TIMEOUT:?}: serving only serializable reads and \
+                     status; check that a majority of the members is running and reachable"
                 );
                 let _already_set = self.open.set(());
             }

@@ -1,14 +1,14 @@
 //! Decodes HPACK header blocks.
 
-use super::field::{Field, Name};
+use super::field::{Field, FieldName};
 use super::huffman;
-use super::table::Table;
+use super::table::HeaderTable;
 use crate::error::{Error, Reason};
 
 /// Decodes the header blocks of one connection. It must see every block that changes the table, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
-    table: Table,
+    table: HeaderTable,
 }
 
 impl Decoder {
@@ -26,11 +26,11 @@ impl Decoder {
         block: &[u8],
         mut on_field: impl FnMut(&Field),
     ) -> Result<(), Error> {
-        self.try_decode(block, &mut on_field)
+        self.decode_fields(block, &mut on_field)
             .ok_or_else(|| Error::new(Reason::Compression, "a block of headers is malformed"))
     }
 
-    fn try_decode(&mut self, mut block: &[u8], on_field: &mut impl FnMut(&Field)) -> Option<()> {
+    fn decode_fields(&mut self, mut block: &[u8], on_field: &mut impl FnMut(&Field)) -> Option<()> {
         let mut is_first = true;
         while let Some(first) = block.first() {
             match first {
@@ -44,7 +44,7 @@ impl Decoder {
                 }
                 // A table size update, which must precede all fields.
                 0x20.. => {
-                    if !is_first || !self.table.resize(read_integer(&mut block, 5)?) {
+                    if !is_first || !self.table.try_resize(read_integer(&mut block, 5)?) {
                         return None;
                     }
                     continue;
@@ -61,9 +61,9 @@ impl Decoder {
         let name = match read_integer(block, prefix_bits)? {
             0 => {
                 let name = read_string(block)?;
-                (Name::parse(&name), name.len())
+                (FieldName::parse(&name), name.len())
             }
-            number => self.table.get(number)?.name(),
+            number => self.table.get(number)?.name_and_length(),
         };
         Some(Field::new(name, read_string(block)?))
     }

@@ -2,11 +2,11 @@
 
 use http::{HeaderMap, StatusCode};
 
-use super::{DEFAULT_TABLE_BYTES, FIELD_OVERHEAD};
+use super::{DEFAULT_TABLE_BYTES, FIELD_OVERHEAD_BYTES};
 use crate::head::is_connection_specific;
 
 /// The fields of every successful gRPC response. They go into the dynamic table, so each then takes one byte.
-const GRPC_FIELDS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-status", "0")];
+const GRPC_SUCCESS_FIELDS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-status", "0")];
 /// Index of the newest entry in the dynamic table, which follows the 61 static entries.
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
@@ -17,7 +17,7 @@ pub(crate) struct Encoder {
     size: usize,
     /// True if the next block must start with a table size update.
     needs_size_update: bool,
-    /// The entries of the dynamic table, newest first, as positions in [`GRPC_FIELDS`].
+    /// The entries of the dynamic table, newest first, as positions in [`GRPC_SUCCESS_FIELDS`].
     indexed: Vec<usize>,
 }
 
@@ -45,7 +45,7 @@ impl Encoder {
         headers: &HeaderMap,
         out: &mut Vec<u8>,
     ) {
-        self.write_size_update(out);
+        self.write_pending_size_update(out);
         if let Some(status) = status {
             self.write_status(status, out);
         }
@@ -58,18 +58,18 @@ impl Encoder {
 
     /// Writes the headers of a successful gRPC response.
     pub(crate) fn write_grpc_headers(&mut self, out: &mut Vec<u8>) {
-        self.write_size_update(out);
+        self.write_pending_size_update(out);
         self.write_status(StatusCode::OK, out);
         self.write_grpc_field(0, out);
     }
 
     /// Writes the trailers of a successful gRPC response.
     pub(crate) fn write_grpc_trailers(&mut self, out: &mut Vec<u8>) {
-        self.write_size_update(out);
+        self.write_pending_size_update(out);
         self.write_grpc_field(1, out);
     }
 
-    fn write_size_update(&mut self, out: &mut Vec<u8>) {
+    fn write_pending_size_update(&mut self, out: &mut Vec<u8>) {
         if std::mem::take(&mut self.needs_size_update) {
             write_integer(0x20, 5, self.size, out);
         }
@@ -93,18 +93,18 @@ impl Encoder {
     }
 
     fn write_grpc_field(&mut self, position: usize, out: &mut Vec<u8>) {
-        let (name, value) = GRPC_FIELDS[position];
+        let (name, value) = GRPC_SUCCESS_FIELDS[position];
         self.write_field(name, value.as_bytes(), out);
     }
 
     fn write_field(&mut self, name: &str, value: &[u8], out: &mut Vec<u8>) {
         let position =
-            GRPC_FIELDS.iter().position(|field| field.0 == name && field.1.as_bytes() == value);
+            GRPC_SUCCESS_FIELDS.iter().position(|field| field.0 == name && field.1.as_bytes() == value);
         if let Some(position) = position {
             if let Some(age) = self.indexed.iter().position(|indexed| *indexed == position) {
                 return write_integer(0x80, 7, FIRST_DYNAMIC_INDEX + age, out);
             }
-            if GRPC_FIELDS.iter().map(field_size).sum::<usize>() <= self.size {
+            if GRPC_SUCCESS_FIELDS.iter().map(field_size).sum::<usize>() <= self.size {
                 self.indexed.insert(0, position);
                 out.push(0x40);
                 write_string(name.as_bytes(), out);
@@ -118,16 +118,16 @@ impl Encoder {
 }
 
 fn field_size((name, value): &(&str, &str)) -> usize {
-    name.len() + value.len() + FIELD_OVERHEAD
+    name.len() + value.len() + FIELD_OVERHEAD_BYTES
 }
 
-/// Writes an integer that starts in the low `prefix_bits` of the byte `first` (RFC 7541, section 5.1).
-fn write_integer(first: u8, prefix_bits: u32, number: usize, out: &mut Vec<u8>) {
+/// Writes an integer that starts in the low `prefix_bits` of the byte `first_byte` (RFC 7541, section 5.1).
+fn write_integer(first_byte: u8, prefix_bits: u32, number: usize, out: &mut Vec<u8>) {
     let prefix_max = (1 << prefix_bits) - 1;
     let Some(mut rest) = number.checked_sub(prefix_max) else {
-        return out.push(first | number as u8);
+        return out.push(first_byte | number as u8);
     };
-    out.push(first | prefix_max as u8);
+    out.push(first_byte | prefix_max as u8);
     while rest >= 0x80 {
         out.push(0x80 | rest as u8);
         rest >>= 7;

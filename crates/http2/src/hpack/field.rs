@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 
-use super::FIELD_OVERHEAD;
+use super::FIELD_OVERHEAD_BYTES;
 
 /// The name of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Name {
+pub(crate) enum FieldName {
     Method,
     Scheme,
     Authority,
@@ -19,15 +19,15 @@ pub(crate) enum Name {
     Malformed,
 }
 
-impl Name {
-    pub(super) fn parse(name: &[u8]) -> Name {
+impl FieldName {
+    pub(super) fn parse(name: &[u8]) -> FieldName {
         match name {
-            b":method" => Name::Method,
-            b":scheme" => Name::Scheme,
-            b":authority" => Name::Authority,
-            b":path" => Name::Path,
-            [b':', ..] => Name::OtherPseudo,
-            _ => HeaderName::from_lowercase(name).map_or(Name::Malformed, Name::Header),
+            b":method" => FieldName::Method,
+            b":scheme" => FieldName::Scheme,
+            b":authority" => FieldName::Authority,
+            b":path" => FieldName::Path,
+            [b':', ..] => FieldName::OtherPseudo,
+            _ => HeaderName::from_lowercase(name).map_or(FieldName::Malformed, FieldName::Header),
         }
     }
 }
@@ -35,7 +35,7 @@ impl Name {
 /// A field of a request. An invalid name or value is kept, because it still occupies the dynamic table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Field {
-    pub(crate) name: Name,
+    pub(crate) name: FieldName,
     /// `None` if the value contains bytes that HTTP does not allow.
     pub(crate) value: Option<HeaderValue>,
     name_bytes: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Field {
 }
 
 impl Field {
-    pub(super) fn new((name, name_bytes): (Name, usize), value: Vec<u8>) -> Field {
+    pub(super) fn new((name, name_bytes): (FieldName, usize), value: Vec<u8>) -> Field {
         let value_bytes = value.len();
         Field {
             name,
@@ -54,12 +54,12 @@ impl Field {
     }
 
     /// Returns the name and its length, for a literal field that reuses this field's name.
-    pub(super) fn name(&self) -> (Name, usize) {
+    pub(super) fn name_and_length(&self) -> (FieldName, usize) {
         (self.name.clone(), self.name_bytes)
     }
 
     /// Returns the size that counts towards the table's limit and the header list's limit.
     pub(crate) fn size(&self) -> usize {
-        self.name_bytes + self.value_bytes + FIELD_OVERHEAD
+        self.name_bytes + self.value_bytes + FIELD_OVERHEAD_BYTES
     }
 }

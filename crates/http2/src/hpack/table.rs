@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::LazyLock;
 
 use super::DEFAULT_TABLE_BYTES;
-use super::field::{Field, Name};
+use super::field::{Field, FieldName};
 
 /// RFC 7541, appendix A.
 const STATIC_TABLE: [(&str, &str); 61] = [
@@ -75,13 +75,13 @@ static STATIC_FIELDS: LazyLock<Vec<Field>> =
     LazyLock::new(|| STATIC_TABLE.iter().map(parse_field).collect());
 
 fn parse_field((name, value): &(&str, &str)) -> Field {
-    let name = (Name::parse(name.as_bytes()), name.len());
+    let name = (FieldName::parse(name.as_bytes()), name.len());
     Field::new(name, value.as_bytes().to_vec())
 }
 
 /// The decoder's copy of the client's table.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct HeaderTable {
     dynamic: VecDeque<Field>,
     size: usize,
     size_max: usize,
@@ -89,13 +89,13 @@ pub(super) struct Table {
     pub(super) version: u64,
 }
 
-impl Default for Table {
-    fn default() -> Table {
-        Table { dynamic: VecDeque::new(), size: 0, size_max: DEFAULT_TABLE_BYTES, version: 0 }
+impl Default for HeaderTable {
+    fn default() -> HeaderTable {
+        HeaderTable { dynamic: VecDeque::new(), size: 0, size_max: DEFAULT_TABLE_BYTES, version: 0 }
     }
 }
 
-impl Table {
+impl HeaderTable {
     /// Returns the field at `index`, which counts from 1.
     pub(super) fn get(&self, index: usize) -> Option<&Field> {
         let offset = index.checked_sub(1)?;
@@ -118,7 +118,7 @@ impl Table {
     }
 
     /// Sets the maximum size. Returns false if it is larger than the server allows.
-    pub(super) fn resize(&mut self, size_max: usize) -> bool {
+    pub(super) fn try_resize(&mut self, size_max: usize) -> bool {
         self.version += 1;
         self.size_max = size_max;
         self.evict_to(size_max);

@@ -6,13 +6,13 @@ fn headers(decoder: &mut Decoder, block: &[u8]) -> Option<Vec<(String, String)>>
     let mut fields = Vec::new();
     let decoded = decoder.decode(block, |field| {
         let name = match &field.name {
-            Name::Header(name) => name.as_str(),
-            Name::Method => ":method",
-            Name::Scheme => ":scheme",
-            Name::Authority => ":authority",
-            Name::Path => ":path",
-            Name::OtherPseudo => ":other",
-            Name::Malformed => "malformed",
+            FieldName::Header(name) => name.as_str(),
+            FieldName::Method => ":method",
+            FieldName::Scheme => ":scheme",
+            FieldName::Authority => ":authority",
+            FieldName::Path => ":path",
+            FieldName::OtherPseudo => ":other",
+            FieldName::Malformed => "malformed",
         };
         let value = field.value.as_ref().and_then(|value| value.to_str().ok());
         fields.push((name.to_owned(), value.unwrap_or("malformed").to_owned()));

@@ -1,6 +1,6 @@
 //! Handles the control frames: SETTINGS, PING and WINDOW_UPDATE.
 
-use super::{SHUTDOWN_PING_PAYLOAD, Session, Shutdown};
+use super::{SHUTDOWN_PING_PAYLOAD, Session, ShutdownPhase};
 use crate::error::{Error, Reason};
 use crate::frame::{self, Frame, flag, kind};
 use crate::handler::Handler;
@@ -37,9 +37,9 @@ impl<H: Handler> Session<H> {
     /// runs once before the streams are polled, not for each SETTINGS frame.
     ///
     /// Fails if the new size makes a stream's send window too large.
-    pub(super) fn apply_initial_window(&mut self) -> Result<(), Error> {
+    pub(super) fn apply_initial_send_window(&mut self) -> Result<(), Error> {
         let mut slots = Vec::new();
-        for (slot, stream) in self.streams.all() {
+        for (slot, stream) in self.streams.iter_open() {
             if self.flow.is_send_window_too_large(&stream.windows) {
                 return Err(Error::new(Reason::FlowControl, "a window is too large"));
             }
@@ -48,7 +48,7 @@ impl<H: Handler> Session<H> {
             }
         }
         for slot in slots {
-            self.streams.queue(slot);
+            self.streams.queue_for_poll(slot);
         }
         Ok(())
     }
@@ -62,8 +62,8 @@ impl<H: Handler> Session<H> {
         }
         if !frame.has_flag(flag::ACK) {
             self.writer.write_frame(kind::PING, flag::ACK, 0, frame.payload);
-        } else if self.shutdown == Shutdown::Announced && frame.payload == SHUTDOWN_PING_PAYLOAD {
-            self.shutdown = Shutdown::Final;
+        } else if self.shutdown == ShutdownPhase::Announced && frame.payload == SHUTDOWN_PING_PAYLOAD {
+            self.shutdown = ShutdownPhase::Final;
             self.writer.write_go_away(self.last_stream_id, Reason::NoError, "");
         }
         Ok(())
@@ -76,7 +76,7 @@ impl<H: Handler> Session<H> {
                 return Err(Error::protocol("WINDOW_UPDATE with an increment of 0"));
             }
             self.flow.grow_send_window(increment)?;
-            self.streams.unblock_all();
+            self.streams.queue_parked_streams();
             return Ok(());
         }
         let Some(slot) = self.find_slot(frame.stream)? else {
@@ -86,7 +86,7 @@ impl<H: Handler> Session<H> {
             self.reset_and_close(slot, Reason::Protocol);
         } else if let Some((stream, _)) = self.streams.get(slot) {
             match self.flow.grow_stream_send_window(&mut stream.windows, increment) {
-                Ok(()) => self.streams.queue(slot),
+                Ok(()) => self.streams.queue_for_poll(slot),
                 Err(reason) => self.reset_and_close(slot, reason),
             }
         }

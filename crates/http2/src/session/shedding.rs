@@ -12,7 +12,7 @@ use super::Session;
 use crate::error::Reason;
 use crate::handler::{Handler, MemoryPressureSignal};
 use crate::head::ClientKind;
-use crate::stream::{GRPC_STATUS_UNAVAILABLE, Reply};
+use crate::stream::{GRPC_STATUS_UNAVAILABLE, ResponseState};
 
 /// Number of streams that a connection may open even when memory is short.
 const GUARANTEED_STREAMS: usize = 16;
@@ -38,7 +38,7 @@ pub(super) struct MemoryUsage {
 impl<H: Handler> Session<H> {
     /// Recounts the bytes that the stream in `slot` buffers, and updates the connection's total. Returns
     /// false if the stream's buffer has grown and the total exceeds the memory budget.
-    pub(super) fn recount_buffered_bytes(&mut self, slot: u32) -> bool {
+    pub(super) fn recount_and_check_budget(&mut self, slot: u32) -> bool {
         let Some((stream, _)) = self.streams.get(slot) else {
             return true;
         };
@@ -52,11 +52,11 @@ impl<H: Handler> Session<H> {
         stream.counted_bytes <= before || self.may_buffer(is_large, self.memory_usage.buffered)
     }
 
-    fn may_buffer(&mut self, is_large: bool, bytes: usize) -> bool {
-        let is_large = is_large
+    fn may_buffer(&mut self, is_large_unary_call: bool, bytes: usize) -> bool {
+        let uses_large_budget = is_large_unary_call
             && self.streams.len() <= GUARANTEED_STREAMS
             && !self.memory_usage.was_shed_with_many_streams;
-        bytes <= self.options.fast_path_bytes_max || self.handler.may_buffer(is_large, bytes)
+        bytes <= self.options.fast_path_bytes_max || self.handler.may_buffer(uses_large_budget, bytes)
     }
 
     /// Returns true if the connection's unread request data fits the memory budget. The check is skipped for
@@ -96,7 +96,7 @@ impl<H: Handler> Session<H> {
             self.memory_usage.reclaim = Some(reclaim);
             return;
         }
-        let holders = self.streams.all().filter(|(_, it)| it.counted_bytes > 0);
+        let holders = self.streams.iter_open().filter(|(_, it)| it.counted_bytes > 0);
         for slot in Vec::from_iter(holders.map(|(slot, _)| slot)) {
             self.shed_stream(slot);
         }
@@ -106,12 +106,12 @@ impl<H: Handler> Session<H> {
 
     /// Ends a stream to free its memory. A gRPC call gets the status Unavailable, so that watchers resume.
     pub(super) fn shed_stream(&mut self, slot: u32) {
-        self.handler.record_aborted_stream();
+        self.handler.record_shed_stream();
         self.memory_usage.was_shed_with_many_streams |= self.streams.len() > GUARANTEED_STREAMS;
         let Some((stream, _)) = self.streams.get(slot) else {
             return;
         };
-        let has_sent_headers = matches!(stream.reply, Reply::Sending(_));
+        let has_sent_headers = matches!(stream.reply, ResponseState::Sending(_));
         if stream.client_kind == ClientKind::Http
             || has_sent_headers && stream.needs_reset_on_abort()
         {

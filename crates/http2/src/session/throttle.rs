@@ -11,11 +11,11 @@
 use std::time::{Duration, Instant};
 
 use super::Session;
-use crate::flow::STREAM_WINDOW;
+use crate::flow::STREAM_RECEIVE_WINDOW;
 use crate::frame::kind;
 use crate::handler::Handler;
 use crate::settings;
-use crate::stream::{Request, Stream};
+use crate::stream::{RequestState, Stream};
 
 /// Minimum time for which a connection stays throttled, so that the windows do not flap.
 const THROTTLE_DURATION_MIN: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ pub(crate) struct TimeSlice {
 
 impl TimeSlice {
     /// Counts one poll of a stream. Returns true if the time slice is used up.
-    pub(super) fn record_poll(&mut self) -> bool {
+    pub(super) fn should_yield_after_poll(&mut self) -> bool {
         self.polls = self.polls.wrapping_add(1);
         if self.polls % POLLS_PER_CLOCK_CHECK != 2 {
             return false;
@@ -54,25 +54,25 @@ impl<H: Handler> Session<H> {
         let Some(unread_max) = self.options.throttle else {
             return;
         };
-        let lacks_memory = self.handler.lacks_memory();
+        let is_memory_low = self.handler.is_memory_low();
         match self.throttled_at {
-            None if lacks_memory || self.flow.unread_bytes() > unread_max => {
+            None if is_memory_low || self.flow.unread_bytes() > unread_max => {
                 // A request is buffered until it ends or exceeds `fast_path_bytes_max`. The window must be
                 // one byte larger than that, or a large request would stall before its handler starts.
                 let throttled_window = u32::try_from(self.options.fast_path_bytes_max + 1);
-                self.announce_initial_window(
-                    throttled_window.unwrap_or(u32::MAX).min(STREAM_WINDOW),
+                self.announce_initial_receive_window(
+                    throttled_window.unwrap_or(u32::MAX).min(STREAM_RECEIVE_WINDOW),
                 );
-                let slots: Vec<u32> = self.streams.all().map(|(slot, _)| slot).collect();
-                slots.into_iter().for_each(|it| self.streams.queue(it));
+                let slots: Vec<u32> = self.streams.iter_open().map(|(slot, _)| slot).collect();
+                slots.into_iter().for_each(|it| self.streams.queue_for_poll(it));
             }
-            Some(at) if !lacks_memory && at.elapsed() >= THROTTLE_DURATION_MIN => {
+            Some(at) if !is_memory_low && at.elapsed() >= THROTTLE_DURATION_MIN => {
                 if self.flow.unread_bytes() > 0
-                    || self.streams.all().any(|(_, stream)| Self::has_throttled_window(stream))
+                    || self.streams.iter_open().any(|(_, stream)| Self::has_throttled_window(stream))
                 {
                     self.throttled_at = Some(Instant::now());
                 } else {
-                    self.announce_initial_window(STREAM_WINDOW)
+                    self.announce_initial_receive_window(STREAM_RECEIVE_WINDOW)
                 }
             }
             _ => {}
@@ -81,13 +81,13 @@ impl<H: Handler> Session<H> {
 
     /// Returns true for a streaming request whose receive window was shrunk and has not been restored.
     fn has_throttled_window(stream: &Stream<H>) -> bool {
-        matches!(stream.request, Request::Streaming(_)) && !stream.windows.is_unthrottled()
+        matches!(stream.request, RequestState::Streaming(_)) && !stream.windows.is_restored_after_throttling()
     }
 
-    fn announce_initial_window(&mut self, window: u32) {
+    fn announce_initial_receive_window(&mut self, window: u32) {
         self.flow.set_initial_receive_window(window);
-        self.throttled_at = (window < STREAM_WINDOW).then(Instant::now);
-        let payload = settings::initial_window_payload(window);
+        self.throttled_at = (window < STREAM_RECEIVE_WINDOW).then(Instant::now);
+        let payload = settings::encode_initial_window_setting(window);
         self.writer.write_frame(kind::SETTINGS, 0, 0, &payload);
     }
 }

@@ -49,7 +49,7 @@ impl http_body::Body for EchoBody {
 impl Handler for Echo {
     type Route = ();
     type FastPathFuture = Pin<Box<dyn Future<Output = FastPathResponse<EchoBody>> + Send>>;
-    type Reply = Pin<Box<dyn Future<Output = Response<EchoBody>> + Send>>;
+    type CallFuture = Pin<Box<dyn Future<Output = Response<EchoBody>> + Send>>;
     type Body = EchoBody;
 
     fn route(&self, head: &Request<()>) -> Option<()> {
@@ -63,7 +63,7 @@ impl Handler for Echo {
         })
     }
 
-    fn call(&self, request: Request<Body>) -> Self::Reply {
+    fn call(&self, request: Request<Body>) -> Self::CallFuture {
         assert_ne!(request.uri().path(), "/panic");
         let (parts, mut body) = request.into_parts();
         Box::pin(async move {

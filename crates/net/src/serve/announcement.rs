@@ -26,7 +26,7 @@ impl ListenerAnnouncement {
     }
 
     /// Logs one line for plaintext and one for TLS, if the listener serves them.
-    pub fn emit(&self) {
+    pub fn log(&self) {
         let ListenerAnnouncement { address, .. } = self;
         let traffic = match self.protocols {
             Protocols::Both => "grpc+http",

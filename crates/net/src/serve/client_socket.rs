@@ -13,17 +13,17 @@ pub(super) trait TokioSocket:
     AsyncRead + AsyncWrite + Sized + Send + Unpin + 'static
 {
     /// Moves the socket's registration to the current runtime.
-    fn reregister(self) -> io::Result<Self>;
+    fn move_to_current_runtime(self) -> io::Result<Self>;
 }
 
 impl TokioSocket for TcpStream {
-    fn reregister(self) -> io::Result<TcpStream> {
+    fn move_to_current_runtime(self) -> io::Result<TcpStream> {
         TcpStream::from_std(self.into_std()?)
     }
 }
 
 impl TokioSocket for UnixStream {
-    fn reregister(self) -> io::Result<UnixStream> {
+    fn move_to_current_runtime(self) -> io::Result<UnixStream> {
         UnixStream::from_std(self.into_std()?)
     }
 }
@@ -43,10 +43,10 @@ impl<S: TokioSocket> ClientSocket<S> {
         ClientSocket { stream: Some(stream), runtime: Handle::current().id() }
     }
 
-    fn on_current_runtime(&mut self) -> io::Result<Pin<&mut S>> {
+    fn socket_on_current_runtime(&mut self) -> io::Result<Pin<&mut S>> {
         let runtime = Handle::current().id();
         if runtime != self.runtime {
-            self.stream = self.stream.take().map(S::reregister).transpose()?;
+            self.stream = self.stream.take().map(S::move_to_current_runtime).transpose()?;
             self.runtime = runtime;
         }
         self.stream
@@ -62,7 +62,7 @@ impl<S: TokioSocket> AsyncRead for ClientSocket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.on_current_runtime()?.poll_read(context, buffer)
+        self.socket_on_current_runtime()?.poll_read(context, buffer)
     }
 }
 
@@ -72,15 +72,15 @@ impl<S: TokioSocket> AsyncWrite for ClientSocket<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.on_current_runtime()?.poll_write(context, bytes)
+        self.socket_on_current_runtime()?.poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.on_current_runtime()?.poll_flush(context)
+        self.socket_on_current_runtime()?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.on_current_runtime()?.poll_shutdown(context)
+        self.socket_on_current_runtime()?.poll_shutdown(context)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -92,6 +92,6 @@ impl<S: TokioSocket> AsyncWrite for ClientSocket<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.on_current_runtime()?.poll_write_vectored(context, slices)
+        self.socket_on_current_runtime()?.poll_write_vectored(context, slices)
     }
 }

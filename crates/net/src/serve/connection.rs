@@ -437,7 +437,7 @@ async fn wait_for_startup_gate(options: &Options, stop: &ShutdownSignals) -> boo
     };
     tokio::select! {
         biased;
-        () = startup_gate.opened() => true,
+        () = startup_gate.wait_until_open() => true,
         () = stop.drain.cancelled() => false,
     }
 }

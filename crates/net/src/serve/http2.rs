@@ -39,7 +39,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     type Route = FastPathCall;
     type FastPathFuture =
         Map<FastPathCallFuture, fn(FastPathResponse<GrpcBody>) -> FastPathResponse<Self::Body>>;
-    type Reply = UnwrapInfallible<Reply<G, H>>;
+    type CallFuture = UnwrapInfallible<Reply<G, H>>;
     type Body = Either<GrpcBody, H::Body>;
 
     fn route(&self, head: &Request<()>) -> Option<FastPathCall> {
@@ -56,7 +56,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         })
     }
 
-    fn call(&self, request: Request<kvd_http2::Body>) -> Self::Reply {
+    fn call(&self, request: Request<kvd_http2::Body>) -> Self::CallFuture {
         drop(self.pending_guard.take());
         let mut request = request.map(RequestBody::Http2);
         request.extensions_mut().insert(self.peer.clone());
@@ -71,16 +71,16 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         Box::pin(resources.reclaimed(Resource::Memory(bytes as u64)).map(drop))
     }
 
-    fn lacks_memory(&self) -> bool {
+    fn is_memory_low(&self) -> bool {
         self.budget.as_ref().is_some_and(|it| it.was_short())
     }
 
-    fn may_buffer(&mut self, is_large: bool, bytes: usize) -> bool {
+    fn may_buffer(&mut self, is_large_unary_call: bool, bytes: usize) -> bool {
         let Some(budget) = &self.budget else {
             return true;
         };
-        self.buffers[usize::from(is_large)]
-            .get_or_insert_with(|| Buffers::new(budget, is_large))
+        self.buffers[usize::from(is_large_unary_call)]
+            .get_or_insert_with(|| Buffers::new(budget, is_large_unary_call))
             .may_hold(bytes as u64)
     }
 
@@ -88,7 +88,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         self.buffers = [None, None];
     }
 
-    fn record_aborted_stream(&self) {
+    fn record_shed_stream(&self) {
         Overload::Streams.record();
     }
 }
