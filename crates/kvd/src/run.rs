@@ -12,7 +12,7 @@ use kvd_member::limits as member_limits;
 use kvd_net::opening::StartupGate;
 use kvd_net::serve::announcement::ListenerAnnouncement;
 use kvd_net::serve::{
-    self, Listener, ListenerTls, Options, Protocols, ServerHandle, Services, Workers, limits,
+    self, Listener, ListenerTls, Options, ServedProtocols, ServerHandle, Services, Workers, limits,
 };
 use kvd_server::features::autopilot;
 use kvd_server::peers::peer_routes;
@@ -164,7 +164,7 @@ impl Run<'_> {
             clients.push(self.serve_clients(
                 &server,
                 listeners.client_http,
-                Protocols::HttpOnly,
+                ServedProtocols::HttpOnly,
             )?);
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
@@ -244,7 +244,7 @@ impl Run<'_> {
         }
     }
 
-    fn options(&self, server: &Server, protocols: Protocols, tls: ListenerTls) -> Options {
+    fn options(&self, server: &Server, protocols: ServedProtocols, tls: ListenerTls) -> Options {
         Options {
             protocols,
             tls: Some(tls),
@@ -274,12 +274,12 @@ impl Run<'_> {
             // A peer that vanished during a snapshot must free its resources soon.
             keepalive_interval: Some(PEER_KEEPALIVE.0),
             keepalive_timeout: PEER_KEEPALIVE.1,
-            ..self.options(server, Protocols::Both, self.security.for_peers())
+            ..self.options(server, ServedProtocols::Both, self.security.for_peers())
         };
         serve::start_axum_server(
             listeners,
             &services,
-            options.for_peers(),
+            options.with_peer_limits(),
             &self.peer_workers,
             &limits::peer_connection_permits(),
         )
@@ -290,7 +290,7 @@ impl Run<'_> {
         &self,
         server: &Server,
         listeners: Vec<Listener>,
-        protocols: Protocols,
+        protocols: ServedProtocols,
     ) -> anyhow::Result<ServerHandle> {
         let traces = self.settings.monitoring.traces.as_ref();
         let tracer = self.tracer.get_or_init(|| traces.map(Tracer::start));
@@ -312,7 +312,7 @@ impl Run<'_> {
             grpc: serve::GrpcService::new(grpc),
             http,
         };
-        let takes_grpc = protocols != Protocols::HttpOnly;
+        let takes_grpc = protocols != ServedProtocols::HttpOnly;
         let options = Options {
             pending_max: limits::pending_client_connections_max(
                 &self.connections,
@@ -326,11 +326,11 @@ impl Run<'_> {
     }
 
     /// Returns the protocols of the listeners in `--listen-client-urls`.
-    fn client_protocols(&self) -> Protocols {
+    fn client_protocols(&self) -> ServedProtocols {
         if self.settings.listen_client_http_urls.is_empty() {
-            Protocols::Both
+            ServedProtocols::Both
         } else {
-            Protocols::GrpcOnly
+            ServedProtocols::GrpcOnly
         }
     }
 
@@ -338,7 +338,7 @@ impl Run<'_> {
         let http = listeners
             .client_http
             .iter()
-            .map(|listener| ListenerAnnouncement::new(listener, Protocols::HttpOnly));
+            .map(|listener| ListenerAnnouncement::new(listener, ServedProtocols::HttpOnly));
         listeners
             .client
             .iter()
@@ -368,11 +368,11 @@ impl Run<'_> {
         let rpcs = self.through_gateway(&grpc);
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::single(http);
-        let options = self.options(server, Protocols::HttpOnly, self.security.for_metrics());
+        let options = self.options(server, ServedProtocols::HttpOnly, self.security.for_metrics());
         serve::start_axum_server(
             listeners,
             &services,
-            options.for_metrics(),
+            options.with_metrics_limits(),
             &self.workers,
             &self.connections,
         )

@@ -41,12 +41,12 @@ mod trust;
 mod watch;
 
 pub use accept::{AcceptedConnection, HandshakeOptions, RejectedConnection};
-pub use auto::self_signed;
+pub use auto::load_or_create_self_signed;
 pub use dialer::{PeerAddress, PeerDialer, PeerFinder};
 pub use error::Error;
 pub use live::{Port, ReloadableTls};
 pub use options::Options;
-pub use protocol::Protocol;
+pub use protocol::ProtocolPolicy;
 pub use registry::CloseSignals;
-pub use report::TlsReporter;
+pub use report::TlsHealthReporter;
 pub use watch::CertificateWatcher;

@@ -9,7 +9,7 @@ use kvd_base::urls::Url;
 use kvd_member::replica::context::MemberContext;
 use kvd_net::serve::{Listener, ListenerTls, resolve_url};
 use kvd_net::tls::{
-    self, CertificateWatcher, PeerDialer, PeerFinder, Port, ReloadableTls, TlsReporter,
+    self, CertificateWatcher, PeerDialer, PeerFinder, Port, ReloadableTls, TlsHealthReporter,
 };
 use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{Level, Metrics};
@@ -81,7 +81,7 @@ impl Listeners {
     /// error, because the settings may be meant for another machine.
     pub(crate) fn warn_if_unbindable(settings: &Settings) {
         for (flag, urls) in listen_flags(settings) {
-            for error in urls.iter().filter_map(|url| Listener::probe(url, flag).err()) {
+            for error in urls.iter().filter_map(|url| Listener::check_address_is_local(url, flag).err()) {
                 tracing::warn!("the member would not start on this machine: {error}");
             }
         }
@@ -126,7 +126,7 @@ fn bind(
 ) -> anyhow::Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for url in urls {
-        if !listeners.iter_mut().any(|listener| listener.try_share(url)) {
+        if !listeners.iter_mut().any(|listener| listener.try_add_url(url)) {
             let listener = Listener::bind_avoiding_conflicts(url, all_urls, flag, reuse_port);
             listeners.push(listener.context("bind failed")?);
         }
@@ -143,7 +143,7 @@ pub struct Security {
     client: Arc<ReloadableTls>,
     peer: Arc<ReloadableTls>,
     finder: Option<Arc<dyn PeerFinder>>,
-    reporter: Arc<TlsReporter>,
+    reporter: Arc<TlsHealthReporter>,
     _certificate_watch: Option<CertificateWatcher>,
 }
 
@@ -163,7 +163,7 @@ impl Security {
         let peer_options = options(settings, Port::Peer, &peer_urls)?;
         let peer = ReloadableTls::open(Port::Peer, peer_options, Arc::clone(metrics))?;
         let tls_with_files: Vec<Arc<ReloadableTls>> =
-            [&client, &peer].into_iter().filter(|port_tls| port_tls.has_files()).cloned().collect();
+            [&client, &peer].into_iter().filter(|port_tls| port_tls.has_reloadable_files()).cloned().collect();
         let watch = if tls_with_files.is_empty() {
             None
         } else {
@@ -171,7 +171,7 @@ impl Security {
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
         let name = settings.member.name.clone();
-        let reporter = Arc::new(TlsReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
+        let reporter = Arc::new(TlsHealthReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
         Ok(Security { client, peer, finder, reporter, _certificate_watch: watch })
     }
 
@@ -185,7 +185,7 @@ impl Security {
         {
             // Skip a port whose certificate would be generated, because this check must write no file. A
             // validity of 0 years is still checked, because generation then fails before it writes anything.
-            if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
+            if !flags.auto || !flags.lacks_cert_and_key() || settings.self_signed_years == 0 {
                 let port_tls =
                     ReloadableTls::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
                 if port == Port::Peer {
@@ -199,7 +199,7 @@ impl Security {
     /// Starts testing TLS connections to the peers, and adds the results to the member's health conditions.
     pub fn report_to(&self, member: &MemberContext) {
         member.reporters.add(&self.reporter);
-        self.peer_dialer().spawn_probes();
+        self.peer_dialer().spawn_peer_probes();
     }
 
     /// Returns the dialer for other members.
@@ -243,13 +243,13 @@ fn options(settings: &Settings, port: Port, urls: &[&Vec<Url>]) -> anyhow::Resul
         Port::Peer => &settings.peer_tls,
     };
     let mut options = flags.clone();
-    if flags.auto && flags.is_empty() {
+    if flags.auto && flags.lacks_cert_and_key() {
         let dir = settings.member.data_dir.join("fixtures").join(port.name());
-        options = tls::self_signed(&dir, &hosts(urls), settings.self_signed_years)
+        options = tls::load_or_create_self_signed(&dir, &hosts(urls), settings.self_signed_years)
             .with_context(|| format!("failed to get {} self-signed certs", port.name()))?;
         options.protocol = flags.protocol.clone();
     }
-    if !options.is_empty() {
+    if !options.lacks_cert_and_key() {
         info!("tls-info" = options.to_string(), "starting with {} TLS", port.name());
     }
     if port == Port::Client && !settings.serves_clients_with_tls() {

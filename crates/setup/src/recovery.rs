@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use axum::extract::State;
 use http::{HeaderMap, Response};
 use kvd_archiver::Recovery;
-use kvd_net::serve::{self, Options, Protocols, Services, limits};
+use kvd_net::serve::{self, Options, ServedProtocols, Services, limits};
 use kvd_server::Config;
 use kvd_state::datadir::identity;
 use tokio::sync::mpsc;
@@ -78,14 +78,14 @@ pub fn dry_run(recovery: Option<&Recovery>) -> anyhow::Result<()> {
 async fn is_contacted_by_peer(ports: &Ports<'_>, duration: Duration) -> anyhow::Result<bool> {
     let (sender, mut calls) = mpsc::channel(1);
     let options = Options {
-        protocols: Protocols::Both,
+        protocols: ServedProtocols::Both,
         tls: Some(ports.security.for_peers()),
         ..Options::default()
     };
     let peer_server = serve::start_axum_server(
         ports.listeners.try_clone()?.peer,
         &Services::single(axum::Router::new().fallback(refuse).with_state(sender)),
-        options.for_peers(),
+        options.with_peer_limits(),
         ports.workers,
         &limits::peer_connection_permits(),
     )

@@ -2,12 +2,12 @@
 
 use tracing::info;
 
-use super::{Listener, Protocols};
+use super::{Listener, ServedProtocols};
 
 /// The properties of a client listener that appear in its log lines.
 #[derive(Clone)]
 pub struct ListenerAnnouncement {
-    protocols: Protocols,
+    protocols: ServedProtocols,
     address: String,
     is_plain: bool,
     is_tls: bool,
@@ -15,13 +15,13 @@ pub struct ListenerAnnouncement {
 
 impl ListenerAnnouncement {
     /// Collects the address and the TLS modes of `listener` for its log lines.
-    pub fn new(listener: &Listener, protocols: Protocols) -> ListenerAnnouncement {
+    pub fn new(listener: &Listener, protocols: ServedProtocols) -> ListenerAnnouncement {
         let address = listener.local_address();
         ListenerAnnouncement {
             protocols,
             address: address.map_or_else(|| listener.url().to_string(), |at| at.to_string()),
-            is_plain: listener.is_plain(),
-            is_tls: listener.is_tls(),
+            is_plain: listener.accepts_plaintext(),
+            is_tls: listener.accepts_tls(),
         }
     }
 
@@ -29,9 +29,9 @@ impl ListenerAnnouncement {
     pub fn log(&self) {
         let ListenerAnnouncement { address, .. } = self;
         let traffic = match self.protocols {
-            Protocols::Both => "grpc+http",
-            Protocols::GrpcOnly => "grpc",
-            Protocols::HttpOnly => "http",
+            ServedProtocols::Both => "grpc+http",
+            ServedProtocols::GrpcOnly => "grpc",
+            ServedProtocols::HttpOnly => "http",
         };
         if self.is_plain {
             info!(

@@ -22,11 +22,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::body::{BoxError, RequestBody};
-use super::greeting::{Protocol, detect_protocol};
-use super::http2::Handler;
+use super::greeting::{DetectedProtocol, detect_protocol};
+use super::http2::ConnectionHandler;
 use super::pending::{PendingConnectionGuard, PendingConnectionLimiter};
-use super::rewind::Rewind;
-use super::services::{Protocols, Serve, Services};
+use super::rewind::RewoundStream;
+use super::services::{ServedProtocols, Serve, Services};
 use super::stop::ShutdownSignals;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
@@ -59,7 +59,7 @@ pub struct ListenerTls {
 #[derive(Clone)]
 pub struct Options {
     /// The protocols that the listener serves.
-    pub protocols: Protocols,
+    pub protocols: ServedProtocols,
     /// Required if a listener has a URL with TLS.
     pub tls: Option<ListenerTls>,
     /// Maximum number of streams that a client may have open on one connection.
@@ -96,7 +96,7 @@ pub struct Options {
 
 impl Options {
     /// Adds the limits of the peer port.
-    pub fn for_peers(self) -> Options {
+    pub fn with_peer_limits(self) -> Options {
         Options {
             budget: None,
             pending_max: limits::PENDING_PEER_CONNECTIONS_MAX,
@@ -107,7 +107,7 @@ impl Options {
     }
 
     /// Adds the limits of the metrics port.
-    pub fn for_metrics(self) -> Options {
+    pub fn with_metrics_limits(self) -> Options {
         Options {
             pending_max: limits::PENDING_METRICS_CONNECTIONS_MAX,
             pending_until_request: true,
@@ -124,7 +124,7 @@ impl Options {
 
     /// Returns the guard if this port counts a connection as pending until its first request. Otherwise drops
     /// the guard, which stops counting the connection towards `pending_max`.
-    fn keep_guard_until_request(
+    fn keep_guard_if_pending(
         &self,
         pending_guard: PendingConnectionGuard,
     ) -> Option<PendingConnectionGuard> {
@@ -135,7 +135,7 @@ impl Options {
 impl Default for Options {
     fn default() -> Self {
         Options {
-            protocols: Protocols::Both,
+            protocols: ServedProtocols::Both,
             tls: None,
             max_concurrent_streams: u32::MAX,
             keepalive_interval: Some(Duration::from_secs(2 * 3600)),
@@ -181,17 +181,17 @@ pub(super) async fn run<G: Serve, H: Serve>(
     };
     let listener_tls = if listener.tls { options.tls.as_ref() } else { None };
     match (protocol, listener_tls) {
-        (Protocol::Tls, Some(listener_tls)) => {
+        (DetectedProtocol::Tls, Some(listener_tls)) => {
             // Boxed, so that the futures of plaintext connections need no space for the TLS state.
-            let stream: Box<dyn Connection> = Box::new(Rewind::new(first_bytes, stream));
-            let handshake = Handshake { listener_tls, options, address, pending_guard };
+            let stream: Box<dyn Connection> = Box::new(RewoundStream::new(first_bytes, stream));
+            let handshake = PendingTlsHandshake { listener_tls, options, address, pending_guard };
             Box::pin(handshake.run(stream, services, stop)).await;
         }
-        (Protocol::Tls, None) => {
+        (DetectedProtocol::Tls, None) => {
             drop(pending_guard);
             refusal::refuse_tls_on_plaintext_port(&mut stream, address).await;
         }
-        (Protocol::Http1 | Protocol::Http2, Some(listener_tls)) if !listener.plain => {
+        (DetectedProtocol::Http1 | DetectedProtocol::Http2, Some(listener_tls)) if !listener.plain => {
             drop(pending_guard);
             refusal::refuse_plaintext_on_tls_port(
                 &mut stream,
@@ -203,10 +203,10 @@ pub(super) async fn run<G: Serve, H: Serve>(
         }
         _ => {
             let connection = SniffedConnection {
-                stream: Rewind::new(first_bytes, stream),
+                stream: RewoundStream::new(first_bytes, stream),
                 protocol,
                 peer: PeerInfo::for_new_connection(address),
-                pending_guard: options.keep_guard_until_request(pending_guard),
+                pending_guard: options.keep_guard_if_pending(pending_guard),
                 stop: stop.child(),
             };
             connection.serve(services, options).await;
@@ -215,14 +215,14 @@ pub(super) async fn run<G: Serve, H: Serve>(
 }
 
 /// The inputs of a TLS handshake.
-struct Handshake<'a> {
+struct PendingTlsHandshake<'a> {
     listener_tls: &'a ListenerTls,
     options: &'a Options,
     address: Option<SocketAddr>,
     pending_guard: PendingConnectionGuard,
 }
 
-impl Handshake<'_> {
+impl PendingTlsHandshake<'_> {
     /// Performs the handshake, then serves HTTP on the encrypted stream.
     async fn run<G: Serve, H: Serve>(
         self,
@@ -230,7 +230,7 @@ impl Handshake<'_> {
         services: Services<G, H>,
         stop: &ShutdownSignals,
     ) {
-        let Handshake { listener_tls, options, address, pending_guard } = self;
+        let PendingTlsHandshake { listener_tls, options, address, pending_guard } = self;
         let port_tls = &listener_tls.port_tls;
         let ShutdownSignals { drain, cut } = stop.child();
         let closing = CloseSignals { drain, cut };
@@ -270,7 +270,7 @@ impl Handshake<'_> {
         };
         let stream: Box<dyn Connection> = Box::new(accepted.stream);
         let connection = SniffedConnection {
-            stream: Rewind::new(first_bytes, stream),
+            stream: RewoundStream::new(first_bytes, stream),
             protocol,
             peer: PeerInfo {
                 common_name: accepted.common_name,
@@ -278,7 +278,7 @@ impl Handshake<'_> {
                 tls: true,
                 ..PeerInfo::for_new_connection(address)
             },
-            pending_guard: options.keep_guard_until_request(pending_guard),
+            pending_guard: options.keep_guard_if_pending(pending_guard),
             stop,
         };
         connection.serve(services, options).await;
@@ -290,7 +290,7 @@ impl Handshake<'_> {
 struct SniffedConnection<S> {
     /// The stream, rewound to its first byte.
     stream: S,
-    protocol: Protocol,
+    protocol: DetectedProtocol,
     peer: PeerInfo,
     /// Counts this connection towards `pending_max` until its first request. `None` on a port that counts
     /// connections only until their first bytes arrive.
@@ -303,9 +303,9 @@ impl<S: Connection> SniffedConnection<S> {
     async fn serve<G: Serve, H: Serve>(self, services: Services<G, H>, options: &Options) {
         let protocol = self.protocol;
         let is_served = match protocol {
-            Protocol::Http2 => true,
-            Protocol::Http1 => options.protocols != Protocols::GrpcOnly,
-            Protocol::Tls | Protocol::Unknown => false,
+            DetectedProtocol::Http2 => true,
+            DetectedProtocol::Http1 => options.protocols != ServedProtocols::GrpcOnly,
+            DetectedProtocol::Tls | DetectedProtocol::Unknown => false,
         };
         if !is_served {
             return debug!(
@@ -313,11 +313,11 @@ impl<S: Connection> SniffedConnection<S> {
                 "connection closed: this port does not serve the client's protocol"
             );
         }
-        if protocol == Protocol::Http2 && !wait_for_startup_gate(options, &self.stop).await {
+        if protocol == DetectedProtocol::Http2 && !wait_for_startup_gate(options, &self.stop).await {
             return;
         }
         let result = match protocol {
-            Protocol::Http2 => self.serve_http2(services, options).await,
+            DetectedProtocol::Http2 => self.serve_http2(services, options).await,
             _ => {
                 // Boxed, so that the HTTP/1 server is compiled for only one stream type.
                 let connection: SniffedConnection<Box<dyn Connection>> = SniffedConnection {
@@ -341,7 +341,7 @@ impl<S: Connection> SniffedConnection<S> {
         options: &Options,
     ) -> Result<(), BoxError> {
         let evicted = wait_for_eviction(self.pending_guard.as_ref());
-        let handler = Handler {
+        let handler = ConnectionHandler {
             services,
             protocols: options.protocols,
             peer: self.peer,
@@ -425,7 +425,7 @@ impl SniffedConnection<Box<dyn Connection>> {
             |mut connection| connection.connection().graceful_shutdown(),
         )
         .await?;
-        connection.wait_for_websocket(stop.cut.cancelled()).await;
+        connection.wait_for_websocket_close(stop.cut.cancelled()).await;
         Ok(())
     }
 }
@@ -471,11 +471,11 @@ where
     }
 }
 
-/// Resolves if no request arrives within `limit`, and otherwise never.
-async fn first_request_timeout(limit: Duration, request_arrived: oneshot::Receiver<()>) {
-    // The first request signals its arrival by dropping the channel's sender, so any result within `limit`
+/// Resolves if no request arrives within `timeout`, and otherwise never.
+async fn first_request_timeout(timeout: Duration, request_arrived: oneshot::Receiver<()>) {
+    // The first request signals its arrival by dropping the channel's sender, so any result within `timeout`
     // means that a request has arrived.
-    if tokio::time::timeout(limit, request_arrived).await.is_ok() {
+    if tokio::time::timeout(timeout, request_arrived).await.is_ok() {
         std::future::pending().await
     }
 }

@@ -11,11 +11,11 @@ use super::pending::PendingConnectionGuard;
 use super::stop::ShutdownSignals;
 
 /// The first two bytes of a TLS handshake record: its content type and major version (RFC 8446, section 5.1).
-const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
+const TLS_HANDSHAKE_PREFIX: [u8; 2] = [0x16, 0x03];
 
 /// The protocol that a client speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(super) enum DetectedProtocol {
     Http1,
     Http2,
     Tls,
@@ -26,12 +26,12 @@ pub(super) enum Protocol {
 /// connection closes, times out, must make room for newer connections, or begins to shut down.
 pub(super) async fn detect_protocol(
     stream: &mut (impl AsyncRead + Unpin),
-    limit: Duration,
+    timeout: Duration,
     stop: &ShutdownSignals,
     pending_guard: &PendingConnectionGuard,
-) -> Option<(Protocol, Bytes)> {
+) -> Option<(DetectedProtocol, Bytes)> {
     let sniffed = tokio::select! {
-        sniffed = tokio::time::timeout(limit, read_protocol_prefix(stream)) => sniffed,
+        sniffed = tokio::time::timeout(timeout, read_protocol_prefix(stream)) => sniffed,
         () = stop.drain.cancelled() => return None,
         () = pending_guard.wait_for_eviction() => {
             debug!("connection closed to make room for newer ones: it sent no data");
@@ -48,31 +48,31 @@ pub(super) async fn detect_protocol(
 
 async fn read_protocol_prefix(
     stream: &mut (impl AsyncRead + Unpin),
-) -> std::io::Result<(Protocol, Bytes)> {
+) -> std::io::Result<(DetectedProtocol, Bytes)> {
     let mut first_bytes = BytesMut::with_capacity(4096);
     loop {
         if stream.read_buf(&mut first_bytes).await? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
-        if let Some(protocol) = protocol_of(&first_bytes) {
+        if let Some(protocol) = protocol_from_prefix(&first_bytes) {
             return Ok((protocol, first_bytes.freeze()));
         }
     }
 }
 
 /// Returns the protocol of a connection that starts with `first_bytes`, or `None` if more bytes are needed.
-fn protocol_of(first_bytes: &[u8]) -> Option<Protocol> {
+fn protocol_from_prefix(first_bytes: &[u8]) -> Option<DetectedProtocol> {
     let compared_length = first_bytes.len().min(PREFACE.len());
     if first_bytes[..compared_length] == PREFACE[..compared_length] {
-        return (compared_length == PREFACE.len()).then_some(Protocol::Http2);
+        return (compared_length == PREFACE.len()).then_some(DetectedProtocol::Http2);
     }
-    let compared_length = first_bytes.len().min(TLS_HANDSHAKE.len());
-    if first_bytes[..compared_length] == TLS_HANDSHAKE[..compared_length] {
-        return (compared_length == TLS_HANDSHAKE.len()).then_some(Protocol::Tls);
+    let compared_length = first_bytes.len().min(TLS_HANDSHAKE_PREFIX.len());
+    if first_bytes[..compared_length] == TLS_HANDSHAKE_PREFIX[..compared_length] {
+        return (compared_length == TLS_HANDSHAKE_PREFIX.len()).then_some(DetectedProtocol::Tls);
     }
     // An HTTP/1 request begins with a method. A lower-case method is invalid, but should still get an error
     // response.
-    Some(if first_bytes[0].is_ascii_alphabetic() { Protocol::Http1 } else { Protocol::Unknown })
+    Some(if first_bytes[0].is_ascii_alphabetic() { DetectedProtocol::Http1 } else { DetectedProtocol::Unknown })
 }
 
 #[cfg(test)]
@@ -84,15 +84,15 @@ mod tests {
         for (read, protocol) in [
             (&b"P"[..], None),
             (b"PRI * HTTP/2.0\r\n\r\nSM", None),
-            (PREFACE, Some(Protocol::Http2)),
-            (b"POST / HTTP/1.1", Some(Protocol::Http1)),
+            (PREFACE, Some(DetectedProtocol::Http2)),
+            (b"POST / HTTP/1.1", Some(DetectedProtocol::Http1)),
             (b"\x16", None),
-            (b"\x16\x03\x01\x02", Some(Protocol::Tls)),
-            (b"\x16\x04", Some(Protocol::Unknown)),
-            (b"put", Some(Protocol::Http1)),
-            (b"\x00", Some(Protocol::Unknown)),
+            (b"\x16\x03\x01\x02", Some(DetectedProtocol::Tls)),
+            (b"\x16\x04", Some(DetectedProtocol::Unknown)),
+            (b"put", Some(DetectedProtocol::Http1)),
+            (b"\x00", Some(DetectedProtocol::Unknown)),
         ] {
-            assert_eq!(protocol_of(read), protocol, "{read:?}");
+            assert_eq!(protocol_from_prefix(read), protocol, "{read:?}");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! [`HangupSignal`](kvd_api::hangup::HangupSignal).
 //!
 //! hyper's future completes when a connection is upgraded to a WebSocket, so
-//! [`HangupDetectingConnection::wait_for_websocket`] waits for the stream itself to close.
+//! [`HangupDetectingConnection::wait_for_websocket_close`] waits for the stream itself to close.
 
 use std::future::Future;
 use std::io;
@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{oneshot, watch};
 
 /// Maximum number of bytes that are read before hyper asks for them.
-const READ_AHEAD_MAX: usize = 512;
+const READ_AHEAD_BYTES_MAX: usize = 512;
 
 /// The stream, with the bytes that were read ahead.
 #[derive(Debug)]
@@ -40,11 +40,11 @@ impl<S: AsyncRead + Unpin> ReadAheadStream<S> {
     /// Reads ahead if hyper is not reading. Returns true if this read reached end of file.
     ///
     /// Fails if the connection is broken.
-    fn poll_hangup(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
+    fn has_just_hung_up(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         if self.is_hyper_reading || self.is_eof || !self.ahead.is_empty() {
             return Ok(false);
         }
-        let mut buffer = [0; READ_AHEAD_MAX];
+        let mut buffer = [0; READ_AHEAD_BYTES_MAX];
         let mut read_buffer = ReadBuf::new(&mut buffer);
         if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, &mut read_buffer) {
             read?;
@@ -100,15 +100,15 @@ impl<S, C> HangupDetectingConnection<S, C> {
         self.connection.as_mut()
     }
 
-    /// If the connection was upgraded to a WebSocket, waits until that closes. If `cut` resolves first, makes
-    /// the WebSocket's reader see end of file.
-    pub(super) async fn wait_for_websocket(self, cut: impl Future<Output = ()>) {
+    /// If the connection was upgraded to a WebSocket, waits until that closes. If `force_close` resolves
+    /// first, makes the WebSocket's reader see end of file.
+    pub(super) async fn wait_for_websocket_close(self, force_close: impl Future<Output = ()>) {
         let HangupDetectingConnection { input, connection, closed, .. } = self;
         drop(connection);
         tokio::select! {
             // The sender is dropped with the stream and never sends.
             _ = closed => {}
-            () = cut => {
+            () = force_close => {
                 let mut input = input.lock();
                 input.is_eof = true;
                 input.reader.wake_by_ref();
@@ -131,7 +131,7 @@ where
         if polled.is_ready() {
             return polled;
         }
-        match this.input.lock().poll_hangup(context) {
+        match this.input.lock().has_just_hung_up(context) {
             Ok(false) => {}
             Ok(true) => {
                 this.hung_up.send_replace(true);

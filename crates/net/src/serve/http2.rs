@@ -20,12 +20,12 @@ use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;
 use super::pending::PendingConnectionGuard;
-use super::services::{FastPathCall, FastPathCallFuture, Protocols, Reply, Serve, Services};
+use super::services::{FastPathCall, FastPathCallFuture, ServedProtocols, ServiceResponseFuture, Serve, Services};
 
 /// Connects one HTTP/2 connection to the listener's services and to the memory budget.
-pub(super) struct Handler<G, H> {
+pub(super) struct ConnectionHandler<G, H> {
     pub(super) services: Services<G, H>,
-    pub(super) protocols: Protocols,
+    pub(super) protocols: ServedProtocols,
     pub(super) peer: PeerInfo,
     pub(super) budget: Option<Arc<Budget>>,
     /// The connection's reservations in the memory budget: index 1 is for large unary calls, and index 0 for
@@ -35,11 +35,11 @@ pub(super) struct Handler<G, H> {
     pub(super) pending_guard: Cell<Option<PendingConnectionGuard>>,
 }
 
-impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
+impl<G: Serve, H: Serve> kvd_http2::Handler for ConnectionHandler<G, H> {
     type Route = FastPathCall;
     type FastPathFuture =
         Map<FastPathCallFuture, fn(FastPathResponse<GrpcBody>) -> FastPathResponse<Self::Body>>;
-    type CallFuture = UnwrapInfallible<Reply<G, H>>;
+    type CallFuture = UnwrapInfallible<ServiceResponseFuture<G, H>>;
     type Body = Either<GrpcBody, H::Body>;
 
     fn route(&self, head: &Request<()>) -> Option<FastPathCall> {

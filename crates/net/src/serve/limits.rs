@@ -21,7 +21,7 @@ const RESERVED_METRICS_CONNECTIONS: usize = 32;
 pub const PENDING_METRICS_CONNECTIONS_MAX: usize = 24;
 /// The client port allows `memory limit / this value` connections that are silent or in a TLS handshake. They
 /// need a limit because anyone can start a handshake, and each can hold 80 KiB.
-const BYTES_PER_PENDING_CONNECTION: u64 = 512 << 10;
+const MEMORY_BYTES_PER_PENDING_CONNECTION: u64 = 512 << 10;
 /// File descriptors that are not available for client connections: one per peer connection, plus 150 for
 /// logs, store files and metrics connections (like etcd's `reservedInternalFDNum`).
 const RESERVED_DESCRIPTORS: u64 = 150 + PEER_CONNECTIONS_MAX as u64;
@@ -35,7 +35,7 @@ const SEGMENT_DESCRIPTORS_MAX: u64 = 16_384;
     "file descriptor limit of {limit} is too low: more than {RESERVED_DESCRIPTORS} are needed; \
      raise it (ulimit -n, LimitNOFILE)"
 )]
-pub struct FileLimitTooLow {
+pub struct DescriptorLimitTooLow {
     limit: u64,
 }
 
@@ -46,12 +46,12 @@ pub type ConnectionPermits = Arc<Semaphore>;
 /// that it allows.
 ///
 /// Fails if the limit leaves nothing for connections.
-pub fn client_connection_permits() -> Result<ConnectionPermits, FileLimitTooLow> {
+pub fn client_connection_permits() -> Result<ConnectionPermits, DescriptorLimitTooLow> {
     let limit = kvd_os::raise_open_files_limit();
     let available = limit
         .checked_sub(RESERVED_DESCRIPTORS)
         .filter(|available| *available > 0)
-        .ok_or(FileLimitTooLow { limit })?;
+        .ok_or(DescriptorLimitTooLow { limit })?;
     let permits = usize::try_from(available - (available / 8).min(SEGMENT_DESCRIPTORS_MAX))
         .unwrap_or(usize::MAX)
         .min(Semaphore::MAX_PERMITS);
@@ -62,7 +62,7 @@ pub fn client_connection_permits() -> Result<ConnectionPermits, FileLimitTooLow>
 /// because all clients reconnect together after a restart, and a handshake that is dropped must be repeated.
 pub fn pending_client_connections_max(connections: &ConnectionPermits, memory_limit: u64) -> usize {
     let by_memory =
-        usize::try_from(memory_limit / BYTES_PER_PENDING_CONNECTION).unwrap_or(usize::MAX);
+        usize::try_from(memory_limit / MEMORY_BYTES_PER_PENDING_CONNECTION).unwrap_or(usize::MAX);
     by_memory.min(connections.available_permits() / 2).max(PENDING_CONNECTIONS_MAX)
 }
 

@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use thiserror::Error;
 
 /// Maximum number of connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
-const BACKLOG: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 
 /// The error for a listen URL that cannot be bound.
 #[derive(Debug, Error)]
@@ -107,7 +107,7 @@ impl Listener {
 
     /// Checks that this machine has the address of `url`, or the directory of its socket file. Does not touch
     /// the port or the file, which a running member may be using.
-    pub fn probe(url: &Url, flag: &'static str) -> Result<(), BindError> {
+    pub fn check_address_is_local(url: &Url, flag: &'static str) -> Result<(), BindError> {
         let result = if url.scheme().is_unix() {
             Path::new(&url.socket_path()).with_file_name(".").metadata().map(drop)
         } else {
@@ -140,7 +140,7 @@ impl Listener {
 
     /// If `url` has this socket's address, makes the socket serve that URL too and returns true. Each
     /// connection's first bytes then show whether it uses TLS.
-    pub fn try_share(&mut self, url: &Url) -> bool {
+    pub fn try_add_url(&mut self, url: &Url) -> bool {
         let is_same_address = url.is_same_address(&self.url);
         if is_same_address {
             self.plain |= !url.scheme().is_tls();
@@ -150,12 +150,12 @@ impl Listener {
     }
 
     /// Reports whether the listener accepts connections without TLS.
-    pub fn is_plain(&self) -> bool {
+    pub fn accepts_plaintext(&self) -> bool {
         self.plain
     }
 
     /// Reports whether the listener accepts connections with TLS.
-    pub fn is_tls(&self) -> bool {
+    pub fn accepts_tls(&self) -> bool {
         self.tls
     }
 
@@ -173,25 +173,25 @@ impl Listener {
     }
 }
 
-fn bind_tcp(url: &Url, others: &[&Url], reuse_port: bool) -> io::Result<BoundSocket> {
+fn bind_tcp(url: &Url, other_urls: &[&Url], reuse_port: bool) -> io::Result<BoundSocket> {
     let address = resolve_url(url)?;
     let port = address.port();
-    let mut others = others.iter().filter_map(|other| resolve_url(other).ok());
+    let mut other_urls = other_urls.iter().filter_map(|other| resolve_url(other).ok());
     let is_port_shared =
-        port != 0 && others.any(|it| it.port() == port && it.is_ipv4() != address.is_ipv4());
+        port != 0 && other_urls.any(|it| it.port() == port && it.is_ipv4() != address.is_ipv4());
     if !address.ip().is_unspecified() || is_port_shared {
         return listen(address, is_port_shared, reuse_port);
     }
     // As in Go, `0.0.0.0` and `[::]` both mean all addresses.
     match listen((Ipv6Addr::UNSPECIFIED, port).into(), false, reuse_port) {
-        Err(error) if lacks_ipv6(&error) => {
+        Err(error) if is_ipv6_unavailable(&error) => {
             listen((Ipv4Addr::UNSPECIFIED, port).into(), false, reuse_port)
         }
         bound => bound,
     }
 }
 
-fn lacks_ipv6(error: &io::Error) -> bool {
+fn is_ipv6_unavailable(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ADDRNOTAVAIL)
@@ -209,7 +209,7 @@ fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bo
         socket.set_only_v6(only_v6)?;
     }
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(BoundSocket::Tcp(socket.into()))
 }

@@ -24,12 +24,12 @@ const PROCESS_CPU_SHARE_MAX: f64 = 0.7;
 
 thread_local! {
     /// This thread's CPU time and park count at the start of the current measurement period.
-    static SAMPLE_START: Cell<Option<ThreadCounters>> = const { Cell::new(None) };
+    static SAMPLE_START: Cell<Option<ThreadCpuSample>> = const { Cell::new(None) };
 }
 
 /// The counters of a thread at one moment.
 #[derive(Clone, Copy)]
-struct ThreadCounters {
+struct ThreadCpuSample {
     at: Instant,
     cpu_time: Duration,
     /// Number of times that the runtime's threads have parked for lack of work.
@@ -57,7 +57,7 @@ impl CpuLoadMonitor {
     }
 
     /// Returns true if the consensus (Raft) thread has enough spare time to serve client connections too.
-    pub(super) fn is_low(&self) -> bool {
+    pub(super) fn is_load_low(&self) -> bool {
         if self.is_low.load(Ordering::Relaxed) {
             return true;
         }
@@ -80,13 +80,13 @@ impl CpuLoadMonitor {
         }
         let metrics = runtime.metrics();
         let threads = 0..metrics.num_workers();
-        let now = ThreadCounters {
+        let now = ThreadCpuSample {
             at,
             cpu_time: cpu_time(ClockId::ThreadCPUTime),
             park_count: threads.map(|thread| metrics.worker_park_count(thread)).sum(),
         };
         SAMPLE_START.set(Some(now));
-        if before.is_some_and(|before| is_overworked(before, now)) {
+        if before.is_some_and(|before| is_thread_saturated(before, now)) {
             self.take_process_cpu_time();
             self.is_low.store(false, Ordering::Relaxed);
         }
@@ -101,7 +101,7 @@ impl CpuLoadMonitor {
     }
 }
 
-fn is_overworked(before: ThreadCounters, now: ThreadCounters) -> bool {
+fn is_thread_saturated(before: ThreadCpuSample, now: ThreadCpuSample) -> bool {
     let busy_time = now.cpu_time.saturating_sub(before.cpu_time);
     now.park_count == before.park_count
         || busy_time > (now.at - before.at).mul_f64(THREAD_CPU_SHARE_MAX)
@@ -119,14 +119,14 @@ mod tests {
     #[test]
     fn a_thread_is_overworked_if_it_mostly_computes_or_never_waits() {
         let before =
-            ThreadCounters { at: Instant::now(), cpu_time: Duration::from_secs(3), park_count: 7 };
-        let later = |percent, park_count| ThreadCounters {
+            ThreadCpuSample { at: Instant::now(), cpu_time: Duration::from_secs(3), park_count: 7 };
+        let later = |percent, park_count| ThreadCpuSample {
             at: before.at + THREAD_SAMPLE_INTERVAL,
             cpu_time: before.cpu_time + THREAD_SAMPLE_INTERVAL * percent / 100,
             park_count,
         };
-        assert!(!is_overworked(before, later(50, 8)));
-        assert!(is_overworked(before, later(90, 8)));
-        assert!(is_overworked(before, later(50, 7)));
+        assert!(!is_thread_saturated(before, later(50, 8)));
+        assert!(is_thread_saturated(before, later(90, 8)));
+        assert!(is_thread_saturated(before, later(50, 7)));
     }
 }

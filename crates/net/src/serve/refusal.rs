@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use super::greeting::Protocol;
+use super::greeting::DetectedProtocol;
 use crate::tls::{RejectedConnection, ReloadableTls};
 
 /// How long the server discards a refused client's input. Closing a socket with unread bytes resets the
@@ -20,7 +20,7 @@ const DISCARDED_INPUT_BYTES_MAX: usize = 64 * 1024;
 static LOG_LIMIT: LogLimit = LogLimit::ten_a_second();
 
 /// Returns true if the rate limit allows another log line about a refused connection.
-fn may_log() -> bool {
+fn should_log_refusal() -> bool {
     let admitted = LOG_LIMIT.admit("refused", Instant::now());
     if let Some(left_out @ 1..) = admitted {
         warn!(left_out, "some refused connections were not logged, to avoid flooding the log");
@@ -34,19 +34,19 @@ fn format_address(address: Option<SocketAddr>) -> String {
 
 fn count_rejection(port_tls: Option<&ReloadableTls>, reason: &str) {
     if let Some(port_tls) = port_tls {
-        port_tls.count_rejected(reason);
+        port_tls.count_rejected_connection(reason);
     }
 }
 
 /// Refuses a plaintext client on a port that requires TLS.
 pub(super) async fn refuse_plaintext_on_tls_port(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    protocol: Protocol,
+    protocol: DetectedProtocol,
     from: Option<SocketAddr>,
     port_tls: &ReloadableTls,
 ) {
     count_rejection(Some(port_tls), "plaintext");
-    if may_log() {
+    if should_log_refusal() {
         warn!(
             "remote-addr" = format_address(from),
             port = port_tls.port().name(),
@@ -55,12 +55,12 @@ pub(super) async fn refuse_plaintext_on_tls_port(
     }
     let answer: &[u8] = match protocol {
         // The same response as from Go's servers, which Go's clients recognise.
-        Protocol::Http1 => {
+        DetectedProtocol::Http1 => {
             b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\n\
               Client sent an HTTP request to an HTTPS server.\n"
         }
-        Protocol::Http2 => TLS_REQUIRED_GOAWAY,
-        Protocol::Tls | Protocol::Unknown => &[],
+        DetectedProtocol::Http2 => TLS_REQUIRED_GOAWAY,
+        DetectedProtocol::Tls | DetectedProtocol::Unknown => &[],
     };
     answer_and_close(stream, answer).await;
 }
@@ -78,7 +78,7 @@ pub(super) async fn refuse_tls_on_plaintext_port(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     from: Option<SocketAddr>,
 ) {
-    if may_log() {
+    if should_log_refusal() {
         warn!(
             "remote-addr" = format_address(from),
             "rejected connection: the client speaks TLS to a port without TLS; it must use http, \
@@ -104,7 +104,7 @@ pub(super) async fn refuse_failed_handshake(
     if rejected.has_ended {
         // As in etcd, probes that only connect are not logged.
         debug!("remote-addr" = format_address(from), error = rejected.error, "{message}");
-    } else if may_log() {
+    } else if should_log_refusal() {
         warn!(
             "remote-addr" = format_address(from),
             "server-name" = rejected.server_name,
@@ -122,7 +122,7 @@ pub(super) async fn refuse_failed_handshake(
 /// Logs a TLS handshake that took too long, or was aborted to make room for newer connections.
 pub(super) fn log_slow_handshake(from: Option<SocketAddr>, port_tls: &ReloadableTls, error: &str) {
     count_rejection(Some(port_tls), "timeout");
-    if may_log() {
+    if should_log_refusal() {
         let port = port_tls.port().name();
         warn!("remote-addr" = format_address(from), port, error, "rejected connection");
     }

@@ -9,18 +9,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Reads `prefix` first, then from `inner`. Writes to `inner`.
 #[derive(Debug)]
-pub(super) struct Rewind<S> {
+pub(super) struct RewoundStream<S> {
     prefix: Bytes,
     inner: S,
 }
 
-impl<S> Rewind<S> {
+impl<S> RewoundStream<S> {
     pub(super) fn new(prefix: Bytes, inner: S) -> Self {
-        Rewind { prefix, inner }
+        RewoundStream { prefix, inner }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Rewind<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RewoundStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -40,7 +40,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Rewind<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Rewind<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RewoundStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

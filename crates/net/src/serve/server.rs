@@ -23,12 +23,12 @@ use super::listener::{BoundSocket, Listener, SocketFile};
 use super::pending::PendingConnectionLimiter;
 use super::services::{GrpcService, Serve, Services};
 use super::stop::ShutdownSignals;
-use super::workers::{Runtimes, Workers};
+use super::workers::{RuntimePool, Workers};
 
 /// Pause after a failed accept, so that the thread does not spin while file descriptors are exhausted.
 const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Go's default keep-alive for accepted connections.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Bytes that may wait unsent in a client's socket. Without a limit, a client that stops reading makes the
 /// kernel hold up to 4 MiB, which cgroup v2 charges to the container, and which the member cannot reclaim.
 const SOCKET_UNSENT_BYTES_MAX: u32 = 128 << 10;
@@ -51,7 +51,7 @@ impl ServerHandle {
     }
 
     /// Returns the number of open connections.
-    pub fn open_connections(&self) -> usize {
+    pub fn open_connection_count(&self) -> usize {
         self.connections.len()
     }
 
@@ -112,8 +112,8 @@ pub fn start<G: Serve, H: Serve>(
         addresses.extend(listener.local_address());
         let context = ListenerContext {
             options: Arc::clone(&options),
-            plain: listener.is_plain(),
-            tls: listener.is_tls(),
+            plain: listener.accepts_plaintext(),
+            tls: listener.accepts_tls(),
             pending: Arc::clone(&pending),
         };
         let acceptor = Acceptor {
@@ -121,7 +121,7 @@ pub fn start<G: Serve, H: Serve>(
             accepting: accepting.clone(),
             limit: limit.clone(),
             reserved: options.reserved.as_ref().unwrap_or(limit).clone(),
-            dispatcher: Dispatcher {
+            dispatcher: ConnectionDispatcher {
                 services: services.clone(),
                 context: Arc::new(context),
                 stop: stop.clone(),
@@ -199,12 +199,12 @@ impl ListeningSocket {
 }
 
 /// Passes the connections of a listener to threads.
-struct Dispatcher<G, H> {
+struct ConnectionDispatcher<G, H> {
     services: Services<G, H>,
     context: Arc<ListenerContext>,
     stop: ShutdownSignals,
     connections: TaskTracker,
-    runtimes: Arc<Runtimes>,
+    runtimes: Arc<RuntimePool>,
 }
 
 struct Acceptor<G, H> {
@@ -214,7 +214,7 @@ struct Acceptor<G, H> {
     /// The connection permits that are reserved for this port, which it uses before the shared `limit`. For a
     /// port without reserved permits, this is a clone of `limit`.
     reserved: ConnectionPermits,
-    dispatcher: Dispatcher<G, H>,
+    dispatcher: ConnectionDispatcher<G, H>,
 }
 
 impl<G: Serve, H: Serve> Acceptor<G, H> {
@@ -255,7 +255,7 @@ impl<G: Serve, H: Serve> Acceptor<G, H> {
     }
 }
 
-impl<G: Serve, H: Serve> Dispatcher<G, H> {
+impl<G: Serve, H: Serve> ConnectionDispatcher<G, H> {
     /// Serves a connection on one of the threads.
     fn dispatch(&self, accepted: AcceptedSocket, permit: OwnedSemaphorePermit) {
         let stop = self.stop.child();
@@ -283,7 +283,7 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
             }
             drop(permit);
         };
-        self.runtimes.serve(self.connections.track_future(serve));
+        self.runtimes.spawn_connection(self.connections.track_future(serve));
     }
 }
 
@@ -296,7 +296,7 @@ fn set_socket_options(
     options: &Options,
 ) -> io::Result<std::net::TcpStream> {
     stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
+    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_INTERVAL).with_interval(TCP_KEEPALIVE_INTERVAL);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
     // A sandbox may lack the socket option that limits unsent data, and the connection works without it.
     if options.budget.is_some()

@@ -60,32 +60,32 @@ where
     }
 }
 
-type GrpcReply = BoxFuture<'static, Result<Response<GrpcBody>, Infallible>>;
+type GrpcResponseFuture = BoxFuture<'static, Result<Response<GrpcBody>, Infallible>>;
 
 /// A type-erased gRPC service. It lets this crate compile the connection code without depending on the crate
 /// that implements the service.
 #[derive(Clone)]
-pub struct GrpcService(Arc<dyn Fn(Request<RequestBody>) -> GrpcReply + Send + Sync>);
+pub struct GrpcService(Arc<dyn Fn(Request<RequestBody>) -> GrpcResponseFuture + Send + Sync>);
 
 impl GrpcService {
     /// Erases the type of `service`.
-    pub fn new(service: impl Serve<Body = GrpcBody, Reply = GrpcReply>) -> GrpcService {
+    pub fn new(service: impl Serve<Body = GrpcBody, Reply = GrpcResponseFuture>) -> GrpcService {
         GrpcService(Arc::new(move |request| service.serve(request)))
     }
 }
 
 impl Serve for GrpcService {
     type Body = GrpcBody;
-    type Reply = GrpcReply;
+    type Reply = GrpcResponseFuture;
 
-    fn serve(&self, request: Request<RequestBody>) -> GrpcReply {
+    fn serve(&self, request: Request<RequestBody>) -> GrpcResponseFuture {
         (self.0)(request)
     }
 }
 
 /// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Protocols {
+pub enum ServedProtocols {
     /// gRPC and HTTP on one port.
     #[default]
     Both,
@@ -95,18 +95,18 @@ pub enum Protocols {
     HttpOnly,
 }
 
-impl Protocols {
+impl ServedProtocols {
     /// Returns true if the request belongs to the gRPC service.
     fn is_grpc<B>(self, request: &Request<B>) -> bool {
         let content_type = request.headers().get(CONTENT_TYPE);
         match self {
-            Protocols::Both => {
+            ServedProtocols::Both => {
                 request.version() == Version::HTTP_2
                     && content_type
                         .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
             }
-            Protocols::GrpcOnly => true,
-            Protocols::HttpOnly => false,
+            ServedProtocols::GrpcOnly => true,
+            ServedProtocols::HttpOnly => false,
         }
     }
 }
@@ -134,7 +134,7 @@ impl<G: Serve, H: Serve> Services<G, H> {
     /// unary gRPC calls.
     pub(super) fn route_fast_path(
         &self,
-        protocols: Protocols,
+        protocols: ServedProtocols,
         head: &Request<()>,
     ) -> Option<FastPathCall> {
         let find_call = self.short.as_ref()?;
@@ -145,30 +145,30 @@ impl<G: Serve, H: Serve> Services<G, H> {
     }
 
     /// Passes a request to its service.
-    pub(super) fn serve(&self, protocols: Protocols, request: Request<RequestBody>) -> Reply<G, H> {
+    pub(super) fn serve(&self, protocols: ServedProtocols, request: Request<RequestBody>) -> ServiceResponseFuture<G, H> {
         if protocols.is_grpc(&request) {
-            Reply::Grpc(Box::pin(self.grpc.serve(request)))
+            ServiceResponseFuture::Grpc(Box::pin(self.grpc.serve(request)))
         } else {
-            Reply::Http(Box::pin(self.http.serve(request)))
+            ServiceResponseFuture::Http(Box::pin(self.http.serve(request)))
         }
     }
 }
 
 /// The pending response of either service. It is boxed to keep the per-request state small.
-pub(super) enum Reply<G: Serve, H: Serve> {
+pub(super) enum ServiceResponseFuture<G: Serve, H: Serve> {
     Grpc(Pin<Box<G::Reply>>),
     Http(Pin<Box<H::Reply>>),
 }
 
-impl<G: Serve, H: Serve> Future for Reply<G, H> {
+impl<G: Serve, H: Serve> Future for ServiceResponseFuture<G, H> {
     type Output = Result<Response<Either<GrpcBody, H::Body>>, Infallible>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(Ok(match self.get_mut() {
-            Reply::Grpc(reply) => {
+            ServiceResponseFuture::Grpc(reply) => {
                 ready!(reply.as_mut().poll(context))?.map(GrpcBody::new).map(Either::Left)
             }
-            Reply::Http(reply) => ready!(reply.as_mut().poll(context))?.map(Either::Right),
+            ServiceResponseFuture::Http(reply) => ready!(reply.as_mut().poll(context))?.map(Either::Right),
         }))
     }
 }

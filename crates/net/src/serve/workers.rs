@@ -25,11 +25,11 @@ use tokio_util::sync::CancellationToken;
 use super::load::CpuLoadMonitor;
 
 /// How long a stopping worker waits for its blocking tasks.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+const WORKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The threads that serve connections. Dropping it stops them.
 pub struct Workers {
-    runtimes: Arc<Runtimes>,
+    runtimes: Arc<RuntimePool>,
     threads: Vec<JoinHandle<()>>,
     stop: CancellationToken,
 }
@@ -64,13 +64,13 @@ impl Workers {
             threads.push(thread);
             handles.push(receiver.recv().map_err(io::Error::other)??);
         }
-        Ok(Workers { runtimes: Arc::new(Runtimes::new(handles, consensus_runtime)), threads, stop })
+        Ok(Workers { runtimes: Arc::new(RuntimePool::new(handles, consensus_runtime)), threads, stop })
     }
 
     /// Serves connections on an existing runtime, which must outlive the returned `Workers`.
     pub fn from_runtime(runtime: Handle) -> Workers {
         Workers {
-            runtimes: Arc::new(Runtimes::new(vec![runtime], None)),
+            runtimes: Arc::new(RuntimePool::new(vec![runtime], None)),
             threads: Vec::new(),
             stop: CancellationToken::new(),
         }
@@ -81,14 +81,14 @@ impl Workers {
         self.runtimes.handles.len()
     }
 
-    pub(super) fn runtimes(&self) -> Arc<Runtimes> {
+    pub(super) fn runtimes(&self) -> Arc<RuntimePool> {
         Arc::clone(&self.runtimes)
     }
 }
 
 fn run_until_stopped(runtime: Runtime, stop: &CancellationToken) {
     runtime.block_on(stop.cancelled());
-    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    runtime.shutdown_timeout(WORKER_SHUTDOWN_TIMEOUT);
 }
 
 impl Drop for Workers {
@@ -109,16 +109,16 @@ enum ThreadKind {
 }
 
 /// The runtimes on which a connection can run.
-pub(super) struct Runtimes {
+pub(super) struct RuntimePool {
     handles: Vec<Handle>,
     next: AtomicUsize,
     consensus_runtime: Option<Handle>,
     load: CpuLoadMonitor,
 }
 
-impl Runtimes {
-    fn new(handles: Vec<Handle>, consensus_runtime: Option<Handle>) -> Runtimes {
-        Runtimes {
+impl RuntimePool {
+    fn new(handles: Vec<Handle>, consensus_runtime: Option<Handle>) -> RuntimePool {
+        RuntimePool {
             handles,
             next: AtomicUsize::new(0),
             consensus_runtime,
@@ -132,11 +132,11 @@ impl Runtimes {
     }
 
     /// Spawns a connection's task on the most suitable thread.
-    pub(super) fn serve(
-        self: &Arc<Runtimes>,
+    pub(super) fn spawn_connection(
+        self: &Arc<RuntimePool>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.spawn(Box::pin(connection), self.choose_thread(ThreadKind::Worker));
+        self.spawn_on(Box::pin(connection), self.choose_thread(ThreadKind::Worker));
     }
 
     /// Returns the kind of thread on which a connection should run. `current` is the kind on which it runs at
@@ -144,7 +144,7 @@ impl Runtimes {
     fn choose_thread(&self, current: ThreadKind) -> ThreadKind {
         match &self.consensus_runtime {
             Some(consensus_runtime)
-                if self.load.is_low()
+                if self.load.is_load_low()
                     && (current == ThreadKind::Consensus || is_parked(consensus_runtime)) =>
             {
                 ThreadKind::Consensus
@@ -153,7 +153,7 @@ impl Runtimes {
         }
     }
 
-    fn spawn(self: &Arc<Runtimes>, connection: BoxedConnection, thread_kind: ThreadKind) {
+    fn spawn_on(self: &Arc<RuntimePool>, connection: BoxedConnection, thread_kind: ThreadKind) {
         let runtime = match (&self.consensus_runtime, thread_kind) {
             (Some(runtime), ThreadKind::Consensus) => runtime,
             _ => {
@@ -183,7 +183,7 @@ struct MigratingConnection {
     /// `None` after the connection has migrated to a new task.
     connection: Option<BoxedConnection>,
     thread_kind: ThreadKind,
-    runtimes: Arc<Runtimes>,
+    runtimes: Arc<RuntimePool>,
 }
 
 impl Future for MigratingConnection {
@@ -202,7 +202,7 @@ impl Future for MigratingConnection {
         if thread_kind != self.thread_kind
             && let Some(connection) = self.connection.take()
         {
-            self.runtimes.spawn(connection, thread_kind);
+            self.runtimes.spawn_on(connection, thread_kind);
         }
         match (&mut self.connection, poll_began) {
             (Some(connection), Some(now)) => {

@@ -174,7 +174,7 @@ impl ReloadableTls {
         }
         if client.check_san
             && let Some(address) = client.from
-            && let Err(error) = san::check_caller_address(&certificate, address.ip()).await
+            && let Err(error) = san::verify_address_in_san(&certificate, address.ip()).await
         {
             return Err(reject(&certificate, format!("{error}: {SAN_MISMATCH_ADVICE}")));
         }

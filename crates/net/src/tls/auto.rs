@@ -39,7 +39,7 @@ const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60);
 /// A new certificate covers the DNS names and IP addresses in `hosts`, and is valid for `years`.
 ///
 /// Fails if `years` is 0, or a file cannot be read or written.
-pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
+pub fn load_or_create_self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
     let years = u32::try_from(years).unwrap_or(u32::MAX);
     if years == 0 {
         return Err(unusable_config_error(
@@ -48,7 +48,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
     }
     let cert_path = dir.join("cert.pem");
     let key_path = dir.join("key.pem");
-    if !(cert_path.exists() && key_path.exists() && is_usable(&cert_path, &key_path)?) {
+    if !(cert_path.exists() && key_path.exists() && is_certificate_usable(&cert_path, &key_path)?) {
         generate_certificate(dir, &cert_path, &key_path, hosts, years)?;
     }
     Ok(Options {
@@ -63,7 +63,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
 }
 
 /// Reports whether an existing certificate is still valid, and belongs to the key.
-fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
+fn is_certificate_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
     let cert_pem = read_file(cert_path)?;
     let key_pem = read_file(key_path)?;
     let now = unix_time().as_secs();
@@ -112,30 +112,30 @@ fn generate_certificate(
     for host in hosts {
         params.subject_alt_names.push(match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(generation_error)?),
+            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(certificate_generation_error)?),
         });
     }
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
-    let certificate = params.self_signed(&key).map_err(generation_error)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(certificate_generation_error)?;
+    let certificate = params.self_signed(&key).map_err(certificate_generation_error)?;
     warn!(
         "certificate-validity-bound-not-after" = %humantime::format_rfc3339_seconds(end),
         "automatically generate certificates"
     );
-    create_dir(dir).map_err(write_error_for(dir))?;
+    create_dir(dir).map_err(write_error_mapper(dir))?;
     kvd_base::directory::replace(cert_path, 0o644, certificate.pem().as_bytes())
-        .map_err(write_error_for(cert_path))?;
+        .map_err(write_error_mapper(cert_path))?;
     info!(path = %cert_path.display(), "created cert file");
     kvd_base::directory::replace(key_path, 0o600, key.serialize_pem().as_bytes())
-        .map_err(write_error_for(key_path))?;
+        .map_err(write_error_mapper(key_path))?;
     info!(path = %key_path.display(), "created key file");
-    kvd_base::directory::sync(dir).map_err(write_error_for(dir))
+    kvd_base::directory::sync(dir).map_err(write_error_mapper(dir))
 }
 
-fn generation_error(error: rcgen::Error) -> Error {
+fn certificate_generation_error(error: rcgen::Error) -> Error {
     unusable_config_error(format!("cannot generate a certificate: {error}"))
 }
 
-fn write_error_for(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+fn write_error_mapper(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Write { path, source }
 }

@@ -77,7 +77,7 @@ impl PeerDialer {
     }
 
     /// Connects to `peer.address`, whatever the ID of the member that listens there.
-    pub fn dial_at(&self, peer: &PeerAddress) -> Dialing {
+    pub fn dial_address(&self, peer: &PeerAddress) -> Dialing {
         let dialer = self.clone();
         let peer = peer.clone();
         Box::pin(async move {
@@ -90,7 +90,7 @@ impl PeerDialer {
 
     /// Waits until all connected members accept new connections, then marks the latest TLS configuration as
     /// usable. The transport then replaces its old connections.
-    async fn switch_config_after_probing(&self) {
+    async fn probe_and_activate_config(&self) {
         let log_limit = LogLimit::one_a_minute();
         loop {
             let generation = self.port_tls.generation();
@@ -111,7 +111,7 @@ impl PeerDialer {
 
     /// Spawns a task that periodically opens a new connection to each connected member. Established
     /// connections would otherwise hide that a peer has switched to a certificate that this member refuses.
-    pub fn spawn_probes(self) {
+    pub fn spawn_peer_probes(self) {
         tasks::spawn(async move {
             loop {
                 let has_failed = self.probe_members().await.is_err();
@@ -201,7 +201,7 @@ impl PeerDialer {
             })?
         };
         let stream = handshake.await.map_err(|error| {
-            port_tls.failures.record(url, tls_failure(&error));
+            port_tls.failures.record(url, extract_tls_failure(&error));
             explain_tls_error(error)
         })?;
         let closing = CloseSignals::default();
@@ -230,7 +230,7 @@ impl PeerDialer {
 }
 
 /// Returns the TLS failure inside `error`, or `None` for a network error.
-fn tls_failure(error: &io::Error) -> Option<TlsFailure> {
+fn extract_tls_failure(error: &io::Error) -> Option<TlsFailure> {
     Some(match error.get_ref()?.downcast_ref()? {
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
             TlsFailure::Handshake(
@@ -243,7 +243,7 @@ fn tls_failure(error: &io::Error) -> Option<TlsFailure> {
 }
 
 fn explain_tls_error(error: io::Error) -> io::Error {
-    match tls_failure(&error) {
+    match extract_tls_failure(&error) {
         Some(TlsFailure::Handshake(reason) | TlsFailure::Rejected(reason)) => {
             io::Error::new(error.kind(), reason)
         }
@@ -279,7 +279,7 @@ impl Dialer for PeerDialer {
         {
             let dialer = self.clone();
             tasks::spawn_on(&runtime, async move {
-                dialer.switch_config_after_probing().await;
+                dialer.probe_and_activate_config().await;
                 drop(guard);
             });
         }
@@ -330,7 +330,7 @@ impl AsyncRead for RevocableStream {
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                     Some(TlsFailure::Closed)
                 }
-                _ => tls_failure(error),
+                _ => extract_tls_failure(error),
             });
             port_tls.failures.record(&url, failure);
         }

@@ -31,18 +31,18 @@ impl TlsFileContents {
     /// Fails with [`Error::Read`] for the first file that cannot be read.
     pub(super) fn read(options: &Options, reader: ReadFileFn) -> Result<TlsFileContents, Error> {
         Ok(TlsFileContents {
-            cert: read(&options.cert_file, reader)?,
-            key: read(&options.key_file, reader)?,
-            client_cert: read(&options.client_cert_file, reader)?,
-            client_key: read(&options.client_key_file, reader)?,
-            trusted_ca: read(&options.trusted_ca_file, reader)?,
-            crl: read(&options.crl_file, reader)?,
+            cert: read_optional_file(&options.cert_file, reader)?,
+            key: read_optional_file(&options.key_file, reader)?,
+            client_cert: read_optional_file(&options.client_cert_file, reader)?,
+            client_key: read_optional_file(&options.client_key_file, reader)?,
+            trusted_ca: read_optional_file(&options.trusted_ca_file, reader)?,
+            crl: read_optional_file(&options.crl_file, reader)?,
         })
     }
 
     /// Caches these file contents as the ones in use. If the member restarts itself to repair its store, it
     /// loads the cached contents instead of the files on disk.
-    pub(super) fn remember_for_restart(&self, options: &Options) {
+    pub(super) fn cache_for_self_restart(&self, options: &Options) {
         for file in [
             (&options.cert_file, &self.cert),
             (&options.key_file, &self.key),
@@ -58,7 +58,7 @@ impl TlsFileContents {
     }
 }
 
-fn read(path: &Option<PathBuf>, reader: ReadFileFn) -> Result<Option<Vec<u8>>, Error> {
+fn read_optional_file(path: &Option<PathBuf>, reader: ReadFileFn) -> Result<Option<Vec<u8>>, Error> {
     let Some(path) = path else { return Ok(None) };
     match reader(path) {
         Ok(bytes) => Ok(Some(bytes)),

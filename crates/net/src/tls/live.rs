@@ -22,7 +22,7 @@ use super::trust::verify_again;
 
 /// Time after which files are read even if their metadata did not change, because some file systems
 /// have coarse timestamps.
-const REREAD_INTERVAL: Duration = Duration::from_secs(10);
+const FORCED_REREAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A port with its own TLS flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +95,8 @@ impl ReloadableTls {
         options: Options,
         metrics: Arc<Metrics>,
     ) -> Result<Arc<ReloadableTls>, Error> {
-        if !options.is_empty() {
-            options.check()?;
+        if !options.lacks_cert_and_key() {
+            options.validate()?;
         }
         let contents = TlsFileContents::read(&options, settings_file::load)?;
         let material = RustlsConfigs::build(&options, &contents)?;
@@ -135,12 +135,12 @@ impl ReloadableTls {
     }
 
     /// Reports whether there are files that can change.
-    pub fn has_files(&self) -> bool {
-        !self.options.is_empty() || self.options.trusted_ca_file.is_some()
+    pub fn has_reloadable_files(&self) -> bool {
+        !self.options.lacks_cert_and_key() || self.options.trusted_ca_file.is_some()
     }
 
     /// Counts a refused connection.
-    pub fn count_rejected(&self, reason: &str) {
+    pub fn count_rejected_connection(&self, reason: &str) {
         let labels = [self.port.name(), reason];
         let counter = &self.metrics.rejected_connections;
         counter.with_label_values(&labels).inc();
@@ -172,16 +172,16 @@ impl ReloadableTls {
     /// Reloads changed files, and closes the connections whose certificate is no longer accepted. Outgoing
     /// connections get `grace` to finish their requests, whereas incoming ones close at once.
     pub(super) fn reload_if_changed(&self, grace: Duration) {
-        let changed = self.reload();
+        let changed = self.try_reload_files();
         self.reverify_connections(changed, grace);
     }
 
     /// Reloads changed files. Returns true if the configuration is new.
-    fn reload(&self) -> bool {
+    fn try_reload_files(&self) -> bool {
         let mut last_read = self.last_read.lock();
         let stamps = FileStamps::read(&self.options);
         let is_unchanged = stamps == last_read.stamps && last_read.unusable.is_none();
-        if is_unchanged && last_read.at.elapsed() < REREAD_INTERVAL {
+        if is_unchanged && last_read.at.elapsed() < FORCED_REREAD_INTERVAL {
             return false;
         }
         last_read.stamps = stamps;
@@ -189,7 +189,7 @@ impl ReloadableTls {
         let contents = match TlsFileContents::read(&self.options, settings_file::reload) {
             Ok(contents) => contents,
             Err(error) => {
-                self.record_failure(&mut last_read, None, error.to_string());
+                self.record_reload_failure(&mut last_read, None, error.to_string());
                 return false;
             }
         };
@@ -206,14 +206,14 @@ impl ReloadableTls {
         let refused = last_read.unusable.as_ref().map(|unusable| &unusable.contents);
         if refused == Some(&Some(contents.clone())) {
             let why = last_read.unusable.as_ref().map(|t| t.why.clone());
-            self.record_failure(&mut last_read, Some(contents), why.unwrap_or_default());
+            self.record_reload_failure(&mut last_read, Some(contents), why.unwrap_or_default());
             return false;
         }
         match RustlsConfigs::build(&self.options, &contents) {
             Ok(material) => {
                 self.material.store(Arc::new(material));
                 self.generation.fetch_add(1, Ordering::AcqRel);
-                contents.remember_for_restart(&self.options);
+                contents.cache_for_self_restart(&self.options);
                 last_read.contents = contents;
                 last_read.unusable = None;
                 drop(last_read);
@@ -221,7 +221,7 @@ impl ReloadableTls {
                 true
             }
             Err(error) => {
-                self.record_failure(&mut last_read, Some(contents), error.to_string());
+                self.record_reload_failure(&mut last_read, Some(contents), error.to_string());
                 false
             }
         }
@@ -234,7 +234,7 @@ impl ReloadableTls {
     }
 
     /// Records that the files are unusable, and logs the error the second time in a row that it occurs.
-    fn record_failure(
+    fn record_reload_failure(
         &self,
         last_read: &mut LastFileRead,
         contents: Option<TlsFileContents>,
@@ -278,7 +278,7 @@ impl ReloadableTls {
         }
     }
 
-    fn reverify_connections(&self, all: bool, grace: Duration) {
+    fn reverify_connections(&self, include_unexpired: bool, grace: Duration) {
         let material = self.material.load_full();
         let now = unix_seconds();
         let grace = |open: &OpenConnection| match open.end {
@@ -286,7 +286,7 @@ impl ReloadableTls {
             RemoteEnd::Member(..) => grace,
         };
         let invalid = self.registry.reverify_connections(
-            all,
+            include_unexpired,
             now,
             |open| self.reverify_connection(&material, open, now),
             grace,

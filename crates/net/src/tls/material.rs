@@ -43,29 +43,29 @@ struct DialConfigInputs {
     options: Options,
     rules: Arc<CertificateRules>,
     roots: Option<Arc<Roots>>,
-    identity: Option<Identity>,
+    identity: Option<CertificateAndKey>,
 }
 
 /// A certificate with its chain and its key.
-struct Identity {
+struct CertificateAndKey {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     cert_path: PathBuf,
     key_path: PathBuf,
 }
 
-impl Identity {
-    fn read(
+impl CertificateAndKey {
+    fn parse(
         cert: (&Option<PathBuf>, &Option<Vec<u8>>),
         key: (&Option<PathBuf>, &Option<Vec<u8>>),
-    ) -> Result<Option<Identity>, Error> {
+    ) -> Result<Option<CertificateAndKey>, Error> {
         let (Some(cert_path), Some(cert)) = cert else {
             return Ok(None);
         };
         let (Some(key_path), Some(key)) = key else {
             return Ok(None);
         };
-        Ok(Some(Identity {
+        Ok(Some(CertificateAndKey {
             chain: files::parse_certificates(cert_path, cert)?,
             key: files::parse_private_key(key_path, key)?,
             cert_path: cert_path.clone(),
@@ -119,12 +119,12 @@ impl RustlsConfigs {
         options: &Options,
         contents: &TlsFileContents,
     ) -> Result<RustlsConfigs, Error> {
-        let provider = options.protocol.provider();
-        let server_identity = Identity::read(
+        let provider = options.protocol.crypto_provider();
+        let server_identity = CertificateAndKey::parse(
             (&options.cert_file, &contents.cert),
             (&options.key_file, &contents.key),
         )?;
-        let client_identity = Identity::read(
+        let client_identity = CertificateAndKey::parse(
             (&options.client_cert_file, &contents.client_cert),
             (&options.client_key_file, &contents.client_key),
         )?;
@@ -233,7 +233,7 @@ type ServerConfigAndVerifier = (Option<Arc<ServerConfig>>, Option<Arc<ClientVeri
 
 fn build_server_config(
     options: &Options,
-    identity: &Identity,
+    identity: &CertificateAndKey,
     roots: Option<&Arc<Roots>>,
     rules: &Arc<CertificateRules>,
     provider: &Arc<CryptoProvider>,
@@ -241,7 +241,7 @@ fn build_server_config(
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&options.protocol.versions())
         .map_err(setup_error)?;
-    let verifier = if options.wants_client_certificate() {
+    let verifier = if options.requires_client_certificate() {
         let roots = match roots {
             Some(roots) => Arc::clone(roots),
             None => system_roots()?,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use super::error::{Error, unusable_config_error};
-use super::protocol::Protocol;
+use super::protocol::ProtocolPolicy;
 
 /// The TLS files and rules of one port. The comments give the client port's flags. Most flags of the peer
 /// port add the prefix `peer-`.
@@ -35,32 +35,32 @@ pub struct Options {
     /// True if the certificate was generated. No CA has signed it, so members cannot verify each other.
     pub is_self_signed: bool,
     /// `--cipher-suites`, `--tls-min-version`, `--tls-max-version`.
-    pub protocol: Protocol,
+    pub protocol: ProtocolPolicy,
 }
 
 impl Options {
     /// Reports whether neither certificate nor key is given, so that the port cannot use TLS.
-    pub fn is_empty(&self) -> bool {
+    pub fn lacks_cert_and_key(&self) -> bool {
         self.cert_file.is_none() && self.key_file.is_none()
     }
 
     /// Reports whether clients need a certificate.
-    pub fn wants_client_certificate(&self) -> bool {
+    pub fn requires_client_certificate(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
     }
 
     /// Checks the flags that require or exclude each other.
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn validate(&self) -> Result<(), Error> {
         if self.cert_file.is_none() || self.key_file.is_none() {
-            let key = path_text(&self.key_file);
-            let cert = path_text(&self.cert_file);
+            let key = display_path_or_empty(&self.key_file);
+            let cert = display_path_or_empty(&self.cert_file);
             return Err(unusable_config_error(format!(
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
             )));
         }
         if self.client_cert_file.is_some() != self.client_key_file.is_some() {
-            let key = path_text(&self.client_key_file);
-            let cert = path_text(&self.client_cert_file);
+            let key = display_path_or_empty(&self.client_key_file);
+            let cert = display_path_or_empty(&self.client_cert_file);
             return Err(unusable_config_error(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, \
                  cert: {cert}]"
@@ -84,18 +84,18 @@ impl fmt::Display for Options {
             f,
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, \
              client-cert-auth = {}, crl-file = {}",
-            path_text(&self.cert_file),
-            path_text(&self.key_file),
-            path_text(&self.client_cert_file),
-            path_text(&self.client_key_file),
-            path_text(&self.trusted_ca_file),
+            display_path_or_empty(&self.cert_file),
+            display_path_or_empty(&self.key_file),
+            display_path_or_empty(&self.client_cert_file),
+            display_path_or_empty(&self.client_key_file),
+            display_path_or_empty(&self.trusted_ca_file),
             self.client_cert_auth,
-            path_text(&self.crl_file),
+            display_path_or_empty(&self.crl_file),
         )
     }
 }
 
-fn path_text(path: &Option<PathBuf>) -> String {
+fn display_path_or_empty(path: &Option<PathBuf>) -> String {
     match path {
         Some(path) => path.display().to_string(),
         None => String::new(),

@@ -11,24 +11,24 @@ use rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
 /// The allowed versions and cipher suites. The default is etcd's: TLS 1.2 and 1.3 with every suite
 /// that is not weak.
 #[derive(Clone, Debug, Default)]
-pub struct Protocol {
-    min: Version,
-    max: Option<Version>,
+pub struct ProtocolPolicy {
+    min: TlsVersion,
+    max: Option<TlsVersion>,
     /// The allowed TLS 1.2 suites. `None` allows all that kvd supports.
     suites: Option<Vec<SupportedCipherSuite>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Version {
+enum TlsVersion {
     #[default]
     Tls12,
     Tls13,
 }
 
 /// The protocol settings, and the names of requested suites that Go supports but kvd does not.
-pub type ProtocolAndUnsupportedSuites = (Protocol, Vec<String>);
+pub type PolicyAndUnsupportedSuites = (ProtocolPolicy, Vec<String>);
 
-impl Protocol {
+impl ProtocolPolicy {
     /// Parses `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. An empty value means the
     /// default.
     ///
@@ -37,13 +37,13 @@ impl Protocol {
         min: &str,
         max: &str,
         names: &[String],
-    ) -> Result<ProtocolAndUnsupportedSuites, String> {
+    ) -> Result<PolicyAndUnsupportedSuites, String> {
         let min_version = parse_version(min)?;
         let max_version = parse_version(max)?;
         if max_version.is_some_and(|max_version| min_version.unwrap_or_default() > max_version) {
             return Err(format!("min version ({min}) is greater than max version ({max})"));
         }
-        if min_version == Some(Version::Tls13) && !names.is_empty() {
+        if min_version == Some(TlsVersion::Tls13) && !names.is_empty() {
             return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());
         }
         let mut selected_suites = Vec::new();
@@ -60,7 +60,7 @@ impl Protocol {
             }
         }
         // As in Go, the TLS 1.3 suites cannot be disabled.
-        let allows_tls13 = max_version != Some(Version::Tls12);
+        let allows_tls13 = max_version != Some(TlsVersion::Tls12);
         if !names.is_empty() && selected_suites.is_empty() && !(has_tls13 && allows_tls13) {
             return Err(
                 "none of --cipher-suites can be used: kvd supports only the ECDHE suites with AES-GCM and \
@@ -68,7 +68,7 @@ impl Protocol {
                     .into(),
             );
         }
-        let protocol = Protocol {
+        let protocol = ProtocolPolicy {
             min: min_version.unwrap_or_default(),
             max: max_version,
             suites: (!names.is_empty()).then_some(selected_suites),
@@ -77,7 +77,7 @@ impl Protocol {
     }
 
     /// Returns the crypto provider, restricted to the allowed suites.
-    pub(super) fn provider(&self) -> Arc<CryptoProvider> {
+    pub(super) fn crypto_provider(&self) -> Arc<CryptoProvider> {
         let mut provider = provider::all();
         if let Some(selected_suites) = &self.suites {
             provider
@@ -90,22 +90,22 @@ impl Protocol {
     /// Returns the allowed versions, of which there is at least one.
     pub(super) fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
         let mut versions = Vec::new();
-        if self.max != Some(Version::Tls12) {
+        if self.max != Some(TlsVersion::Tls12) {
             versions.push(&version::TLS13);
         }
         let no_suite = self.suites.as_ref().is_some_and(Vec::is_empty);
-        if self.min == Version::Tls12 && !no_suite {
+        if self.min == TlsVersion::Tls12 && !no_suite {
             versions.push(&version::TLS12);
         }
         versions
     }
 }
 
-fn parse_version(name: &str) -> Result<Option<Version>, String> {
+fn parse_version(name: &str) -> Result<Option<TlsVersion>, String> {
     match name {
         "" => Ok(None),
-        "TLS1.2" => Ok(Some(Version::Tls12)),
-        "TLS1.3" => Ok(Some(Version::Tls13)),
+        "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
+        "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
         other => Err(format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)")),
     }
 }
@@ -168,9 +168,9 @@ const UNSUPPORTED_SUITES: [&str; 16] = [
 mod tests {
     use super::*;
 
-    fn parse(min: &str, max: &str, names: &[&str]) -> Result<ProtocolAndUnsupportedSuites, String> {
+    fn parse(min: &str, max: &str, names: &[&str]) -> Result<PolicyAndUnsupportedSuites, String> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        Protocol::parse(min, max, &names)
+        ProtocolPolicy::parse(min, max, &names)
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
         let (protocol, unsupported) = parse("TLS1.2", "", &names).expect("parse");
         assert_eq!(unsupported, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
         assert_eq!(protocol.versions().len(), 2);
-        let kept = protocol.provider().cipher_suites.clone();
+        let kept = protocol.crypto_provider().cipher_suites.clone();
         let tls12 = kept.iter().filter(|suite| suite.tls13().is_none());
         assert_eq!(tls12.count(), 1);
         assert_eq!(kept.len(), 4);
@@ -211,6 +211,6 @@ mod tests {
         assert_eq!(only.versions(), [&version::TLS13]);
         let (old, _) = parse("", "TLS1.2", &[]).expect("parse");
         assert_eq!(old.versions(), [&version::TLS12]);
-        assert_eq!(Protocol::default().versions().len(), 2);
+        assert_eq!(ProtocolPolicy::default().versions().len(), 2);
     }
 }

@@ -92,11 +92,11 @@ pub(super) struct ConnectionRegistry {
 #[derive(Debug, Default)]
 struct OpenConnections {
     next: u64,
-    open: HashMap<u64, Entry>,
+    open: HashMap<u64, TrackedConnection>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct TrackedConnection {
     open: Arc<OpenConnection>,
     /// When the next certificate in the chain expires, in seconds since 1970. The connection is then verified
     /// again.
@@ -123,7 +123,7 @@ impl ConnectionRegistry {
         let mut state = self.state.lock();
         state.next += 1;
         let id = state.next;
-        let entry = Entry { due: open.not_after, open: Arc::new(open), cut_at: None };
+        let entry = TrackedConnection { due: open.not_after, open: Arc::new(open), cut_at: None };
         state.open.insert(id, entry);
         Registration { id, state: Arc::clone(&self.state) }
     }
@@ -140,14 +140,14 @@ impl ConnectionRegistry {
             .collect()
     }
 
-    /// Verifies connections again: all of them if `all` is set, and otherwise those with a certificate that
-    /// expired before `now` (seconds since 1970). A connection that `verify` refuses accepts no new requests,
-    /// and is closed after `grace(connection)`.
+    /// Verifies connections again: all of them if `include_unexpired` is set, and otherwise those with a
+    /// certificate that expired before `now` (seconds since 1970). A connection that `verify` refuses accepts
+    /// no new requests, and is closed after `grace(connection)`.
     ///
     /// Returns the connections that became invalid. The lock is not held during `verify`.
     pub(super) fn reverify_connections(
         &self,
-        all: bool,
+        include_unexpired: bool,
         now: i64,
         verify: impl Fn(&OpenConnection) -> Result<(), rustls::Error>,
         grace: impl Fn(&OpenConnection) -> Duration,
@@ -156,7 +156,7 @@ impl ConnectionRegistry {
             let state = self.state.lock();
             let valid = state.open.iter().filter(|(_, e)| e.cut_at.is_none());
             valid
-                .filter(|(_, entry)| all || entry.due < now)
+                .filter(|(_, entry)| include_unexpired || entry.due < now)
                 .map(|(id, entry)| (*id, Arc::clone(&entry.open)))
                 .collect()
         };

@@ -46,7 +46,7 @@ impl ReloadableTls {
 
 /// Adds the state of the peer port's TLS to a member's health conditions and metrics.
 #[derive(Debug)]
-pub struct TlsReporter {
+pub struct TlsHealthReporter {
     member_name: String,
     client: Arc<ReloadableTls>,
     peer: Arc<ReloadableTls>,
@@ -54,25 +54,25 @@ pub struct TlsReporter {
     exported: Mutex<Vec<[String; 2]>>,
 }
 
-impl TlsReporter {
+impl TlsHealthReporter {
     /// Makes the reporter for a member's two ports.
     pub fn new(
         member_name: String,
         client: Arc<ReloadableTls>,
         peer: Arc<ReloadableTls>,
-    ) -> TlsReporter {
-        TlsReporter { member_name, client, peer, exported: Mutex::default() }
+    ) -> TlsHealthReporter {
+        TlsHealthReporter { member_name, client, peer, exported: Mutex::default() }
     }
 
     /// Returns the URL of each peer to which TLS connections fail, and the reason.
-    fn failures(&self) -> Vec<[String; 2]> {
+    fn failing_peers_with_reasons(&self) -> Vec<[String; 2]> {
         let failures = self.peer.failures.persistent_failures().into_iter();
         failures
-            .map(|(url, failure)| [url, escape::line(&self.explain(failure)).into_owned()])
+            .map(|(url, failure)| [url, escape::line(&self.explain_failure(failure)).into_owned()])
             .collect()
     }
 
-    fn explain(&self, failure: TlsFailure) -> String {
+    fn explain_failure(&self, failure: TlsFailure) -> String {
         match failure {
             TlsFailure::Handshake(reason) => reason,
             // The peer's TLS alert gives little detail. If checking this member's certificate locally finds a
@@ -91,7 +91,7 @@ impl TlsReporter {
         }
     }
 
-    fn peer_port_trusts_clients(&self) -> bool {
+    fn peer_port_accepts_client_certs(&self) -> bool {
         let Some(peers) =
             self.peer.rustls_configs().client_verifier.clone().filter(|it| it.admits_any_name())
         else {
@@ -108,11 +108,11 @@ impl TlsReporter {
     }
 }
 
-impl Reporter for TlsReporter {
+impl Reporter for TlsHealthReporter {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member_name;
         let mut urls_by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for [url, reason] in self.failures() {
+        for [url, reason] in self.failing_peers_with_reasons() {
             urls_by_reason.entry(reason).or_default().push(url);
         }
         urls_by_reason
@@ -126,12 +126,12 @@ impl Reporter for TlsReporter {
 
     fn collect_metrics(&self) {
         let metrics = &self.peer.metrics;
-        let trusts_clients = self.peer_port_trusts_clients();
+        let trusts_clients = self.peer_port_accepts_client_certs();
         metrics
             .setting_enabled
             .with_label_values(&["peer_trusts_clients"])
             .set(trusts_clients.into());
-        let failures = self.failures();
+        let failures = self.failing_peers_with_reasons();
         let mut exported = self.exported.lock();
         // A concurrent scrape may miss the series during a reset, so reset only if something has changed.
         if *exported != failures {

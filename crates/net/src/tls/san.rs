@@ -22,7 +22,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Checks the certificate of a caller from `address`.
 ///
 /// Fails with a description of the mismatch, in etcd's words.
-pub(super) async fn check_caller_address(
+pub(super) async fn verify_address_in_san(
     certificate: &Certificate,
     address: IpAddr,
 ) -> Result<(), String> {
@@ -82,25 +82,25 @@ async fn any_name_matches_address(names: &[String], address: IpAddr) -> Result<b
         Ok(tasks::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await??)
     };
     match REVERSE_LOOKUPS.join(&address.to_string(), reverse_lookup).await {
-        Ok(host) if matches_any(names, &host) => return Ok(true),
+        Ok(host) if host_matches_any_san(names, &host) => return Ok(true),
         Ok(_) => {}
         Err(error) => failure = failure.or(Some(error.to_string())),
     }
     match kvd_dns::names_of(address).await {
-        Ok(hosts) if hosts.iter().any(|host| matches_any(names, host)) => return Ok(true),
+        Ok(hosts) if hosts.iter().any(|host| host_matches_any_san(names, host)) => return Ok(true),
         Ok(_) => {}
         Err(error) => failure = failure.or(Some(error)),
     }
     failure.map_or(Ok(false), Err)
 }
 
-fn matches_any(names: &[String], host: &str) -> bool {
+fn host_matches_any_san(names: &[String], host: &str) -> bool {
     let host = host.trim_end_matches('.');
-    names.iter().any(|name| matches_name(name, host))
+    names.iter().any(|name| host_matches_san(name, host))
 }
 
 /// Returns true if `host` equals `name`, or matches its `*`.
-fn matches_name(name: &str, host: &str) -> bool {
+fn host_matches_san(name: &str, host: &str) -> bool {
     match name.strip_prefix('*') {
         Some(end) if end.starts_with('.') => host.ends_with(end),
         _ => name == host,
@@ -129,17 +129,17 @@ mod tests {
             (&[], &["localhost"]),
             (&["10.0.0.1"], &["localhost"]),
         ] {
-            let outcome = check_caller_address(&certificate(addresses, names), here).await;
+            let outcome = verify_address_in_san(&certificate(addresses, names), here).await;
             assert_eq!(outcome, Ok(()), "{addresses:?} {names:?}");
         }
         let mapped: IpAddr = "::ffff:127.0.0.1".parse().unwrap();
-        assert_eq!(check_caller_address(&certificate(&["127.0.0.1"], &[]), mapped).await, Ok(()));
-        let wrong = check_caller_address(&certificate(&["10.0.0.1"], &[]), here).await;
+        assert_eq!(verify_address_in_san(&certificate(&["127.0.0.1"], &[]), mapped).await, Ok(()));
+        let wrong = verify_address_in_san(&certificate(&["10.0.0.1"], &[]), here).await;
         assert_eq!(
             wrong.expect_err("wrong"),
             "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"
         );
-        let wrong = check_caller_address(&certificate(&["10.0.0.1"], &["other.invalid"]), here)
+        let wrong = verify_address_in_san(&certificate(&["10.0.0.1"], &["other.invalid"]), here)
             .await
             .expect_err("wrong");
         assert!(
@@ -152,10 +152,10 @@ mod tests {
 
     #[test]
     fn a_wildcard_matches_subdomains() {
-        assert!(matches_name("*.example.com", "a.b.example.com"));
-        assert!(!matches_name("*.example.com", "example.com"));
-        assert!(!matches_name("*.example.com", "a.example.org"));
-        assert!(matches_name("a.example.com", "a.example.com"));
-        assert!(!matches_name("*", "a"));
+        assert!(host_matches_san("*.example.com", "a.b.example.com"));
+        assert!(!host_matches_san("*.example.com", "example.com"));
+        assert!(!host_matches_san("*.example.com", "a.example.org"));
+        assert!(host_matches_san("a.example.com", "a.example.com"));
+        assert!(!host_matches_san("*", "a"));
     }
 }

@@ -110,7 +110,7 @@ async fn beyond_the_limit_clients_wait_for_a_place() {
 fn secure() -> (ListenerTls, tempfile::TempDir) {
     let folder = tempfile::tempdir().expect("tempdir");
     let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
-    let options = tls::self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
+    let options = tls::load_or_create_self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
     let metrics = Arc::new(Metrics::new(Level::Basic, "0"));
     let secure = ListenerTls {
         port_tls: ReloadableTls::open(Port::Client, options, metrics).expect("opened"),
@@ -188,7 +188,7 @@ async fn connections_of_peers_that_ask_nothing_do_not_keep_others_out() {
     }
     let answer = blocking(move || get_once(address, "/hello")).await;
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-    until("the oldest are closed", || serving.open_connections() <= 3).await;
+    until("the oldest are closed", || serving.open_connection_count() <= 3).await;
     ask(&mut member);
 }
 
@@ -213,7 +213,7 @@ async fn random_bytes_on_a_tls_port_harm_nobody() {
     }
     let answer = blocking(move || get_once(address, "/hello")).await;
     assert!(answer.starts_with("HTTP/1.0 400"), "{answer}");
-    until("all are closed", || serving.open_connections() == 0).await;
+    until("all are closed", || serving.open_connection_count() == 0).await;
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvd_api::call::PeerInfo;
-use kvd_net::serve::{FastPathCallFuture, Options, Protocols, Services, Workers, start};
+use kvd_net::serve::{FastPathCallFuture, Options, ServedProtocols, Services, Workers, start};
 use tokio::sync::Semaphore;
 
 use super::{
@@ -155,7 +155,7 @@ async fn a_list_and_a_url_are_authorities() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_calls_are_grpc() {
-    for (protocols, is_taken) in [(Protocols::Both, true), (Protocols::HttpOnly, false)] {
+    for (protocols, is_taken) in [(ServedProtocols::Both, true), (ServedProtocols::HttpOnly, false)] {
         let echo = |_: &PeerInfo, message: Bytes| -> FastPathCallFuture {
             Box::pin(std::future::ready(kvd_http2::FastPathResponse::Message(message)))
         };
@@ -177,13 +177,13 @@ async fn short_calls_are_grpc() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_may_speak_one_protocol_only() {
-    let grpc = Options { protocols: Protocols::GrpcOnly, ..Options::default() };
+    let grpc = Options { protocols: ServedProtocols::GrpcOnly, ..Options::default() };
     let (serving, _cores, address) = serve_here(grpc);
     assert_eq!(check_health(address).await, Ok(1));
     assert_eq!(blocking(move || get_once(address, "/hello")).await, "");
     serving.stop(TEST_TIMEOUT).await;
 
-    let http = Options { protocols: Protocols::HttpOnly, ..Options::default() };
+    let http = Options { protocols: ServedProtocols::HttpOnly, ..Options::default() };
     let (serving, _cores, address) = serve_here(http);
     assert!(blocking(move || get_once(address, "/hello")).await.ends_with("hello"));
     assert!(check_health(address).await.is_err());
@@ -205,7 +205,7 @@ async fn garbage_closes_the_connection_and_nothing_else() {
         assert!(!answer.contains("200 OK"), "{answer}");
     }
     assert!(blocking(move || get_once(address, "/hello")).await.ends_with("hello"));
-    until("the end of bad connections", || serving.open_connections() == 0).await;
+    until("the end of bad connections", || serving.open_connection_count() == 0).await;
     serving.stop(TEST_TIMEOUT).await;
 }
 
@@ -259,7 +259,7 @@ async fn who_has_closed_its_half_of_the_connection_is_answered() {
     gate.open.notify_one();
     let answer = answer.await.expect("join");
     assert!(answer.ends_with("finished"), "{answer}");
-    until("the end of the connection", || serving.open_connections() == 0).await;
+    until("the end of the connection", || serving.open_connection_count() == 0).await;
     serving.stop(TEST_TIMEOUT).await;
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 use axum::Router;
 use kvd_net::serve::{
-    self, Listener, ListenerTls, Options, Protocols, ServerHandle, Services, Workers, limits,
+    self, Listener, ListenerTls, Options, ServedProtocols, ServerHandle, Services, Workers, limits,
 };
 
 use crate::ports::{Listeners, Security};
@@ -48,9 +48,9 @@ impl BootstrapServer {
             serve::start_axum_server(listeners, &Services::single(router), options, workers, limit)
                 .context("cannot start the listeners for bootstrapping")
         };
-        let peer_options = make_options(security.for_peers()).for_peers();
+        let peer_options = make_options(security.for_peers()).with_peer_limits();
         let client_options = make_options(security.for_clients());
-        let metrics_options = make_options(security.for_metrics()).for_metrics();
+        let metrics_options = make_options(security.for_metrics()).with_metrics_limits();
         let mut client_listeners = cloned_listeners.client;
         client_listeners.extend(cloned_listeners.client_http);
         Ok(BootstrapServer {
@@ -77,5 +77,5 @@ impl BootstrapServer {
 }
 
 fn make_options(tls: ListenerTls) -> Options {
-    Options { protocols: Protocols::HttpOnly, tls: Some(tls), ..Options::default() }
+    Options { protocols: ServedProtocols::HttpOnly, tls: Some(tls), ..Options::default() }
 }

@@ -67,7 +67,7 @@ pub async fn fetch_identity(
     timeout: Duration,
 ) -> Result<PeerIdentity, String> {
     let request = Request::get(&peer.url, "/autopilot/identity");
-    exchange::json(dialer.dial_at(peer), request, timeout).await
+    exchange::json(dialer.dial_address(peer), request, timeout).await
 }
 
 /// Maps peer URLs to addresses by asking every discovered address for its identity.

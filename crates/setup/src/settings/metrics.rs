@@ -36,12 +36,12 @@ impl Settings {
 fn requires_tls(urls: &[Url], options: &tls::Options) -> bool {
     urls.iter()
         .map(Url::scheme)
-        .all(|scheme| scheme.is_unix() || scheme.is_tls() && !options.is_empty())
+        .all(|scheme| scheme.is_unix() || scheme.is_tls() && !options.lacks_cert_and_key())
 }
 
 /// Returns true if every TCP listener requires a certificate. A generated server certificate does not count,
 /// because the other side cannot verify it.
 fn requires_mtls(urls: &[Url], options: &tls::Options) -> bool {
-    let is_mutual = !options.is_empty() && options.wants_client_certificate();
+    let is_mutual = !options.lacks_cert_and_key() && options.requires_client_certificate();
     urls.iter().map(Url::scheme).all(|scheme| scheme.is_unix() || scheme.is_tls() && is_mutual)
 }

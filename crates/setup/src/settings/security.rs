@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use kvd_base::urls::Url;
-use kvd_net::tls::{Options, Protocol};
+use kvd_net::tls::{Options, ProtocolPolicy};
 use tracing::warn;
 
 use super::addresses::Addresses;
@@ -34,7 +34,7 @@ impl Security {
     ) -> Result<(Security, Vec<DeferredLog>)> {
         let mut deferred_logs = Vec::new();
         let names = value::list(flags.assignments.get("cipher-suites"));
-        let (protocol, unsupported_suites) = Protocol::parse(
+        let (protocol, unsupported_suites) = ProtocolPolicy::parse(
             flags.assignments.get("tls-min-version"),
             flags.assignments.get("tls-max-version"),
             &names,
@@ -73,7 +73,7 @@ impl Security {
         let options = &self.client;
         let urls = || addresses.listen_client.iter().chain(&addresses.listen_http);
         warn_of_unused_flags("client", "client-cert-auth", options, urls(), deferred_logs);
-        let has_certificate = !options.is_empty() || options.auto;
+        let has_certificate = !options.lacks_cert_and_key() || options.auto;
         if let Some(url) = urls().find(|url| url.scheme().is_tls())
             && !has_certificate
         {
@@ -92,8 +92,8 @@ impl Security {
         if has_tls_url {
             deferred_logs.extend(unverified_clients_warning("", options));
         }
-        if has_tls_url && !options.is_empty() {
-            options.check().map_err(|error| invalid_settings(error.to_string()))?;
+        if has_tls_url && !options.lacks_cert_and_key() {
+            options.validate().map_err(|error| invalid_settings(error.to_string()))?;
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Security {
         let urls = &addresses.listen_peer;
         warn_of_unused_flags("peer", "peer-client-cert-auth", options, urls.iter(), deferred_logs);
         if let Some(url) = urls.iter().find(|url| url.scheme().is_tls())
-            && options.is_empty()
+            && options.lacks_cert_and_key()
             && !options.auto
         {
             let address =
@@ -119,8 +119,8 @@ impl Security {
         if urls.iter().any(|url| url.scheme().is_tls()) {
             deferred_logs.extend(unverified_clients_warning("peer-", options));
         }
-        if !options.is_empty() {
-            options.check().map_err(|error| invalid_settings(error.to_string()))?;
+        if !options.lacks_cert_and_key() {
+            options.validate().map_err(|error| invalid_settings(error.to_string()))?;
         }
         Ok(())
     }
@@ -133,7 +133,7 @@ fn unverified_clients_warning(prefix: &'static str, options: &Options) -> Option
     if !options.client_cert_auth {
         return None;
     }
-    if options.auto && options.is_empty() {
+    if options.auto && options.lacks_cert_and_key() {
         return Some(DeferredLog::new(move || {
             warn!(
                 "--{prefix}client-cert-auth has no effect with --{prefix}auto-tls, so anyone can connect: \
@@ -161,7 +161,7 @@ fn warn_of_unused_flags<'a>(
     deferred_logs: &mut Vec<DeferredLog>,
 ) {
     for url in urls.filter(|url| !url.scheme().is_tls()) {
-        if !options.is_empty() {
+        if !options.lacks_cert_and_key() {
             let url = url.to_string();
             deferred_logs.push(DeferredLog::new(move || {
                 warn!(
@@ -184,14 +184,14 @@ fn warn_of_unused_flags<'a>(
             }));
         }
     }
-    if options.auto && !options.is_empty() {
+    if options.auto && !options.lacks_cert_and_key() {
         deferred_logs.push(DeferredLog::new(move || {
             warn!("ignoring {port} auto TLS since certs given");
         }));
     }
 }
 
-fn read_client_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
+fn read_client_options(flags: &FlagReader<'_>, protocol: &ProtocolPolicy) -> Options {
     Options {
         cert_file: flags.path("cert-file"),
         key_file: flags.path("key-file"),
@@ -209,7 +209,7 @@ fn read_client_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
     }
 }
 
-fn read_peer_options(flags: &FlagReader<'_>, protocol: &Protocol) -> Options {
+fn read_peer_options(flags: &FlagReader<'_>, protocol: &ProtocolPolicy) -> Options {
     Options {
         cert_file: flags.path("peer-cert-file"),
         key_file: flags.path("peer-key-file"),
