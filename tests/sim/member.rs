@@ -22,7 +22,7 @@ use kvd_server::serve::ClientPort;
 use kvd_server::{Server, features};
 use kvd_state::config::{AutoCompaction, Config, Join};
 use kvd_state::datadir::{damage, forced};
-use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use kvd_tests::member::copy_dir;
 use tower::util::MapRequest;
 
@@ -491,7 +491,7 @@ fn run(mut start: Start) -> Result<String> {
     ManuallyDrop::new(runtime).block_on(async move {
         damage::restore_files(&start.config)?;
         forced::resolve(&mut start.config)?;
-        let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
+        let metrics = Arc::new(Metrics::new(DetailLevel::Basic, "simulated"));
         if repair::is_needed(&start.config) {
             let port = start.net.listen(start.number, Arc::clone(&start.card));
             let serving = tokio::spawn(serve(port, repair::peer_routes(&start.config)?, None));

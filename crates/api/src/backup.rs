@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The state of the continuous backup, as one member knows it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct BackupReport {
     /// False if the member was started without `--backup-to`. The report then contains no other field.
     pub enabled: bool,
     /// The URL of the destination.

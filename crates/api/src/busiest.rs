@@ -8,18 +8,18 @@ pub struct BusiestReport {
     /// The length of the period that the counts cover.
     pub seconds: f64,
     /// The counts by key prefix. A prefix may be any bytes, so its name is in Base64.
-    pub prefixes: Vec<Counts>,
+    pub prefixes: Vec<NamedLoad>,
     /// The counts by user.
-    pub users: Vec<Counts>,
+    pub users: Vec<NamedLoad>,
     /// The counts by client address.
-    pub addresses: Vec<Counts>,
+    pub addresses: Vec<NamedLoad>,
 }
 
 /// The load that one prefix, user or address has caused. Older members omit `errors`, `timed` and
 /// `microseconds`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Counts {
+pub struct NamedLoad {
     /// The prefix, user or address.
     pub name: String,
     /// Number of reads.

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
-use kvd_api::backup::{FailedAction, FullBackup, LastUpload, Report, RevisionSpan, Verification};
+use kvd_api::backup::{FailedAction, FullBackup, LastUpload, BackupReport, RevisionSpan, Verification};
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
@@ -88,7 +88,7 @@ impl Backup {
         }
     }
 
-    /// Returns the JSON of `/v1/backup`: a [`Report`], or only its field `enabled` if there is no backup.
+    /// Returns the JSON of `/v1/backup`: a [`BackupReport`], or only `enabled` if there is no backup.
     ///
     /// Fails if the member records cannot be read.
     pub fn report(&self) -> BoxFuture<'_, Result<Value>> {
@@ -122,7 +122,7 @@ impl Backup {
         }))
     }
 
-    fn build_report(&self, settings: &Settings, failure: Option<FailedAction>) -> Report {
+    fn build_report(&self, settings: &Settings, failure: Option<FailedAction>) -> BackupReport {
         let state = self.state();
         let audit = self.status.current_audit(&state);
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
@@ -134,7 +134,7 @@ impl Backup {
         };
         let ranges = self.status.ranges(&state);
         let key_id = settings.repository.keys().current();
-        Report {
+        BackupReport {
             enabled: true,
             to: settings.to.to_string(),
             history: omit_empty(&state.history),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::busiest::{BusiestReport, Counts};
+use kvd_api::busiest::{BusiestReport, NamedLoad};
 use serde::Serialize;
 
 /// The work for a name in a second.
@@ -65,7 +65,7 @@ impl Load {
 
 fn rows(
     reports: &[BusiestReport],
-    part: impl Fn(&BusiestReport) -> &Vec<Counts>,
+    part: impl Fn(&BusiestReport) -> &Vec<NamedLoad>,
     text: impl Fn(&str) -> String,
 ) -> Vec<LoadRow> {
     let mut sums: BTreeMap<&str, (LoadRow, f64, f64)> = BTreeMap::new();

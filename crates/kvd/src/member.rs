@@ -32,7 +32,7 @@ use kvd_setup::flags::secrets;
 use kvd_state::apply::{self, STORAGE_VERSION};
 use kvd_state::auth::{Credentials, ROOT_USER, Rule};
 use kvd_state::rate_limits::{self, Cost, Sender};
-use kvd_telemetry::audit::{Pending, RequestSummary};
+use kvd_telemetry::audit::{PendingRecord, RequestSummary};
 
 /// The key that etcd's probes read. It need not exist.
 const PROBED_KEY: &[u8] = b"a";
@@ -278,15 +278,15 @@ impl Member for ServedMember {
     }
 
     fn is_audited(&self) -> bool {
-        self.member.audit.is_on()
+        self.member.audit.is_enabled()
     }
 
     fn audit(&self, call: HttpCall) {
         let member = &self.member;
-        let Some(mut line) = Pending::begin(&member.audit, call.route, &call.peer) else {
+        let Some(mut line) = PendingRecord::begin(&member.audit, call.route, &call.peer) else {
             return;
         };
-        line.backdate(call.began);
+        line.backdate_arrival(call.began);
         let credentials = Credentials::new(Credentials::token(&call.metadata), None);
         let caller = member.auth.identify(&credentials, member.raft.applied_index());
         line.set_user(if call.is_root {
@@ -295,7 +295,7 @@ impl Member for ServedMember {
             caller.ok().flatten().map(|caller| caller.user)
         });
         if let Some((op, key)) = call.op {
-            line.set_summary(RequestSummary::of_key(op, &key));
+            line.set_summary(RequestSummary::of_key_operation(op, &key));
         }
         if let Some((status, code)) = call.outcome {
             line.set_http_status(status.as_u16(), code);

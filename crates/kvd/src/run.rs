@@ -25,7 +25,7 @@ use kvd_setup::ports::{Listeners, Security};
 use kvd_setup::settings::{LogFormat, Settings};
 use kvd_setup::start;
 use kvd_state::datadir::{forced, lock};
-use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use kvd_telemetry::traces::Tracer;
 use tracing::{info, warn};
 
@@ -73,10 +73,10 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     let listeners = Listeners::bind(settings)?;
     let _directory_lock = lock::acquire(&settings.member.data_dir)?;
     let monitoring = &settings.monitoring;
-    let level = if monitoring.is_extensive { Level::Extensive } else { Level::Basic };
+    let level = if monitoring.is_extensive { DetailLevel::Extensive } else { DetailLevel::Basic };
     let metrics = Arc::new(Metrics::new(level, kvd_api::ETCD_VERSION));
-    metrics.slow_request.set_limit(monitoring.slow_request);
-    metrics.slow_apply.set_limit(monitoring.slow_apply);
+    metrics.slow_request.set_threshold(monitoring.slow_request);
+    metrics.slow_apply.set_threshold(monitoring.slow_apply);
     settings.export(&metrics);
     let security = Security::open(settings, &metrics)?;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);

@@ -22,7 +22,7 @@ use kvd_state::datadir::space::Space;
 use kvd_state::datadir::{copied, directories, forced, log_location, origin, recovered, spare};
 use kvd_state::leases::Leases;
 use kvd_state::rate_limits::RateLimits;
-use kvd_telemetry::audit::{self, Audit};
+use kvd_telemetry::audit::{self, AuditLog};
 use kvd_telemetry::metrics::Metrics;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -169,11 +169,11 @@ async fn assemble(
     }))
 }
 
-fn open_audit(settings: &audit::Settings, space: &Space) -> Result<Audit> {
+fn open_audit(settings: &audit::Settings, space: &Space) -> Result<AuditLog> {
     let audit::Settings::Metadata(path) = settings else {
-        return Ok(Audit::default());
+        return Ok(AuditLog::default());
     };
-    Audit::open(path, Box::new(space.room_for_logs()))
+    AuditLog::open(path, Box::new(space.room_for_logs()))
         .map_err(|source| Error::Io { path: path.clone(), source })
 }
 

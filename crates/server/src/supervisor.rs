@@ -156,12 +156,12 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use kvd_api::health::State;
-    use kvd_telemetry::metrics::Level;
+    use kvd_telemetry::metrics::DetailLevel;
 
     use super::*;
 
     fn supervisor() -> Arc<Supervisor> {
-        Supervisor::new("m0".to_owned(), Arc::new(Metrics::new(Level::Basic, "0")))
+        Supervisor::new("m0".to_owned(), Arc::new(Metrics::new(DetailLevel::Basic, "0")))
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use kvd_net::tls::{
     self, CertificateWatcher, PeerDialer, PeerFinder, Port, ReloadableTls, TlsHealthReporter,
 };
 use kvd_raft::Dialer;
-use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use tracing::info;
 
 use crate::auto::find::Finder;
@@ -179,7 +179,7 @@ impl Security {
     ///
     /// Fails like [`Security::open`].
     pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
-        let metrics = Arc::new(Metrics::new(Level::Basic, kvd_api::ETCD_VERSION));
+        let metrics = Arc::new(Metrics::new(DetailLevel::Basic, kvd_api::ETCD_VERSION));
         for (port, flags) in
             [(Port::Client, &settings.client_tls), (Port::Peer, &settings.peer_tls)]
         {

@@ -2,7 +2,7 @@
 //! passwords or tokens.
 //!
 //! ```text
-//!   serve/count: Pending (RPC, time, caller; keys, names and lease of the message)
+//!   serve/count: PendingRecord (RPC, time, caller; keys, names and lease of the message)
 //!        │ at the end of the call
 //!        ▼
 //!   one line ─► a buffer ─► the writer thread ─► the file
@@ -38,9 +38,9 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use entry::{Auditable, Op, RequestSummary};
+pub use entry::{Auditable, KeyOperation, RequestSummary};
 pub use needs::RequiredAccess;
-pub use pending::Pending;
+pub use pending::PendingRecord;
 
 use sink::Sink;
 
@@ -60,19 +60,19 @@ pub type DiskSpaceCheck = Box<dyn Fn(&File, u64) -> bool + Send>;
 
 /// The audit log of a member. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Audit {
+pub struct AuditLog {
     sink: Option<Arc<Sink>>,
 }
 
-impl Audit {
+impl AuditLog {
     /// Opens the audit log at `path` for appending. Lines are dropped while `has_room` returns false.
-    pub fn open(path: &Path, has_room: DiskSpaceCheck) -> std::io::Result<Audit> {
+    pub fn open(path: &Path, has_room: DiskSpaceCheck) -> std::io::Result<AuditLog> {
         let sink = Some(Arc::new(Sink::open(path, has_room)?));
-        Ok(Audit { sink })
+        Ok(AuditLog { sink })
     }
 
     /// Returns true if the audit log is enabled.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.sink.is_some()
     }
 

@@ -37,7 +37,7 @@ const TOP_ENTRIES_REPORTED: usize = 20;
 
 /// The load that one prefix, user or address has caused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct LoadCounts {
     /// Number of reads.
     pub reads: u64,
     /// Number of writes.
@@ -54,8 +54,8 @@ pub struct Load {
     pub microseconds: u64,
 }
 
-impl Load {
-    fn add(&mut self, other: Load) {
+impl LoadCounts {
+    fn add(&mut self, other: LoadCounts) {
         self.reads += other.reads;
         self.writes += other.writes;
         self.events += other.events;
@@ -71,16 +71,16 @@ impl Load {
 }
 
 #[derive(Clone, Debug, Default)]
-struct LoadByName(HashMap<Box<[u8]>, Load>);
+struct LoadByName(HashMap<Box<[u8]>, LoadCounts>);
 
 impl LoadByName {
-    fn add(&mut self, name: &[u8], load: Load) {
+    fn add(&mut self, name: &[u8], load: LoadCounts) {
         let name = &name[..name.len().min(NAME_BYTES_MAX)];
         if let Some(sum) = self.0.get_mut(name) {
             return sum.add(load);
         }
         if self.0.len() == WINDOW_ENTRIES_MAX {
-            let mut calls: Vec<u64> = self.0.values().map(Load::calls).collect();
+            let mut calls: Vec<u64> = self.0.values().map(LoadCounts::calls).collect();
             let (_, median, _) = calls.select_nth_unstable(WINDOW_ENTRIES_MAX / 2);
             let median = *median;
             self.0.retain(|_, load| load.calls() > median);
@@ -89,7 +89,7 @@ impl LoadByName {
     }
 
     /// Returns the prefixes, users or addresses with the most calls or the most bytes, busiest first.
-    fn busiest(self) -> Vec<(Vec<u8>, Load)> {
+    fn busiest(self) -> Vec<(Vec<u8>, LoadCounts)> {
         let mut all: Vec<_> = self.0.into_iter().collect();
         all.sort_by_key(|(_, load)| Reverse(load.bytes));
         let mut rest = all.split_off(all.len().min(TOP_ENTRIES_REPORTED));
@@ -153,32 +153,32 @@ impl RecentLoadWindows {
 
 /// The busiest key prefixes, users and addresses of the last few seconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct LoadReport {
     /// The length of the period that the counts cover.
     pub covered: Duration,
     /// The busiest key prefixes, each with its load.
-    pub prefixes: Vec<(Vec<u8>, Load)>,
+    pub prefixes: Vec<(Vec<u8>, LoadCounts)>,
     /// Users. Unauthenticated calls have an empty name.
-    pub users: Vec<(Vec<u8>, Load)>,
+    pub users: Vec<(Vec<u8>, LoadCounts)>,
     /// IP addresses of clients, as text. The address is empty on a Unix socket.
-    pub addresses: Vec<(Vec<u8>, Load)>,
+    pub addresses: Vec<(Vec<u8>, LoadCounts)>,
 }
 
 /// Tracks the load that each key prefix, user and client address causes, to report the busiest ones.
 #[derive(Debug, Default)]
-pub struct Busiest {
-    is_on: AtomicBool,
+pub struct LoadTracker {
+    is_counting: AtomicBool,
     windows: Mutex<Option<RecentLoadWindows>>,
 }
 
-impl Busiest {
+impl LoadTracker {
     /// Returns true while load is being counted. Otherwise, callers need not measure their requests.
-    pub fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Relaxed)
+    pub fn is_counting(&self) -> bool {
+        self.is_counting.load(Ordering::Relaxed)
     }
 
     /// Adds `load` to the key's prefix, and to the client's user and address.
-    pub fn add(&self, client: &Client, key: &[u8], load: Load) {
+    pub fn add(&self, client: &ClientIdentity, key: &[u8], load: LoadCounts) {
         let now = Instant::now();
         let mut windows = self.windows.lock();
         let Some(active) = &mut *windows else {
@@ -186,7 +186,7 @@ impl Busiest {
         };
         if now.duration_since(active.last_report) > STOP_COUNTING_AFTER {
             *windows = None;
-            self.is_on.store(false, Ordering::Relaxed);
+            self.is_counting.store(false, Ordering::Relaxed);
             return;
         }
         active.rotate(now);
@@ -203,7 +203,7 @@ impl Busiest {
 
     /// Returns the load of the last few seconds. Load is counted only while reports are being requested, so
     /// the first call starts the counting and returns an empty report.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> LoadReport {
         let now = Instant::now();
         let mut windows = self.windows.lock();
         let active = windows.get_or_insert_with(|| RecentLoadWindows {
@@ -213,7 +213,7 @@ impl Busiest {
         });
         active.last_report = now;
         active.rotate(now);
-        self.is_on.store(true, Ordering::Relaxed);
+        self.is_counting.store(true, Ordering::Relaxed);
         let last = active.last.clone();
         let current = active.current.clone();
         drop(windows);
@@ -222,7 +222,7 @@ impl Busiest {
             all.began = last.began;
             all.append(last);
         }
-        Report {
+        LoadReport {
             covered: now.duration_since(all.began),
             prefixes: all.prefixes.busiest(),
             users: all.users.busiest(),
@@ -232,7 +232,7 @@ impl Busiest {
 }
 
 /// Returns an address as text.
-fn format_address((octets, load): (Vec<u8>, Load)) -> (Vec<u8>, Load) {
+fn format_address((octets, load): (Vec<u8>, LoadCounts)) -> (Vec<u8>, LoadCounts) {
     let address = if let Ok(octets) = <[u8; 4]>::try_from(&octets[..]) {
         IpAddr::from(octets).to_string()
     } else if let Ok(octets) = <[u8; 16]>::try_from(&octets[..]) {
@@ -245,7 +245,7 @@ fn format_address((octets, load): (Vec<u8>, Load)) -> (Vec<u8>, Load) {
 
 /// A client, by its user and IP address.
 #[derive(Clone, Debug, Default)]
-pub struct Client {
+pub struct ClientIdentity {
     /// `None` if the client is not authenticated.
     pub user: Option<Arc<str>>,
     /// `None` on a Unix socket.
@@ -255,18 +255,18 @@ pub struct Client {
 /// A call in progress. Its load is added to the statistics of the busiest clients when it is answered.
 #[derive(Debug)]
 pub struct TrackedRequest {
-    busiest: Arc<Busiest>,
-    client: Client,
+    busiest: Arc<LoadTracker>,
+    client: ClientIdentity,
     key: Bytes,
-    load: Load,
+    load: LoadCounts,
     began: Instant,
 }
 
 impl TrackedRequest {
     /// Starts tracking a call for `key`, whose request has `bytes` bytes.
     pub fn new(
-        busiest: &Arc<Busiest>,
-        client: Client,
+        busiest: &Arc<LoadTracker>,
+        client: ClientIdentity,
         key: Bytes,
         writes: bool,
         bytes: usize,
@@ -275,11 +275,11 @@ impl TrackedRequest {
             busiest: Arc::clone(busiest),
             client,
             key,
-            load: Load {
+            load: LoadCounts {
                 reads: u64::from(!writes),
                 writes: u64::from(writes),
                 bytes: bytes as u64,
-                ..Load::default()
+                ..LoadCounts::default()
             },
             began: Instant::now(),
         }
@@ -293,7 +293,7 @@ impl TrackedRequest {
     }
 
     /// Counts the end of the call: an error if `has_failed`, and the call's duration if `is_timed`.
-    pub fn count_end(&mut self, has_failed: bool, is_timed: bool) {
+    pub fn count_completion(&mut self, has_failed: bool, is_timed: bool) {
         self.load.errors = u64::from(has_failed);
         if is_timed {
             self.load.timed = 1;
@@ -309,21 +309,21 @@ mod tests {
 
     #[test]
     fn counting_begins_with_a_report_and_finds_busy_names_among_many() {
-        let busiest = Busiest::default();
+        let busiest = LoadTracker::default();
         let client =
-            Client { user: Some("ann".into()), address: Some(IpAddr::from([10, 0, 0, 7])) };
-        let read = Load { reads: 1, bytes: 10, ..Load::default() };
+            ClientIdentity { user: Some("ann".into()), address: Some(IpAddr::from([10, 0, 0, 7])) };
+        let read = LoadCounts { reads: 1, bytes: 10, ..LoadCounts::default() };
         busiest.add(&client, b"a/b/c", read);
-        assert!(!busiest.is_on());
+        assert!(!busiest.is_counting());
         assert_eq!(busiest.report().prefixes, []);
-        assert!(busiest.is_on());
+        assert!(busiest.is_counting());
         for number in 0..3 * WINDOW_ENTRIES_MAX {
             busiest.add(&client, format!("{number}").as_bytes(), read);
             busiest.add(&client, b"/busy/one/key", read);
         }
         let report = busiest.report();
         let calls = 3 * WINDOW_ENTRIES_MAX as u64;
-        let busy = Load { reads: calls, bytes: 10 * calls, ..Load::default() };
+        let busy = LoadCounts { reads: calls, bytes: 10 * calls, ..LoadCounts::default() };
         assert_eq!(report.prefixes[0], (b"/busy/one/".to_vec(), busy));
         assert_eq!(report.users[0].1.reads, 2 * calls);
         assert_eq!(report.addresses[0].0, b"10.0.0.7");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// The names that differ between cgroup v1 and v2. `limits` names the files that hold memory limits. The
 /// other fields name lines of `memory.stat`.
-struct VersionFileNames {
+struct MemoryControllerNames {
     limits: &'static [&'static str],
     processes: &'static [&'static str],
     sockets: &'static [&'static str],
@@ -15,7 +15,7 @@ struct VersionFileNames {
     kernel: &'static [&'static str],
 }
 
-const V1_FILE_NAMES: VersionFileNames = VersionFileNames {
+const V1_MEMORY_NAMES: MemoryControllerNames = MemoryControllerNames {
     limits: &["memory.limit_in_bytes"],
     processes: &["total_rss"],
     // cgroup v1 does not count socket buffers towards the memory limit, and does not report unreclaimable
@@ -24,7 +24,7 @@ const V1_FILE_NAMES: VersionFileNames = VersionFileNames {
     files: &["total_shmem"],
     kernel: &[],
 };
-const V2_FILE_NAMES: VersionFileNames = VersionFileNames {
+const V2_MEMORY_NAMES: MemoryControllerNames = MemoryControllerNames {
     limits: &["memory.max", "memory.high"],
     processes: &["anon"],
     sockets: &["sock"],
@@ -38,7 +38,7 @@ const NO_LIMIT_THRESHOLD: u64 = 1 << 62;
 /// The memory that a cgroup is charged for and that the kernel cannot reclaim without swap, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// The cgroup's own limit.
+    /// The memory limit in bytes that is set on this cgroup, ignoring the limits of its ancestors.
     pub limit: u64,
     /// The heaps and stacks of all its processes.
     pub processes: u64,
@@ -62,7 +62,7 @@ impl MemoryUsage {
 pub struct Cgroups(Vec<Hierarchy>);
 
 struct Hierarchy {
-    names: &'static VersionFileNames,
+    names: &'static MemoryControllerNames,
     /// The process's own cgroup, followed by its ancestors.
     folders: Vec<PathBuf>,
 }
@@ -100,9 +100,9 @@ impl Hierarchy {
     fn parse(line: &str, root: &Path) -> Option<Hierarchy> {
         let mut fields = line.splitn(3, ':').skip(1);
         let (mount, names) = match fields.next()? {
-            "" => (root.to_owned(), &V2_FILE_NAMES),
+            "" => (root.to_owned(), &V2_MEMORY_NAMES),
             controllers if controllers.split(',').any(|controller| controller == "memory") => {
-                (root.join("memory"), &V1_FILE_NAMES)
+                (root.join("memory"), &V1_MEMORY_NAMES)
             }
             _ => return None,
         };

@@ -35,22 +35,22 @@ use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
 pub use conditions::RecentLatencies;
-pub use grpc::{Method, OpenCall};
+pub use grpc::{RpcCounters, OpenCall};
 pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, cached_anonymous_memory};
 pub use slow::SlowLog;
 pub use table::REFUSALS;
-pub use table::Table;
+pub use table::MetricTable;
 
 use process::ProcessMetrics;
 use table::to_gauge_value;
 
 /// Duration above which a unary request is slow. Source: etcd `embed/config.go`,
 /// `DefaultWarningUnaryRequestDuration`.
-pub const SLOW_REQUEST: Duration = Duration::from_millis(300);
+pub const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(300);
 /// Duration above which applying a command is slow. Source: etcd `embed/config.go`,
 /// `DefaultWarningApplyDuration`.
-pub const SLOW_APPLY: Duration = Duration::from_millis(100);
+pub const SLOW_APPLY_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Maximum number of client API versions that get separate counters. Further versions count as `unknown`,
 /// because clients choose the text freely and each series stays in memory until the process exits.
@@ -60,7 +60,7 @@ const API_VERSION_BYTES_MAX: usize = 32;
 
 /// The level of detail of the metrics (`--metrics`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Level {
+pub enum DetailLevel {
     /// Counts RPCs.
     #[default]
     Basic,
@@ -70,18 +70,18 @@ pub enum Level {
 
 /// The metrics of one member.
 pub struct Metrics {
-    table: Table,
+    table: MetricTable,
     registry: Registry,
-    rpcs: grpc::MethodsByPath,
+    rpcs: grpc::RpcCountersByPath,
     process: ProcessMetrics,
     peers: RwLock<HashMap<MemberId, Arc<PeerMetrics>>>,
     api_versions: RwLock<HashMap<String, ApiVersionCounters>>,
     local_id: OnceLock<String>,
-    history: Mutex<history::History>,
+    history: Mutex<history::SampleHistory>,
     /// The durations of reads.
     pub reads: ReadDurations,
     /// The counters of `/v2/stats`.
-    pub v2: v2::Counters,
+    pub v2: v2::Statistics,
     /// Warns of slow unary requests (`--warning-unary-request-duration`).
     pub slow_request: Arc<SlowLog>,
     /// Warns of commands that are slow to apply (`--warning-apply-duration`).
@@ -92,11 +92,11 @@ pub struct Metrics {
     pub history_full_at: AtomicI64,
 }
 
-/// Lets callers reach the counters, gauges and histograms of [`Table`] as fields of `Metrics`.
+/// Lets callers reach the counters, gauges and histograms of [`MetricTable`] as fields of `Metrics`.
 impl std::ops::Deref for Metrics {
-    type Target = Table;
+    type Target = MetricTable;
 
-    fn deref(&self) -> &Table {
+    fn deref(&self) -> &MetricTable {
         &self.table
     }
 }
@@ -132,9 +132,9 @@ impl ApiVersionCounters {
 
 impl Metrics {
     /// Creates and registers all metrics. `etcd_server_version` reports `version`.
-    pub fn new(level: Level, version: &str) -> Metrics {
+    pub fn new(level: DetailLevel, version: &str) -> Metrics {
         let registry = Registry::new();
-        let table = Table::register(&registry);
+        let table = MetricTable::register(&registry);
         table.server_version.with_label_values(&[version]).set(1);
         let build = env!("CARGO_PKG_VERSION");
         table.build_info.with_label_values(&[build]).set(1);
@@ -142,8 +142,8 @@ impl Metrics {
         let nonce = RandomState::new().hash_one(()) >> 11;
         table.process_nonce.set(nonce.cast_signed());
         table.debugging_mvcc_compact_revision.set(-1);
-        let slow_request = Arc::new(SlowLog::new(SLOW_REQUEST));
-        let extensive = level == Level::Extensive;
+        let slow_request = Arc::new(SlowLog::new(SLOW_REQUEST_THRESHOLD));
+        let extensive = level == DetailLevel::Extensive;
         let reads = ReadDurations {
             range: OutcomeHistograms::new(&table.range_duration, Vec::new()),
             range_request: OutcomeHistograms::new(&table.request_duration, vec!["Range"]),
@@ -164,9 +164,9 @@ impl Metrics {
             local_id: OnceLock::new(),
             history: Mutex::default(),
             reads,
-            v2: v2::Counters::default(),
+            v2: v2::Statistics::default(),
             slow_request,
-            slow_apply: SlowLog::new(SLOW_APPLY),
+            slow_apply: SlowLog::new(SLOW_APPLY_THRESHOLD),
             history_full_at: AtomicI64::new(0),
         }
     }
@@ -180,7 +180,7 @@ impl Metrics {
     }
 
     /// Returns the counters of the RPC at `path`: `/pkg.Service/Method`.
-    pub fn rpc_counters(&self, path: &str) -> Option<&Arc<Method>> {
+    pub fn rpc_counters(&self, path: &str) -> Option<&Arc<RpcCounters>> {
         self.rpcs.get(path)
     }
 
@@ -366,7 +366,7 @@ fn to_millis(took: Duration) -> f64 {
 }
 
 /// Counts a proposal as pending until it is dropped.
-pub struct PendingProposal<'a>(&'a Table);
+pub struct PendingProposal<'a>(&'a MetricTable);
 
 impl Drop for PendingProposal<'_> {
     fn drop(&mut self) {

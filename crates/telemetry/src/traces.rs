@@ -7,8 +7,8 @@
 //! ```
 //!
 //! If the client sends a `traceparent` header, its flag decides whether the call is sampled. Otherwise the
-//! configured sampling rate decides. [`span`] finds the call's span in a task-local variable, so functions
-//! need not pass it along. For an unsampled call, that lookup is the only cost.
+//! configured sampling rate decides. [`start_child_span`] finds the call's span in a task-local
+//! variable, so functions need not pass it along. For an unsampled call, that lookup is the only cost.
 //!
 //! While the collector restarts, finished spans wait in the queue. If it is full, further spans are
 //! dropped. Tracing never delays a request.
@@ -126,7 +126,7 @@ pub struct Span {
 }
 
 /// Begins a child span of the current task's call. Returns `None` if the call is not sampled.
-pub fn span(name: &'static str) -> Option<Span> {
+pub fn start_child_span(name: &'static str) -> Option<Span> {
     CURRENT.try_with(|(tracer, ids)| Span::begin(tracer, Some(*ids), name, Kind::Internal)).ok()
 }
 
@@ -216,12 +216,12 @@ mod tests {
     #[tokio::test]
     async fn spans_of_a_call_belong_to_it() {
         let (tracer, mut queue) = tracer(0);
-        assert!(span("outside").is_none());
+        assert!(start_child_span("outside").is_none());
         let parent =
             HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
         let mut call =
             tracer.start_call_span("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
-        call.in_scope(async { drop(span("inside")) }).await;
+        call.in_scope(async { drop(start_child_span("inside")) }).await;
         call.set_grpc_code(Code::Internal);
         drop(call);
         let inside = queue.recv().await.expect("a span");

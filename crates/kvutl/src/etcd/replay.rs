@@ -10,7 +10,7 @@ use kvd_raft::{Commands, Committed, Payload, StateMachine};
 use kvd_state::apply::{Alarms, Answers, Applier, ApplierParts, Following, Reply};
 use kvd_state::auth::{Auth, Settings};
 use kvd_state::leases::Leases;
-use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use prost::Message;
 
 use super::cluster::Cluster;
@@ -82,7 +82,7 @@ fn apply(
         rate_limits: Arc::default(),
         answers: Arc::new(Unanswered),
         on_applied: Arc::new(|_| {}),
-        metrics: Arc::new(Metrics::new(Level::Basic, env!("CARGO_PKG_VERSION"))),
+        metrics: Arc::new(Metrics::new(DetailLevel::Basic, env!("CARGO_PKG_VERSION"))),
     });
     for batch in entries.chunks(BATCH) {
         let mut committed = Vec::new();

@@ -25,8 +25,8 @@ use kvd_state::datadir::space::Space;
 use kvd_state::error::{Error, Result};
 use kvd_state::leases::Leases;
 use kvd_state::rate_limits::RateLimits;
-use kvd_telemetry::audit::Audit;
-use kvd_telemetry::busiest::Busiest;
+use kvd_telemetry::audit::AuditLog;
+use kvd_telemetry::busiest::LoadTracker;
 use kvd_telemetry::metrics::{Metrics, cached_anonymous_memory};
 use kvd_telemetry::traces;
 use prost::Message;
@@ -65,11 +65,11 @@ pub struct MemberContext {
     pub leases: Arc<Leases>,
     pub auth: Arc<Auth>,
     pub rate_limiter: Arc<RateLimiter>,
-    pub audit: Audit,
+    pub audit: AuditLog,
     /// Bounds the memory that large requests and responses use.
     pub budget: Arc<Budget>,
     /// Request counts by key prefix, user and address, for `kvctl top`.
-    pub busiest: Arc<Busiest>,
+    pub busiest: Arc<LoadTracker>,
     pub metrics: Arc<Metrics>,
     /// Free space on the disks of the store and the log.
     pub space: Space,
@@ -104,7 +104,7 @@ pub struct MemberParts {
     pub leases: Arc<Leases>,
     pub auth: Arc<Auth>,
     pub rate_limits: Arc<RateLimits>,
-    pub audit: Audit,
+    pub audit: AuditLog,
     pub metrics: Arc<Metrics>,
     pub space: Space,
     pub upstream: UpstreamLink,
@@ -354,7 +354,7 @@ impl MemberContext {
         request: command::Request,
         permit: Option<Permit>,
     ) -> Result<Reply> {
-        let _span = traces::span("raft.propose");
+        let _span = traces::start_child_span("raft.propose");
         // No timestamp during a migration's initial copy, because the copied revisions were written earlier.
         let time = if row.is_timed && self.upstream.has_complete_data() {
             (self.requests.clock).stamp(unix_seconds(), self.store.current_revision())
@@ -404,7 +404,7 @@ impl MemberContext {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
         }
-        let _span = traces::span("raft.read_index");
+        let _span = traces::start_child_span("raft.read_index");
         let local_read_index = self.node.own_read_index();
         if local_read_index.is_some_and(|index| self.raft.applied_index() >= index) {
             return Ok(());

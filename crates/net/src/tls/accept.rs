@@ -168,7 +168,7 @@ impl ReloadableTls {
         // because it was not registered. Verify it here.
         if self.generation() != generation
             && let Some(verifier) = &self.rustls_configs().client_verifier
-            && let Err(error) = verifier.verify_again(certificates, unix_seconds())
+            && let Err(error) = verifier.reverify_client_chain(certificates, unix_seconds())
         {
             return Err(reject(&certificate, kvd_tls::explain_accept(&error)));
         }

@@ -32,7 +32,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use super::failures::TlsFailure;
 use super::live::ReloadableTls;
 use super::registry::{CloseSignals, OpenConnection, Registration, RemoteEnd};
-use super::trust::{explain_certificate_error, verify_again};
+use super::trust::{explain_certificate_error, reverify_server_chain};
 
 /// Time limit for a handshake with another member.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -217,7 +217,7 @@ impl PeerDialer {
             // The TLS files may have been reloaded during the handshake, before this connection was
             // registered for verification. Verify it here.
             let dial_config = port_tls.rustls_configs().dial_config().map_err(io::Error::other)?;
-            verify_again(&dial_config.trust, certificates, &name, unix_seconds())
+            reverify_server_chain(&dial_config.trust, certificates, &name, unix_seconds())
                 .map_err(|error| io::Error::other(kvd_tls::explain(&error)))?;
         }
         Ok(Box::new(RevocableStream {

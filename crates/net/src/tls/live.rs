@@ -18,7 +18,7 @@ use super::files::{FileStamps, TlsFileContents};
 use super::material::RustlsConfigs;
 use super::options::Options;
 use super::registry::{ConnectionRegistry, OpenConnection, RemoteEnd};
-use super::trust::verify_again;
+use super::trust::reverify_server_chain;
 
 /// Time after which files are read even if their metadata did not change, because some file systems
 /// have coarse timestamps.
@@ -316,11 +316,11 @@ fn verify_open_connection(
 ) -> Result<(), rustls::Error> {
     match &open.end {
         RemoteEnd::Client => match &material.client_verifier {
-            Some(verifier) => verifier.verify_again(&open.chain, time),
+            Some(verifier) => verifier.reverify_client_chain(&open.chain, time),
             None => Ok(()),
         },
         RemoteEnd::Member(name, _) => match material.dial_config() {
-            Ok(dial_config) => verify_again(&dial_config.trust, &open.chain, name, time),
+            Ok(dial_config) => reverify_server_chain(&dial_config.trust, &open.chain, name, time),
             Err(why) => Err(rustls::Error::General(why)),
         },
     }

@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 
 use super::failures::TlsFailure;
 use super::live::ReloadableTls;
-use super::trust::{explain_certificate_error, verify_again};
+use super::trust::{explain_certificate_error, reverify_server_chain};
 
 impl ReloadableTls {
     /// Returns why a peer with the same settings would refuse this member's certificate when it connects to
@@ -23,7 +23,7 @@ impl ReloadableTls {
         let chain = material.server_chain.as_ref()?;
         let name = ServerName::try_from(host).ok()?;
         match material.dial_config() {
-            Ok(dial_config) => verify_again(&dial_config.trust, chain, &name, unix_seconds())
+            Ok(dial_config) => reverify_server_chain(&dial_config.trust, chain, &name, unix_seconds())
                 .err()
                 .as_ref()
                 .map(explain_certificate_error),
@@ -37,7 +37,7 @@ impl ReloadableTls {
         let material = self.rustls_configs();
         let verifier = material.client_verifier.as_ref()?;
         verifier
-            .verify_again(material.client_chain()?, unix_seconds())
+            .reverify_client_chain(material.client_chain()?, unix_seconds())
             .err()
             .as_ref()
             .map(explain_certificate_error)

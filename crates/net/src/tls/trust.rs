@@ -33,27 +33,27 @@ pub(super) struct CertificateRules {
 
 /// The reason why a certificate with a valid chain is refused. The messages match etcd's.
 #[derive(Debug)]
-enum Refusal {
+enum CertificateRefusal {
     Revoked(String),
     Names,
     Malformed(String),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CertificateRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Revoked(serial) => {
+            CertificateRefusal::Revoked(serial) => {
                 write!(f, "transport: certificate serial {serial} revoked")
             }
-            Refusal::Names => f.write_str("client certificate authentication failed"),
-            Refusal::Malformed(why) => write!(f, "x509: malformed certificate: {why}"),
+            CertificateRefusal::Names => f.write_str("client certificate authentication failed"),
+            CertificateRefusal::Malformed(why) => write!(f, "x509: malformed certificate: {why}"),
         }
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for CertificateRefusal {}
 
-fn refuse(refusal: Refusal) -> Error {
+fn to_tls_error(refusal: CertificateRefusal) -> Error {
     let other = OtherError(Arc::new(refusal));
     Error::InvalidCertificate(CertificateError::Other(other))
 }
@@ -62,7 +62,7 @@ fn refuse(refusal: Refusal) -> Error {
 /// explanation mentions the flags that list those names, unlike etcd's message.
 pub(super) fn explain_certificate_error(error: &Error) -> String {
     if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
-        && let Some(Refusal::Names) = cause.downcast_ref()
+        && let Some(CertificateRefusal::Names) = cause.downcast_ref()
     {
         return "the certificate has none of the names in --peer-cert-allowed-cn or \
                 --peer-cert-allowed-hostname"
@@ -72,7 +72,7 @@ pub(super) fn explain_certificate_error(error: &Error) -> String {
 }
 
 impl CertificateRules {
-    fn check(
+    fn check_chain(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -85,19 +85,19 @@ impl CertificateRules {
                 revoked = revoked.or_else(|| self.is_revoked(&other).then_some(other.serial));
             }
             if let Some(serial) = revoked {
-                return Err(refuse(Refusal::Revoked(hexadecimal(&serial))));
+                return Err(to_tls_error(CertificateRefusal::Revoked(to_hex(&serial))));
             }
         }
         let common_name = certificate.common_name.as_ref();
         if !self.allowed_cns.is_empty()
             && !common_name.is_some_and(|name| self.allowed_cns.contains(name))
         {
-            return Err(refuse(Refusal::Names));
+            return Err(to_tls_error(CertificateRefusal::Names));
         }
         if !self.allowed_hostnames.is_empty()
             && !self.allowed_hostnames.iter().any(|name| has_name(leaf, name))
         {
-            return Err(refuse(Refusal::Names));
+            return Err(to_tls_error(CertificateRefusal::Names));
         }
         Ok(())
     }
@@ -112,10 +112,10 @@ fn has_name(leaf: &CertificateDer<'_>, name: &str) -> bool {
 }
 
 fn read_certificate(der: &CertificateDer<'_>) -> Result<Certificate, Error> {
-    Certificate::read(der).map_err(|why| refuse(Refusal::Malformed(why)))
+    Certificate::read(der).map_err(|why| to_tls_error(CertificateRefusal::Malformed(why)))
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -144,24 +144,24 @@ impl ClientVerifier {
         self.roots.vouch_for_any_of(&other.roots)
     }
 
-    /// Returns true if a trusted CA has issued this server certificate, as of `time` in seconds since 1970.
-    pub(super) fn trusts_issuer_of(&self, chain: &[CertificateDer<'_>], time: i64) -> bool {
+    /// Returns true if a trusted CA has issued this server certificate, as of `unix_seconds`.
+    pub(super) fn trusts_issuer_of(&self, chain: &[CertificateDer<'_>], unix_seconds: i64) -> bool {
         chain.split_first().is_some_and(|(leaf, intermediates)| {
             self.roots
-                .verify(leaf, intermediates, Purpose::Server, to_unix_time(time), &self.algorithms)
+                .verify(leaf, intermediates, Purpose::Server, to_unix_time(unix_seconds), &self.algorithms)
                 .is_ok()
         })
     }
 
-    /// Checks the certificates of an open connection again, as of `time` in seconds since 1970.
-    pub(super) fn verify_again(
+    /// Checks the certificates of an open connection again, as of `unix_seconds`.
+    pub(super) fn reverify_client_chain(
         &self,
         certificates: &[CertificateDer<'_>],
-        time: i64,
+        unix_seconds: i64,
     ) -> Result<(), Error> {
         let (leaf, intermediates) =
             certificates.split_first().ok_or(Error::NoCertificatesPresented)?;
-        self.verify_client_cert(leaf, intermediates, to_unix_time(time))?;
+        self.verify_client_cert(leaf, intermediates, to_unix_time(unix_seconds))?;
         Ok(())
     }
 }
@@ -182,7 +182,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.roots.verify(leaf, intermediates, Purpose::Client, now, &self.algorithms)?;
-        self.rules.check(leaf, intermediates)?;
+        self.rules.check_chain(leaf, intermediates)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -219,19 +219,19 @@ pub(super) fn build_server_verifier(
     match roots {
         None => Ok(ServerTrust::anyone(provider)),
         Some(roots) => ServerTrust::new(roots, provider, move |leaf, intermediates| {
-            rules.check(leaf, intermediates)
+            rules.check_chain(leaf, intermediates)
         }),
     }
 }
 
-/// Checks the certificates of an open connection to a member again, as of `time` in seconds since 1970.
-pub(super) fn verify_again(
+/// Checks the certificates of an open connection to a member again, as of `unix_seconds`.
+pub(super) fn reverify_server_chain(
     trust: &ServerTrust,
     certificates: &[CertificateDer<'_>],
     name: &ServerName<'_>,
-    time: i64,
+    unix_seconds: i64,
 ) -> Result<(), Error> {
     let (leaf, intermediates) = certificates.split_first().ok_or(Error::NoCertificatesPresented)?;
-    trust.verify_server_cert(leaf, intermediates, name, &[], to_unix_time(time))?;
+    trust.verify_server_cert(leaf, intermediates, name, &[], to_unix_time(unix_seconds))?;
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvd_net::serve::{ListenerTls, Options, Workers, limits, start};
 use kvd_net::tls::{self, Port, ReloadableTls};
-use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use tokio::sync::Semaphore;
 
 use super::{
@@ -111,7 +111,7 @@ fn secure() -> (ListenerTls, tempfile::TempDir) {
     let folder = tempfile::tempdir().expect("tempdir");
     let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
     let options = tls::load_or_create_self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
-    let metrics = Arc::new(Metrics::new(Level::Basic, "0"));
+    let metrics = Arc::new(Metrics::new(DetailLevel::Basic, "0"));
     let secure = ListenerTls {
         port_tls: ReloadableTls::open(Port::Client, options, metrics).expect("opened"),
         check_client_san: false,

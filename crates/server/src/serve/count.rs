@@ -7,8 +7,8 @@ use futures_util::future::Either;
 use kvd_api::call::PeerInfo;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_state::auth::Caller;
-use kvd_telemetry::audit::{Auditable, Pending, RequestSummary};
-use kvd_telemetry::busiest::{Client, TrackedRequest};
+use kvd_telemetry::audit::{Auditable, PendingRecord, RequestSummary};
+use kvd_telemetry::busiest::{ClientIdentity, TrackedRequest};
 use kvd_telemetry::metrics::OpenCall;
 use kvd_telemetry::traces::Span;
 use prost::Message;
@@ -25,7 +25,7 @@ const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election
 pub(super) struct Count {
     open: OpenCall,
     /// The call's entry in the audit log, if that is enabled.
-    line: Option<Box<Pending>>,
+    line: Option<Box<PendingRecord>>,
     span: Option<Box<Span>>,
     tracked_request: Option<Box<TrackedRequest>>,
     /// Charges the response bytes to the client. `None` if no rate limit applies.
@@ -41,8 +41,8 @@ impl Count {
         let tracer = host.tracer.as_ref();
         let span = tracer.and_then(|it| it.start_call_span(rpc.path, head.traceparent.as_ref()));
         Count {
-            open: rpc.counters.begin(peer.address),
-            line: Pending::begin(&host.member.audit, rpc.path, peer),
+            open: rpc.counters.start_call(peer.address),
+            line: PendingRecord::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
             tracked_request: None,
             meter: None,
@@ -72,14 +72,14 @@ impl Count {
     fn note_summary(&mut self, call: &Call, describe: impl FnOnce() -> (RequestSummary, usize)) {
         let busiest = &call.member.busiest;
         // A request that is being retried was already recorded on its first attempt.
-        if self.tracked_request.is_some() || (self.line.is_none() && !busiest.is_on()) {
+        if self.tracked_request.is_some() || (self.line.is_none() && !busiest.is_counting()) {
             return;
         }
         let (summary, bytes) = describe();
         if let Some((key, writes)) = summary.first_key_and_is_write()
-            && busiest.is_on()
+            && busiest.is_counting()
         {
-            let client = Client {
+            let client = ClientIdentity {
                 user: call.caller.as_ref().and_then(Caller::name).cloned(),
                 address: call.peer.address.map(|address| address.ip()),
             };
@@ -130,7 +130,7 @@ impl Count {
         }
         self.open.count_handled(code);
         if let Some(mut tracked_request) = self.tracked_request.take() {
-            tracked_request.count_end(code != Code::Ok, self.is_timed);
+            tracked_request.count_completion(code != Code::Ok, self.is_timed);
         }
         if let Some(span) = &mut self.span {
             span.set_grpc_code(code);

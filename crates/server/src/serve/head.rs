@@ -10,7 +10,7 @@ use kvd_member::admission::ClientId;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::raft_view::RaftView;
 use kvd_state::auth::{Auth, Credentials, Rule};
-use kvd_telemetry::metrics::{Method, Metrics};
+use kvd_telemetry::metrics::{RpcCounters, Metrics};
 use kvd_telemetry::traces::Tracer;
 use prometheus::IntCounter;
 use tokio::time::Instant;
@@ -52,7 +52,7 @@ pub(super) struct Rpc {
     pub(super) rule: Rule,
     pub(super) on: On,
     pub(super) when: When,
-    pub(super) counters: Arc<Method>,
+    pub(super) counters: Arc<RpcCounters>,
 }
 
 /// The parsed request headers. Calls with identical headers can share one, so they are parsed only once.

@@ -17,7 +17,7 @@ use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
 use kvd_member::admission::reclaim::ClientResources;
 use kvd_member::replica::off_thread::transcode;
-use kvd_telemetry::audit::Pending;
+use kvd_telemetry::audit::PendingRecord;
 use kvd_telemetry::traces::Tracer;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -199,7 +199,7 @@ where
             let response = (handler.respond)(opening, Body::new(request.into_body()));
             return Box::pin(response.map(Ok));
         }
-        let mut line = Pending::begin(&self.0.host.member.audit, path.to_owned(), &peer);
+        let mut line = PendingRecord::begin(&self.0.host.member.audit, path.to_owned(), &peer);
         let response = self.0.others.clone().call(request);
         Box::pin(async move {
             let response = response.await?;

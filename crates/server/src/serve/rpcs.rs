@@ -161,11 +161,11 @@ mod tests {
     use prost_types::FileDescriptorSet;
 
     use super::*;
-    use kvd_telemetry::metrics::Level;
+    use kvd_telemetry::metrics::DetailLevel;
 
     #[test]
     fn every_rpc_has_a_row_and_every_row_an_rpc() {
-        let rows = Rpcs::new(&Metrics::new(Level::Basic, "3.7.1"));
+        let rows = Rpcs::new(&Metrics::new(DetailLevel::Basic, "3.7.1"));
         let mut rpcs = [BTreeSet::new(), BTreeSet::new()];
         for descriptors in [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS] {
             let files = FileDescriptorSet::decode(descriptors).expect("descriptors decode");

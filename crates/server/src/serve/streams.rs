@@ -17,7 +17,7 @@ use kvd_member::limits;
 use kvd_member::replica::off_thread::transcode;
 use kvd_state::auth::{Rule, TokenHold};
 use kvd_telemetry::audit::{Auditable, RequestSummary, RequiredAccess};
-use kvd_telemetry::metrics::Method;
+use kvd_telemetry::metrics::RpcCounters;
 use prost::Message;
 use tokio::time::sleep_until;
 use tonic::body::Body;
@@ -180,7 +180,7 @@ impl Opening {
     /// Decodes and counts a client's messages. Decoding copies the fields, so that a long-lived watcher's key
     /// does not keep the whole message allocated.
     fn decode<T: Message + Default + 'static>(&self, messages: Requests<Bytes>) -> Requests<T> {
-        let counters: Arc<Method> = Arc::clone(&self.head.rpc.counters);
+        let counters: Arc<RpcCounters> = Arc::clone(&self.head.rpc.counters);
         let client = ClientId::new(None, &self.peer);
         messages
             .and_then(move |message| {
@@ -276,7 +276,7 @@ fn log_refusals<M: 'static>(
 struct Counted<M> {
     replies: Replies<M>,
     count: Count,
-    counters: Arc<Method>,
+    counters: Arc<RpcCounters>,
     /// Keeps the token in use while the stream is open, even if the service has dropped its [`Call`].
     _token_hold: Option<Arc<TokenHold>>,
 }

@@ -18,7 +18,7 @@ use kvd_member::admission::reclaim::ClientResources;
 use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::{Caller, Credentials, Rule, TokenHold};
 use kvd_state::rate_limits::Sender;
-use kvd_telemetry::audit::{Pending, RequestSummary};
+use kvd_telemetry::audit::{PendingRecord, RequestSummary};
 use tonic::Status;
 
 use crate::error::Result;
@@ -137,8 +137,8 @@ impl Call {
     }
 
     /// Starts an audit log entry for one message of a stream. Returns `None` if there is no audit log.
-    pub(crate) fn audit(&self, summary: impl FnOnce() -> RequestSummary) -> Option<Box<Pending>> {
-        let mut line = Pending::begin(&self.member.audit, self.rpc, &self.peer)?;
+    pub(crate) fn audit(&self, summary: impl FnOnce() -> RequestSummary) -> Option<Box<PendingRecord>> {
+        let mut line = PendingRecord::begin(&self.member.audit, self.rpc, &self.peer)?;
         line.set_user(self.caller.as_ref().and_then(Caller::name).cloned());
         line.set_summary(summary());
         Some(line)

@@ -65,7 +65,7 @@ async fn read_range(call: Call, request: RangeRequest) -> Result<Payload<RangeRe
 }
 
 async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Payload<RangeResponse>> {
-    let _span = traces::span("storage.range");
+    let _span = traces::start_child_span("storage.range");
     let member = &call.member;
     hide_v2(&member.config, &mut request);
     member.metrics.mvcc_range.inc();

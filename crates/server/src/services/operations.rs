@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::busiest::{BusiestReport, Counts};
+use kvd_api::busiest::{BusiestReport, NamedLoad};
 use kvd_api::health::ConditionsReport;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
@@ -15,8 +15,8 @@ use kvd_member::admission::budget::Purpose;
 use kvd_member::cluster::protocol;
 use kvd_member::replica::off_thread::transcode;
 use kvd_mvcc::Table;
-use kvd_telemetry::busiest::Busiest;
-use kvd_telemetry::busiest::Load;
+use kvd_telemetry::busiest::LoadTracker;
+use kvd_telemetry::busiest::LoadCounts;
 use kvd_viewer::Viewer;
 use serde_json::{Value, json};
 
@@ -53,7 +53,7 @@ pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
 
 /// Reports the busiest prefixes, users and addresses. Prefixes are Base64, because they may contain any
 /// bytes.
-pub(crate) fn busiest_names(busiest: &Busiest) -> Report {
+pub(crate) fn busiest_names(busiest: &LoadTracker) -> Report {
     let busiest = busiest.report();
     report(&json!(BusiestReport {
         seconds: busiest.covered.as_secs_f64(),
@@ -144,10 +144,10 @@ fn report(body: &Value) -> Report {
     Report { text: format!("{body}\n") }
 }
 
-fn loads(loads: &[(Vec<u8>, Load)], text: fn(&[u8]) -> String) -> Vec<Counts> {
+fn loads(loads: &[(Vec<u8>, LoadCounts)], text: fn(&[u8]) -> String) -> Vec<NamedLoad> {
     loads
         .iter()
-        .map(|(name, load)| Counts {
+        .map(|(name, load)| NamedLoad {
             name: text(name),
             reads: load.reads,
             writes: load.writes,

@@ -380,7 +380,7 @@ impl Session {
                 continue;
             };
             if let Some(mut line) =
-                self.call.audit(|| RequestSummary::of_key("watch", &watcher.key))
+                self.call.audit(|| RequestSummary::of_key_operation("watch", &watcher.key))
             {
                 line.set_user(watcher.held.user());
                 line.set_grpc_code(refusal.code());

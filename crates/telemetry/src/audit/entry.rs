@@ -45,7 +45,7 @@ fn truncate_key(key: &Bytes) -> Bytes {
 
 /// One operation on a key or a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Op {
+pub struct KeyOperation {
     pub(super) op: &'static str,
     pub(super) key: Bytes,
     pub(super) range_end: Bytes,
@@ -54,7 +54,7 @@ pub struct Op {
 /// The keys, user and role names, and lease that a request refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestSummary {
-    pub(super) ops: Vec<Op>,
+    pub(super) ops: Vec<KeyOperation>,
     pub(super) omitted_ops: usize,
     pub(super) names: Vec<String>,
     pub(super) lease: i64,
@@ -68,7 +68,7 @@ pub struct RequestSummary {
 
 impl RequestSummary {
     /// Describes one operation on one key.
-    pub fn of_key(op: &'static str, key: &Bytes) -> RequestSummary {
+    pub fn of_key_operation(op: &'static str, key: &Bytes) -> RequestSummary {
         RequestSummary::default().with_op(op, key, &Bytes::new())
     }
 
@@ -93,19 +93,19 @@ impl RequestSummary {
             let key = truncate_key(key);
             let range_end = truncate_key(range_end);
             self.key_bytes += key.len() + range_end.len();
-            self.ops.push(Op { op, key, range_end });
+            self.ops.push(KeyOperation { op, key, range_end });
         } else {
             self.omitted_ops += 1;
         }
         self
     }
 
-    fn of_prefix(prefix: &Bytes, from: &Bytes) -> RequestSummary {
-        let (key, range_end) = prefix_range(prefix, from);
+    fn of_prefix_listing(prefix: &Bytes, start_key: &Bytes) -> RequestSummary {
+        let (key, range_end) = prefix_range(prefix, start_key);
         RequestSummary::default().with_op("range", &key, &range_end)
     }
 
-    fn of_names<const N: usize>(names: [&str; N]) -> RequestSummary {
+    fn of_users_and_roles<const N: usize>(names: [&str; N]) -> RequestSummary {
         RequestSummary {
             names: names.map(|name| truncate(name, LOGGED_NAME_BYTES_MAX).to_owned()).into(),
             is_truncated: names.iter().any(|name| name.len() > LOGGED_NAME_BYTES_MAX),
@@ -220,31 +220,32 @@ describe! {
         needs::for_lock_or_election(Type::Read, &r.name, 0);
     ResignRequest(r) => RequestSummary::default().with_leader_key("resign", r.leader.as_ref()),
         needs::for_leader_key(r.leader.as_ref());
-    CountFoldersRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from),
+    CountFoldersRequest(r) => RequestSummary::of_prefix_listing(&r.prefix, &r.from),
         needs::for_listing(&r.prefix, &r.from);
-    ListLevelRequest(r) => RequestSummary::of_prefix(&r.prefix, &r.from),
+    ListLevelRequest(r) => RequestSummary::of_prefix_listing(&r.prefix, &r.from),
         needs::for_listing(&r.prefix, &r.from);
-    Quota(r) => RequestSummary::of_key("quota", &r.prefix);
-    Prefix(r) => RequestSummary::of_key("quota", &r.prefix);
-    RateLimit(r) => RequestSummary::of_names([if r.user.is_empty() { &r.address } else { &r.user }]);
-    AuthenticateRequest(r) => RequestSummary::of_names([&r.name]);
-    AuthUserAddRequest(r) => RequestSummary::of_names([&r.name]);
-    AuthUserGetRequest(r) => RequestSummary::of_names([&r.name]);
-    AuthUserDeleteRequest(r) => RequestSummary::of_names([&r.name]);
-    AuthUserChangePasswordRequest(r) => RequestSummary::of_names([&r.name]);
-    AuthUserGrantRoleRequest(r) => RequestSummary::of_names([&r.user, &r.role]);
-    AuthUserRevokeRoleRequest(r) => RequestSummary::of_names([&r.name, &r.role]);
-    AuthRoleAddRequest(r) => RequestSummary::of_names([&r.name]);
-    AuthRoleGetRequest(r) => RequestSummary::of_names([&r.role]);
-    AuthRoleDeleteRequest(r) => RequestSummary::of_names([&r.role]);
+    Quota(r) => RequestSummary::of_key_operation("quota", &r.prefix);
+    Prefix(r) => RequestSummary::of_key_operation("quota", &r.prefix);
+    RateLimit(r) =>
+        RequestSummary::of_users_and_roles([if r.user.is_empty() { &r.address } else { &r.user }]);
+    AuthenticateRequest(r) => RequestSummary::of_users_and_roles([&r.name]);
+    AuthUserAddRequest(r) => RequestSummary::of_users_and_roles([&r.name]);
+    AuthUserGetRequest(r) => RequestSummary::of_users_and_roles([&r.name]);
+    AuthUserDeleteRequest(r) => RequestSummary::of_users_and_roles([&r.name]);
+    AuthUserChangePasswordRequest(r) => RequestSummary::of_users_and_roles([&r.name]);
+    AuthUserGrantRoleRequest(r) => RequestSummary::of_users_and_roles([&r.user, &r.role]);
+    AuthUserRevokeRoleRequest(r) => RequestSummary::of_users_and_roles([&r.name, &r.role]);
+    AuthRoleAddRequest(r) => RequestSummary::of_users_and_roles([&r.name]);
+    AuthRoleGetRequest(r) => RequestSummary::of_users_and_roles([&r.role]);
+    AuthRoleDeleteRequest(r) => RequestSummary::of_users_and_roles([&r.role]);
     AuthRoleGrantPermissionRequest(r) => {
-        let summary = RequestSummary::of_names([&r.name]);
+        let summary = RequestSummary::of_users_and_roles([&r.name]);
         match &r.perm {
             Some(perm) => summary.with_op("permit", &perm.key, &perm.range_end),
             None => summary,
         }
     };
     AuthRoleRevokePermissionRequest(r) => {
-        RequestSummary::of_names([&r.role]).with_op("forbid", &r.key, &r.range_end)
+        RequestSummary::of_users_and_roles([&r.role]).with_op("forbid", &r.key, &r.range_end)
     };
 }

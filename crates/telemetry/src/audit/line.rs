@@ -7,11 +7,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
-use super::entry::Op;
+use super::entry::KeyOperation;
 
 /// The fields of a line. Absent and empty ones are left out.
 #[derive(Serialize)]
-pub(super) struct Line<'a> {
+pub(super) struct AuditLine<'a> {
     pub(super) ts: String,
     pub(super) rpc: &'a str,
     #[serde(skip_serializing_if = "is_absent")]
@@ -23,7 +23,7 @@ pub(super) struct Line<'a> {
     #[serde(skip_serializing_if = "is_absent")]
     pub(super) gateway: bool,
     #[serde(skip_serializing_if = "is_absent")]
-    pub(super) ops: &'a [Op],
+    pub(super) ops: &'a [KeyOperation],
     #[serde(skip_serializing_if = "is_absent")]
     pub(super) more_ops: usize,
     #[serde(skip_serializing_if = "is_absent")]
@@ -43,7 +43,7 @@ fn is_absent<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-impl Line<'_> {
+impl AuditLine<'_> {
     /// Returns the line as JSON, with a newline.
     pub(super) fn encode(&self) -> String {
         let json = serde_json::to_string(self).expect("texts and numbers are JSON");
@@ -51,7 +51,7 @@ impl Line<'_> {
     }
 }
 
-impl Serialize for Op {
+impl Serialize for KeyOperation {
     /// Writes a key as text, or as Base64 in the field `key64` if it is not UTF-8.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn keys_are_text_or_base64() {
         let json = |key: &'static [u8], range_end: &'static [u8]| {
-            let op = Op { op: "range", key: key.into(), range_end: range_end.into() };
+            let op = KeyOperation { op: "range", key: key.into(), range_end: range_end.into() };
             serde_json::to_string(&op).expect("JSON")
         };
         assert_eq!(json(b"a\n", b""), r#"{"op":"range","key":"a\n"}"#);

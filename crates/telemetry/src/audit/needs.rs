@@ -29,8 +29,8 @@ pub(super) fn for_read(key: &Bytes, end: &Bytes) -> Vec<RequiredAccess> {
     vec![range_access(Type::Read, key, end)]
 }
 
-pub(super) fn for_listing(prefix: &Bytes, from: &Bytes) -> Vec<RequiredAccess> {
-    let (key, end) = prefix_range(prefix, from);
+pub(super) fn for_listing(prefix: &Bytes, start_key: &Bytes) -> Vec<RequiredAccess> {
+    let (key, end) = prefix_range(prefix, start_key);
     for_read(&key, &end)
 }
 

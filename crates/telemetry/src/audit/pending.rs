@@ -7,13 +7,13 @@ use std::time::{Instant, SystemTime};
 use kvd_api::call::PeerInfo;
 use tonic::Code;
 
-use super::Audit;
+use super::AuditLog;
 use super::entry::{LOGGED_NAME_BYTES_MAX, RequestSummary, truncate};
-use super::line::Line;
+use super::line::AuditLine;
 
 /// A request in progress. Dropping it writes its audit log line, so cancelled requests are logged too.
-pub struct Pending {
-    audit: Audit,
+pub struct PendingRecord {
+    audit: AuditLog,
     rpc: Cow<'static, str>,
     peer: PeerInfo,
     arrived_at: SystemTime,
@@ -28,15 +28,15 @@ pub struct Pending {
     is_logged: bool,
 }
 
-impl Pending {
+impl PendingRecord {
     /// Starts the record of a call to `rpc`. Returns `None` if the audit log is disabled.
     pub fn begin(
-        audit: &Audit,
+        audit: &AuditLog,
         rpc: impl Into<Cow<'static, str>>,
         peer: &PeerInfo,
-    ) -> Option<Box<Pending>> {
-        audit.is_on().then(|| {
-            Box::new(Pending {
+    ) -> Option<Box<PendingRecord>> {
+        audit.is_enabled().then(|| {
+            Box::new(PendingRecord {
                 audit: audit.clone(),
                 rpc: rpc.into(),
                 peer: peer.clone(),
@@ -52,7 +52,7 @@ impl Pending {
     }
 
     /// Moves the request's recorded arrival time back to `began`, so that the logged duration starts there.
-    pub fn backdate(&mut self, began: Instant) {
+    pub fn backdate_arrival(&mut self, began: Instant) {
         self.arrived_at -= self.began.saturating_duration_since(began);
         self.began = began;
     }
@@ -92,7 +92,7 @@ impl Pending {
         let rpc = self.rpc.trim_start_matches('/');
         let names = [Some(rpc), self.user.as_deref(), self.peer.common_name.as_deref()];
         let [rpc, user, cn] = names.map(|name| Some(truncate(name?, LOGGED_NAME_BYTES_MAX)));
-        let line = Line {
+        let line = AuditLine {
             ts: humantime::format_rfc3339_micros(self.arrived_at).to_string(),
             rpc: rpc.unwrap_or_default(),
             user,
@@ -112,7 +112,7 @@ impl Pending {
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingRecord {
     fn drop(&mut self) {
         if !self.is_logged {
             self.write();

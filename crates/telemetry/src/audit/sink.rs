@@ -23,18 +23,18 @@ const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Accepts lines and passes them to the writer.
 pub(super) struct Sink {
-    buffer: Arc<Buffer>,
+    buffer: Arc<LineQueue>,
     writer: Option<JoinHandle<()>>,
 }
 
 /// The queue between the requests and the writer thread.
-struct Buffer {
-    lines: Mutex<Lines>,
+struct LineQueue {
+    lines: Mutex<QueuedLines>,
     wake: Condvar,
 }
 
 #[derive(Default)]
-struct Lines {
+struct QueuedLines {
     waiting: Vec<u8>,
     /// Number of audit log lines that were dropped because the buffer was full.
     lost: u64,
@@ -45,7 +45,7 @@ impl Sink {
     /// Opens the file and starts the writer. New lines are appended.
     pub(super) fn open(path: &Path, has_room: DiskSpaceCheck) -> std::io::Result<Sink> {
         let file = open(path)?;
-        let buffer = Arc::new(Buffer { lines: Mutex::default(), wake: Condvar::new() });
+        let buffer = Arc::new(LineQueue { lines: Mutex::default(), wake: Condvar::new() });
         let writer = Writer {
             path: path.to_owned(),
             file,
@@ -104,7 +104,7 @@ struct Writer {
     /// Number of audit log lines that were lost since the writer last noted a loss in the audit log.
     lost: u64,
     loss_reported_at: Option<Instant>,
-    buffer: Arc<Buffer>,
+    buffer: Arc<LineQueue>,
 }
 
 impl Writer {

@@ -42,10 +42,10 @@ const STATUS_CODE_NAMES: [&str; 17] = [
 ];
 
 /// The counters of every RPC, by path: `/pkg.Service/Method`.
-pub(super) type MethodsByPath = HashMap<String, Arc<Method>>;
+pub(super) type RpcCountersByPath = HashMap<String, Arc<RpcCounters>>;
 
 /// The counters of one RPC.
-pub struct Method {
+pub struct RpcCounters {
     path: String,
     is_stream: bool,
     started: IntCounter,
@@ -59,7 +59,7 @@ pub struct Method {
     slow: Arc<SlowLog>,
 }
 
-impl Method {
+impl RpcCounters {
     /// Returns true if the RPC streams in either direction.
     pub fn is_stream(&self) -> bool {
         self.is_stream
@@ -76,7 +76,7 @@ impl Method {
     }
 
     /// Counts the start of a call from `remote`. `None` stands for a Unix socket.
-    pub fn begin(self: &Arc<Self>, remote: Option<SocketAddr>) -> OpenCall {
+    pub fn start_call(self: &Arc<Self>, remote: Option<SocketAddr>) -> OpenCall {
         self.started.inc();
         OpenCall { method: Arc::clone(self), start: Instant::now(), remote, is_handled: false }
     }
@@ -96,7 +96,7 @@ impl Method {
 
 /// A call in progress. It is counted as handled exactly once, as Canceled if it is dropped early.
 pub struct OpenCall {
-    method: Arc<Method>,
+    method: Arc<RpcCounters>,
     start: Instant,
     remote: Option<SocketAddr>,
     is_handled: bool,
@@ -104,7 +104,7 @@ pub struct OpenCall {
 
 impl OpenCall {
     /// The counters of the RPC.
-    pub fn method(&self) -> &Arc<Method> {
+    pub fn method(&self) -> &Arc<RpcCounters> {
         &self.method
     }
 
@@ -201,7 +201,7 @@ impl MetricFamilies {
         method: &str,
         is_client_stream: bool,
         is_server_stream: bool,
-    ) -> Method {
+    ) -> RpcCounters {
         let kind = match (is_client_stream, is_server_stream) {
             (false, false) => "unary",
             (true, false) => "client_stream",
@@ -209,7 +209,7 @@ impl MetricFamilies {
             (true, true) => "bidi_stream",
         };
         let labels = [kind, service, method];
-        Method {
+        RpcCounters {
             path: format!("/{service}/{method}"),
             is_stream: is_client_stream || is_server_stream,
             started: self.started.with_label_values(&labels),
@@ -232,7 +232,7 @@ pub(super) fn register_methods(
     registry: &Registry,
     extensive: bool,
     slow: Arc<SlowLog>,
-) -> MethodsByPath {
+) -> RpcCountersByPath {
     let families = MetricFamilies::register(registry, extensive, slow);
     let counters = public_methods().into_iter().map(|(service, method)| {
         let is_client_stream = method.client_streaming;

@@ -36,16 +36,16 @@ struct MetricsReading {
 
 /// One point of the charts: a rate, percentile or gauge value per metric, in the order of
 /// [`MetricsReading::measures`]. NaN marks a histogram without new observations.
-struct Sample {
+struct ChartSample {
     taken_at: Instant,
     values: Vec<f32>,
 }
 
 /// The samples of the last hour, oldest first.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct SampleHistory {
     last_reading: Option<MetricsReading>,
-    samples: VecDeque<Sample>,
+    samples: VecDeque<ChartSample>,
 }
 
 impl Metrics {
@@ -71,7 +71,7 @@ impl Metrics {
         let ages = samples().map(|it| reading.taken_at.duration_since(it.taken_at).as_secs());
         let mut series = Map::from_iter([("age".to_owned(), ages.collect())]);
         for (index, (name, _)) in reading.measures.iter().enumerate() {
-            let values = samples().map(|it| round_to_json(it.values[index].into()));
+            let values = samples().map(|it| to_rounded_json(it.values[index].into()));
             series.insert((*name).to_owned(), values.collect());
         }
         series.into()
@@ -106,7 +106,7 @@ impl Metrics {
 }
 
 /// Rounds to five decimal places. NaN becomes `null`.
-fn round_to_json(value: f64) -> Value {
+fn to_rounded_json(value: f64) -> Value {
     json!((value * 1e5).round() / 1e5)
 }
 
@@ -114,10 +114,10 @@ fn read_gauge(gauge: &prometheus::IntGauge) -> MetricValue {
     MetricValue::Gauge(gauge.get() as f64)
 }
 
-impl History {
+impl SampleHistory {
     /// Computes the rates and percentiles between the previous reading of the metrics and `reading`. Returns
     /// `None` if there is no previous reading, or if it is too recent.
-    fn sample_since_last_reading(&self, reading: &MetricsReading) -> Option<Sample> {
+    fn sample_since_last_reading(&self, reading: &MetricsReading) -> Option<ChartSample> {
         let before = self.last_reading.as_ref()?;
         let span = reading.taken_at.duration_since(before.taken_at);
         let values =
@@ -133,7 +133,7 @@ impl History {
                     _ => f64::NAN,
                 }
             });
-        (span >= RATE_INTERVAL_MIN).then(|| Sample {
+        (span >= RATE_INTERVAL_MIN).then(|| ChartSample {
             taken_at: reading.taken_at,
             values: values.map(|value| value as f32).collect(),
         })
@@ -163,7 +163,7 @@ fn p99_between(old: &[(f64, f64)], new: &[(f64, f64)]) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Level;
+    use super::super::DetailLevel;
     use super::*;
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn the_history_keeps_an_hour_of_rates() {
-        let metrics = Metrics::new(Level::Basic, "");
+        let metrics = Metrics::new(DetailLevel::Basic, "");
         for _ in 0..SAMPLES_MAX + 5 {
             if let Some(reading) = &mut metrics.history.lock().last_reading {
                 reading.taken_at -= SAMPLE_INTERVAL;

@@ -13,27 +13,27 @@ use kvd_base::log_limit::LogLimit;
 /// Logs a rate-limited warning when an operation takes longer than a threshold.
 #[derive(Debug)]
 pub struct SlowLog {
-    limit_nanos: AtomicU64,
+    threshold_nanos: AtomicU64,
     log_limit: LogLimit,
 }
 
 impl SlowLog {
-    pub(super) fn new(limit: Duration) -> SlowLog {
-        SlowLog { limit_nanos: AtomicU64::new(nanos(limit)), log_limit: LogLimit::ten_a_second() }
+    pub(super) fn new(threshold: Duration) -> SlowLog {
+        SlowLog { threshold_nanos: AtomicU64::new(saturating_nanos(threshold)), log_limit: LogLimit::ten_a_second() }
     }
 
     /// Sets the threshold above which a duration is slow.
-    pub fn set_limit(&self, limit: Duration) {
-        self.limit_nanos.store(nanos(limit), Ordering::Relaxed);
+    pub fn set_threshold(&self, threshold: Duration) {
+        self.threshold_nanos.store(saturating_nanos(threshold), Ordering::Relaxed);
     }
 
-    fn limit(&self) -> Duration {
-        Duration::from_nanos(self.limit_nanos.load(Ordering::Relaxed))
+    fn threshold(&self) -> Duration {
+        Duration::from_nanos(self.threshold_nanos.load(Ordering::Relaxed))
     }
 
-    /// Returns true if `took` is above the limit.
+    /// Returns true if `took` is above the threshold.
     pub fn is_slow(&self, took: Duration) -> bool {
-        took > self.limit()
+        took > self.threshold()
     }
 
     /// Warns if a unary request was slow. The log line omits the request's content. Source: etcd
@@ -65,7 +65,7 @@ impl SlowLog {
         if let Some(suppressed) = self.log_limit.admit("slow", Instant::now()) {
             tracing::warn!(
                 ?took,
-                "expected-duration" = ?self.limit(),
+                "expected-duration" = ?self.threshold(),
                 request = name,
                 "log index" = log_index.0,
                 "left out" = suppressed,
@@ -75,7 +75,7 @@ impl SlowLog {
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
+fn saturating_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -88,7 +88,7 @@ mod tests {
         let slow = SlowLog::new(Duration::from_millis(5));
         assert!(!slow.is_slow(Duration::from_millis(5)));
         assert!(slow.is_slow(Duration::from_millis(6)));
-        slow.set_limit(Duration::from_secs(1));
+        slow.set_threshold(Duration::from_secs(1));
         assert!(!slow.is_slow(Duration::from_millis(6)));
     }
 }

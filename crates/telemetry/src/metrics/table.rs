@@ -100,7 +100,7 @@ macro_rules! metrics {
     ($($(#[doc = $help:literal])+ $field:ident: $type:ident = $name:literal
         $([$($label:literal),*])? $(, $buckets:expr)?;)*) => {
         /// The counters, gauges and histograms that callers update directly.
-        pub struct Table {
+        pub struct MetricTable {
             $(
                 $(#[doc = $help])+
                 #[doc = concat!("\n\nMetric `", $name, "`.")]
@@ -108,11 +108,11 @@ macro_rules! metrics {
             )*
         }
 
-        impl Table {
+        impl MetricTable {
             /// Makes and registers all metrics.
-            pub(super) fn register(registry: &Registry) -> Table {
+            pub(super) fn register(registry: &Registry) -> MetricTable {
                 register(registry, Ok(REFUSALS.clone()));
-                Table {
+                MetricTable {
                     $($field: register(registry, $type::from_definition(&MetricDefinition {
                         name: $name,
                         help: concat!($($help),+),

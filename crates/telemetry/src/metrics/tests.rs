@@ -43,7 +43,7 @@ fn value(text: &str, series: &str) -> f64 {
 
 #[test]
 fn everything_that_the_mixin_reads_is_there() {
-    let metrics = Metrics::new(Level::Extensive, "3.7.1");
+    let metrics = Metrics::new(DetailLevel::Extensive, "3.7.1");
     metrics.peer_sent(MemberId(0xab), 10);
     metrics.peer_received(MemberId(0xab), 20);
     metrics.peer_round_trip(MemberId(0xab), Duration::from_millis(1));
@@ -66,7 +66,7 @@ fn everything_that_the_mixin_reads_is_there() {
 
 #[test]
 fn types_are_etcds_where_the_name_suggests_another() {
-    let text = Metrics::new(Level::Basic, "3.7.1").render();
+    let text = Metrics::new(DetailLevel::Basic, "3.7.1").render();
     for (name, kind) in [
         ("etcd_server_proposals_committed_total", "gauge"),
         ("etcd_server_proposals_applied_total", "gauge"),
@@ -85,7 +85,7 @@ fn types_are_etcds_where_the_name_suggests_another() {
 
 #[test]
 fn counts_proposals_status_and_requests() {
-    let metrics = Metrics::new(Level::Basic, "3.7.1");
+    let metrics = Metrics::new(DetailLevel::Basic, "3.7.1");
     let pending = metrics.track_pending_proposal();
     assert_eq!(value(&metrics.render(), "etcd_server_proposals_pending"), 1.0);
     drop(pending);
@@ -133,8 +133,8 @@ fn counts_proposals_status_and_requests() {
 
 #[test]
 fn counts_rpcs_by_method_and_code() {
-    let metrics = Metrics::new(Level::Basic, "3.7.1");
-    let begin = |path| metrics.rpc_counters(path).expect("an RPC").begin(None);
+    let metrics = Metrics::new(DetailLevel::Basic, "3.7.1");
+    let begin = |path| metrics.rpc_counters(path).expect("an RPC").start_call(None);
     let mut answered = begin("/etcdserverpb.KV/Range");
     answered.method().count_sent(2);
     answered.count_handled(Code::Ok);

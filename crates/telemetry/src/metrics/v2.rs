@@ -59,7 +59,7 @@ const OPERATION_JSON_NAMES: [&str; 7] =
 
 /// The statistics of the v2 store, of this member and of its followers.
 #[derive(Debug)]
-pub struct Counters {
+pub struct Statistics {
     /// Numbers of successes and failures, in the order of [`OperationKind`].
     operations: [(AtomicU64, AtomicU64); OPERATION_JSON_NAMES.len()],
     expired: AtomicU64,
@@ -84,10 +84,10 @@ struct FollowerStats {
     failed: u64,
 }
 
-impl Default for Counters {
-    fn default() -> Counters {
+impl Default for Statistics {
+    fn default() -> Statistics {
         let now = SystemTime::now();
-        Counters {
+        Statistics {
             operations: Default::default(),
             expired: AtomicU64::new(0),
             watchers: AtomicI64::new(0),
@@ -100,9 +100,9 @@ impl Default for Counters {
     }
 }
 
-impl Counters {
+impl Statistics {
     /// Counts an operation.
-    pub fn count(&self, kind: OperationKind, is_success: bool) {
+    pub fn count_operation(&self, kind: OperationKind, is_success: bool) {
         let (succeeded, failed) = &self.operations[kind as usize];
         let counter = if is_success { succeeded } else { failed };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -114,7 +114,7 @@ impl Counters {
     }
 
     /// Adds `change` to the number of watches: 1 when one begins, -1 when one ends.
-    pub fn add_watchers(&self, change: i64) {
+    pub fn adjust_watcher_count(&self, change: i64) {
         self.watchers.fetch_add(change, Ordering::Relaxed);
     }
 
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn follower_latencies_are_summarised() {
-        let counters = Counters::default();
+        let counters = Statistics::default();
         counters.set_leader(Some(MemberId(0xa)));
         counters.record_round_trip(MemberId(0xb), Duration::from_millis(2));
         counters.record_round_trip(MemberId(0xb), Duration::from_millis(4));

@@ -1,7 +1,7 @@
 //! backup status, backup now, backup verify.
 
 use chrono::Utc;
-use kvd_api::backup::{FailedAction, LastUpload, Report, RevisionSpan};
+use kvd_api::backup::{FailedAction, LastUpload, BackupReport, RevisionSpan};
 use kvd_api::health::{BACKUP_FAILURE_REMEDY, VERIFICATION_EXCEEDS_MEMORY};
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
@@ -49,10 +49,10 @@ pub(crate) async fn backup(
         _ => error.into(),
     })?;
     if json {
-        // Parse as generic JSON. Parsing into `Report` would drop any fields that a newer member adds.
+        // Parse as generic JSON. Parsing into `BackupReport` would drop any fields that a newer member adds.
         return Ok(writeln!(to.out, "{}", read_report::<Value>(&report)?)?);
     }
-    let status: Report = read_report(&report)?;
+    let status: BackupReport = read_report(&report)?;
     if !status.enabled {
         return Err(Failure::error(
             "this member has no continuous backup: start all members with --backup-to",
@@ -65,7 +65,7 @@ pub(crate) async fn backup(
 }
 
 /// Returns the label and text of each output line. `now` is in seconds since 1970.
-fn status_rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
+fn status_rows(status: &BackupReport, now: i64) -> Vec<(&'static str, String)> {
     let full_backup = match &status.full_backup {
         Some(full) => format!("revision {} of {}", full.revision, time(full.time)),
         None if status.restorable_since.is_some() => "a new one follows".to_owned(),
@@ -102,7 +102,7 @@ fn status_rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     rows
 }
 
-fn describe_last_upload(status: &Report) -> String {
+fn describe_last_upload(status: &BackupReport) -> String {
     if status.waits_for_take_over {
         return "nothing: the backup waits for the copy of the source cluster".to_owned();
     }
@@ -129,7 +129,7 @@ fn describe_failure(failure: &FailedAction, now: i64) -> String {
 }
 
 /// Returns a line for each restorable range, and for each gap between them.
-fn describe_restorable_ranges(status: &Report) -> impl Iterator<Item = (&'static str, String)> {
+fn describe_restorable_ranges(status: &BackupReport) -> impl Iterator<Item = (&'static str, String)> {
     let mut spans: Vec<_> = status.ranges.iter().map(|span| ("range", span)).collect();
     spans.extend(status.gaps.iter().map(|span| ("gap", span)));
     spans.sort_by_key(|(_, span)| span.first_revision);

@@ -117,7 +117,7 @@ pub(super) fn is_scanning_backup(metrics: &Metrics) -> bool {
 /// Returns the backup's URL, or `None` if no member reports one.
 pub(super) async fn backup_url(client: &Client) -> Option<String> {
     let report = client.report(Subject::Backup).await.ok()?;
-    let status: kvd_api::backup::Report = serde_json::from_str(&report).ok()?;
+    let status: kvd_api::backup::BackupReport = serde_json::from_str(&report).ok()?;
     status.enabled.then_some(status.to)
 }
 

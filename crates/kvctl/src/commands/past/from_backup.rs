@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvd_api::backup::Report;
+use kvd_api::backup::BackupReport;
 use kvd_backup::{
     Choice, Entry, History, Keyring, Location, Pages, Plan, Replay, Repository, Target,
 };
@@ -67,7 +67,7 @@ fn backup_failure(error: kvd_backup::Error) -> Failure {
 
 /// Asks the cluster for the name under which it stores its continuous backup. Fails if it has no backup.
 async fn cluster_backup_name(client: &Client) -> Result<String, Failure> {
-    let status: Report = read_report(&client.report(Subject::Backup).await?)?;
+    let status: BackupReport = read_report(&client.report(Subject::Backup).await?)?;
     status.history.ok_or_else(|| Failure::error("the cluster has written no continuous backup"))
 }
 

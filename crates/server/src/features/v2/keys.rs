@@ -129,7 +129,7 @@ impl V2Keys {
             read_off_thread(&self.member.store, client, move |store| read(store, &path, recursive))
                 .await?;
         let is_found = matches!(reply.outcome, Some(Outcome::Event(_)));
-        self.member.metrics.v2.count(OperationKind::Get, is_found);
+        self.member.metrics.v2.count_operation(OperationKind::Get, is_found);
         Ok(reply)
     }
 

@@ -81,7 +81,7 @@ pub(super) async fn start(
             }
         },
     };
-    member.metrics.v2.add_watchers(1);
+    member.metrics.v2.adjust_watcher_count(1);
     let watch = Watch { member, held, params, kept, at: current, live, arrived: VecDeque::new() };
     Ok((Ok(watch), index))
 }
@@ -156,7 +156,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.member.metrics.v2.add_watchers(-1);
+        self.member.metrics.v2.adjust_watcher_count(-1);
     }
 }
 

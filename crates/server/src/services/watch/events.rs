@@ -12,7 +12,7 @@ use kvd_member::admission::ClientId;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::read_from_disk;
 use kvd_mvcc::{Event, cached_only};
-use kvd_telemetry::busiest::{Client, Load};
+use kvd_telemetry::busiest::{ClientIdentity, LoadCounts};
 use tonic::Status;
 
 use super::{Session, Work};
@@ -167,12 +167,12 @@ impl Session {
     /// Adds a watcher's events to the statistics for `kvctl top`, if they are being collected.
     pub(super) fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
         let busiest = &self.call.member.busiest;
-        if busiest.is_on()
+        if busiest.is_counting()
             && let Some(watcher) = self.watchers.get(&id)
         {
             let address = self.call.peer.address;
-            let client = Client { user: watcher.held.user(), address: address.map(|it| it.ip()) };
-            let load = Load { events: events as u64, bytes: bytes(), ..Load::default() };
+            let client = ClientIdentity { user: watcher.held.user(), address: address.map(|it| it.ip()) };
+            let load = LoadCounts { events: events as u64, bytes: bytes(), ..LoadCounts::default() };
             busiest.add(&client, &watcher.key, load);
         }
     }

@@ -9,7 +9,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::ids::{LogIndex, Term};
 use kvd_mvcc::{EngineKind, Options, Store};
 use kvd_raft::{Commands, Committed, Payload, Position, StateMachine};
-use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use prost::Message;
 use tempfile::TempDir;
 
@@ -83,7 +83,7 @@ impl Harness {
             rate_limits: Arc::default(),
             answers,
             on_applied: Arc::new(move |index| on_applied.store(index.0, Ordering::Relaxed)),
-            metrics: Arc::new(Metrics::new(Level::Basic, "test")),
+            metrics: Arc::new(Metrics::new(DetailLevel::Basic, "test")),
         });
         Harness { applier, store, alarms, leases, auth, kept, applied, index: 0, _dir: dir }
     }

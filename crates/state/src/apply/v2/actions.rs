@@ -44,7 +44,7 @@ pub(in crate::apply) fn apply_counted(
     if let Applied::V2(reply) = &applied {
         let succeeded =
             matches!(reply.outcome, Some(kvd_api::pb::kvdcommandpb::v2_reply::Outcome::Event(_)));
-        metrics.v2.count(kind, succeeded);
+        metrics.v2.count_operation(kind, succeeded);
     }
     Ok(applied)
 }
