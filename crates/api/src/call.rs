@@ -48,8 +48,8 @@ pub const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Returns the prefix of an uncompressed gRPC message. Returns `None` if the message is longer than 4 GiB,
 /// which gRPC does not allow.
-pub fn grpc_prefix(length: u64) -> Option<[u8; GRPC_PREFIX_BYTES]> {
-    let [a, b, c, d] = u32::try_from(length).ok()?.to_be_bytes();
+pub fn grpc_prefix(message_len: u64) -> Option<[u8; GRPC_PREFIX_BYTES]> {
+    let [a, b, c, d] = u32::try_from(message_len).ok()?.to_be_bytes();
     Some([0, a, b, c, d])
 }
 

@@ -10,9 +10,9 @@ use crate::pb::{authpb, etcdserverpb, kvdcommandpb, kvdpb, kvdpeerpb, mvccpb, v3
 use crate::wire;
 
 /// Prints the length of a secret.
-struct Redacted(usize);
+struct RedactedSecret(usize);
 
-impl fmt::Debug for Redacted {
+impl fmt::Debug for RedactedSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "<{} bytes>", self.0)
     }
@@ -25,7 +25,7 @@ macro_rules! hide {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.debug_struct(stringify!($message).rsplit(':').next().unwrap_or_default())
                     $(.field(stringify!($shown), &self.$shown))*
-                    $(.field(stringify!($hidden), &Redacted(self.$hidden.len())))+
+                    $(.field(stringify!($hidden), &RedactedSecret(self.$hidden.len())))+
                     .finish()
             }
         }
@@ -64,7 +64,7 @@ hide! {
 impl fmt::Debug for kvdpeerpb::FetchRecordsReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = self.pairs.values().map(|pair| pair.len()).sum();
-        f.debug_struct("FetchRecordsReply").field("pairs", &Redacted(bytes)).finish()
+        f.debug_struct("FetchRecordsReply").field("pairs", &RedactedSecret(bytes)).finish()
     }
 }
 
@@ -87,7 +87,7 @@ impl fmt::Debug for etcdserverpb::compare::TargetUnion {
             Self::CreateRevision(revision) => ("CreateRevision", revision),
             Self::ModRevision(revision) => ("ModRevision", revision),
             Self::Lease(lease) => ("Lease", lease),
-            Self::Value(value) => ("Value", &Redacted(value.len())),
+            Self::Value(value) => ("Value", &RedactedSecret(value.len())),
         };
         f.debug_tuple(name).field(value).finish()
     }
@@ -106,7 +106,7 @@ impl fmt::Debug for kvdpeerpb::entry::Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Commands(commands) => {
-                f.debug_tuple("Commands").field(&Redacted(commands.len())).finish()
+                f.debug_tuple("Commands").field(&RedactedSecret(commands.len())).finish()
             }
             Self::Membership(members) => f.debug_tuple("Membership").field(members).finish(),
         }
@@ -123,7 +123,7 @@ impl fmt::Debug for kvdpeerpb::snapshot_part::Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header(header) => f.debug_tuple("Header").field(header).finish(),
-            Self::Chunk(chunk) => f.debug_tuple("Chunk").field(&Redacted(chunk.len())).finish(),
+            Self::Chunk(chunk) => f.debug_tuple("Chunk").field(&RedactedSecret(chunk.len())).finish(),
             Self::Crc(crc) => f.debug_tuple("Crc").field(crc).finish(),
         }
     }
@@ -134,7 +134,7 @@ struct RedactedList<'a>(&'a [bytes::Bytes]);
 
 impl fmt::Debug for RedactedList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lengths = self.0.iter().map(|bytes| Redacted(bytes.len()));
+        let lengths = self.0.iter().map(|bytes| RedactedSecret(bytes.len()));
         f.debug_list().entries(lengths).finish()
     }
 }

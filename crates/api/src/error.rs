@@ -236,7 +236,7 @@ impl From<WireError> for Status {
 /// As with a [`WireError`], callers of every version recognise the reason by its text, so the texts must not
 /// change. A message may contain further details around the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotServing {
+pub enum NotServingReason {
     /// The process is replacing its damaged store with a copy from another member.
     Repairing,
     /// The process must repair its store, but lacks the disk space for a copy.
@@ -245,26 +245,26 @@ pub enum NotServing {
     NotJoined,
 }
 
-impl NotServing {
+impl NotServingReason {
     /// Returns the text that identifies this reason in an error message.
     pub fn message(self) -> &'static str {
         match self {
-            NotServing::Repairing => "this member repairs its damaged store from another member",
-            NotServing::LacksRoom => "its disk lacks room for a copy of the store",
-            NotServing::NotJoined => "it runs, but has not joined the cluster",
+            NotServingReason::Repairing => "this member repairs its damaged store from another member",
+            NotServingReason::LacksRoom => "its disk lacks room for a copy of the store",
+            NotServingReason::NotJoined => "it runs, but has not joined the cluster",
         }
     }
 
     /// Returns the reason that an error message contains, or `None` if it contains none.
-    pub fn decode(message: &str) -> Option<NotServing> {
+    pub fn from_message(message: &str) -> Option<NotServingReason> {
         [Self::LacksRoom, Self::Repairing, Self::NotJoined]
             .into_iter()
             .find(|it| message.contains(it.message()))
     }
 
     /// Returns true if the process is repairing its store, or is waiting for the disk space to do so.
-    pub fn needs_repair(self) -> bool {
-        self != NotServing::NotJoined
+    pub fn is_store_damaged(self) -> bool {
+        self != NotServingReason::NotJoined
     }
 }
 
@@ -279,11 +279,11 @@ pub fn internal(text: impl Into<String>) -> Status {
 }
 
 /// The text of [`answer_exceeds_memory`], by which clients recognise that error.
-pub const ANSWER_EXCEEDS_MEMORY: &str = "kvd: the answer needs more memory than this member has: add a limit, and read the keys in pages";
+pub const ANSWER_EXCEEDS_MEMORY_MESSAGE: &str = "kvd: the answer needs more memory than this member has: add a limit, and read the keys in pages";
 
 /// Returns the error for a range response that would not fit into memory even on an idle member.
 pub fn answer_exceeds_memory() -> Status {
-    Status::resource_exhausted(ANSWER_EXCEEDS_MEMORY)
+    Status::resource_exhausted(ANSWER_EXCEEDS_MEMORY_MESSAGE)
 }
 
 /// Returns an error with the code NotFound.
@@ -313,16 +313,16 @@ pub fn peer_refused(text: impl Into<String>) -> Status {
 }
 
 /// The text for a peer that was removed from the cluster.
-const PEER_REMOVED: &str = "the member has been permanently removed from the cluster";
+const PEER_REMOVED_MESSAGE: &str = "the member has been permanently removed from the cluster";
 
 /// Returns the error for a peer that was removed from the cluster, and may not know it.
 pub fn peer_removed() -> Status {
-    Status::failed_precondition(PEER_REMOVED)
+    Status::failed_precondition(PEER_REMOVED_MESSAGE)
 }
 
 /// Returns true if `status` is a peer's report that this member was removed from the cluster.
 pub fn is_peer_removed(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition && status.message() == PEER_REMOVED
+    status.code() == Code::FailedPrecondition && status.message() == PEER_REMOVED_MESSAGE
 }
 
 /// Returns the error for a peer's request that cannot be served at the moment.
@@ -331,12 +331,12 @@ pub fn peer_unavailable(text: impl Into<String>) -> Status {
 }
 
 /// Returns the error for a peer's message with a missing or contradictory field.
-pub fn peer_malformed(text: impl Into<String>) -> Status {
+pub fn malformed_peer_message(text: impl Into<String>) -> Status {
     Status::invalid_argument(text)
 }
 
 /// Returns the error for a message that is not valid protobuf.
-pub fn undecodable(error: &prost::DecodeError) -> Status {
+pub fn invalid_protobuf(error: &prost::DecodeError) -> Status {
     let text = error.to_string();
     if text.ends_with("recursion limit reached") {
         // Transactions are the only recursive messages, so a transaction was nested too deeply.

@@ -28,11 +28,11 @@ pub struct FolderQuery {
     pub folders_max: usize,
 }
 
-/// Returns the `key` and `range_end` that select the keys that begin with `prefix` and are not below `from`.
-pub fn prefix_range(prefix: &Bytes, from: &Bytes) -> (Bytes, Bytes) {
+/// Returns the `key` and `range_end` that select the keys that begin with `prefix`, from `start_key` on.
+pub fn prefix_range(prefix: &Bytes, start_key: &Bytes) -> (Bytes, Bytes) {
     // As in etcd, a zero byte stands for the smallest key.
     let smallest = Bytes::from_static(&[0]);
-    (prefix.max(from).max(&smallest).clone(), prefix_end(prefix))
+    (prefix.max(start_key).max(&smallest).clone(), prefix_end(prefix))
 }
 
 /// Returns the smallest key above all keys with this prefix. Returns `\0`, which means "no end", if
@@ -48,16 +48,16 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// Returns the folder of `key` that lies `depth` levels below its first `skip` bytes, including the trailing
-/// slash. Returns the whole key if it has fewer levels, or if `depth` is 0.
+/// Returns the folder of `key` that lies `depth` levels below its first `prefix_len` bytes, including the
+/// trailing slash. Returns the whole key if it has fewer levels, or if `depth` is 0.
 ///
 /// A leading slash belongs to the first level, so the folder of `/registry/pods/a` at depth 1 is
 /// `/registry/`.
-pub fn folder_at_depth(key: &[u8], skip: usize, depth: usize) -> &[u8] {
+pub fn folder_at_depth(key: &[u8], prefix_len: usize, depth: usize) -> &[u8] {
     let Some(slashes_to_skip) = depth.checked_sub(1) else {
         return key;
     };
-    let mut slashes = key.iter().enumerate().skip(skip + 1).filter(|(_, byte)| **byte == b'/');
+    let mut slashes = key.iter().enumerate().skip(prefix_len + 1).filter(|(_, byte)| **byte == b'/');
     match slashes.nth(slashes_to_skip) {
         Some((end, _)) => &key[..=end],
         None => key,

@@ -32,7 +32,7 @@ pub const BACKUP_FAILURE_REMEDY: &str = "`kvctl backup status` shows the last fa
                                      destination. If it is a missing directory, mount or create it.";
 /// The error text of a backup verification that ran out of memory. Callers look for this text to tell that
 /// failure from a problem with the backup storage.
-pub const VERIFICATION_EXCEEDS_MEMORY: &str =
+pub const VERIFICATION_OOM_MESSAGE: &str =
     "a backup verification does not fit into --memory-limit";
 /// The remedy for a store that is too large.
 pub const FULL_STORE_REMEDY: &str = "\
@@ -61,16 +61,16 @@ impl Condition {
         Condition::new(name, State::Unknown, cause.into(), String::new())
     }
 
-    /// Creates the result of a health check: failed if there is a `cause`, and otherwise passed.
-    pub fn checked(name: &str, cause: Option<String>, remedy: impl Into<String>) -> Condition {
-        match cause {
+    /// Creates the result of a health check: failed if there is a `problem`, and otherwise passed.
+    pub fn from_problem(name: &str, problem: Option<String>, remedy: impl Into<String>) -> Condition {
+        match problem {
             Some(cause) => Condition::bad(name, cause, remedy),
             None => Condition::good(name),
         }
     }
 
     /// Returns the condition's JSON fields as names and values.
-    pub fn fields(&self) -> [(&'static str, &str); 4] {
+    pub fn json_fields(&self) -> [(&'static str, &str); 4] {
         [
             ("name", &self.name),
             ("state", self.state().name()),
@@ -81,14 +81,14 @@ impl Condition {
 
     /// Returns the link to this health condition's runbook. The checks before a migration's cutover also use
     /// this type, but have no runbooks, so their links lead nowhere.
-    pub fn runbook(&self) -> String {
+    pub fn runbook_link(&self) -> String {
         format!("docs/runbooks.md#{}", self.name)
     }
 
-    /// Returns the [`fields`](Condition::fields) and a `runbook` field.
+    /// Returns the [`json_fields`](Condition::json_fields) and a `runbook` field.
     pub fn fields_with_runbook(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let fields = self.fields().map(|(name, text)| (name, text.to_owned()));
-        fields.into_iter().chain([("runbook", self.runbook())])
+        let fields = self.json_fields().map(|(name, text)| (name, text.to_owned()));
+        fields.into_iter().chain([("runbook", self.runbook_link())])
     }
 
     fn new(name: &str, state: State, cause: String, remedy: String) -> Condition {
@@ -120,7 +120,7 @@ impl From<Vec<Condition>> for ConditionsReport {
     fn from(conditions: Vec<Condition>) -> ConditionsReport {
         let conditions = conditions.into_iter().map(|condition| ReportedCondition {
             state: condition.state().name().to_owned(),
-            runbook: condition.runbook(),
+            runbook: condition.runbook_link(),
             name: condition.name,
             cause: condition.cause,
             remedy: condition.remedy,
@@ -183,12 +183,12 @@ fn quote_path(path: &Path) -> String {
 
 /// Returns the advice to replace a member.
 pub fn replacement_advice(member: &Member) -> String {
-    let command = replace_command(&member.name, member.id);
+    let command = member_replace_command(&member.name, member.id);
     format!("run {command}, which prints the flags to start the new member with")
 }
 
 /// Returns the command that replaces a member, in backquotes.
-pub fn replace_command(name: &str, id: u64) -> String {
+pub fn member_replace_command(name: &str, id: u64) -> String {
     if name.is_empty() || name.starts_with('-') {
         format!("`kvctl member replace {id:x}`")
     } else {
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn the_memory_error_keeps_the_text_that_released_kvctl_matches() {
         assert_eq!(
-            VERIFICATION_EXCEEDS_MEMORY,
+            VERIFICATION_OOM_MESSAGE,
             "a backup verification does not fit into --memory-limit"
         );
     }

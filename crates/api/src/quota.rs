@@ -4,18 +4,18 @@ use crate::pb::kvdpb::{Quota, QuotaUsage};
 use kvd_base::go;
 
 /// Maximum length of a quota's prefix, and of the user or address of a rate limit.
-pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;
+pub const LIMIT_TARGET_BYTES_MAX: usize = 1_024;
 /// By default, the uncompacted revisions under a prefix may take up this many times the byte limit of its
 /// quota.
-const DEFAULT_HISTORY_MULTIPLE: u64 = 4;
+const DEFAULT_HISTORY_QUOTA_FACTOR: u64 = 4;
 /// The lowest default for a quota's limit on uncompacted revisions, in bytes.
-const DEFAULT_HISTORY_BYTES_MIN: u64 = 1_000_000;
+const DEFAULT_HISTORY_QUOTA_BYTES_MIN: u64 = 1_000_000;
 
 impl Quota {
     /// If the limit on uncompacted revisions (`history_bytes`) is not set, derives it from the byte limit.
     pub fn fill_default_history(&mut self) {
         let default = self.bytes.map(|bytes| {
-            bytes.saturating_mul(DEFAULT_HISTORY_MULTIPLE).max(DEFAULT_HISTORY_BYTES_MIN)
+            bytes.saturating_mul(DEFAULT_HISTORY_QUOTA_FACTOR).max(DEFAULT_HISTORY_QUOTA_BYTES_MIN)
         });
         self.history_bytes = self.history_bytes.or(default);
     }
@@ -23,7 +23,7 @@ impl Quota {
 
 /// An amount that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resource {
+pub enum QuotaResource {
     /// The size of the existing keys and their values.
     Bytes,
     /// The number of existing keys.
@@ -36,7 +36,7 @@ pub enum Resource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitUsage {
     /// The resource that is limited.
-    pub resource: Resource,
+    pub resource: QuotaResource,
     /// The current usage, in bytes or keys.
     pub used: u64,
     /// The limit, in the same unit.
@@ -62,9 +62,9 @@ impl std::fmt::Display for LimitUsage {
         let used = go::size(self.used);
         let limit = go::size(self.limit);
         match self.resource {
-            Resource::Bytes => write!(f, "{used} of {limit}"),
-            Resource::Keys => write!(f, "{} of {} keys", self.used, self.limit),
-            Resource::History => write!(f, "{used} of {limit} of history"),
+            QuotaResource::Bytes => write!(f, "{used} of {limit}"),
+            QuotaResource::Keys => write!(f, "{} of {} keys", self.used, self.limit),
+            QuotaResource::History => write!(f, "{used} of {limit} of history"),
         }
     }
 }
@@ -86,9 +86,9 @@ impl QuotaUsage {
             .iter()
             .flat_map(|quota| {
                 [
-                    (Resource::Bytes, self.bytes, quota.bytes),
-                    (Resource::Keys, self.keys, quota.keys),
-                    (Resource::History, self.history_bytes, quota.history_bytes),
+                    (QuotaResource::Bytes, self.bytes, quota.bytes),
+                    (QuotaResource::Keys, self.keys, quota.keys),
+                    (QuotaResource::History, self.history_bytes, quota.history_bytes),
                 ]
             })
             .filter_map(|(resource, used, limit)| {
@@ -107,7 +107,7 @@ pub fn oversized_write_message(prefix: &[u8], limit: u64, bytes: u64) -> String 
     format!(
         "{} allows {} {OVERSIZED_WRITE_PHRASE} {}; write less, or ask an administrator to \
          raise --history-bytes",
-        quoted(prefix),
+        quote_prefix(prefix),
         go::size(limit),
         go::size(bytes)
     )
@@ -120,7 +120,7 @@ pub fn is_oversized_write(message: &str) -> bool {
 }
 
 /// Quotes a prefix, and escapes everything except printable text.
-pub fn quoted(prefix: &[u8]) -> String {
+pub fn quote_prefix(prefix: &[u8]) -> String {
     match std::str::from_utf8(prefix) {
         Ok(text) => format!("{text:?}"),
         Err(_) => format!("\"{}\"", prefix.escape_ascii()),

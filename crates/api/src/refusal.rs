@@ -30,7 +30,7 @@ impl PeerRefusal {
     ];
 
     /// Decodes a peer's error message. Returns `None` if it is not a refusal.
-    pub fn decode(message: &str) -> Option<PeerRefusal> {
+    pub fn from_message(message: &str) -> Option<PeerRefusal> {
         PeerRefusal::ALL.into_iter().find(|it| message.contains(it.identifying_phrase()))
     }
 

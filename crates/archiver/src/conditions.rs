@@ -115,9 +115,9 @@ impl Backup {
             self.restorable_condition(&state),
             self.predecessor_condition(settings),
             self.lost_writes_condition(settings),
-            Condition::checked("backup_age", lag_problem, BACKUP_FAILURE_REMEDY),
-            Condition::checked("backup_full", overdue_problem, BACKUP_FAILURE_REMEDY),
-            Condition::checked(
+            Condition::from_problem("backup_age", lag_problem, BACKUP_FAILURE_REMEDY),
+            Condition::from_problem("backup_full", overdue_problem, BACKUP_FAILURE_REMEDY),
+            Condition::from_problem(
                 "backup_writers",
                 (clone_count > 0)
                     .then(|| "a clone of this cluster is writing to the same backup".to_owned()),

@@ -328,7 +328,7 @@ fn check_no_peers_may_survive(config: &Config, history: &str, tables: &Tables) -
          other members may still have their data. If they do, do not restore: run {}, and start this \
          member with the flags that it prints. If all data is lost, add --restore-history={history}",
         members.len(),
-        kvd_api::health::replace_command(&config.name, 0)
+        kvd_api::health::member_replace_command(&config.name, 0)
     )).into())
 }
 

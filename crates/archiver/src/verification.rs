@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvd_api::health::VERIFICATION_EXCEEDS_MEMORY;
+use kvd_api::health::VERIFICATION_OOM_MESSAGE;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment};
 use kvd_base::clock::unix_seconds;
@@ -149,7 +149,7 @@ fn wait_for_memory(member: &MemberContext) -> Result<()> {
     while member.budget.is_exceeded() {
         if started_at.elapsed() > MEMORY_WAIT_MAX {
             let text = format!(
-                "{VERIFICATION_EXCEEDS_MEMORY}={}: give the member more memory",
+                "{VERIFICATION_OOM_MESSAGE}={}: give the member more memory",
                 member.config.memory_limit
             );
             return Err(Error::Io {

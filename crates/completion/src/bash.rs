@@ -5,7 +5,7 @@
 
 use kvd_base::escape::is_literal_in_shells;
 
-use crate::words::{Syntax, split};
+use crate::words::{QuotingRules, split};
 
 /// The bash completion script. It passes the program the unsplit line up to the cursor, because bash would
 /// also split words at `:` and `=`.
@@ -36,7 +36,7 @@ pub(crate) fn quote_suggestions(
     comp_type: &str,
     values: &[&str],
 ) -> Vec<String> {
-    let unreplaced = split(line.strip_suffix(replaced).unwrap_or(line), Syntax::Posix);
+    let unreplaced = split(line.strip_suffix(replaced).unwrap_or(line), QuotingRules::Posix);
     let quote = unreplaced.open_quote;
     // If the user has opened a quote, put that quote character on both sides of the suggestion. Readline lets
     // the leading one replace the quote that the user typed, and adds no closing quote after the trailing

@@ -10,7 +10,7 @@ use clap_complete::engine::{self, CompletionCandidate};
 use clap_complete::env::Shells;
 use kvd_base::escape::{self, is_literal_in_shells, is_special};
 
-use crate::words::{Syntax, split, unquote};
+use crate::words::{QuotingRules, split, unquote};
 use crate::{bash, zsh};
 
 /// Returns the environment variable that requests suggestions from `program`, such as `KVCTL_COMPLETE`.
@@ -54,7 +54,7 @@ pub fn complete_if_requested(
     let response = match (&arguments[..], env::var(format!("{variable}_TYPE"))) {
         ([], _) => script(&shell, program),
         ([line, replaced], Ok(comp_type)) => {
-            let mut words = split(line, Syntax::Posix);
+            let mut words = split(line, QuotingRules::Posix);
             words.finished.push(words.last);
             let suggestions = suggest(words.finished, command);
             let values: Vec<&str> =
@@ -93,8 +93,8 @@ fn words_up_to_cursor(shell: &str, mut words: Vec<String>) -> Vec<String> {
         words.resize(index.min(words.len()) + 1, String::new());
     }
     let (first_quoted, syntax) = match shell {
-        "bash" | "zsh" => (0, Syntax::Posix),
-        "fish" => (words.len() - 1, Syntax::Fish),
+        "bash" | "zsh" => (0, QuotingRules::Posix),
+        "fish" => (words.len() - 1, QuotingRules::Fish),
         _ => return words,
     };
     for word in &mut words[first_quoted..] {

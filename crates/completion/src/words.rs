@@ -12,14 +12,14 @@ pub(crate) struct Words {
 
 /// A shell's quoting rules. They differ only in the meaning of a backslash inside single quotes.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Syntax {
+pub(crate) enum QuotingRules {
     /// bash and zsh: inside single quotes, a backslash is an ordinary character.
     Posix,
     /// fish: inside single quotes, a backslash escapes a single quote or another backslash.
     Fish,
 }
 
-pub(crate) fn split(line: &str, syntax: Syntax) -> Words {
+pub(crate) fn split(line: &str, rules: QuotingRules) -> Words {
     let mut words = Words::default();
     let mut is_in_word = false;
     let mut characters = line.chars().peekable();
@@ -38,10 +38,10 @@ pub(crate) fn split(line: &str, syntax: Syntax) -> Words {
             },
             (Some(quote), _) if character == quote => words.open_quote = None,
             (Some(quote), '\\') => {
-                let escapable = match (quote, syntax) {
+                let escapable = match (quote, rules) {
                     ('"', _) => "\"\\$`",
-                    (_, Syntax::Fish) => "'\\",
-                    (_, Syntax::Posix) => "",
+                    (_, QuotingRules::Fish) => "'\\",
+                    (_, QuotingRules::Posix) => "",
                 };
                 let escaped = characters.next_if(|next| escapable.contains(*next));
                 words.last.push(escaped.unwrap_or('\\'));
@@ -54,8 +54,8 @@ pub(crate) fn split(line: &str, syntax: Syntax) -> Words {
 }
 
 /// Removes the quotes from one word.
-pub(crate) fn unquote(word: &str, syntax: Syntax) -> String {
-    let mut words = split(word, syntax);
+pub(crate) fn unquote(word: &str, rules: QuotingRules) -> String {
+    let mut words = split(word, rules);
     words.finished.push(words.last);
     words.finished.join(" ")
 }
@@ -66,10 +66,10 @@ mod tests {
 
     #[test]
     fn quotes_are_removed_and_the_open_one_is_reported() {
-        let words = split(r#"get  '' a\ b"\$\c" 'd\'e'f g"#, Syntax::Posix);
+        let words = split(r#"get  '' a\ b"\$\c" 'd\'e'f g"#, QuotingRules::Posix);
         assert_eq!(words.finished, ["get", "", r"a b$\c"]);
         assert_eq!((&*words.last, words.open_quote), (r"d\ef g", Some('\'')));
-        assert_eq!(split("get ", Syntax::Posix).last, "");
-        assert_eq!(unquote(r"'d\'e", Syntax::Fish), "d'e");
+        assert_eq!(split("get ", QuotingRules::Posix).last, "");
+        assert_eq!(unquote(r"'d\'e", QuotingRules::Fish), "d'e");
     }
 }

@@ -9,7 +9,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 use crate::json::{self, ObjectScanner};
 
 static MESSAGE_TYPES: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(kvd_api::DESCRIPTORS)
+    let pool = DescriptorPool::decode(kvd_api::ETCD_PROTO_DESCRIPTORS)
         .expect("the descriptors come from the build of kvd-api");
     pool.all_messages().collect()
 });

@@ -62,7 +62,7 @@ pub const ROUTES: &[(&str, &str, &str)] = &[
 
 /// Returns each path with the descriptor of its RPC.
 pub(crate) fn rpcs() -> impl Iterator<Item = (&'static str, MethodDescriptor)> {
-    let pool = DescriptorPool::decode(kvd_api::DESCRIPTORS)
+    let pool = DescriptorPool::decode(kvd_api::ETCD_PROTO_DESCRIPTORS)
         .expect("the descriptors come from the build of kvd-api");
     ROUTES.iter().map(move |(path, service, method)| {
         let rpc = (pool.get_service_by_name(service))
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn every_rpc_has_a_route_and_every_route_an_rpc() {
-        let pool = DescriptorPool::decode(kvd_api::DESCRIPTORS).expect("descriptors decode");
+        let pool = DescriptorPool::decode(kvd_api::ETCD_PROTO_DESCRIPTORS).expect("descriptors decode");
         let rpcs: BTreeSet<String> = pool
             .services()
             .flat_map(|service| {

@@ -55,7 +55,7 @@ impl Figures<'_> {
         let no_leader =
             (self.status.leader == 0).then(|| format!("member {} has no leader", self.name));
         let mut conditions = vec![
-            Condition::checked(
+            Condition::from_problem(
                 "leader",
                 no_leader,
                 "Check the network between the members, and their logs.",
@@ -82,7 +82,7 @@ impl Figures<'_> {
         };
         let name = self.name;
         let watchers = counted(lagging, "watcher");
-        Condition::checked(
+        Condition::from_problem(
             "watchers",
             (lagging > 0)
                 .then(|| format!("{watchers} of {name} lag by {WATCH_LAG} revisions or more")),
@@ -111,7 +111,7 @@ impl Figures<'_> {
             ),
             None => format!("{FULL_STORE_REMEDY}. Or raise --quota-backend-bytes."),
         };
-        Condition::checked("quota", cause, remedy)
+        Condition::from_problem("quota", cause, remedy)
     }
 
     fn fragmentation(&self) -> Condition {
@@ -123,7 +123,7 @@ impl Figures<'_> {
         });
         let remedy = "Reclaim the space with `kvctl defrag --cluster`, which defragments one member \
             at a time.";
-        Condition::checked("fragmentation", cause, remedy)
+        Condition::from_problem("fragmentation", cause, remedy)
     }
 
     fn disk_latency(&self) -> Condition {
@@ -135,7 +135,7 @@ impl Figures<'_> {
         };
         let name = self.name;
         let ms = took * 1000.0;
-        Condition::checked(
+        Condition::from_problem(
             "disk_latency",
             (took > SYNC_MAX).then(|| {
                 format!("the disk of {name} is slow: p99 sync latency is {ms:.0} ms or more")
@@ -151,7 +151,7 @@ impl Figures<'_> {
         };
         let name = self.name;
         let ms = took * 1000.0;
-        Condition::checked(
+        Condition::from_problem(
             "network_latency",
             (took > ROUND_TRIP_MAX).then(|| {
                 format!("the network of {name} is slow: p99 round-trip time is {ms:.0} ms or more")
@@ -176,7 +176,7 @@ impl Figures<'_> {
                  connections keep working, but new ones are refused.",
             );
         }
-        Condition::checked(
+        Condition::from_problem(
             &format!("{port}_certificates"),
             (seconds_left < RENEWAL).then_some(cause),
             remedy,

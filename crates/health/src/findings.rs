@@ -149,7 +149,7 @@ fn find_unchecked_backup(view: &ClusterView) -> Option<Finding> {
     Some(Finding {
         problem: format!("the backup may not be restorable: {}", unchecked.cause),
         remedy: "`kvctl backup now` uploads a full backup, or prints why it cannot.".to_owned(),
-        runbook: Some(unchecked.runbook()),
+        runbook: Some(unchecked.runbook_link()),
     })
 }
 
@@ -169,7 +169,7 @@ fn merge(conditions: &[&Condition]) -> Vec<Finding> {
             Some((_, finding)) => finding.add_symptom(&condition.cause),
             None => {
                 let mut finding = Finding::new(condition.cause.clone(), &condition.remedy);
-                finding.runbook = Some(condition.runbook());
+                finding.runbook = Some(condition.runbook_link());
                 findings.push((condition, finding));
             }
         }

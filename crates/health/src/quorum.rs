@@ -4,8 +4,8 @@
 //! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
 //! others for a majority, none of them has a leader, and no peer refuses them.
 
-use kvd_api::error::NotServing;
-use kvd_api::health::{QUORUM_LOSS_REMEDY, replace_command, replacement_advice};
+use kvd_api::error::NotServingReason;
+use kvd_api::health::{QUORUM_LOSS_REMEDY, member_replace_command, replacement_advice};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::escape::shell_word;
 
@@ -76,9 +76,9 @@ fn refused(view: &ClusterView) -> Option<Finding> {
     let running = Vec::from_iter(view.members.iter().filter(|it| it.presence.is_running()));
     let (member, replace) = match running[..] {
         [only] => {
-            (format!("member {}", only.name()), replace_command(&only.member.name, only.member.id))
+            (format!("member {}", only.name()), member_replace_command(&only.member.name, only.member.id))
         }
-        _ => ("the queried member".to_owned(), replace_command("NAME", 0)),
+        _ => ("the queried member".to_owned(), member_replace_command("NAME", 0)),
     };
     let mut finding = refused_member(&member, &replace, &refusals);
     let silent = view.members.iter().filter(|it| !matches!(it.presence, Presence::Rejects(_)));
@@ -179,8 +179,8 @@ pub fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
 }
 
 /// Returns the remedy for a member that answers with this `refusal` during its repair.
-pub fn repair_remedy(refusal: NotServing) -> &'static str {
-    if refusal == NotServing::LacksRoom {
+pub fn repair_remedy(refusal: NotServingReason) -> &'static str {
+    if refusal == NotServingReason::LacksRoom {
         "Free some space on its disk, or enlarge it. The repair then resumes automatically."
     } else {
         LET_IT_REPAIR
@@ -188,7 +188,7 @@ pub fn repair_remedy(refusal: NotServing) -> &'static str {
 }
 
 fn is_repairing(viewed: &MemberView) -> bool {
-    matches!(viewed.presence, Presence::Refuses(refusal, _) if refusal.needs_repair())
+    matches!(viewed.presence, Presence::Refuses(refusal, _) if refusal.is_store_damaged())
 }
 
 fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<Finding> {
@@ -214,7 +214,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
             ),
             format!(" If you no longer need it, run `kvctl member remove {:x}`.", member.id),
         ),
-        Presence::Refuses(NotServing::NotJoined, _) => (
+        Presence::Refuses(NotServingReason::NotJoined, _) => (
             format!("member {name} at {urls} is running, but has not joined the cluster"),
             "Its log shows what it is waiting for. With an empty disk, it can join only a cluster \
              that has a quorum."

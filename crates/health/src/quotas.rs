@@ -1,7 +1,7 @@
 //! Finds quotas that are nearly full.
 
 use kvd_api::pb::kvdpb::QuotaUsage;
-use kvd_api::quota::Resource;
+use kvd_api::quota::QuotaResource;
 use kvd_base::escape::shell_word;
 
 use crate::Finding;
@@ -13,9 +13,9 @@ pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
     let mut raise = "kvctl quota set".to_owned();
     for level in &levels {
         let flag = match level.resource {
-            Resource::Bytes => "bytes",
-            Resource::Keys => "keys",
-            Resource::History => "history-bytes",
+            QuotaResource::Bytes => "bytes",
+            QuotaResource::Keys => "keys",
+            QuotaResource::History => "history-bytes",
         };
         let limit = if level.is_nearly_full() {
             level.limit.max(level.used).saturating_mul(2)
@@ -31,12 +31,12 @@ pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
         "writes are refused at the limit"
     };
     let free = match tight.resource {
-        Resource::History => {
+        QuotaResource::History => {
             "Space returns as revisions become older than kvd's --auto-compaction-retention, if that is \
             set. Only root can compact sooner (after any mirror to etcd has caught up)"
                 .to_owned()
         }
-        Resource::Bytes | Resource::Keys => {
+        QuotaResource::Bytes | QuotaResource::Keys => {
             format!("Delete keys (`kvctl tree --by=size -- {prefix}` shows the largest)")
         }
     };

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use kvd_api::error::NotServing;
+use kvd_api::error::NotServingReason;
 use kvd_api::health::{Condition, member_name};
 use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
@@ -70,7 +70,7 @@ pub enum Presence {
     /// kvctl does not reach it for this reason, and no member tells more.
     Unknown(String),
     /// Its process runs, but refuses all calls with this message.
-    Refuses(NotServing, String),
+    Refuses(NotServingReason, String),
     /// It runs, but does not accept the member that answers as a peer.
     Rejects(PeerRefusal),
     /// It was added, and has not joined.
@@ -80,10 +80,10 @@ pub enum Presence {
 impl Presence {
     /// Decodes the `reason` why a member has not answered. `otherwise` takes one that is no refusal.
     pub fn decode(reason: String, otherwise: fn(String) -> Presence) -> Presence {
-        if let Some(refusal) = PeerRefusal::decode(&reason) {
+        if let Some(refusal) = PeerRefusal::from_message(&reason) {
             return Presence::Rejects(refusal);
         }
-        match NotServing::decode(&reason) {
+        match NotServingReason::from_message(&reason) {
             Some(refusal) => Presence::Refuses(refusal, reason),
             None => otherwise(reason),
         }

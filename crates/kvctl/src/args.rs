@@ -42,17 +42,17 @@ pub(crate) use cluster::{
 pub(crate) use common::{parse_revision, parse_time_to_live};
 pub(crate) use environment::{Environment, variable_for_flag};
 pub(crate) use extensions::{
-    BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
+    BackupSourceArgs, CopyArgs, DiffArgs, DoctorArgs, EditArgs, ImportEncoding, ExportArgs, FindArgs,
     HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
-pub(crate) use globals::{Discovery, Globals, TlsFiles};
+pub(crate) use globals::{SrvDiscovery, Globals, TlsFiles};
 pub(crate) use kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LockArgs, PutArgs, TxnArgs,
     TxnLineOp, WatchArgs,
 };
-pub(crate) use limits::{LimitCommand, LimitedClient, QuotaCommand};
+pub(crate) use limits::{LimitCommand, LimitTargetArgs, QuotaCommand};
 pub(crate) use parse::{ParsedCommandLine, parse, parse_txn_line, parse_watch_line};
-pub(crate) use suggest::{NameLookups, command_with_completers};
+pub(crate) use suggest::{CompletionLookups, command_with_completers};
 pub(crate) use tools::{
     CheckCommand, DatascaleArgs, GoBackArgs, MirrorArgs, MirrorCommand, PerfArgs,
 };

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use kvd_api::error::{NotServing, WireError};
+use kvd_api::error::{NotServingReason, WireError};
 use kvd_api::health::no_space_remedy;
 use kvd_api::quota::is_oversized_write;
 use kvd_base::escape;
@@ -208,13 +208,13 @@ pub(crate) fn advice(error: &Error) -> String {
             return "This server runs etcd. Point --endpoints at a kvd member.\n".to_owned();
         }
         Error::Etcd { message, .. }
-            if NotServing::decode(message) == Some(NotServing::LacksRoom) =>
+            if NotServingReason::from_message(message) == Some(NotServingReason::LacksRoom) =>
         {
             return "Until this member has enough disk space, point --endpoints at another member.\n"
                 .to_owned();
         }
         Error::Etcd { message, .. }
-            if NotServing::decode(message) == Some(NotServing::Repairing) =>
+            if NotServingReason::from_message(message) == Some(NotServingReason::Repairing) =>
         {
             return "This member's data is damaged, and it needs a healthy member to repair its data: start \
                 the others, and point --endpoints at one of them.\n"

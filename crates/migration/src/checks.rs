@@ -187,7 +187,7 @@ async fn run_skippable_checks(
     }
     let skipped_endpoints = source.identity.skipped_endpoints();
     let cause = (!skipped_endpoints.is_empty()).then(|| skipped_endpoints.join("; "));
-    on_result(Condition::checked("endpoints", cause, CORRECT_FOLLOW_REMEDY))?;
+    on_result(Condition::from_problem("endpoints", cause, CORRECT_FOLLOW_REMEDY))?;
     // This check must run after the history check, which finds the largest write while it reads all records.
     on_result(check_request_size(migration).await)
 }
@@ -195,7 +195,7 @@ async fn run_skippable_checks(
 /// Converts a check's result: `Ok(Some(cause))` is bad, `Ok(None)` is good, and an error is unknown.
 fn to_condition(name: &str, cause: Result<Option<String>>, remedy: &str) -> Condition {
     match cause {
-        Ok(cause) => Condition::checked(name, cause, remedy),
+        Ok(cause) => Condition::from_problem(name, cause, remedy),
         Err(error) => Condition::unknown(name, error.to_string()),
     }
 }
@@ -251,7 +251,7 @@ fn check_capacity(migration: &Migration) -> Condition {
                 "the copied data takes {size} bytes, too close to this cluster's quota of {quota}"
             )
         });
-    Condition::checked("room", cause, "raise --quota-backend-bytes")
+    Condition::from_problem("room", cause, "raise --quota-backend-bytes")
 }
 
 /// Checks that the source cluster has no alarm and is not close to its quota, because a NOSPACE alarm could
@@ -281,7 +281,7 @@ async fn check_source_alarms(
     let full_endpoint = tasks::join_all(requests).await.into_iter().flatten().next();
     let cause = full_endpoint
         .map(|endpoint| format!("the store of {endpoint} has nearly reached its quota"));
-    Condition::checked(NAME, cause, "compact and defragment the source cluster first")
+    Condition::from_problem(NAME, cause, "compact and defragment the source cluster first")
 }
 
 /// Checks that the copy can catch up quickly, because a cutover pauses writes until the copy has caught up.

@@ -124,7 +124,7 @@ impl Reporter for Supervisor {
     /// Omits the panic's message, which may contain data that the reader is not allowed to see.
     fn conditions(&self) -> Vec<Condition> {
         self.failures.lock().iter().map(|(task, has_failed)| {
-            Condition::checked(
+            Condition::from_problem(
                 &format!("{task}_task"),
                 has_failed.then(|| {
                     format!(

@@ -33,7 +33,7 @@ pub async fn restore_alone(
          and no restore is needed. Run {}, and start this member without --restore-from and with the flags \
          that the command prints. To restore anyway and lose the writes since the backup, stop the other \
          members first",
-        kvd_api::health::replace_command(&config.name, 0)
+        kvd_api::health::member_replace_command(&config.name, 0)
     );
     // Randomise the token to get new IDs. Otherwise members left from an earlier restore could mistake this
     // cluster for their own.

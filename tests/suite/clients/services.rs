@@ -26,7 +26,7 @@ const WAITING: [&str; 3] =
 
 /// Returns every RPC of the descriptors, as `package.Service/Method`.
 fn all_rpcs() -> Result<BTreeSet<String>> {
-    let files = FileDescriptorSet::decode(kvd_api::DESCRIPTORS)?;
+    let files = FileDescriptorSet::decode(kvd_api::ETCD_PROTO_DESCRIPTORS)?;
     let mut rpcs = BTreeSet::new();
     for file in &files.file {
         for service in &file.service {

@@ -5,7 +5,7 @@ use prost_reflect::DescriptorPool;
 use super::*;
 
 fn pool() -> DescriptorPool {
-    DescriptorPool::decode(kvd_api::DESCRIPTORS).expect("descriptors decode")
+    DescriptorPool::decode(kvd_api::ETCD_PROTO_DESCRIPTORS).expect("descriptors decode")
 }
 
 fn message(name: &str) -> MessageDescriptor {

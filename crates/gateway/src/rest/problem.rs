@@ -2,7 +2,7 @@
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
-use kvd_api::error::{ANSWER_EXCEEDS_MEMORY, WireError};
+use kvd_api::error::{ANSWER_EXCEEDS_MEMORY_MESSAGE, WireError};
 use serde_json::json;
 use tonic::Code;
 
@@ -151,8 +151,8 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Problem {
-        if error.to_string() == ANSWER_EXCEEDS_MEMORY {
-            return Problem::invalid(ANSWER_EXCEEDS_MEMORY);
+        if error.to_string() == ANSWER_EXCEEDS_MEMORY_MESSAGE {
+            return Problem::invalid(ANSWER_EXCEEDS_MEMORY_MESSAGE);
         }
         let (status, remedy) = status_and_remedy(&error);
         Problem::new(status, format!("{error}: {remedy}"))

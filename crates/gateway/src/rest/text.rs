@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use http::header;
-use kvd_api::error::undecodable;
+use kvd_api::error::invalid_protobuf;
 use kvd_api::pb::mvccpb::KeyValue;
 use prost::DecodeError;
 use serde_json::Value;
@@ -214,7 +214,7 @@ impl ChunkedText {
                 }
             } else if self.has_more_records {
                 self.has_more_records =
-                    (self.write_record)(&mut self.output).map_err(|error| undecodable(&error))?;
+                    (self.write_record)(&mut self.output).map_err(|error| invalid_protobuf(&error))?;
             } else {
                 self.is_finished = true;
             }

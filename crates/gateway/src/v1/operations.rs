@@ -136,7 +136,7 @@ pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) ->
 }
 
 fn format_conditions(CheckFollowResponse { conditions }: CheckFollowResponse) -> String {
-    let conditions = conditions.iter().map(|it| Value::from_iter(it.fields()));
+    let conditions = conditions.iter().map(|it| Value::from_iter(it.json_fields()));
     format!("{}\n", json!({ "conditions": Value::from_iter(conditions) }))
 }
 

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-use super::common::PlainArgs;
+use super::common::PositionalArgs;
 
 const APPLY_LONG_HELP: &str =
     "Makes users, roles, quotas and rate limits match a YAML file, and prints the \
@@ -42,11 +42,11 @@ pub(crate) enum AuthCommand {
     #[command(long_about = APPLY_LONG_HELP)]
     Apply(AuthApplyArgs),
     /// Disables authentication
-    Disable(PlainArgs),
+    Disable(PositionalArgs),
     /// Enables authentication
-    Enable(PlainArgs),
+    Enable(PositionalArgs),
     /// Returns authentication status
-    Status(PlainArgs),
+    Status(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -55,19 +55,19 @@ pub(crate) enum UserCommand {
     Add(UserAddArgs),
     /// Deletes a user
     #[command(override_usage = "delete <user name>")]
-    Delete(PlainArgs),
+    Delete(PositionalArgs),
     /// Gets detailed information of a user
     Get(UserGetArgs),
     /// Grants a role to a user
     #[command(override_usage = "grant-role <user name> <role name>")]
-    GrantRole(PlainArgs),
+    GrantRole(PositionalArgs),
     /// Lists all users
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Changes password of user
     Passwd(UserPasswdArgs),
     /// Revokes a role from a user
     #[command(override_usage = "revoke-role <user name> <role name>")]
-    RevokeRole(PlainArgs),
+    RevokeRole(PositionalArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -110,17 +110,17 @@ pub(crate) struct UserPasswdArgs {
 pub(crate) enum RoleCommand {
     /// Adds a new role
     #[command(override_usage = "add <role name>")]
-    Add(PlainArgs),
+    Add(PositionalArgs),
     /// Deletes a role
     #[command(override_usage = "delete <role name>")]
-    Delete(PlainArgs),
+    Delete(PositionalArgs),
     /// Gets detailed information of a role
     #[command(override_usage = "get <role name>")]
-    Get(PlainArgs),
+    Get(PositionalArgs),
     /// Grants a key to a role
     GrantPermission(GrantPermissionArgs),
     /// Lists all roles
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Revokes a key from a role
     RevokePermission(RevokePermissionArgs),
 }

@@ -5,45 +5,45 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 
-use super::common::{PlainArgs, parse_revision};
+use super::common::{PositionalArgs, parse_revision};
 use crate::go_text::duration;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AlarmCommand {
     /// Lists all alarms
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Disarms all alarms
-    Disarm(PlainArgs),
+    Disarm(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AutopilotCommand {
     /// Prints the state of each member, and autopilot's next action with its reason
-    Status(PlainArgs),
+    Status(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum UpgradeCommand {
     /// Prints whether the last kvd upgrade can be rolled back, and for how long
-    Status(PlainArgs),
+    Status(PositionalArgs),
     /// Finalizes the upgrade, after which you cannot roll back to a release with a lower protocol level
-    Finalize(PlainArgs),
+    Finalize(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum BackupCommand {
     /// Prints the health of the continuous backup and the range that can be restored
-    Status(PlainArgs),
+    Status(PositionalArgs),
     /// Uploads a full backup, and waits until it can be restored
-    Now(PlainArgs),
+    Now(PositionalArgs),
     /// Reads the whole backup, compares it with the member's data, and waits for the result
-    Verify(PlainArgs),
+    Verify(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum FollowCommand {
     /// Prints the progress of replication from the source cluster, and whether a cutover is possible
-    Status(PlainArgs),
+    Status(PositionalArgs),
     /// Checks every precondition of the cutover without changing anything
     #[command(override_usage = "check [options]")]
     Check(QuietPeriodArgs),
@@ -51,9 +51,9 @@ pub(crate) enum FollowCommand {
     #[command(override_usage = "take-over [options]")]
     TakeOver(TakeOverArgs),
     /// Rolls back the cutover, provided that no data has changed on this cluster since
-    GiveBack(PlainArgs),
+    GiveBack(PositionalArgs),
     /// Ends the migration: this cluster no longer keeps the source cluster fenced
-    Finish(PlainArgs),
+    Finish(PositionalArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -90,14 +90,14 @@ pub(crate) struct EndpointArgs {
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum EndpointCommand {
     /// Checks the healthiness of endpoints specified in `--endpoints` flag
-    Health(PlainArgs),
+    Health(PositionalArgs),
     /// Prints out the status of endpoints specified in `--endpoints` flag
     #[command(long_about = "When --write-out is set to simple, this command prints out \
         comma-separated status lists for each endpoint.\n\
         The items in the lists are endpoint, ID, version, storage version, db size, in use, \
         percentage not in use, quota, is leader, is learner, raft term, raft index, raft applied \
         index, errors, downgrade target version, downgrade enabled.\n")]
-    Status(PlainArgs),
+    Status(PositionalArgs),
     /// Prints the KV history hash for each endpoint in --endpoints
     Hashkv(HashKvArgs),
 }
@@ -126,10 +126,10 @@ pub(crate) enum MemberCommand {
         override_usage = "promote <memberID|name>",
         long_about = "Promotes a non-voting learner member to a voting one in the cluster.\n"
     )]
-    Promote(PlainArgs),
+    Promote(PositionalArgs),
     /// Removes a member from the cluster
     #[command(override_usage = "remove <memberID|name>")]
-    Remove(PlainArgs),
+    Remove(PositionalArgs),
     /// Removes and re-adds a member whose data is lost or damaged, and prints the flags to start it with
     Replace(MemberReplaceArgs),
     /// Updates a member in the cluster
@@ -199,20 +199,20 @@ pub(crate) struct DefragArgs {
 pub(crate) enum SnapshotCommand {
     /// Saves a snapshot of one member to the given file
     #[command(override_usage = "save <filename>")]
-    Save(PlainArgs),
+    Save(PositionalArgs),
     /// Gets backend snapshot status of a given file
     #[command(override_usage = "status <filename>")]
-    Status(PlainArgs),
+    Status(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum DowngradeCommand {
     /// Validate downgrade capability before starting downgrade
     #[command(override_usage = "validate <TARGET_VERSION>")]
-    Validate(PlainArgs),
+    Validate(PositionalArgs),
     /// Start a downgrade action to cluster
     #[command(override_usage = "enable <TARGET_VERSION>")]
-    Enable(PlainArgs),
+    Enable(PositionalArgs),
     /// Cancel the ongoing downgrade action to cluster
-    Cancel(PlainArgs),
+    Cancel(PositionalArgs),
 }

@@ -31,7 +31,7 @@ pub(crate) fn parse_time_to_live(text: &str) -> Result<i64, String> {
 /// The positional arguments of a command that has no flags. The command or [`super::surplus`] checks their
 /// number.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct PlainArgs {
+pub(crate) struct PositionalArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
 }

@@ -13,7 +13,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 
 use super::matches::{parse_words, pflag_error_message};
-use super::tools::EtcdArgs;
+use super::tools::DestinationEtcdArgs;
 use crate::failure::Failure;
 
 const VARIABLE_PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
@@ -53,7 +53,7 @@ impl Environment {
 
     /// Fills in the login for the destination etcd of `kvctl mirror` from the environment. A user or password
     /// on the command line takes precedence.
-    pub(super) fn add_etcd_login(&self, args: &mut EtcdArgs) {
+    pub(super) fn fill_destination_login(&self, args: &mut DestinationEtcdArgs) {
         let text = |name| self.lookup(name).map(|value| value.to_string_lossy().into_owned());
         args.dest_user = args.dest_user.take().or_else(|| text(DEST_USER_VARIABLE));
         if !args.dest_user.as_ref().is_some_and(|user| user.contains(':')) {
@@ -70,7 +70,7 @@ impl Environment {
     }
 
     /// Returns the flags that the environment adds to the command line, as `--flag=value`.
-    pub(super) fn flags(
+    pub(super) fn to_flag_args(
         &self,
         root: &clap::Command,
         matches: &ArgMatches,

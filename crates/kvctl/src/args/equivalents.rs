@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 /// For each kvctl command, its names in redis-cli, consul, kubectl, the shell and etcdctl's API 2.
-const COMMAND_EQUIVALENTS: [(&str, &[&str]); 14] = [
+const FOREIGN_COMMAND_HINTS: [(&str, &[&str]); 14] = [
     ("kvctl get --prefix --keys-only PREFIX", &["ls", "list", "keys", "scan", "dir"]),
     ("kvctl get KEY", &["cat", "read", "show", "mget"]),
     ("kvctl get KEY --write-out=fields", &["describe", "stat"]),
@@ -21,7 +21,7 @@ const COMMAND_EQUIVALENTS: [(&str, &[&str]); 14] = [
 ];
 
 /// Maps flags of other tools (right) to the kvctl flag or advice that is suggested instead (left).
-const FLAG_EQUIVALENTS: [(&str, &[&str]); 5] = [
+const FOREIGN_FLAG_HINTS: [(&str, &[&str]); 5] = [
     (
         "--write-out=json, or -w json; also simple, table, fields and protobuf",
         &["-o", "--output", "--format", "--json", "--out"],
@@ -35,32 +35,32 @@ const FLAG_EQUIVALENTS: [(&str, &[&str]); 5] = [
     ("--rev=REVISION", &["--revision"]),
 ];
 
-fn find_equivalent(table: &[(&'static str, &[&str])], word: &str) -> Option<&'static str> {
+fn find_kvctl_equivalent(table: &[(&'static str, &[&str])], word: &str) -> Option<&'static str> {
     let (equivalent, _) = table.iter().find(|(_, words)| words.contains(&word))?;
     Some(equivalent)
 }
 
 /// Returns a hint with the kvctl equivalent of an unknown command, if there is one.
-pub(super) fn hint_for_command(word: &str) -> Option<String> {
-    let equivalent = find_equivalent(&COMMAND_EQUIVALENTS, word)?;
+pub(super) fn hint_for_foreign_command(word: &str) -> Option<String> {
+    let equivalent = find_kvctl_equivalent(&FOREIGN_COMMAND_HINTS, word)?;
     Some(format!("\nDid you mean this?\n\t{equivalent}\n\n"))
 }
 
 /// If the user typed `snapshot restore`, which kvctl does not have, returns a hint to run that command with
 /// kvutl, the offline tool.
-pub(super) fn hint_for_restore(words: &[OsString]) -> Option<String> {
+pub(super) fn hint_for_snapshot_restore(words: &[OsString]) -> Option<String> {
     words.iter().skip_while(|word| *word != "snapshot").any(|word| word == "restore").then(|| {
         "\nSnapshots are restored offline, with kvutl:\n\tkvutl snapshot restore FILE --data-dir=DIR\n\n".to_owned()
     })
 }
 
 /// Returns a hint with the kvctl equivalent of an unknown flag, if there is one.
-pub(super) fn hint_for_flag(word: &str) -> Option<String> {
+pub(super) fn hint_for_foreign_flag(word: &str) -> Option<String> {
     let name = word.split('=').next().unwrap_or(word);
     // Also look up the first two characters, because a short flag may include its value, as in `-ojson`.
     let letter = if name.starts_with("--") { None } else { name.get(..2) };
-    let equivalent = find_equivalent(&FLAG_EQUIVALENTS, name)
-        .or_else(|| find_equivalent(&FLAG_EQUIVALENTS, letter?))?;
+    let equivalent = find_kvctl_equivalent(&FOREIGN_FLAG_HINTS, name)
+        .or_else(|| find_kvctl_equivalent(&FOREIGN_FLAG_HINTS, letter?))?;
     Some(format!("Did you mean {equivalent}?\n\n"))
 }
 
@@ -72,7 +72,7 @@ mod tests {
     fn no_equivalent_is_a_command_of_kvctl() {
         let root = super::super::command();
         let ours: Vec<&str> = root.get_subcommands().map(clap::Command::get_name).collect();
-        for (_, words) in COMMAND_EQUIVALENTS {
+        for (_, words) in FOREIGN_COMMAND_HINTS {
             for word in words {
                 let is_ours = ours.iter().any(|name| name.starts_with(word));
                 assert!(!is_ours, "{word} is a command, or short for one");
@@ -85,7 +85,7 @@ mod tests {
                 long.into_iter().chain(arg.get_short().map(|short| format!("-{short}")))
             })
             .collect();
-        for (_, words) in FLAG_EQUIVALENTS {
+        for (_, words) in FOREIGN_FLAG_HINTS {
             for word in words {
                 assert!(!flags.iter().any(|flag| flag == word), "{word} is a flag");
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kvd_viewer::{Schema, Viewer};
 
-use super::common::{PlainArgs, parse_decimal, parse_revision};
+use super::common::{PositionalArgs, parse_decimal, parse_revision};
 use crate::failure::Failure;
 use crate::go_text::duration;
 use crate::profiles::Profile;
@@ -27,14 +27,14 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_decimal)]
     pub(crate) limit: i64,
     #[command(flatten)]
-    pub(crate) backup: BackupSource,
+    pub(crate) backup: BackupSourceArgs,
     #[command(flatten)]
-    pub(crate) view: ViewArgs,
+    pub(crate) view: KubernetesViewArgs,
 }
 
 // The flags that control how Kubernetes objects are displayed.
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct ViewArgs {
+pub(crate) struct KubernetesViewArgs {
     /// Protobuf descriptor set for Kubernetes objects whose fields are not built in
     #[arg(long, value_name = "string")]
     pub(crate) schema: Option<PathBuf>,
@@ -43,7 +43,7 @@ pub(crate) struct ViewArgs {
     pub(crate) show_secrets: bool,
 }
 
-impl ViewArgs {
+impl KubernetesViewArgs {
     /// Returns a viewer that formats values according to these flags.
     pub(crate) fn viewer(&self) -> Result<Viewer, Failure> {
         let mut schema = Schema::default();
@@ -64,7 +64,7 @@ impl ViewArgs {
 // The flags that select a backup. This is not a doc comment, because clap would use that as the help text of
 // the commands that include these flags.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct BackupSource {
+pub(crate) struct BackupSourceArgs {
     /// Read past revisions from a continuous backup (kvd --backup-to): s3://BUCKET/PATH or another URL
     #[arg(long, value_name = "string")]
     pub(crate) from_backup: Option<String>,
@@ -97,9 +97,9 @@ pub(crate) struct DiffArgs {
     #[arg(long)]
     pub(crate) keys_only: bool,
     #[command(flatten)]
-    pub(crate) backup: BackupSource,
+    pub(crate) backup: BackupSourceArgs,
     #[command(flatten)]
-    pub(crate) view: ViewArgs,
+    pub(crate) view: KubernetesViewArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -120,9 +120,9 @@ pub(crate) struct RevertArgs {
     #[arg(long)]
     pub(crate) with_leases: bool,
     #[command(flatten)]
-    pub(crate) backup: BackupSource,
+    pub(crate) backup: BackupSourceArgs,
     #[command(flatten)]
-    pub(crate) view: ViewArgs,
+    pub(crate) view: KubernetesViewArgs,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
@@ -134,7 +134,7 @@ pub(crate) struct FindArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     #[command(flatten)]
-    pub(crate) view: ViewArgs,
+    pub(crate) view: KubernetesViewArgs,
     /// Search only key names, which is faster
     #[arg(long)]
     pub(crate) keys_only: bool,
@@ -226,20 +226,20 @@ pub(crate) struct ImportArgs {
     pub(crate) overwrite: bool,
     /// Encoding of keys and values, text or base64, if it cannot be detected from the input
     #[arg(long, value_name = "string", value_parser = parse_encoding)]
-    pub(crate) encoding: Option<Encoding>,
+    pub(crate) encoding: Option<ImportEncoding>,
 }
 
 /// The encoding of keys and values in JSON strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
+pub(crate) enum ImportEncoding {
     Text,
     Base64,
 }
 
-fn parse_encoding(name: &str) -> Result<Encoding, String> {
+fn parse_encoding(name: &str) -> Result<ImportEncoding, String> {
     match name {
-        "text" => Ok(Encoding::Text),
-        "base64" => Ok(Encoding::Base64),
+        "text" => Ok(ImportEncoding::Text),
+        "base64" => Ok(ImportEncoding::Base64),
         _ => Err("use text or base64".to_owned()),
     }
 }
@@ -264,12 +264,12 @@ pub(crate) enum ProfileCommand {
     Add(ProfileAddArgs),
     /// Selects the profile for later commands; omit the name to use no profile
     #[command(override_usage = "use [name]")]
-    Use(PlainArgs),
+    Use(PositionalArgs),
     /// Lists the profiles, marking the selected one with an asterisk
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Removes a profile
     #[command(override_usage = "remove <name>")]
-    Remove(PlainArgs),
+    Remove(PositionalArgs),
 }
 
 #[derive(Args, Clone, Debug)]

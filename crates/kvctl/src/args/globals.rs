@@ -111,7 +111,7 @@ pub(crate) struct Globals {
 impl Globals {
     /// Adds the profile's name to a confirmation prompt, so that the user does not mistake one cluster for
     /// another.
-    pub(crate) fn with_profile(&self, question: &str) -> String {
+    pub(crate) fn prompt_with_profile(&self, question: &str) -> String {
         match &self.used_profile {
             Some(name) => format!("Profile {name}: {question}"),
             None => question.to_owned(),
@@ -149,13 +149,13 @@ impl Globals {
 
     /// Returns `--command-timeout` if the user set it explicitly. Slow commands use this to ignore the
     /// default.
-    pub(crate) fn given_command_timeout(&self) -> Option<Duration> {
+    pub(crate) fn explicit_command_timeout(&self) -> Option<Duration> {
         self.is_command_timeout_given.then_some(self.command_timeout)
     }
 
     /// Returns the DNS domain that lists the endpoints, if one was given.
-    pub(crate) fn discovery(&self) -> Option<Discovery<'_>> {
-        Some(Discovery {
+    pub(crate) fn discovery(&self) -> Option<SrvDiscovery<'_>> {
+        Some(SrvDiscovery {
             domain: non_empty(&self.discovery_srv)?,
             name: non_empty(&self.discovery_srv_name).unwrap_or_default(),
             is_insecure: self.insecure_discovery,
@@ -191,7 +191,7 @@ impl Globals {
 
 /// The values of `--discovery-srv` and the flags that belong to it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Discovery<'g> {
+pub(crate) struct SrvDiscovery<'g> {
     pub(crate) domain: &'g str,
     /// The suffix of the DNS SRV service name, which selects one of several clusters in the domain. May be
     /// empty.

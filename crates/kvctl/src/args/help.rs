@@ -6,12 +6,12 @@ use clap::{Arg, Command};
 use kvd_base::go::quote::quote;
 use strsim::levenshtein;
 
-use super::limits::LIMITED_USER;
+use super::limits::LIMITED_USER_FLAG;
 
-const OPTIONS_HINT: &str =
+const GLOBAL_OPTIONS_HINT: &str =
     "Use \"kvctl options\" for a list of global command-line options (applies to all commands).\n";
 
-const EXAMPLES: &str = "
+const ROOT_HELP_EXAMPLES: &str = "
 Examples:
   kvctl playground                  # start a temporary cluster
   kvctl put app/color blue
@@ -167,8 +167,8 @@ pub(super) fn help_text(path: &[&Command]) -> String {
         .or(command.get_about())
         .map(ToString::to_string)
         .unwrap_or_default();
-    let examples = if path.len() == 1 { EXAMPLES } else { "" };
-    let text = format!("{}\n\n{}{examples}{OPTIONS_HINT}", about.trim_end(), usage(path));
+    let examples = if path.len() == 1 { ROOT_HELP_EXAMPLES } else { "" };
+    let text = format!("{}\n\n{}{examples}{GLOBAL_OPTIONS_HINT}", about.trim_end(), usage(path));
     match command.get_name() {
         // Append the global flags to the help of `kvctl options`. The man page is built from the help texts,
         // and would otherwise omit these flags.
@@ -210,13 +210,13 @@ pub(super) fn usage(path: &[&Command]) -> String {
         let help = format!("help for {}", command.get_name());
         let arguments =
             command.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set());
-        let mut flags: Vec<Flag> = arguments.map(Flag::from_arg).collect();
-        flags.push(Flag { short: Some('h'), long: "help".into(), kind: "", usage: help });
+        let mut flags: Vec<FlagHelpRow> = arguments.map(FlagHelpRow::from_arg).collect();
+        flags.push(FlagHelpRow { short: Some('h'), long: "help".into(), kind: "", usage: help });
         text.push_str(&format!("\nFlags:\n{}", format_flags(flags)));
         let parents = path[..path.len() - 1].iter().flat_map(|parent| parent.get_arguments());
-        let inherited: Vec<Flag> = parents
+        let inherited: Vec<FlagHelpRow> = parents
             .filter(|arg| arg.is_global_set() && !arg.is_hide_set())
-            .map(Flag::from_arg)
+            .map(FlagHelpRow::from_arg)
             .collect();
         if !inherited.is_empty() {
             text.push_str(&format!("\nGlobal Flags:\n{}", format_flags(inherited)));
@@ -232,7 +232,7 @@ pub(super) fn usage(path: &[&Command]) -> String {
 }
 
 /// Returns the usage of the command `name`, for commands that validate their own arguments.
-pub(crate) fn usage_of(name: &str) -> String {
+pub(crate) fn usage_for_command(name: &str) -> String {
     let root = super::command();
     let path = command_path(&root, &[OsString::from(name)]);
     format!("{}\n", usage(&path))
@@ -290,7 +290,7 @@ pub(super) fn hint_for_dash_value(path: &[&Command], word: &str) -> Option<Strin
 pub(crate) fn global_options_help() -> String {
     let root = super::command();
     let globals =
-        root.get_arguments().filter(|arg| arg.is_global_set()).map(Flag::from_arg).collect();
+        root.get_arguments().filter(|arg| arg.is_global_set()).map(FlagHelpRow::from_arg).collect();
     format!("The following options can be passed to any command:\n\n{}", format_flags(globals))
 }
 
@@ -324,15 +324,15 @@ fn has_custom_usage(command: &Command) -> bool {
     !rendered.contains("[OPTIONS]") && !rendered.contains("[WORDS]")
 }
 
-struct Flag {
+struct FlagHelpRow {
     short: Option<char>,
     long: String,
     kind: &'static str,
     usage: String,
 }
 
-impl Flag {
-    fn from_arg(arg: &Arg) -> Flag {
+impl FlagHelpRow {
+    fn from_arg(arg: &Arg) -> FlagHelpRow {
         let mut usage = arg.get_help().map(ToString::to_string).unwrap_or_default();
         let kind = pflag_type_name(arg);
         let default = arg.get_default_values().first().and_then(|value| value.to_str());
@@ -342,8 +342,8 @@ impl Flag {
             ("strings", text) => usage.push_str(&format!(" (default [{text}])")),
             (_, text) => usage.push_str(&format!(" (default {text})")),
         }
-        let long = arg.get_long().unwrap_or_default().replace(LIMITED_USER, "user");
-        Flag { short: arg.get_short(), long, kind, usage }
+        let long = arg.get_long().unwrap_or_default().replace(LIMITED_USER_FLAG, "user");
+        FlagHelpRow { short: arg.get_short(), long, kind, usage }
     }
 }
 
@@ -361,7 +361,7 @@ fn pflag_type_name(arg: &Arg) -> &'static str {
 }
 
 /// Lists flags in alphabetical order, with their descriptions aligned.
-fn format_flags(mut flags: Vec<Flag>) -> String {
+fn format_flags(mut flags: Vec<FlagHelpRow>) -> String {
     flags.sort_by(|a, b| a.long.cmp(&b.long));
     let heads: Vec<String> = flags
         .iter()

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::common::{PlainArgs, parse_decimal, parse_revision, parse_time_to_live};
-use super::extensions::{BackupSource, ViewArgs};
+use super::common::{PositionalArgs, parse_decimal, parse_revision, parse_time_to_live};
+use super::extensions::{BackupSourceArgs, KubernetesViewArgs};
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "get [options] <key> [range_end]")]
@@ -72,12 +72,12 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     pub(crate) stream: bool,
     #[command(flatten)]
-    pub(crate) backup: BackupSource,
+    pub(crate) backup: BackupSourceArgs,
     /// Show Kubernetes objects as YAML
     #[arg(long)]
     pub(crate) pretty: bool,
     #[command(flatten)]
-    pub(crate) view: ViewArgs,
+    pub(crate) view: KubernetesViewArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -166,7 +166,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     pub(crate) diff: bool,
     #[command(flatten)]
-    pub(crate) view: ViewArgs,
+    pub(crate) view: KubernetesViewArgs,
     /// get periodic watch progress notification from server
     #[arg(long)]
     pub(crate) progress_notify: bool,
@@ -208,16 +208,16 @@ pub(crate) struct WatchLine {
 pub(crate) enum LeaseCommand {
     /// Creates leases
     #[command(override_usage = "grant <ttl>")]
-    Grant(PlainArgs),
+    Grant(PositionalArgs),
     /// Keeps leases alive (renew)
     #[command(override_usage = "keep-alive [options] <leaseID>")]
     KeepAlive(LeaseKeepAliveArgs),
     /// List all active leases
     #[command(override_usage = "list")]
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Revokes leases
     #[command(override_usage = "revoke <leaseID>")]
-    Revoke(PlainArgs),
+    Revoke(PositionalArgs),
     /// Get lease information
     #[command(override_usage = "timetolive <leaseID> [options]")]
     Timetolive(LeaseTimeToLiveArgs),

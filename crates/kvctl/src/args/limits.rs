@@ -4,11 +4,11 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-use super::common::PlainArgs;
+use super::common::PositionalArgs;
 
 /// The internal name of the `--user` flag in `limit set` and `limit delete`. It keeps clap from confusing
 /// that flag with the global `--user`, which is the login.
-pub(super) const LIMITED_USER: &str = "limited-user";
+pub(super) const LIMITED_USER_FLAG: &str = "limited-user";
 
 pub(super) const QUOTA_LONG_HELP: &str = "Limits the number and size of the keys under a prefix.\n\
     Once the quota is reached, new keys are rejected. Existing keys may grow until usage reaches \
@@ -31,10 +31,10 @@ pub(crate) enum QuotaCommand {
     /// Sets the quota of a prefix, or replaces it
     Set(QuotaSetArgs),
     /// Lists the quotas with their usage
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Deletes the quota of a prefix
     #[command(override_usage = "delete <prefix>")]
-    Delete(PlainArgs),
+    Delete(PositionalArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -61,18 +61,18 @@ pub(crate) enum LimitCommand {
     /// Sets the rate limit of a user or an address, or replaces it
     Set(LimitSetArgs),
     /// Lists the rate limits
-    List(PlainArgs),
+    List(PositionalArgs),
     /// Deletes the rate limit of a user or an address
     #[command(override_usage = "delete --user=<name>|--address=<ip>")]
-    Delete(LimitedClient),
+    Delete(LimitTargetArgs),
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct LimitedClient {
+pub(crate) struct LimitTargetArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// The user to limit, or the common name in the client's certificate
-    #[arg(long = LIMITED_USER, value_name = "string")]
+    #[arg(long = LIMITED_USER_FLAG, value_name = "string")]
     pub(crate) limited_user: Option<String>,
     /// The IP address to limit
     #[arg(long, value_name = "string")]
@@ -83,7 +83,7 @@ pub(crate) struct LimitedClient {
 #[command(override_usage = "set --user=<name>|--address=<ip> [options]")]
 pub(crate) struct LimitSetArgs {
     #[command(flatten)]
-    pub(crate) limited: LimitedClient,
+    pub(crate) limited: LimitTargetArgs,
     /// Maximum requests per second; 0 blocks the client
     #[arg(long, value_name = "int", value_parser = parse_count)]
     pub(crate) requests: Option<u64>,
@@ -102,7 +102,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 /// In `limit set` and `limit delete`, renames the `--user` flag that selects the rate-limited user to
-/// [`LIMITED_USER`]. `original` is the command line as typed, and `reordered` has the command names first.
+/// [`LIMITED_USER_FLAG`]. `original` is the command line as typed; `reordered` has the command names first.
 ///
 /// A `--user` before the word `limit` is the login, and is not renamed. Neither is a `--user` that has a
 /// password or is `root`, if `--address` or another `--user` selects the client to limit.
@@ -129,7 +129,7 @@ pub(super) fn rename_user_flag(
     if let Some((has_colon, is_root, at)) = users.min()
         && !(has_address && (has_colon || is_root))
     {
-        let flag = word(at).unwrap_or_default().replacen("user", LIMITED_USER, 1);
+        let flag = word(at).unwrap_or_default().replacen("user", LIMITED_USER_FLAG, 1);
         reordered[at] = flag.into();
     }
     reordered

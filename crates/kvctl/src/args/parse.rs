@@ -66,7 +66,7 @@ pub(crate) fn parse(
             Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
         }
         _ => {
-            let mut all = environment.flags(&root, &matches, warn)?;
+            let mut all = environment.to_flag_args(&root, &matches, warn)?;
             all.extend(words.to_vec());
             let matches =
                 parse_words(&root, &all).map_err(|err| usage_failure(&err, &root, words))?;
@@ -88,7 +88,7 @@ pub(crate) fn parse(
                 MirrorCommand::Run(etcd) | MirrorCommand::GoBack(GoBackArgs { etcd, .. }),
             ) = &mut command
             {
-                environment.add_etcd_login(etcd);
+                environment.fill_destination_login(etcd);
             }
             Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
         }
@@ -184,16 +184,16 @@ fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) ->
         let parents = help::full_command_name(&path);
         let word = error_context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
         let similar = help::suggest_similar_commands(path[path.len() - 1], &word);
-        let equivalent = if path.len() == 1 { equivalents::hint_for_command(&word) } else { None };
-        let similar = equivalents::hint_for_restore(words).or(equivalent).unwrap_or(similar);
+        let equivalent = if path.len() == 1 { equivalents::hint_for_foreign_command(&word) } else { None };
+        let similar = equivalents::hint_for_snapshot_restore(words).or(equivalent).unwrap_or(similar);
         let details = format!("{similar}Run '{parents} --help' for usage.\n");
         return Failure::error(format!("{text} for \"{parents}\"")).with_details(details);
     }
     let hint = match error_context(err, ContextKind::InvalidArg) {
         Some(flag) if err.kind() == ErrorKind::UnknownArgument => {
-            equivalents::hint_for_restore(words)
+            equivalents::hint_for_snapshot_restore(words)
                 .or_else(|| help::hint_for_missing_dash(&path, &flag, words))
-                .or_else(|| equivalents::hint_for_flag(&flag))
+                .or_else(|| equivalents::hint_for_foreign_flag(&flag))
                 .or_else(|| help::suggest_similar_flag(&path, &flag))
                 .or_else(|| help::hint_for_dash_value(&path, &flag))
         }

@@ -14,16 +14,16 @@ use super::parse::profile_flags;
 use super::{Globals, command};
 
 /// Asks the server for the names that start with a prefix. Returns each with a description.
-pub(crate) type NameLookup = fn(&Globals, &str) -> Vec<(String, String)>;
+pub(crate) type CompletionLookup = fn(&Globals, &str) -> Vec<(String, String)>;
 
 /// The lookup function for each kind of name that the server knows.
 #[derive(Clone, Copy)]
-pub(crate) struct NameLookups {
-    pub(crate) keys: NameLookup,
-    pub(crate) members: NameLookup,
-    pub(crate) leases: NameLookup,
-    pub(crate) users: NameLookup,
-    pub(crate) roles: NameLookup,
+pub(crate) struct CompletionLookups {
+    pub(crate) keys: CompletionLookup,
+    pub(crate) members: CompletionLookup,
+    pub(crate) leases: CompletionLookup,
+    pub(crate) users: CompletionLookup,
+    pub(crate) roles: CompletionLookup,
 }
 
 /// The suggested values of flags, by clap's argument ID.
@@ -41,7 +41,7 @@ const FLAG_VALUE_SUGGESTIONS: [(&str, &[&str]); 10] = [
 ];
 const FILE_FLAGS: [&str; 6] = ["cert", "key", "cacert", "dest_cert", "dest_key", "dest_cacert"];
 /// The kind of argument that each command takes, by the command's full name.
-const ARGUMENT_KINDS: [(&str, ArgumentKind); 33] = [
+const ARGUMENT_KIND_BY_COMMAND: [(&str, ArgumentKind); 33] = [
     ("get", ArgumentKind::Key),
     ("put", ArgumentKind::Key),
     ("del", ArgumentKind::Key),
@@ -89,32 +89,32 @@ enum ArgumentKind {
     Nothing,
 }
 
-/// Returns the clap definition with completers attached. `typed` contains the words up to the cursor.
-pub(crate) fn command_with_completers(sources: NameLookups, typed: &[OsString]) -> Command {
-    add_completers(command(), "", sources, typed)
+/// Returns the clap definition with completers attached. `typed_words` contains the words up to the cursor.
+pub(crate) fn command_with_completers(lookups: CompletionLookups, typed_words: &[OsString]) -> Command {
+    add_completers(command(), "", lookups, typed_words)
 }
 
 fn add_completers(
     command: Command,
     full_name: &str,
-    sources: NameLookups,
-    typed: &[OsString],
+    lookups: CompletionLookups,
+    typed_words: &[OsString],
 ) -> Command {
-    let kind = ARGUMENT_KINDS
+    let kind = ARGUMENT_KIND_BY_COMMAND
         .iter()
         .find(|(name, _)| *name == full_name)
         .map_or(ArgumentKind::Nothing, |(_, kind)| *kind);
     command
         .mut_args(|arg| {
             if arg.is_positional() {
-                complete_argument(arg, kind, sources, typed)
+                complete_argument(arg, kind, lookups, typed_words)
             } else {
                 complete_flag(arg)
             }
         })
         .mut_subcommands(|subcommand| {
             let name = format!("{full_name} {}", subcommand.get_name());
-            add_completers(subcommand, name.trim_start(), sources, typed)
+            add_completers(subcommand, name.trim_start(), lookups, typed_words)
         })
 }
 
@@ -132,16 +132,16 @@ fn complete_flag(arg: Arg) -> Arg {
 fn complete_argument(
     arg: Arg,
     kind: ArgumentKind,
-    sources: NameLookups,
-    typed: &[OsString],
+    lookups: CompletionLookups,
+    typed_words: &[OsString],
 ) -> Arg {
     let arg = arg.hide(false);
     match kind {
-        ArgumentKind::Key => arg.add(server_completer(sources.keys, typed.to_vec())),
-        ArgumentKind::Member => arg.add(server_completer(sources.members, typed.to_vec())),
-        ArgumentKind::Lease => arg.add(server_completer(sources.leases, typed.to_vec())),
-        ArgumentKind::User => arg.add(server_completer(sources.users, typed.to_vec())),
-        ArgumentKind::Role => arg.add(server_completer(sources.roles, typed.to_vec())),
+        ArgumentKind::Key => arg.add(server_completer(lookups.keys, typed_words.to_vec())),
+        ArgumentKind::Member => arg.add(server_completer(lookups.members, typed_words.to_vec())),
+        ArgumentKind::Lease => arg.add(server_completer(lookups.leases, typed_words.to_vec())),
+        ArgumentKind::User => arg.add(server_completer(lookups.users, typed_words.to_vec())),
+        ArgumentKind::Role => arg.add(server_completer(lookups.roles, typed_words.to_vec())),
         ArgumentKind::File => arg.value_hint(ValueHint::AnyPath),
         ArgumentKind::Shell => {
             arg.add(fixed_value_completer(&["bash", "zsh", "fish", "powershell"]))
@@ -154,12 +154,12 @@ fn fixed_value_completer(values: &'static [&'static str]) -> ArgValueCandidates 
     ArgValueCandidates::new(|| values.iter().map(CompletionCandidate::new).collect())
 }
 
-fn server_completer(source: NameLookup, typed: Vec<OsString>) -> ArgValueCompleter {
+fn server_completer(lookup: CompletionLookup, typed_words: Vec<OsString>) -> ArgValueCompleter {
     ArgValueCompleter::new(move |current: &OsStr| {
-        let (Some(prefix), Some(globals)) = (current.to_str(), parse_typed_globals(&typed)) else {
+        let (Some(prefix), Some(globals)) = (current.to_str(), parse_unfinished_globals(&typed_words)) else {
             return Vec::new();
         };
-        source(&globals, prefix)
+        lookup(&globals, prefix)
             .into_iter()
             .map(|(name, help)| {
                 let help = Some(help).filter(|help| !help.is_empty());
@@ -170,11 +170,11 @@ fn server_completer(source: NameLookup, typed: Vec<OsString>) -> ArgValueComplet
 }
 
 /// Returns the global flags of the unfinished command line, the environment and the profile.
-fn parse_typed_globals(words: &[OsString]) -> Option<Globals> {
+fn parse_unfinished_globals(words: &[OsString]) -> Option<Globals> {
     let root = command().ignore_errors(true);
     let line = parse_words(&root, words).ok()?;
     let environment = Environment::new(std::env::vars_os());
-    let mut all = environment.flags(&root, &line, &mut |_| {}).ok()?;
+    let mut all = environment.to_flag_args(&root, &line, &mut |_| {}).ok()?;
     all.extend_from_slice(words);
     let matches = parse_words(&root, &all).ok()?;
     let globals = Globals::from_arg_matches(&matches).ok()?;

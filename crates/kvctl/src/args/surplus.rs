@@ -20,7 +20,7 @@ use crate::failure::{Failure, Outcome};
 const SPECIFY_CLIENT_ADVICE: &str = "specify the client with --user or --address";
 const ENDPOINTS_ADVICE: &str = "specify servers with --endpoints";
 const NO_ARGS_ADVICE: &str = "this command takes no arguments";
-const RANGE_ADVICE: &str = "expected only a key and a range end; quote a key with spaces";
+const KEY_RANGE_ADVICE: &str = "expected only a key and a range end; quote a key with spaces";
 const QUOTE_VALUE_ADVICE: &str = "quote a value with spaces";
 
 /// Fails if `command` has more arguments than it uses.
@@ -78,10 +78,10 @@ pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
         Command::Top(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Playground(args) => check_arg_count(0, &args.words, NO_ARGS_ADVICE),
         Command::Role(RoleCommand::GrantPermission(args)) => {
-            check_arg_count(4, &args.words, RANGE_ADVICE)
+            check_arg_count(4, &args.words, KEY_RANGE_ADVICE)
         }
         Command::Role(RoleCommand::RevokePermission(args)) => {
-            check_arg_count(3, &args.words, RANGE_ADVICE)
+            check_arg_count(3, &args.words, KEY_RANGE_ADVICE)
         }
         _ => Ok(()),
     }
@@ -97,7 +97,7 @@ pub(super) fn check_txn_line_args(op: &TxnLineOp) -> Outcome {
 }
 
 fn check_get_args(args: &GetArgs) -> Outcome {
-    check_arg_count(2, &args.keys, RANGE_ADVICE)
+    check_arg_count(2, &args.keys, KEY_RANGE_ADVICE)
 }
 
 fn check_put_args(args: &PutArgs) -> Outcome {

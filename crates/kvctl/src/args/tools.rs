@@ -104,14 +104,14 @@ pub(crate) struct MirrorArgs {
 pub(crate) enum MirrorCommand {
     /// Replays each revision of kvd into etcd until it is stopped
     #[command(override_usage = "run [options] <etcd-endpoints>")]
-    Run(EtcdArgs),
+    Run(DestinationEtcdArgs),
     /// Fences kvd, waits until the running mirror has copied everything, and reports that clients can move
     #[command(override_usage = "go-back [options] <etcd-endpoints>")]
     GoBack(GoBackArgs),
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct EtcdArgs {
+pub(crate) struct DestinationEtcdArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// CA bundle for etcd. Without any of the three TLS flags, kvd's files are used
@@ -135,7 +135,7 @@ pub(crate) struct EtcdArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GoBackArgs {
     #[command(flatten)]
-    pub(crate) etcd: EtcdArgs,
+    pub(crate) etcd: DestinationEtcdArgs,
     /// Accept users whose password hashes differ, as they do after you set a password on both clusters
     #[arg(long)]
     pub(crate) ignore_passwords: bool,

@@ -10,7 +10,7 @@ use super::cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
     FollowCommand, MemberCommand, SnapshotCommand, UpgradeCommand,
 };
-use super::common::PlainArgs;
+use super::common::PositionalArgs;
 use super::extensions::{
     CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
     PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
@@ -66,21 +66,21 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Check(CheckCommand),
     /// Prints the version of kvctl
-    Version(PlainArgs),
+    Version(PositionalArgs),
     /// Generate completion script
     #[command(long_about = COMPLETION_LONG_HELP,
               override_usage = "completion [bash|zsh|fish|powershell]")]
-    Completion(PlainArgs),
+    Completion(PositionalArgs),
     /// Show the global command-line flags
-    Options(PlainArgs),
+    Options(PositionalArgs),
     /// Help about any command
     #[command(override_usage = "help [command]")]
-    Help(PlainArgs),
+    Help(PositionalArgs),
     /// Defragments the storage of the members at the given endpoints
     Defrag(DefragArgs),
     /// Transfers leadership to another member
     #[command(override_usage = "move-leader <transferee-member-id|name>")]
-    MoveLeader(PlainArgs),
+    MoveLeader(PositionalArgs),
     /// Watches events stream on keys or prefixes
     Watch(WatchArgs),
     /// Grants, renews and revokes leases, which make keys expire

@@ -9,7 +9,7 @@ use kvd_client::{Client, GetOptions, Result};
 
 use super::build_runtime;
 use super::session::non_interactive_client;
-use crate::args::{Globals, NameLookups, command_with_completers, help};
+use crate::args::{Globals, CompletionLookups, command_with_completers, help};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -18,7 +18,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of keys that are read for suggestions.
 const SUGGESTED_KEYS_MAX: i64 = 1_000;
 
-const NAME_LOOKUPS: NameLookups = NameLookups {
+const NAME_LOOKUPS: CompletionLookups = CompletionLookups {
     keys: complete_keys,
     members: |globals, _| query_server(globals, list_members),
     leases: |globals, _| query_server(globals, list_leases),
@@ -39,7 +39,7 @@ pub(crate) fn completion(words: &[OsString], to: &mut Streams<'_>) -> Outcome {
 }
 
 fn usage() -> String {
-    help::usage_of("completion")
+    help::usage_for_command("completion")
 }
 
 /// If a completion script started kvctl, prints the suggestions and returns the exit code. Otherwise returns

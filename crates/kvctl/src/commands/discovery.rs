@@ -4,13 +4,13 @@
 
 use kvd_base::go::quote::quote;
 
-use crate::args::Discovery;
+use crate::args::SrvDiscovery;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Looks up the endpoints of the domain, those with TLS first.
 pub(crate) async fn discover_endpoints(
-    discovery: Discovery<'_>,
+    discovery: SrvDiscovery<'_>,
     to: &mut Streams<'_>,
 ) -> Result<Vec<String>, Failure> {
     let mut endpoints = kvd_client::discover(discovery.domain, discovery.name).await?;

@@ -65,7 +65,7 @@ struct Examination {
 pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
     let mut session = Session::open(globals, to).await?;
-    let patience = globals.given_command_timeout().unwrap_or(roster::REQUEST_TIMEOUT);
+    let patience = globals.explicit_command_timeout().unwrap_or(roster::REQUEST_TIMEOUT);
     let endpoints = EndpointProbes::query(&session.client.with_timeout(patience)).await?;
     if let Some(finding) = endpoints.find_separate_clusters() {
         // Stop if the endpoints lead to different clusters, because the remaining checks and `--fix` assume
@@ -292,7 +292,7 @@ fn examination_notes(
         format!("{name} exposes no metrics: its disks, network and certificates are not checked")
     }));
     let unchecked: BTreeSet<&str> = unchecked_conditions(reports)
-        .filter(|condition| !findings.iter().any(|it| it.runbook == Some(condition.runbook())))
+        .filter(|condition| !findings.iter().any(|it| it.runbook == Some(condition.runbook_link())))
         .map(|it| &it.name[..])
         .collect();
     if !unchecked.is_empty() {

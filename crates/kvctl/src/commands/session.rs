@@ -60,7 +60,7 @@ impl Session {
     /// Returns a client for long-running requests, which time out only if the user set `--command-timeout`.
     /// Connecting keeps its usual time limit.
     pub(crate) fn without_default_timeout(&self, globals: &Globals) -> Client {
-        let limit = globals.given_command_timeout();
+        let limit = globals.explicit_command_timeout();
         self.client.with_timeout(limit.unwrap_or(UNLIMITED_TIMEOUT))
     }
 
@@ -193,7 +193,7 @@ pub(crate) fn client(
         .connect_timeout(globals.command_timeout.max(globals.dial_timeout))
         .request_timeout(globals.command_timeout)
         .keep_alive(globals.keepalive_time, globals.keepalive_timeout);
-    if globals.given_command_timeout().is_none() {
+    if globals.explicit_command_timeout().is_none() {
         builder = builder.refused_max(CONNECT_RETRY_TIMEOUT);
     }
     if let Some(bytes) = size_limit_from_flag(globals.max_request_bytes) {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::args::CommandLine;
 use super::exchange::{self, Credentials, HttpRequest, HttpResponse, RequestError};
 use super::failure::{BAD_CONNECTION, Failure, Outcome, SERVER_ERROR};
-use crate::args::Discovery;
+use crate::args::SrvDiscovery;
 use crate::commands::{discovery, prompt};
 use crate::print::Streams;
 
@@ -253,7 +253,7 @@ async fn discover_endpoints(words: &CommandLine, to: &mut Streams<'_>) -> Outcom
     if domain.is_empty() {
         return Ok(Vec::new());
     }
-    let discovery = Discovery { domain, name: "", is_insecure: words.is_set("insecure-discovery") };
+    let discovery = SrvDiscovery { domain, name: "", is_insecure: words.is_set("insecure-discovery") };
     discovery::discover_endpoints(discovery, to)
         .await
         .map_err(|failure| Failure::bad_args(failure.message))

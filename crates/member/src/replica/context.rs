@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvd_api::error::{WireError, peer_malformed, peer_refused};
+use kvd_api::error::{WireError, malformed_peer_message, peer_refused};
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::{self, Command, command};
 use kvd_api::pb::kvdpeerpb::LeaseAddress;
@@ -449,7 +449,7 @@ impl MemberContext {
         match address {
             Some(address) if *address == self.address(self.member_id) => Ok(()),
             Some(_) => Err(peer_refused("the request is addressed to another member")),
-            None => Err(peer_malformed("the peer request does not say which member it is for")),
+            None => Err(malformed_peer_message("the peer request does not say which member it is for")),
         }
     }
 

@@ -76,7 +76,7 @@ impl MemberContext {
             Vec::from_iter(pressures.into_iter().map(|it| self.memory_warning(footprint, it)));
         [STORED_DATA, PROCESS].map(|name| {
             let warning = warnings.iter().find(|it| it.name == name).cloned();
-            warning.unwrap_or_else(|| Condition::checked(name, None, ""))
+            warning.unwrap_or_else(|| Condition::from_problem(name, None, ""))
         })
     }
 

@@ -76,7 +76,7 @@ impl MemberContext {
         let name = &self.config.name;
         conditions.extend([
             disk_space(name, &self.node, &self.space, self.has_raised_no_space()),
-            Condition::checked(
+            Condition::from_problem(
                 "disk_hang",
                 self.describe_hung_disk(),
                 "Check that disk or volume. If it does not recover, stop the member and move it to a \
@@ -192,7 +192,7 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
         space.is_nearly_full()
     };
     match is_full {
-        Ok(is_full) => Condition::checked(
+        Ok(is_full) => Condition::from_problem(
             "disk_space",
             is_full.then(|| format!("a disk of {name} is nearly full")),
             "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
@@ -218,7 +218,7 @@ fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Cond
 
 fn log(name: &str, node: &Node) -> Condition {
     let doubt = node.status().borrow().doubt.clone();
-    Condition::checked(
+    Condition::from_problem(
         "log",
         doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
         LOST_ENTRIES_REMEDY,
@@ -227,7 +227,7 @@ fn log(name: &str, node: &Node) -> Condition {
 
 fn panics(name: &str) -> Condition {
     let panics = PANICS.load(Ordering::Relaxed);
-    Condition::checked(
+    Condition::from_problem(
         "panics",
         (panics > 0)
             .then(|| format!("{name} has had {} since it started", counted(panics, "panic"))),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvd_api::error::{peer_malformed, peer_removed, peer_unavailable};
+use kvd_api::error::{malformed_peer_message, peer_removed, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::ProposeOutcome::{ProposeCommitted, ProposeLost, ProposeRefused};
 use kvd_api::pb::kvdpeerpb::forward_reply::Reply;
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
         Some(Request::ReadIndex(request)) => {
             Reply::ReadIndex(read_index(&context, from, request).await)
         }
-        None => return Err(peer_malformed(Malformed("request").to_string())),
+        None => return Err(malformed_peer_message(Malformed("request").to_string())),
     };
     Ok(pb::ForwardReply { sequence, reply: Some(reply) })
 }
@@ -50,7 +50,7 @@ pub(crate) async fn propose(
         term => (request.commands_in_term, Some(term)),
     };
     let commands = Commands::decode(framed)
-        .ok_or_else(|| peer_malformed(Malformed("commands").to_string()))?;
+        .ok_or_else(|| malformed_peer_message(Malformed("commands").to_string()))?;
     let outcome = if context.log.has_room() {
         commit(context, from, commands, term).await?
     } else {

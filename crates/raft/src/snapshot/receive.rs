@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use kvd_api::error::{internal, peer_malformed};
+use kvd_api::error::{internal, malformed_peer_message};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use kvd_base::ids::{LogIndex, MemberId};
@@ -125,7 +125,7 @@ impl Receiver {
         context: &Arc<NodeContext>,
     ) -> Result<Vote, Status> {
         let Some(Part::Header(header)) = parts.message().await?.and_then(|part| part.part) else {
-            return Err(peer_malformed("the snapshot does not begin with a header"));
+            return Err(malformed_peer_message("the snapshot does not begin with a header"));
         };
         let vote = codec::vote_in(header.vote).map_err(refuse_malformed)?;
         fork::check_leader(context, vote.leader_id)?;
@@ -152,9 +152,9 @@ impl Receiver {
                 // The sender's checksum is ignored, because the loader verifies the data itself.
                 Some(Part::Crc(_)) => break,
                 Some(Part::Header(_)) => {
-                    return Err(peer_malformed("the snapshot has more than one header"));
+                    return Err(malformed_peer_message("the snapshot has more than one header"));
                 }
-                None => return Err(peer_malformed("the snapshot's checksum is missing")),
+                None => return Err(malformed_peer_message("the snapshot's checksum is missing")),
             };
             let bytes = chunk.len();
             download.append(offset, chunk).await.inspect_err(|_| self.forget(&download))?;
@@ -188,7 +188,7 @@ impl Receiver {
         meta: &SnapshotMeta,
     ) -> Result<Arc<Download>, Status> {
         let last =
-            meta.last_log_id.ok_or_else(|| peer_malformed("the snapshot has no log position"))?;
+            meta.last_log_id.ok_or_else(|| malformed_peer_message("the snapshot has no log position"))?;
         let position = Position {
             index: LogIndex(last.index),
             bytes: PositionEncoder::new(&meta.last_membership).encode(&last),
@@ -213,7 +213,7 @@ impl Receiver {
 }
 
 fn refuse_malformed(error: codec::Malformed) -> Status {
-    peer_malformed(error.0)
+    malformed_peer_message(error.0)
 }
 
 /// An incoming snapshot transfer, which can resume after a broken connection.
@@ -268,12 +268,12 @@ impl Download {
         }
         if offset != bytes {
             *slot = None;
-            return Err(peer_malformed("a chunk of the snapshot arrived out of order"));
+            return Err(malformed_peer_message("a chunk of the snapshot arrived out of order"));
         }
         let partial = slot.as_mut().ok_or_else(discarded)?;
         if !partial.intake.push(chunk).await {
             slot.take().ok_or_else(discarded)?.finish().await?;
-            return Err(peer_malformed("received more data after the end of the snapshot"));
+            return Err(malformed_peer_message("received more data after the end of the snapshot"));
         }
         self.bytes.store(end, Ordering::Release);
         Ok(())

@@ -151,7 +151,7 @@ mod tests {
             Refusal::BelowLevel { from, ours: 2, theirs: 1 }.to_string(),
             kvd_api::error::peer_removed().message().to_owned(),
         ];
-        assert_eq!(messages.map(|it| PeerRefusal::decode(&it)), PeerRefusal::ALL.map(Some));
+        assert_eq!(messages.map(|it| PeerRefusal::from_message(&it)), PeerRefusal::ALL.map(Some));
     }
 
     #[test]

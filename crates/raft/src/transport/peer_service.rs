@@ -10,7 +10,7 @@ use std::time::Instant;
 use futures_util::stream::{BoxStream, FuturesOrdered};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::PeerInfo;
-use kvd_api::error::{peer_malformed, peer_refused, peer_unavailable};
+use kvd_api::error::{malformed_peer_message, peer_refused, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
 use kvd_base::ids::MemberId;
@@ -106,7 +106,7 @@ impl Drop for Receiving {
 }
 
 fn malformed(error: codec::Malformed) -> Status {
-    peer_malformed(error.to_string())
+    malformed_peer_message(error.to_string())
 }
 
 #[tonic::async_trait]

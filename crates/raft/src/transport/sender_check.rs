@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::Either;
 use kvd_api::error::{peer_refused, peer_removed};
-use kvd_api::health::replace_command;
+use kvd_api::health::member_replace_command;
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -145,7 +145,7 @@ pub(crate) fn advise_on_refusal(context: &NodeContext, peer: MemberId, refusal: 
              {}. Keep its data directory, because it may hold writes that they \
              lack. If no member is serving, start any stopped \
              members, and see docs/runbooks.md#members-refuse-each-other",
-            replace_command(&name.unwrap_or_default(), own_id.0)
+            member_replace_command(&name.unwrap_or_default(), own_id.0)
         )
     };
     tracing::warn!(

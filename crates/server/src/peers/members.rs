@@ -1,6 +1,6 @@
 //! Commits the membership changes that other members forward to the leader.
 
-use kvd_api::error::peer_malformed;
+use kvd_api::error::malformed_peer_message;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::members_server::Members;
 use kvd_member::cluster::members::{as_leader, from_message};
@@ -15,7 +15,7 @@ impl Members for PeerPort {
         request: Request<pb::MemberChangeRequest>,
     ) -> Result<Response<pb::MemberChangeReply>, Status> {
         let Some(message) = request.into_inner().change else {
-            return Err(peer_malformed("the request contains no membership change"));
+            return Err(malformed_peer_message("the request contains no membership change"));
         };
         let done = as_leader(&self.member, &from_message(message)).await?;
         Ok(Response::new(pb::MemberChangeReply { index: done.index.0, members: done.members }))

@@ -1,6 +1,6 @@
 //! Runs the maintenance tasks that a client has sent to this member through another one.
 
-use kvd_api::error::peer_malformed;
+use kvd_api::error::malformed_peer_message;
 use kvd_api::pb::kvdpb::{RelayRequest, Report};
 use kvd_api::pb::kvdpeerpb::tasks_server::Tasks;
 use tonic::{Request, Response, Status};
@@ -14,7 +14,7 @@ impl Tasks for PeerPort {
         let task = request
             .into_inner()
             .task
-            .ok_or_else(|| peer_malformed("the relayed request specifies no operation"))?;
+            .ok_or_else(|| malformed_peer_message("the relayed request specifies no operation"))?;
         Ok(Response::new(run(&self.member, task).await?))
     }
 }

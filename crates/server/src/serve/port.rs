@@ -11,7 +11,7 @@ use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
-use kvd_api::{DESCRIPTORS, HEALTH_AND_KVD_DESCRIPTORS};
+use kvd_api::{ETCD_PROTO_DESCRIPTORS, HEALTH_AND_KVD_DESCRIPTORS};
 use kvd_http2::FastPathResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
@@ -150,7 +150,7 @@ impl ClientPort {
 
 fn configure_reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(ETCD_PROTO_DESCRIPTORS)
         .register_encoded_file_descriptor_set(HEALTH_AND_KVD_DESCRIPTORS)
 }
 

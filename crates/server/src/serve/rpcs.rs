@@ -167,7 +167,7 @@ mod tests {
     fn every_rpc_has_a_row_and_every_row_an_rpc() {
         let rows = Rpcs::new(&Metrics::new(DetailLevel::Basic, "3.7.1"));
         let mut rpcs = [BTreeSet::new(), BTreeSet::new()];
-        for descriptors in [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS] {
+        for descriptors in [kvd_api::ETCD_PROTO_DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS] {
             let files = FileDescriptorSet::decode(descriptors).expect("descriptors decode");
             for file in &files.file {
                 for service in &file.service {

@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
 use kvd_api::call::{PeerInfo, SPLIT_RESPONSE_MARKER, with_deadline};
-use kvd_api::error::{deadline_exceeded, undecodable};
+use kvd_api::error::{deadline_exceeded, invalid_protobuf};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::PAGE_MAX;
 use kvd_member::limits;
@@ -186,7 +186,7 @@ impl Opening {
             .and_then(move |message| {
                 let length = message.len();
                 counters.count_received(length);
-                let decode = move || T::decode(&message[..]).map_err(|error| undecodable(&error));
+                let decode = move || T::decode(&message[..]).map_err(|error| invalid_protobuf(&error));
                 async move {
                     if length <= limits::SHORT_REQUEST_BYTES {
                         decode()

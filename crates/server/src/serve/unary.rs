@@ -16,7 +16,7 @@ use http::{HeaderValue, Response};
 use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
 use kvd_api::call::{GRPC_PREFIX_BYTES, PeerInfo, with_deadline};
-use kvd_api::error::{internal, undecodable};
+use kvd_api::error::{internal, invalid_protobuf};
 use kvd_http2::FastPathResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
@@ -116,7 +116,7 @@ where
     F: Future<Output = Result<A, E>> + Send + 'static,
 {
     let start: Start = Box::new(move |call, message, count| {
-        let request = T::decode(message).map_err(|error| undecodable(&error))?;
+        let request = T::decode(message).map_err(|error| invalid_protobuf(&error))?;
         count.note(&call, &request);
         Ok(Box::pin(
             service(call, request)

@@ -2,7 +2,7 @@
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, Prefix, Quota, QuotaUsage, Quotas};
-use kvd_api::quota::LIMIT_NAME_BYTES_MAX;
+use kvd_api::quota::LIMIT_TARGET_BYTES_MAX;
 use kvd_member::admission::ClientId;
 use kvd_mvcc::Usage;
 use kvd_state::apply::{self, Applied, v2};
@@ -83,8 +83,8 @@ pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<Quota
 fn check_prefix(prefix: &[u8]) -> Result<()> {
     let fault = if prefix.is_empty() {
         "a quota needs a prefix; --quota-backend-bytes limits the whole store".to_owned()
-    } else if prefix.len() > LIMIT_NAME_BYTES_MAX {
-        format!("the prefix of a quota may be at most {LIMIT_NAME_BYTES_MAX} bytes long")
+    } else if prefix.len() > LIMIT_TARGET_BYTES_MAX {
+        format!("the prefix of a quota may be at most {LIMIT_TARGET_BYTES_MAX} bytes long")
     } else if v2::PREFIX.starts_with(prefix) || v2::is_reserved(prefix) {
         "the prefix covers the keys of the v2 API, which cannot have a quota".to_owned()
     } else {

@@ -9,7 +9,7 @@ use kvd_api::pb::etcdserverpb::WatchRequest;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, RateLimit, RateLimits};
-use kvd_api::quota::LIMIT_NAME_BYTES_MAX;
+use kvd_api::quota::LIMIT_TARGET_BYTES_MAX;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_mvcc::Table;
@@ -63,9 +63,9 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     if limit.user.is_empty() == limit.address.is_empty() {
         return Err(Error::Invalid("a rate limit needs either a user or an address".into()));
     }
-    if limit.user.len().max(limit.address.len()) > LIMIT_NAME_BYTES_MAX {
+    if limit.user.len().max(limit.address.len()) > LIMIT_TARGET_BYTES_MAX {
         return Err(Error::Invalid(format!(
-            "the user or address of a rate limit may be at most {LIMIT_NAME_BYTES_MAX} bytes long"
+            "the user or address of a rate limit may be at most {LIMIT_TARGET_BYTES_MAX} bytes long"
         )));
     }
     if limit.user.is_empty() {

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use kvd_api::health::replace_command;
+use kvd_api::health::member_replace_command;
 use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_base::urls::{self, Members, Url};
@@ -58,7 +58,7 @@ pub async fn verify(
         "member {id:x} ({name:?}) has been started before, with data that is not in this --data-dir: \
          use the data directory that it was started with; if that is lost, run {}, and start the \
          member with the flags that it prints",
-        replace_command(&this_member.name, this_member.id.0),
+        member_replace_command(&this_member.name, this_member.id.0),
         id = this_member.id,
         name = this_member.name,
     );
@@ -175,7 +175,7 @@ fn already_bootstrapped(id: MemberId, url: &str) -> String {
          start the member with the flags that it prints. That needs a quorum: without one, run \
          `kvctl doctor`. To found a new cluster instead, give all its members a new \
          --initial-cluster-token, and stop the old members",
-        replace_command("", id.0)
+        member_replace_command("", id.0)
     )
 }
 
@@ -365,7 +365,7 @@ mod tests {
     async fn an_emptied_member_is_recognised_by_its_url_after_a_restore_with_a_new_token() {
         let refusal = refusal_beside_another_cluster("http://127.0.0.1:1").await;
         assert!(refusal.contains("member 7 has already been bootstrapped"), "{refusal}");
-        assert!(refusal.contains(&replace_command("", 7)), "{refusal}");
+        assert!(refusal.contains(&member_replace_command("", 7)), "{refusal}");
     }
 
     #[tokio::test]

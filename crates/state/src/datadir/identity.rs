@@ -268,7 +268,7 @@ fn replacement(config: &Config, member_id: MemberId) -> String {
         format!(
             "replace the member: while all other members are up, run {}, move {}{wal} away, and start it \
              with the flags that the command prints. That needs a quorum: without one, run `kvctl doctor`",
-            kvd_api::health::replace_command(&config.name, member_id.0),
+            kvd_api::health::member_replace_command(&config.name, member_id.0),
             config.member_dir().display(),
         )
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use kvd_api::health::VERIFICATION_EXCEEDS_MEMORY;
+use kvd_api::health::VERIFICATION_OOM_MESSAGE;
 use kvd_client::DeleteOptions;
 use kvd_tests::cgroup::Cgroup;
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
@@ -146,8 +146,8 @@ async fn run_steps(
 async fn verify_backup(member: &Member, growth: Growth) -> Result<()> {
     let is_full = matches!(growth, Growth::Stored(_));
     match retry_if_busy(|| async { kvctl(member, &["backup", "verify"]) }).await {
-        Err(error) if is_full && error.to_string().contains(VERIFICATION_EXCEEDS_MEMORY) => {
-            eprintln!("  {VERIFICATION_EXCEEDS_MEMORY}");
+        Err(error) if is_full && error.to_string().contains(VERIFICATION_OOM_MESSAGE) => {
+            eprintln!("  {VERIFICATION_OOM_MESSAGE}");
             Ok(())
         }
         result => result,

@@ -142,7 +142,7 @@ async fn every_rpc_and_route_has_a_line_with_the_code_that_the_client_got() -> R
     rpcs::restore(&root).await?;
     let alice = Session::of(member, "alice").await?;
 
-    let all = [kvd_api::DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].concat();
+    let all = [kvd_api::ETCD_PROTO_DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].concat();
     for rpc in rpcs::rpcs(&all)? {
         let code = match rpcs::call(&alice, &rpc, rpcs::request(&rpc)).await {
             Ok(answer) if rpc.ends_with("Watch/Watch") => {

@@ -131,7 +131,7 @@ async fn apply_change(
         Change::DeleteUser(user) => _ = client.user_delete(user).await?,
         Change::SetQuota(quota) => {
             let client =
-                client.with_timeout(globals.given_command_timeout().unwrap_or(QUOTA_TIMEOUT));
+                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_TIMEOUT));
             let warning = client.quota_set(quota.clone()).await?.warning;
             return Ok(Some(warning).filter(|warning| !warning.is_empty()));
         }

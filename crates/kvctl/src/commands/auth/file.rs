@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvd_api::access::KeyRange;
-use kvd_api::quota::LIMIT_NAME_BYTES_MAX;
+use kvd_api::quota::LIMIT_TARGET_BYTES_MAX;
 use kvd_base::amounts::{SIZE_ADVICE, parse_size};
 use kvd_base::secret::{PASSWORD_BYTES_MAX, Secret};
 use kvd_base::text_file;
@@ -349,7 +349,7 @@ impl PermissionEntry {
 impl QuotaEntry {
     fn into_quota(self) -> Result<(Bytes, Quota), String> {
         let mut quota = Quota {
-            prefix: require_field("prefix", self.prefix, LIMIT_NAME_BYTES_MAX)?.into(),
+            prefix: require_field("prefix", self.prefix, LIMIT_TARGET_BYTES_MAX)?.into(),
             bytes: parse_size_field("bytes", self.bytes)?,
             keys: self.keys,
             history_bytes: parse_size_field("historyBytes", self.history_bytes)?,
@@ -369,7 +369,7 @@ impl LimitEntry {
         let mut limit = RateLimit { requests: self.requests, bytes, ..RateLimit::default() };
         match (self.user, self.address) {
             (user @ Some(_), None) => {
-                limit.user = require_field("user", user, LIMIT_NAME_BYTES_MAX)?
+                limit.user = require_field("user", user, LIMIT_TARGET_BYTES_MAX)?
             }
             (None, Some(address)) => limit.address = address.to_canonical().to_string(),
             _ => return Err("set either user or address".to_owned()),

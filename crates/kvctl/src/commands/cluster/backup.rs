@@ -2,7 +2,7 @@
 
 use chrono::Utc;
 use kvd_api::backup::{FailedAction, LastUpload, BackupReport, RevisionSpan};
-use kvd_api::health::{BACKUP_FAILURE_REMEDY, VERIFICATION_EXCEEDS_MEMORY};
+use kvd_api::health::{BACKUP_FAILURE_REMEDY, VERIFICATION_OOM_MESSAGE};
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
@@ -37,7 +37,7 @@ pub(crate) async fn backup(
         Error::Etcd { code: Code::Unimplemented, .. } => {
             Failure::error("this member does not support the command: it needs a newer kvd")
         }
-        Error::Etcd { message, .. } if message.contains(VERIFICATION_EXCEEDS_MEMORY) => {
+        Error::Etcd { message, .. } if message.contains(VERIFICATION_OOM_MESSAGE) => {
             Failure::error(message)
         }
         Error::Etcd { code: Code::Internal, message } => {

@@ -76,7 +76,7 @@ async fn check_cutover_readiness(
     // The checks finish in any order, so sort them for stable output.
     conditions.sort_by(|a, b| a.name.cmp(&b.name));
     if globals.write_out == "json" {
-        let fields = conditions.iter().map(|it| Value::from_iter(it.fields()));
+        let fields = conditions.iter().map(|it| Value::from_iter(it.json_fields()));
         let report = json!({ "conditions": Value::from_iter(fields) }).to_string();
         writeln!(to.out, "{}", escape::json(&report))?;
     } else {

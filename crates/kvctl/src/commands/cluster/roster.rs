@@ -126,7 +126,7 @@ async fn probe_member(
         }
     };
     Contact {
-        refusal: (inspection.as_ref()).and_then(|it| PeerRefusal::decode(&it.failure)),
+        refusal: (inspection.as_ref()).and_then(|it| PeerRefusal::from_message(&it.failure)),
         presence,
         url,
         lacks_vote: member.is_learner || inspection.as_ref().is_some_and(|it| it.lacks_vote),

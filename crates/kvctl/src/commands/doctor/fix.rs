@@ -64,7 +64,7 @@ pub(super) async fn apply_remedies(
         plan.push_str(", and disarm NOSPACE if that frees enough space");
     }
     notify(to, &format!("{plan}. Keys and history are preserved."))?;
-    if !is_confirmed && !confirm(&globals.with_profile("Continue?"), to)? {
+    if !is_confirmed && !confirm(&globals.prompt_with_profile("Continue?"), to)? {
         return Err(Failure::error("nothing was changed; use --yes to skip the confirmation"));
     }
     let untimed_client = session.without_default_timeout(globals);

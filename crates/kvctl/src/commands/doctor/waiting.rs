@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use http::StatusCode;
-use kvd_api::error::NotServing;
-use kvd_api::health::{PEER_TLS_REMEDY, QUORUM_LOSS_REMEDY, replace_command};
+use kvd_api::error::NotServingReason;
+use kvd_api::health::{PEER_TLS_REMEDY, QUORUM_LOSS_REMEDY, member_replace_command};
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::escape;
 use kvd_base::tasks;
@@ -77,7 +77,7 @@ async fn diagnose_peer_connection_failure(client: &Client, endpoint: &str) -> Op
     }));
     (metrics.lacks_leader() && !refusals.is_empty()).then(|| {
         let member = format!("the member at {endpoint}");
-        refused_member(&member, &replace_command("NAME", 0), &refusals)
+        refused_member(&member, &member_replace_command("NAME", 0), &refusals)
     })
 }
 
@@ -193,7 +193,7 @@ async fn diagnose_startup_or_repair(client: &Client, endpoint: &str) -> Option<F
     }
     let body = String::from_utf8_lossy(&body);
     let reason = escape::line(body.lines().next()?);
-    let steps = if let Some(refusal) = NotServing::decode(&reason).filter(|it| it.needs_repair()) {
+    let steps = if let Some(refusal) = NotServingReason::from_message(&reason).filter(|it| it.is_store_damaged()) {
         repair_remedy(refusal)
     } else {
         "The member joins automatically when it finds a cluster with a quorum, or enough members to \

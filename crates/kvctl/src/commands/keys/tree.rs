@@ -50,7 +50,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
         with_sizes,
     };
     let session = Session::open(globals, to).await?;
-    let time_limit = globals.given_command_timeout().unwrap_or(PAGE_TIMEOUT);
+    let time_limit = globals.explicit_command_timeout().unwrap_or(PAGE_TIMEOUT);
     let client = session.client.with_timeout(time_limit);
     let counting = async {
         match count_on_server(&client, &scope).await? {

@@ -8,7 +8,7 @@ use kvd_health::operator_caveat;
 use serde_json::json;
 
 use super::quota::explain_unsupported;
-use crate::args::{Globals, LimitCommand, LimitedClient};
+use crate::args::{Globals, LimitCommand, LimitTargetArgs};
 use crate::commands::Session;
 use crate::commands::output::{key_text, notify, wants_json};
 use crate::failure::{Failure, Outcome};
@@ -104,7 +104,7 @@ pub(crate) fn blocks_all_requests(limit: &RateLimit) -> bool {
 }
 
 /// Returns a `RateLimit` for the user or address that `--user` or `--address` names. Its rates are unset.
-fn limit_for_client(args: &LimitedClient) -> Result<RateLimit, Failure> {
+fn limit_for_client(args: &LimitTargetArgs) -> Result<RateLimit, Failure> {
     if args.limited_user.is_some() == args.address.is_some() {
         return Err(Failure::bad_args(
             "specify the client with either --user or --address, after the subcommand; a --user before \

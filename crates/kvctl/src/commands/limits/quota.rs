@@ -33,7 +33,7 @@ pub(crate) async fn quota(
             }
             let client = Session::open(globals, to).await?.client;
             let client =
-                client.with_timeout(globals.given_command_timeout().unwrap_or(QUOTA_TIMEOUT));
+                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_TIMEOUT));
             let usage = client.quota_set(quota).await.map_err(explain_unsupported)?;
             if let Some(warning) = wildcard_warning(usage.prefix()) {
                 notify(to, &format!("warning: {warning}"))?;

@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 
 use super::changes::KeysAtRevision;
 use super::times::{HistoryPoint, RevisionTimes, current_revision};
-use crate::args::{BackupSource, Globals};
+use crate::args::{BackupSourceArgs, Globals};
 use crate::commands::Session;
 use crate::commands::output::notify;
 use crate::commands::progress;
@@ -110,7 +110,7 @@ async fn default_backup_name(
 impl Backup {
     /// Opens the backup at the URL in `--from-backup`. Returns `None` if that flag is not given.
     pub(crate) async fn open(
-        source: &BackupSource,
+        source: &BackupSourceArgs,
         cluster: ClusterConnection<'_>,
         to: &mut Streams<'_>,
     ) -> Result<Option<Backup>, Failure> {
@@ -291,7 +291,7 @@ fn is_key_in_range(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
 /// revision. Returns `None` without that flag.
 pub(crate) async fn range_in_backup(
     client: &Client,
-    source: &BackupSource,
+    source: &BackupSourceArgs,
     request: &RangeRequest,
     at: &str,
     to: &mut Streams<'_>,

@@ -121,7 +121,7 @@ async fn confirm_and_write(
     let changes: Vec<Change> =
         [plan.deleted, plan.overwritten, plan.restored].into_iter().flatten().collect();
     let keys = counted(changes.len() as u64, "key");
-    let question = globals.with_profile(&format!("Revert {keys}?"));
+    let question = globals.prompt_with_profile(&format!("Revert {keys}?"));
     if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
         return Err(Failure::error("nothing was written; add --yes to confirm"));
     }

@@ -40,7 +40,7 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
     }
     let destination = Destination::from_path(Path::new(path)).map_err(interrupted_failure)?;
     let saving = fetch_snapshot(&session.client, &destination);
-    let saved = match globals.given_command_timeout() {
+    let saved = match globals.explicit_command_timeout() {
         None => saving.await,
         Some(limit) => with_time_limit(limit, saving).await,
     };

@@ -87,7 +87,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
             conflicts.iter().take(3).map(|pair| excerpt(&pair.key)).collect::<Vec<_>>().join(", ");
         let question =
             format!("Found {keys} with a different value, such as {examples}. Overwrite?");
-        if !args.overwrite && !confirm(&globals.with_profile(&question), to)? {
+        if !args.overwrite && !confirm(&globals.prompt_with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
             let message = format!(
                 "{keys} with a different value were skipped: use --overwrite to replace them"

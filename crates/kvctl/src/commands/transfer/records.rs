@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::args::Encoding;
+use crate::args::ImportEncoding;
 use crate::commands::output::excerpt;
 use crate::failure::Failure;
 
@@ -85,12 +85,12 @@ struct InputObject {
 pub(crate) struct RecordReader {
     input: LineReader,
     /// The value of `--encoding`, if it was given.
-    encoding: Option<Encoding>,
+    encoding: Option<ImportEncoding>,
     is_first_batch: bool,
 }
 
 impl RecordReader {
-    pub(crate) fn new(mut input: Box<dyn BufRead>, encoding: Option<Encoding>) -> io::Result<Self> {
+    pub(crate) fn new(mut input: Box<dyn BufRead>, encoding: Option<ImportEncoding>) -> io::Result<Self> {
         // These bytes begin a UTF-16 byte order mark, as PowerShell writes it. They never occur in UTF-8.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
@@ -173,7 +173,7 @@ fn reject_ambiguous_batch(batch: &[Record]) -> Result<(), Failure> {
 }
 
 impl InputObject {
-    fn into_records(self, line: usize, encoding: Option<Encoding>) -> Result<Vec<Record>, String> {
+    fn into_records(self, line: usize, encoding: Option<ImportEncoding>) -> Result<Vec<Record>, String> {
         let is_empty_range =
             self.header.is_some() && self.count.is_none() && self.deleted.is_none();
         match self.kvs {
@@ -198,7 +198,7 @@ impl InputObject {
     fn into_record(
         self,
         line: usize,
-        encoding: Option<Encoding>,
+        encoding: Option<ImportEncoding>,
         is_etcdctl: bool,
     ) -> Result<Record, String> {
         let key = self.key.ok_or(
@@ -208,7 +208,7 @@ impl InputObject {
         let consul_flags = self.flags.as_ref().and_then(Value::as_f64);
         let is_consul = consul_flags.is_some() && !is_etcdctl;
         let is_base64 =
-            encoding.map_or(is_etcdctl || is_consul, |encoding| encoding == Encoding::Base64);
+            encoding.map_or(is_etcdctl || is_consul, |encoding| encoding == ImportEncoding::Base64);
         let ambiguity = match (&key, &self.value) {
             (_, None) if is_base64 || is_etcdctl => Some(FormatAmbiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),

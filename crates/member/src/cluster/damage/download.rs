@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvd_api::error::NotServing;
+use kvd_api::error::NotServingReason;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{FetchStoreReply, FetchStoreRequest};
 use kvd_base::ids::MemberId;
@@ -144,7 +144,7 @@ fn refused(status: Status) -> Error {
         Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
         // Use a fixed text. The peer's message includes its own last repair failure, so two damaged members
         // would keep quoting each other.
-        _ if NotServing::decode(status.message()).is_some_and(NotServing::needs_repair) => {
+        _ if NotServingReason::from_message(status.message()).is_some_and(NotServingReason::is_store_damaged) => {
             Error::Refused("it is waiting for its own repair".to_owned())
         }
         _ => Error::Peer(Box::new(status)),

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvd_api::error::NotServing;
+use kvd_api::error::NotServingReason;
 use kvd_api::pb::kvdpeerpb::FetchStoreRequest;
 use kvd_base::amounts::{counted, size};
 use kvd_mvcc::{Position, Recheck, Replacement, RevKey, Summary};
@@ -69,7 +69,7 @@ impl Progress {
 
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", NotServing::Repairing.message(), self.step.lock())?;
+        write!(f, "{}{}", NotServingReason::Repairing.message(), self.step.lock())?;
         match &*self.last_failure.lock() {
             Some(failure) => write!(f, "; last failure: {failure}"),
             None => Ok(()),
@@ -271,7 +271,7 @@ impl<'a> Repair<'a> {
                 .into());
             }
             if lacks_room {
-                failures = vec![format!("{}: {error}", NotServing::LacksRoom.message())];
+                failures = vec![format!("{}: {error}", NotServingReason::LacksRoom.message())];
                 break;
             }
             failures.push(format!("{}: {error}", peer.urls.join(",")));

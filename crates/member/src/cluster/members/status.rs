@@ -160,7 +160,7 @@ fn explain(status: &Status) -> String {
     }
     // A 404 means that the member has not joined the cluster: until then, its peer port serves no gRPC.
     if status.message().contains("404 Not Found") {
-        return kvd_api::error::NotServing::NotJoined.message().to_owned();
+        return kvd_api::error::NotServingReason::NotJoined.message().to_owned();
     }
     status.message().to_owned()
 }

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
 use kvd_api::pb::kvdpb::Quota;
-use kvd_api::quota::{LimitUsage, Resource, oversized_write_message, quoted};
+use kvd_api::quota::{LimitUsage, QuotaResource, oversized_write_message, quote_prefix};
 use kvd_base::log_limit::LogLimit;
 use kvd_mvcc::{Store, Writer};
 use kvd_telemetry::metrics::Metrics;
@@ -56,16 +56,16 @@ pub(in crate::apply) fn admit(
         };
         let verdict = check_live(&quota, &forecast)
             .and_then(|()| check_history(writer, store, &quota, overdraft, &forecast));
-        let reason = |level| format!("{} has {level}", quoted(&prefix));
+        let reason = |level| format!("{} has {level}", quote_prefix(&prefix));
         match verdict {
             Ok(None) => {}
             Ok(overdraft) => {
                 overdrawn.push((prefix, QuotaRecord { quota: Some(quota), overdraft }))
             }
-            Err(level) if quota.warn_only => warnings.push((quoted(&prefix), reason(level))),
+            Err(level) if quota.warn_only => warnings.push((quote_prefix(&prefix), reason(level))),
             Err(level) => {
                 metrics.quota_refusals.inc();
-                let is_history = level.resource == Resource::History;
+                let is_history = level.resource == QuotaResource::History;
                 let needs_compaction = is_history && fits_empty_history(level.limit, &forecast);
                 if needs_compaction {
                     metrics.history_full_at.store(store.current_revision(), Ordering::Relaxed);
@@ -103,8 +103,8 @@ fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), LimitUsage> 
     let has_new_key = forecast.puts.iter().any(|put| put.size_before.is_none());
     let headroom = if has_new_key { 0 } else { quota.bytes.unwrap_or(0) / 10 };
     for (resource, used, after, limit, headroom) in [
-        (Resource::Bytes, before.bytes, forecast.bytes, quota.bytes, headroom),
-        (Resource::Keys, before.keys, forecast.keys, quota.keys, 0),
+        (QuotaResource::Bytes, before.bytes, forecast.bytes, quota.bytes, headroom),
+        (QuotaResource::Keys, before.keys, forecast.keys, quota.keys, 0),
     ] {
         if let Some(limit) = limit
             && after > used.max(limit.saturating_add(headroom))
@@ -142,7 +142,7 @@ fn check_history(
     if forecast.puts.iter().all(is_covered) {
         Ok(Some(overdraft))
     } else {
-        Err(LimitUsage { resource: Resource::History, used, limit })
+        Err(LimitUsage { resource: QuotaResource::History, used, limit })
     }
 }
 
