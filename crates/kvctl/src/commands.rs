@@ -180,7 +180,7 @@ fn bytes(word: &OsString) -> Vec<u8> {
 }
 
 /// Returns the optional prefix argument. It defaults to the empty prefix, which matches all keys.
-fn prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
+fn parse_prefix_argument(words: &[OsString]) -> Result<Vec<u8>, Failure> {
     match words {
         [] => Ok(Vec::new()),
         [prefix] => Ok(bytes(prefix)),

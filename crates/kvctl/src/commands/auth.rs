@@ -176,7 +176,7 @@ async fn user_passwd(globals: &Globals, args: &UserPasswdArgs, to: &mut Streams<
                 "Warning: the password is empty, so the user cannot log in with a password"
             )?;
         }
-        Ok(false) => return Err(current::ignored_password_failure(&name)),
+        Ok(false) => return Err(current::ineffective_password_failure(&name)),
         Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => {}
         Err(error) => writeln!(to.err, "Warning: cannot test the new password: {error}")?,
     }

@@ -17,7 +17,7 @@ use rustls::pki_types::DnsName;
 use crate::args::{CertsArgs, CertsCommand, MEMBER_COMMON_NAME};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-use authority::{Authority, CA, DAY, Subject};
+use authority::{Authority, CA_FILE_STEM, DAY, Subject};
 
 const VALIDITY_DAYS_MAX: u32 = 3650;
 /// Hosts that every member's certificate includes, for local clients and forwarded ports.
@@ -81,12 +81,12 @@ fn renew_certificates(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     if names.is_empty() {
         names = authority.certificate_names()?;
     }
-    if names.iter().any(|name| name == CA) {
+    if names.iter().any(|name| name == CA_FILE_STEM) {
         authority.renew_ca()?;
-        writeln!(to.err, "Renewed {}.", authority.absolute_path(CA, "crt"))?;
+        writeln!(to.err, "Renewed {}.", authority.absolute_path(CA_FILE_STEM, "crt"))?;
     }
-    for name in names.iter().filter(|name| *name != CA) {
-        check_name(name)?;
+    for name in names.iter().filter(|name| *name != CA_FILE_STEM) {
+        check_certificate_name(name)?;
         if authority.read_subject(name)?.is_none() {
             return Err(Failure::error(format!(
                 "{} is missing",
@@ -102,7 +102,7 @@ fn renew_certificates(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
         )?;
     }
     writeln!(to.err, "Copy the files over the old ones. Members reload them without a restart.")?;
-    warn_of_expiry(args, &authority, to)
+    warn_of_ca_expiry(args, &authority, to)
 }
 
 /// Issues a certificate, creating the CA first if necessary. Returns the paths of the certificate, its key
@@ -113,7 +113,7 @@ fn issue_certificate(
     mut subject: Subject,
     to: &mut Streams<'_>,
 ) -> Result<[String; 3], Failure> {
-    check_name(name)?;
+    check_certificate_name(name)?;
     let validity = validity_period(args)?;
     let is_new = Authority::create_if_missing(&args.dir)?;
     let authority = Authority::open(&args.dir)?;
@@ -121,11 +121,11 @@ fn issue_certificate(
         writeln!(
             to.err,
             "Made a CA. Keep {} secret: no member needs it.",
-            authority.absolute_path(CA, "key")
+            authority.absolute_path(CA_FILE_STEM, "key")
         )?;
     }
-    let files = [(name, "crt"), (name, "key"), (CA, "crt")]
-        .map(|(name, kind)| authority.absolute_path(name, kind));
+    let files = [(name, "crt"), (name, "key"), (CA_FILE_STEM, "crt")]
+        .map(|(name, extension)| authority.absolute_path(name, extension));
     if authority.read_subject(name)?.is_some_and(|old| old.is_member() != subject.is_member()) {
         return Err(Failure::error(format!(
             "{} already exists, and a member and a user cannot share a name: choose another name",
@@ -145,7 +145,7 @@ fn issue_certificate(
     }
     authority.issue(name, &subject, validity)?;
     writeln!(to.err, "Made {} for {} days.", files[0], args.days)?;
-    warn_of_expiry(args, &authority, to)?;
+    warn_of_ca_expiry(args, &authority, to)?;
     Ok(files)
 }
 
@@ -160,7 +160,7 @@ fn add_loopback_hosts(
         if !authority.may_sign_for_host(host)? {
             return Err(Failure::error(format!(
                 "the name constraints of {} forbid the host {host}: leave it out, or use another CA",
-                authority.absolute_path(CA, "crt")
+                authority.absolute_path(CA_FILE_STEM, "crt")
             )));
         }
     }
@@ -174,13 +174,13 @@ fn add_loopback_hosts(
     Ok(())
 }
 
-fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
+fn warn_of_ca_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
     if authority.expires_within(validity_period(args)?) {
         let dir = shell_word(args.dir.as_os_str().as_encoded_bytes());
         writeln!(
             to.err,
             "The CA expires before this certificate does. To renew the CA with the same key, run \
-             `kvctl certs renew {CA} --dir={dir}`."
+             `kvctl certs renew {CA_FILE_STEM} --dir={dir}`."
         )?;
     }
     Ok(())
@@ -198,15 +198,15 @@ fn validity_period(args: &CertsArgs) -> Result<Duration, Failure> {
 }
 
 /// Refuses a name that is not usable as a file name in the certificate directory.
-fn check_name(name: &str) -> Outcome {
+fn check_certificate_name(name: &str) -> Outcome {
     if name.is_empty()
-        || name.eq_ignore_ascii_case(CA)
+        || name.eq_ignore_ascii_case(CA_FILE_STEM)
         || name.starts_with('.')
         || !name.chars().all(is_allowed_in_name)
     {
         return Err(Failure::bad_args(format!(
-            "{name:?} is not a valid certificate name: use letters, digits and -_.@: (the name {CA} is \
-             reserved)"
+            "{name:?} is not a valid certificate name: use letters, digits and -_.@: (the name \
+             {CA_FILE_STEM} is reserved)"
         )));
     }
     Ok(())

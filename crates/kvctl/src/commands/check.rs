@@ -90,11 +90,11 @@ impl Measurements {
         }
     }
 
-    fn max_latency(&self) -> f64 {
+    fn max_latency_seconds(&self) -> f64 {
         self.latencies.iter().copied().fold(0.0, f64::max)
     }
 
-    fn latency_stddev(&self) -> f64 {
+    fn latency_stddev_seconds(&self) -> f64 {
         let count = self.latencies.len().max(1) as f64;
         let mean = self.latencies.iter().sum::<f64>() / count;
         let squares: f64 = self.latencies.iter().map(|one| (one - mean).powi(2)).sum();
@@ -112,7 +112,7 @@ async fn run_workload(clients: Vec<Client>, load: Workload, prefix: &str) -> Mea
         workers.spawn(put_queued_keys(client, Arc::clone(&queue)));
     }
     let bar = ProgressBar::new(load.duration.as_secs()).with_style(progress_bar_style());
-    produce_keys(keys, load, prefix, &bar).await;
+    queue_random_keys(keys, load, prefix, &bar).await;
     bar.finish();
     if !bar.is_hidden() {
         // The progress bar does not end its line, so add a newline before the results are printed.
@@ -162,7 +162,7 @@ async fn put_queued_keys(
 
 /// Queues random keys for the clients at the workload's rate. If the cluster falls behind, there is no burst
 /// to catch up.
-async fn produce_keys(
+async fn queue_random_keys(
     keys: mpsc::Sender<Vec<u8>>,
     load: Workload,
     prefix: &str,
@@ -196,10 +196,10 @@ async fn produce_keys(
 }
 
 /// Makes a key whose first bytes after the prefix are random.
-pub(crate) fn random_key(prefix: &str, bytes: usize) -> Vec<u8> {
+pub(crate) fn random_key(prefix: &str, length: usize) -> Vec<u8> {
     let mut key = prefix.as_bytes().to_vec();
     let start = key.len();
-    key.resize(start + bytes, 0);
+    key.resize(start + length, 0);
     rand::rng().fill(&mut key[start..start + 8]);
     key
 }
@@ -259,14 +259,14 @@ fn print_verdict(measurements: &Measurements, load: Workload, to: &mut Streams<'
     } else {
         writeln!(to.out, "PASS: Throughput is {rounded_rate} writes/s")?;
     }
-    let slowest = measurements.max_latency();
+    let slowest = measurements.max_latency_seconds();
     if slowest > 0.5 {
         writeln!(to.out, "Slowest request took too long: {slowest:.6}s")?;
         passed = false;
     } else {
         writeln!(to.out, "PASS: Slowest request took {slowest:.6}s")?;
     }
-    let deviation = measurements.latency_stddev();
+    let deviation = measurements.latency_stddev_seconds();
     if deviation > 0.1 {
         writeln!(to.out, "Stddev too high: {deviation:.6}s")?;
         passed = false;

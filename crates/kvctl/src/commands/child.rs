@@ -96,11 +96,11 @@ fn signal_name(number: i32) -> String {
 }
 
 /// Catches SIGINT and SIGTERM from the moment it is created.
-pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct SignalListener(Vec<(Signal, unix::Signal)>);
 
-impl Signals {
+impl SignalListener {
     pub(crate) fn new() -> Result<Self, Failure> {
-        Ok(Signals(vec![listen_for_signal(Signal::INT)?, listen_for_signal(Signal::TERM)?]))
+        Ok(SignalListener(vec![listen_for_signal(Signal::INT)?, listen_for_signal(Signal::TERM)?]))
     }
 
     /// Also catches `signal`, unless it was ignored when kvctl started, as under `nohup`. If kvctl caught

@@ -18,10 +18,10 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of keys that are read for suggestions.
 const SUGGESTED_KEYS_MAX: i64 = 1_000;
 
-const NAME_LOOKUPS: CompletionLookups = CompletionLookups {
+const SUGGESTION_LOOKUPS: CompletionLookups = CompletionLookups {
     keys: complete_keys,
-    members: |globals, _| query_server(globals, list_members),
-    leases: |globals, _| query_server(globals, list_leases),
+    members: |globals, _| fetch_suggestions(globals, list_members),
+    leases: |globals, _| fetch_suggestions(globals, list_leases),
     users: complete_users,
     roles: complete_roles,
 };
@@ -46,14 +46,14 @@ fn usage() -> String {
 /// `None`.
 pub(crate) fn run_completion_if_requested() -> Option<ExitCode> {
     kvd_completion::complete_if_requested("kvctl", |words| {
-        command_with_completers(NAME_LOOKUPS, words)
+        command_with_completers(SUGGESTION_LOOKUPS, words)
     })
 }
 
 type Suggestions = Vec<(String, String)>;
 
 /// Runs a lookup on the server. Returns no names if it fails or times out.
-fn query_server<F>(globals: &Globals, names: impl FnOnce(Client) -> F) -> Suggestions
+fn fetch_suggestions<F>(globals: &Globals, lookup: impl FnOnce(Client) -> F) -> Suggestions
 where
     F: Future<Output = Result<Suggestions>>,
 {
@@ -62,14 +62,14 @@ where
         return Vec::new();
     };
     let response =
-        runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, names(client)).await });
+        runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, lookup(client)).await });
     // Print no error message, because it would garble the user's command line.
     response.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Returns the keys that start with `prefix`, cut after the next slash as in file name completion.
 fn complete_keys(globals: &Globals, prefix: &str) -> Suggestions {
-    query_server(globals, |client| async move {
+    fetch_suggestions(globals, |client| async move {
         let options = GetOptions::new().prefix().keys_only().limit(SUGGESTED_KEYS_MAX);
         let page = client.get(prefix, options.serializable()).await?;
         let mut names = BTreeMap::new();
@@ -90,13 +90,13 @@ fn complete_keys(globals: &Globals, prefix: &str) -> Suggestions {
 }
 
 fn complete_users(globals: &Globals, prefix: &str) -> Suggestions {
-    query_server(globals, |client| async move {
+    fetch_suggestions(globals, |client| async move {
         Ok(filter_by_prefix(client.user_list().await?.users, prefix))
     })
 }
 
 fn complete_roles(globals: &Globals, prefix: &str) -> Suggestions {
-    query_server(globals, |client| async move {
+    fetch_suggestions(globals, |client| async move {
         Ok(filter_by_prefix(client.role_list().await?.roles, prefix))
     })
 }

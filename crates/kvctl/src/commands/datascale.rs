@@ -57,7 +57,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
         return Err(Failure::invalid_input(message));
     }
     let endpoint = client.endpoints().next().unwrap_or_default().to_owned();
-    let before = resident_memory(client, &endpoint, "before", to).await?;
+    let before = fetch_resident_bytes(client, &endpoint, "before", to).await?;
     writeln!(
         to.out,
         "Start data scale check for work load [{} key-value pairs, {} bytes per key-value, {} \
@@ -72,7 +72,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
         clients.push(session.new_client(globals, session.endpoints())?);
     }
     let errors = put_random_keys(clients, scale.keys, &args.prefix).await;
-    let after = resident_memory(client, &endpoint, "after", to).await?;
+    let after = fetch_resident_bytes(client, &endpoint, "after", to).await?;
     let deleted = client.delete(args.prefix.clone(), DeleteOptions::new().prefix()).await?;
     if args.auto_compact {
         let revision = deleted.header.map_or(0, |header| header.revision);
@@ -93,8 +93,8 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     Ok(())
 }
 
-async fn put_random_keys(clients: Vec<Client>, keys: u64, prefix: &str) -> BTreeMap<String, usize> {
-    let bar = ProgressBar::new(keys).with_style(progress_bar_style());
+async fn put_random_keys(clients: Vec<Client>, key_count: u64, prefix: &str) -> BTreeMap<String, usize> {
+    let bar = ProgressBar::new(key_count).with_style(progress_bar_style());
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
     for client in clients {
@@ -104,7 +104,7 @@ async fn put_random_keys(clients: Vec<Client>, keys: u64, prefix: &str) -> BTree
         workers.spawn(async move {
             let mut errors = BTreeMap::<String, usize>::new();
             let value = vec![0; VALUE_BYTES];
-            while next.fetch_add(1, Ordering::Relaxed) < keys {
+            while next.fetch_add(1, Ordering::Relaxed) < key_count {
                 let key = random_key(&prefix, KEY_BYTES);
                 if let Err(err) = client.put(key, value.clone(), PutOptions::new()).await {
                     *errors.entry(failure::etcdctl_error_text(&err)).or_default() += 1;
@@ -133,14 +133,14 @@ async fn put_random_keys(clients: Vec<Client>, keys: u64, prefix: &str) -> BTree
 }
 
 /// Reads the member's resident memory in bytes. `when` is `before` or `after`, for the error message.
-async fn resident_memory(
+async fn fetch_resident_bytes(
     client: &Client,
     endpoint: &str,
     when: &str,
     to: &mut Streams<'_>,
 ) -> Result<f64, Failure> {
     let read = match client.metrics(endpoint).await {
-        Ok(text) => parse_memory(&text),
+        Ok(text) => parse_resident_bytes(&text),
         Err(err) => Err(format!("fetch error: {}", failure::etcdctl_error_text(&err))),
     };
     match read {
@@ -152,7 +152,7 @@ async fn resident_memory(
     Err(Failure::silent(failure::ERROR))
 }
 
-fn parse_memory(metrics: &str) -> Result<f64, String> {
+fn parse_resident_bytes(metrics: &str) -> Result<f64, String> {
     let value = metrics
         .lines()
         .find_map(|line| line.strip_prefix(MEMORY_METRIC))
@@ -170,7 +170,7 @@ mod tests {
     fn memory_is_found_among_the_metrics() {
         let text = "# HELP process_resident_memory_bytes Resident.\n\
                     process_resident_memory_bytes 2.5e+07\nother 1\n";
-        assert_eq!(parse_memory(text), Ok(2.5e7));
-        assert!(parse_memory("other 1\n").is_err());
+        assert_eq!(parse_resident_bytes(text), Ok(2.5e7));
+        assert!(parse_resident_bytes("other 1\n").is_err());
     }
 }

@@ -12,14 +12,14 @@ use kvd_health::Presence;
 use tokio::task::JoinSet;
 
 use super::auth::denial;
-use super::cluster::roster::{self, Contact};
+use super::cluster::roster::{self, MemberContact};
 use super::session::anonymous_client;
 use crate::args::{Command, Globals};
 use crate::commands::cluster::metrics::Metrics;
 use crate::failure::{Diagnosis, Failure, Outcome};
 
 /// Time limit for asking an endpoint which cluster it belongs to.
-const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
+const CLUSTER_ID_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait for the other endpoints after the first response. It is short, so that a member that is
 /// down does not delay every command.
 const SLOW_ENDPOINT_GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ pub(crate) async fn check_single_cluster(globals: &Globals) -> Outcome {
     if endpoints.len() < 2 || globals.discovery().is_some() {
         return Ok(());
     }
-    let Some(client) = anonymous_client(globals, CLUSTER_CHECK_TIMEOUT) else {
+    let Some(client) = anonymous_client(globals, CLUSTER_ID_TIMEOUT) else {
         return Ok(()); // the command itself reports the reason
     };
     let mut clusters: BTreeMap<u64, Vec<String>> = BTreeMap::new();
@@ -83,7 +83,7 @@ pub(crate) async fn explain_failure(
 /// empty string. Such a member serves metrics, but no client requests.
 async fn explain_starting_member(client: &Client, endpoint: &str) -> String {
     match client.metrics(endpoint).await.map(Metrics) {
-        Ok(metrics) if metrics.lacks_leader() => {
+        Ok(metrics) if metrics.is_started_without_leader() => {
             format!("{endpoint} is running, but is waiting for a majority of the members.\n")
         }
         _ => String::new(),
@@ -137,7 +137,7 @@ async fn explain_timeout(client: &Client, endpoints: Vec<String>) -> String {
     text
 }
 
-fn describe_why_unavailable(contact: &Contact) -> Option<String> {
+fn describe_why_unavailable(contact: &MemberContact) -> Option<String> {
     let reason = match &contact.presence {
         Presence::Answers(_) | Presence::Connected => return None,
         Presence::Unstarted if contact.member.name.is_empty() => "it was never started".to_owned(),

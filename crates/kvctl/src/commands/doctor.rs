@@ -27,13 +27,13 @@ use kvd_client::pb::Member;
 use kvd_health::{BACKUP_WAIT, ClusterView, Finding, Judgement, Load, MemberView, Presence, judge};
 use serde_json::{Value, json};
 
-use self::copies::Survivor;
+use self::copies::SurvivingMember;
 use self::endpoints::EndpointProbes;
 use self::wrap::{terminal_width, wrap};
 use crate::args::{DoctorArgs, Globals};
 use crate::commands::Session;
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::roster::{self, Contact};
+use crate::commands::cluster::roster::{self, MemberContact};
 use crate::commands::cluster::snapshot_progress::SnapshotProgress;
 use crate::commands::output::wants_json;
 use crate::failure::{self, Failure, Outcome};
@@ -51,8 +51,8 @@ struct MemberReport {
 }
 
 /// The result of one examination of the cluster.
-struct Examination {
-    contacts: Vec<Contact>,
+struct ClusterExamination {
+    contacts: Vec<MemberContact>,
     /// The reports of the members that are serving clients.
     reports: Vec<MemberReport>,
     /// True if a majority has confirmed a read.
@@ -103,19 +103,19 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     let findings = &examination.findings;
     print_findings(findings, json, to)?;
     for note in &examination.notes {
-        notify(to, note)?;
+        notify_wrapped(to, note)?;
     }
     let members = counted(examination.contacts.len() as u64, "member");
     if findings.is_empty() {
-        return notify(to, &format!("{members}: nothing was found"));
+        return notify_wrapped(to, &format!("{members}: nothing was found"));
     }
     let findings = counted(findings.len() as u64, "finding");
-    notify(to, &format!("{members}: {findings}"))?;
+    notify_wrapped(to, &format!("{members}: {findings}"))?;
     Err(Failure::silent(failure::ERROR))
 }
 
 /// Writes a message to standard error. On a terminal, the message is wrapped to the terminal's width.
-fn notify(to: &mut Streams<'_>, note: &str) -> Outcome {
+fn notify_wrapped(to: &mut Streams<'_>, note: &str) -> Outcome {
     super::output::notify(to, &wrap(note, "", terminal_width(io::stderr())))
 }
 
@@ -138,7 +138,7 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
 
 /// Examines the cluster, and retries for a while if a member has just started. A new process briefly looks
 /// unhealthy, until its peers have connected and it has read the state of its backup.
-async fn examine_with_startup_retries(client: &Client) -> Result<Examination, Failure> {
+async fn examine_with_startup_retries(client: &Client) -> Result<ClusterExamination, Failure> {
     let began = Instant::now();
     loop {
         let examination = examine_cluster(client).await?;
@@ -154,7 +154,7 @@ async fn examine_with_startup_retries(client: &Client) -> Result<Examination, Fa
 }
 
 /// Returns the health checks (conditions) whose result the members report as unknown.
-fn unchecked_conditions(reports: &[MemberReport]) -> impl Iterator<Item = &Condition> {
+fn conditions_in_unknown_state(reports: &[MemberReport]) -> impl Iterator<Item = &Condition> {
     reports.iter().flat_map(|MemberReport { view, .. }| {
         // The `migration` health check monitors the copying of data from another cluster. Only the leader
         // copies, so ignore an unknown result on the other members.
@@ -165,12 +165,12 @@ fn unchecked_conditions(reports: &[MemberReport]) -> impl Iterator<Item = &Condi
     })
 }
 
-async fn examine_cluster(client: &Client) -> Result<Examination, Failure> {
+async fn examine_cluster(client: &Client) -> Result<ClusterExamination, Failure> {
     let is_read_confirmed = client.member_list(true).await.is_ok();
     let began = unix_time();
     let contacts = roster::contact_members(client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
-    let requests = contacts.iter().map(|it| build_report(client, it, &members, began));
+    let requests = contacts.iter().map(|it| build_member_report(client, it, &members, began));
     let (mut reports, load, (quotas, limit_notes, rate_limits)) = tokio::join!(
         tasks::join_all(requests),
         measure_load(client, &contacts),
@@ -180,10 +180,10 @@ async fn examine_cluster(client: &Client) -> Result<Examination, Failure> {
     reports.retain(|it| it.view.serving_status().is_some());
     // etcd 3.4 lists the members even without a quorum, so also require a leader.
     let has_quorum =
-        is_read_confirmed && contacts.iter().filter_map(Contact::status).any(|it| it.leader != 0);
+        is_read_confirmed && contacts.iter().filter_map(MemberContact::status).any(|it| it.leader != 0);
     let mut view = ClusterView { members, has_quorum, recovery: None, quotas, rate_limits, load };
     if !has_quorum {
-        let url = copies::backup_url(client).await;
+        let url = copies::fetch_backup_url(client).await;
         view.recovery =
             Some(copies::quorum_loss_remedy(&list_survivors(&contacts, &reports), url.as_deref()));
     }
@@ -191,17 +191,17 @@ async fn examine_cluster(client: &Client) -> Result<Examination, Failure> {
     findings.extend(readiness::find_unready_members(client, &contacts, &view).await);
     let name_notes = names::find_unresolved_hosts(&contacts).await;
     let notes =
-        [examination_notes(&contacts, &reports, &findings), name_notes, load_notes, limit_notes]
+        [describe_coverage_gaps(&contacts, &reports, &findings), name_notes, load_notes, limit_notes]
             .concat();
-    Ok(Examination { contacts, reports, has_quorum, findings, notes, patience })
+    Ok(ClusterExamination { contacts, reports, has_quorum, findings, notes, patience })
 }
 
-fn list_survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivor> {
+fn list_survivors(contacts: &[MemberContact], reports: &[MemberReport]) -> Vec<SurvivingMember> {
     let running = contacts.iter().filter(|it| it.is_running());
     running
         .map(|contact| {
             let report = reports.iter().find(|it| it.view.member.id == contact.member.id);
-            Survivor {
+            SurvivingMember {
                 name: contact.name(),
                 metrics: report.map(|it| it.metrics.clone()).unwrap_or_default(),
                 status: contact.status().cloned(),
@@ -211,7 +211,7 @@ fn list_survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivo
 }
 
 /// Returns a member's progress if it is receiving a snapshot.
-fn snapshot_progress_of(contact: &Contact) -> Option<SnapshotProgress> {
+fn snapshot_progress_of(contact: &MemberContact) -> Option<SnapshotProgress> {
     Some(SnapshotProgress {
         id: contact.member.id,
         percent: contact.inspection.as_ref()?.received_percent?,
@@ -222,7 +222,7 @@ fn unix_time() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-async fn measure_load(client: &Client, contacts: &[Contact]) -> Load {
+async fn measure_load(client: &Client, contacts: &[MemberContact]) -> Load {
     // A member starts collecting traffic statistics only when it is first asked for them. The first response
     // is therefore empty, and is discarded.
     roster::fetch_cluster_load(client, contacts).await;
@@ -232,9 +232,9 @@ async fn measure_load(client: &Client, contacts: &[Contact]) -> Load {
 
 /// Builds a member's report. `began` is the Unix time at which the member was first contacted. Details that
 /// etcd and older kvd versions do not report directly are taken from the member's metrics.
-async fn build_report(
+async fn build_member_report(
     client: &Client,
-    contact: &Contact,
+    contact: &MemberContact,
     members: &[Member],
     began: Duration,
 ) -> MemberReport {
@@ -267,8 +267,8 @@ async fn build_report(
 }
 
 /// Returns notes on how the members were reached, and on what could not be checked.
-fn examination_notes(
-    contacts: &[Contact],
+fn describe_coverage_gaps(
+    contacts: &[MemberContact],
     reports: &[MemberReport],
     findings: &[Finding],
 ) -> Vec<String> {
@@ -291,7 +291,7 @@ fn examination_notes(
         let name = report.view.name();
         format!("{name} exposes no metrics: its disks, network and certificates are not checked")
     }));
-    let unchecked: BTreeSet<&str> = unchecked_conditions(reports)
+    let unchecked: BTreeSet<&str> = conditions_in_unknown_state(reports)
         .filter(|condition| !findings.iter().any(|it| it.runbook == Some(condition.runbook_link())))
         .map(|it| &it.name[..])
         .collect();

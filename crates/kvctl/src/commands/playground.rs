@@ -11,7 +11,7 @@ use kvd_client::{Client, GetOptions, TlsOptions};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::args::PlaygroundArgs;
-use crate::commands::child::Signals;
+use crate::commands::child::SignalListener;
 use crate::commands::output::notify;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -56,7 +56,7 @@ impl Members {
     async fn supervise(
         &mut self,
         folder: &Path,
-        signals: &mut Signals,
+        signals: &mut SignalListener,
         to: &mut Streams<'_>,
     ) -> Outcome {
         while !self.0.is_empty() {
@@ -93,7 +93,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
         return Err(Failure::bad_args(format!("--members must be from 1 to {MEMBERS_MAX}")));
     }
     let folder = tempfile::Builder::new().prefix("kvd-playground-").tempdir()?;
-    let mut signals = Signals::new()?;
+    let mut signals = SignalListener::new()?;
     let ports = find_free_ports(2 * args.members.unsigned_abs() as usize)?;
     let scheme = if args.tls { "https" } else { "http" };
     let urls = Vec::from_iter(ports.iter().map(|port| format!("{scheme}://127.0.0.1:{port}")));

@@ -12,10 +12,10 @@ use kvd_base::amounts::counted;
 use kvd_client::{Client, Code, RateLimit};
 use serde_json::json;
 
-use super::current::{CurrentAuthState, can_log_in, fetch_permissions, ignored_password_failure};
+use super::current::{CurrentAuthState, can_log_in, fetch_permissions, ineffective_password_failure};
 use super::file;
-use super::model::Change;
-use super::plan::{Plan, Planner};
+use super::model::AuthChange;
+use super::plan::{AuthPlan, AuthPlanner};
 use crate::args::{AuthApplyArgs, Globals};
 use crate::commands::limits::quota::QUOTA_TIMEOUT;
 use crate::commands::output::{notify, wants_json};
@@ -45,14 +45,14 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
     let client = &session.client;
     let current = CurrentAuthState::read(client, &desired).await?;
     let common_name = common_name(globals);
-    let planner = Planner {
+    let planner = AuthPlanner {
         desired: &desired,
         current: &current,
         login,
         common_name: common_name.as_deref(),
         prunes: args.prune,
     };
-    let Plan { changes, notes } = planner.plan(client).await?;
+    let AuthPlan { changes, notes } = planner.plan(client).await?;
     let mut warnings = BTreeSet::new();
     for change in &changes {
         if !args.dry_run {
@@ -88,7 +88,7 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
 }
 
 /// Adds the failed change, and advice on how to continue, to `failure`.
-fn explain_failed_change(change: &Change, mut failure: Failure) -> Failure {
+fn explain_failed_change(change: &AuthChange, mut failure: Failure) -> Failure {
     failure.message = format!("cannot {change}: {}", failure.message);
     failure.append_details(
         "After fixing this, run the command again to apply the remaining changes.\n",
@@ -99,14 +99,14 @@ fn explain_failed_change(change: &Change, mut failure: Failure) -> Failure {
 async fn apply_change(
     globals: &Globals,
     client: &Client,
-    change: &Change,
+    change: &AuthChange,
 ) -> Result<Option<String>, Failure> {
     match change {
-        Change::AddRole(role) => _ = client.role_add(role).await?,
-        Change::Grant(role, KeyRange { key, end }, access) => {
+        AuthChange::AddRole(role) => _ = client.role_add(role).await?,
+        AuthChange::Grant(role, KeyRange { key, end }, access) => {
             client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
         }
-        Change::Narrow(role, range @ KeyRange { key, end }, access) => {
+        AuthChange::Narrow(role, range @ KeyRange { key, end }, access) => {
             client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
             // A grant should replace the old permission, but etcd may keep both if another of the role's
             // ranges starts at the same key. In that case, revoke the range and grant it again.
@@ -115,37 +115,37 @@ async fn apply_change(
                 client.role_grant_permission(role, *access, key.clone(), end.clone()).await?;
             }
         }
-        Change::Revoke(role, KeyRange { key, end }) => {
+        AuthChange::Revoke(role, KeyRange { key, end }) => {
             client.role_revoke_permission(role, key.clone(), end.clone()).await?;
         }
-        Change::DeleteRole(role) => _ = client.role_delete(role).await?,
-        Change::AddUser(user, Some(password)) => {
+        AuthChange::DeleteRole(role) => _ = client.role_delete(role).await?,
+        AuthChange::AddUser(user, Some(password)) => {
             _ = client.user_add(user, password.expose()).await?
         }
-        Change::AddUser(user, None) => _ = client.user_add_without_password(user).await?,
-        Change::SetPassword(user, password) => {
+        AuthChange::AddUser(user, None) => _ = client.user_add_without_password(user).await?,
+        AuthChange::SetPassword(user, password) => {
             _ = client.user_change_password(user, password.expose()).await?
         }
-        Change::GrantRole(user, role) => _ = client.user_grant_role(user, role).await?,
-        Change::RevokeRole(user, role) => _ = client.user_revoke_role(user, role).await?,
-        Change::DeleteUser(user) => _ = client.user_delete(user).await?,
-        Change::SetQuota(quota) => {
+        AuthChange::GrantRole(user, role) => _ = client.user_grant_role(user, role).await?,
+        AuthChange::RevokeRole(user, role) => _ = client.user_revoke_role(user, role).await?,
+        AuthChange::DeleteUser(user) => _ = client.user_delete(user).await?,
+        AuthChange::SetQuota(quota) => {
             let client =
                 client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_TIMEOUT));
             let warning = client.quota_set(quota.clone()).await?.warning;
             return Ok(Some(warning).filter(|warning| !warning.is_empty()));
         }
-        Change::DeleteQuota(prefix) => _ = client.quota_delete(prefix).await?,
-        Change::SetLimit { limit, previous } => set_limit(client, limit, previous.as_ref()).await?,
-        Change::DeleteLimit(limit) => _ = client.rate_limit_delete(limit.clone()).await?,
-        Change::Enable => _ = client.auth_enable().await?,
+        AuthChange::DeleteQuota(prefix) => _ = client.quota_delete(prefix).await?,
+        AuthChange::SetLimit { limit, previous } => set_rate_limit(client, limit, previous.as_ref()).await?,
+        AuthChange::DeleteLimit(limit) => _ = client.rate_limit_delete(limit.clone()).await?,
+        AuthChange::Enable => _ = client.auth_enable().await?,
     }
     Ok(None)
 }
 
 /// Sets a rate limit, and reverts it if it locks out this kvctl. Only the server knows which address it sees
 /// for kvctl, so a test request is the only way to find out.
-async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLimit>) -> Outcome {
+async fn set_rate_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLimit>) -> Outcome {
     client.rate_limit_set(limit.clone()).await?;
     // Test with two requests whether the new limit blocks us. A bytes-per-second limit may admit the first
     // request and reject only the second.
@@ -169,10 +169,10 @@ async fn set_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLim
 
 /// Verifies each changed password by logging in with it. This is needed because the server accepts a password
 /// change, without effect, for a user who was created with `--no-password`.
-async fn verify_passwords(client: &Client, planner: &Planner<'_>, changes: &[Change]) -> Outcome {
+async fn verify_passwords(client: &Client, planner: &AuthPlanner<'_>, changes: &[AuthChange]) -> Outcome {
     for change in changes {
-        if let Change::SetPassword(user, password) = change
-            && !planner.will_have_zero_limit(user)
+        if let AuthChange::SetPassword(user, password) = change
+            && !planner.will_have_zero_rate_limit(user)
             && !can_log_in(client, user, password.expose()).await.map_err(|error| {
                 Failure::with_context(
                     &format!("cannot test the new password of user {user:?}"),
@@ -180,7 +180,7 @@ async fn verify_passwords(client: &Client, planner: &Planner<'_>, changes: &[Cha
                 )
             })?
         {
-            return Err(ignored_password_failure(user));
+            return Err(ineffective_password_failure(user));
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use kvd_client::{Client, Code, Error, PermissionType, Quota, RateLimit};
 use prost::Message as _;
 
 use super::file::DesiredAuthState;
-use super::model::{Permissions, limit_key};
+use super::model::{Permissions, rate_limit_key};
 use crate::commands::cluster::metrics::Metrics;
 use crate::failure::Failure;
 
@@ -50,7 +50,7 @@ impl CurrentAuthState {
                 let quotas = usages.into_iter().filter_map(|usage| usage.quota);
                 current.quotas = quotas.map(|quota| (quota.prefix.clone(), quota)).collect();
                 current.limits =
-                    limits.into_iter().map(|limit| (limit_key(&limit), limit)).collect();
+                    limits.into_iter().map(|limit| (rate_limit_key(&limit), limit)).collect();
             }
             Err(error) if error.code() != Some(Code::Unimplemented) => return Err(error.into()),
             Err(_) if has_limits => {
@@ -121,7 +121,7 @@ pub(super) async fn supports_certificate_login(client: &Client) -> bool {
 }
 
 /// Returns the failure for a user who cannot log in with a password that was just set.
-pub(super) fn ignored_password_failure(user: &str) -> Failure {
+pub(super) fn ineffective_password_failure(user: &str) -> Failure {
     Failure::error(format!("the new password had no effect: user {user:?} cannot log in with it")).with_details(
         "A user who was created with --no-password can log in only with a certificate. To give such a user \
          a password, delete the user and add it again.\n",

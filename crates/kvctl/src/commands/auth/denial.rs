@@ -10,7 +10,7 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_base::go::quote::quote;
 use kvd_client::{Client, Error};
 
-use super::model::ROOT;
+use super::model::ROOT_NAME;
 use crate::args::{Command, Globals};
 use crate::commands::bytes;
 use crate::commands::session::{Identity, Session, common_name};
@@ -53,7 +53,7 @@ pub(crate) async fn explain_denial(globals: &Globals, command: &Command) -> Stri
 /// cause of a refusal.
 async fn read_grants(client: &Client, user: &str) -> Result<Option<Grants>, Error> {
     let roles = client.user_get(user).await?.roles;
-    if roles.iter().any(|role| role == ROOT) {
+    if roles.iter().any(|role| role == ROOT_NAME) {
         return Ok(None);
     }
     let mut permissions = Vec::new();

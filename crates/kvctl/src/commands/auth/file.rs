@@ -15,17 +15,17 @@ use kvd_base::text_file;
 use kvd_client::{PermissionType, Quota, RateLimit};
 use serde::{Deserialize, Deserializer};
 
-use super::model::{Permissions, ROOT, limit_key};
+use super::model::{Permissions, ROOT_NAME, rate_limit_key};
 use crate::commands::output::wildcard_warning;
 use crate::failure::Failure;
 
-const FILE_BYTES_MAX: u64 = 4 << 20;
+const AUTH_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The validated content of the `auth apply` file. A section that the file omits is `None`, and `--prune`
 /// then deletes nothing of that kind.
 pub(super) struct DesiredAuthState {
     pub(super) enabled: Option<bool>,
-    pub(super) users: Option<BTreeMap<String, User>>,
+    pub(super) users: Option<BTreeMap<String, DesiredUser>>,
     pub(super) roles: Option<BTreeMap<String, Permissions>>,
     pub(super) quotas: Option<BTreeMap<Bytes, Quota>>,
     pub(super) limits: Option<BTreeMap<(String, String), RateLimit>>,
@@ -53,7 +53,7 @@ impl DesiredAuthState {
     }
 }
 
-pub(super) struct User {
+pub(super) struct DesiredUser {
     /// `None` for a user who logs in with a certificate.
     pub(super) password: Option<Secret>,
     pub(super) roles: BTreeSet<String>,
@@ -70,7 +70,7 @@ struct AuthDocument {
     #[serde(default = "Section::absent")]
     quotas: Section<QuotaEntry>,
     #[serde(default = "Section::absent")]
-    limits: Section<LimitEntry>,
+    limits: Section<RateLimitEntry>,
 }
 
 /// A top-level list in the YAML file, such as `users:` or `roles:`.
@@ -91,7 +91,7 @@ impl<E> Section<E> {
         matches!(self, Section::Blank)
     }
 
-    fn has_value(&self) -> bool {
+    fn has_list(&self) -> bool {
         matches!(self, Section::Entries(_))
     }
 
@@ -156,7 +156,7 @@ struct QuotaEntry {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a map with a user or an address")]
-struct LimitEntry {
+struct RateLimitEntry {
     user: Option<String>,
     address: Option<IpAddr>,
     requests: Option<u64>,
@@ -164,11 +164,11 @@ struct LimitEntry {
 }
 
 /// Reads the file at `path`, or standard input for `-`. The error names the file and the entry.
-pub(super) fn read(path: &Path, prunes: bool) -> Result<DesiredAuthState, Failure> {
-    parse(path, prunes).map_err(|why| Failure::invalid_input(format!("{}: {why}", path.display())))
+pub(super) fn read(path: &Path, should_prune: bool) -> Result<DesiredAuthState, Failure> {
+    parse(path, should_prune).map_err(|why| Failure::invalid_input(format!("{}: {why}", path.display())))
 }
 
-fn parse(path: &Path, prunes: bool) -> Result<DesiredAuthState, String> {
+fn parse(path: &Path, should_prune: bool) -> Result<DesiredAuthState, String> {
     let text = if path == Path::new("-") {
         read_text(io::stdin())
     } else {
@@ -186,14 +186,14 @@ fn parse(path: &Path, prunes: bool) -> Result<DesiredAuthState, String> {
         ("limits", limits.is_blank()),
     ];
     // A top-level key without a value is ambiguous: it could mean "delete all" or "leave them alone".
-    if prunes && let Some((kind, _)) = kinds.iter().find(|(_, is_blank)| *is_blank) {
+    if should_prune && let Some((kind, _)) = kinds.iter().find(|(_, is_blank)| *is_blank) {
         return Err(format!(
             "`{kind}:` has no value: write `{kind}: []` to prune all {kind}, or remove the key to keep them"
         ));
     }
-    let has_list =
-        users.has_value() || roles.has_value() || quotas.has_value() || limits.has_value();
-    if enabled.is_none() && !has_list {
+    let has_any_list =
+        users.has_list() || roles.has_list() || quotas.has_list() || limits.has_list();
+    if enabled.is_none() && !has_any_list {
         return Err("the file is empty: list users, roles, quotas or limits".to_owned());
     }
     let folder = path.parent().unwrap_or(path);
@@ -202,13 +202,13 @@ fn parse(path: &Path, prunes: bool) -> Result<DesiredAuthState, String> {
         users: users.into_validated_map("users", |it| it.into_user(folder))?,
         roles: roles.into_validated_map("roles", RoleEntry::into_role)?,
         quotas: quotas.into_validated_map("quotas", QuotaEntry::into_quota)?,
-        limits: limits.into_validated_map("limits", LimitEntry::into_rate_limit)?,
+        limits: limits.into_validated_map("limits", RateLimitEntry::into_rate_limit)?,
     })
 }
 
 fn read_text(source: impl io::Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+    if source.take(AUTH_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > AUTH_FILE_BYTES_MAX {
         return Err(io::Error::other("the file is larger than 4 MiB"));
     }
     text_file::decode(bytes)
@@ -264,16 +264,16 @@ fn parse_size_field(field: &str, text: Option<String>) -> Result<Option<u64>, St
 }
 
 impl UserEntry {
-    fn into_user(self, folder: &Path) -> Result<(String, User), String> {
+    fn into_user(self, folder: &Path) -> Result<(String, DesiredUser), String> {
         let name = require_field("name", self.name.clone(), kvd_bbolt::KEY_BYTES_MAX)?;
-        if name == ROOT && !self.roles.contains(ROOT) {
+        if name == ROOT_NAME && !self.roles.contains(ROOT_NAME) {
             return Err("the user root must keep the role root: add it to roles".to_owned());
         }
-        let password = self.password(folder).map_err(|why| format!("user {name:?}: {why}"))?;
-        Ok((name, User { password, roles: self.roles }))
+        let password = self.read_password(folder).map_err(|why| format!("user {name:?}: {why}"))?;
+        Ok((name, DesiredUser { password, roles: self.roles }))
     }
 
-    fn password(&self, folder: &Path) -> Result<Option<Secret>, String> {
+    fn read_password(&self, folder: &Path) -> Result<Option<Secret>, String> {
         let (source, text) = match (&self.password_file, &self.password_env, self.no_password) {
             (None, None, true) => return Ok(None),
             (Some(path), None, false) => {
@@ -307,7 +307,7 @@ impl UserEntry {
 impl RoleEntry {
     fn into_role(self) -> Result<(String, Permissions), String> {
         let name = require_field("name", self.name, kvd_bbolt::KEY_BYTES_MAX)?;
-        if name == ROOT {
+        if name == ROOT_NAME {
             return Err(
                 "the role root is built in, and permits everything: remove this entry".to_owned()
             );
@@ -363,7 +363,7 @@ impl QuotaEntry {
     }
 }
 
-impl LimitEntry {
+impl RateLimitEntry {
     fn into_rate_limit(self) -> Result<((String, String), RateLimit), String> {
         let bytes = parse_size_field("bytes", self.bytes)?;
         let mut limit = RateLimit { requests: self.requests, bytes, ..RateLimit::default() };
@@ -377,6 +377,6 @@ impl LimitEntry {
         if limit.requests.or(limit.bytes).is_none() {
             return Err("set a rate with requests or bytes".to_owned());
         }
-        Ok((limit_key(&limit), limit))
+        Ok((rate_limit_key(&limit), limit))
     }
 }

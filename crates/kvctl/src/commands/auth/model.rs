@@ -14,17 +14,17 @@ use kvd_client::{PermissionType, Quota, RateLimit};
 use crate::commands::limits::limit::describe_limit;
 
 /// The name of both the built-in role and the user who must have it.
-pub(super) const ROOT: &str = "root";
+pub(super) const ROOT_NAME: &str = "root";
 
 pub(super) type Permissions = BTreeMap<KeyRange, PermissionType>;
 
 /// Returns the map key that identifies a rate limit: `(user, address)`, one of which is empty.
-pub(super) fn limit_key(limit: &RateLimit) -> (String, String) {
+pub(super) fn rate_limit_key(limit: &RateLimit) -> (String, String) {
     (limit.user.clone(), limit.address.clone())
 }
 
 /// One change to the cluster. The first field names the role or the user.
-pub(super) enum Change {
+pub(super) enum AuthChange {
     AddRole(String),
     Grant(String, KeyRange, PermissionType),
     /// Reduces a `readwrite` permission to reading or writing.
@@ -46,32 +46,32 @@ pub(super) enum Change {
     Enable,
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for AuthChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Change::AddRole(role) => write!(f, "add role {role:?}"),
-            Change::Grant(role, range, access) => {
+            AuthChange::AddRole(role) => write!(f, "add role {role:?}"),
+            AuthChange::Grant(role, range, access) => {
                 write!(
                     f,
                     "grant {} on {range} to role {role:?}",
                     access.as_str_name().to_lowercase()
                 )
             }
-            Change::Narrow(role, range, access) => {
+            AuthChange::Narrow(role, range, access) => {
                 write!(
                     f,
                     "restrict role {role:?} to {} on {range}",
                     access.as_str_name().to_lowercase()
                 )
             }
-            Change::Revoke(role, range) => write!(f, "revoke {range} from role {role:?}"),
-            Change::DeleteRole(role) => write!(f, "delete role {role:?}"),
-            Change::AddUser(user, _) => write!(f, "add user {user:?}"),
-            Change::SetPassword(user, _) => write!(f, "set the password of user {user:?}"),
-            Change::GrantRole(user, role) => write!(f, "grant role {role:?} to user {user:?}"),
-            Change::RevokeRole(user, role) => write!(f, "revoke role {role:?} from user {user:?}"),
-            Change::DeleteUser(user) => write!(f, "delete user {user:?}"),
-            Change::SetQuota(quota) => {
+            AuthChange::Revoke(role, range) => write!(f, "revoke {range} from role {role:?}"),
+            AuthChange::DeleteRole(role) => write!(f, "delete role {role:?}"),
+            AuthChange::AddUser(user, _) => write!(f, "add user {user:?}"),
+            AuthChange::SetPassword(user, _) => write!(f, "set the password of user {user:?}"),
+            AuthChange::GrantRole(user, role) => write!(f, "grant role {role:?} to user {user:?}"),
+            AuthChange::RevokeRole(user, role) => write!(f, "revoke role {role:?} from user {user:?}"),
+            AuthChange::DeleteUser(user) => write!(f, "delete user {user:?}"),
+            AuthChange::SetQuota(quota) => {
                 let parts = [
                     quota.bytes.map(size),
                     quota.keys.map(|keys| counted(keys, "key")),
@@ -81,14 +81,14 @@ impl fmt::Display for Change {
                 let parts = Vec::from_iter(parts.into_iter().flatten()).join(", ");
                 write!(f, "set the quota of {}: {parts}", quote(&quota.prefix))
             }
-            Change::DeleteQuota(prefix) => write!(f, "delete the quota of {}", quote(prefix)),
-            Change::SetLimit { limit, .. } => {
+            AuthChange::DeleteQuota(prefix) => write!(f, "delete the quota of {}", quote(prefix)),
+            AuthChange::SetLimit { limit, .. } => {
                 write!(f, "set the rate limit of {}", describe_limit(limit))
             }
-            Change::DeleteLimit(limit) => {
+            AuthChange::DeleteLimit(limit) => {
                 write!(f, "delete the rate limit of {}", describe_limit(limit))
             }
-            Change::Enable => f.write_str("turn authentication on"),
+            AuthChange::Enable => f.write_str("turn authentication on"),
         }
     }
 }

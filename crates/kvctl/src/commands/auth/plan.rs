@@ -10,18 +10,18 @@ use kvd_client::{Client, PermissionType};
 
 use super::current::{CurrentAuthState, can_log_in, is_passwordless, supports_certificate_login};
 use super::file::DesiredAuthState;
-use super::model::{Change, ROOT};
+use super::model::{AuthChange, ROOT_NAME};
 use crate::commands::limits::limit::blocks_all_requests;
 use crate::failure::{Failure, Outcome};
 
 #[derive(Default)]
-pub(super) struct Plan {
-    pub(super) changes: Vec<Change>,
+pub(super) struct AuthPlan {
+    pub(super) changes: Vec<AuthChange>,
     /// Messages for the user, such as why a password was not compared or a user was not deleted.
     pub(super) notes: Vec<String>,
 }
 
-pub(super) struct Planner<'a> {
+pub(super) struct AuthPlanner<'a> {
     pub(super) desired: &'a DesiredAuthState,
     pub(super) current: &'a CurrentAuthState,
     /// The name in `--user`.
@@ -31,12 +31,12 @@ pub(super) struct Planner<'a> {
     pub(super) prunes: bool,
 }
 
-impl Planner<'_> {
+impl AuthPlanner<'_> {
     /// Fails if the file refers to an undefined role, or would lock the caller out.
-    pub(super) async fn plan(&self, client: &Client) -> Result<Plan, Failure> {
+    pub(super) async fn plan(&self, client: &Client) -> Result<AuthPlan, Failure> {
         self.check_roles_are_defined()?;
         self.check_caller_keeps_access()?;
-        let mut plan = Plan::default();
+        let mut plan = AuthPlan::default();
         self.plan_grants(&mut plan.changes);
         self.plan_revocations(&mut plan);
         plan.notes.extend(self.unlisted_users_warning());
@@ -45,7 +45,7 @@ impl Planner<'_> {
         match (self.desired.enabled, self.current.is_enabled) {
             (Some(true), false) => {
                 self.check_admin_can_log_in(client).await?;
-                plan.changes.push(Change::Enable);
+                plan.changes.push(AuthChange::Enable);
             }
             (Some(false), true) => {
                 plan.notes.push(
@@ -75,12 +75,12 @@ impl Planner<'_> {
     fn will_be_administrator(&self, name: &str) -> bool {
         let listed = self.desired.users.as_ref().and_then(|users| users.get(name));
         let roles = listed.map(|user| &user.roles).or(self.current.users.get(name));
-        roles.is_some_and(|roles| roles.contains(ROOT))
+        roles.is_some_and(|roles| roles.contains(ROOT_NAME))
     }
 
     fn check_roles_are_defined(&self) -> Outcome {
         for (name, user) in self.desired.users.iter().flatten() {
-            for role in user.roles.iter().filter(|role| *role != ROOT) {
+            for role in user.roles.iter().filter(|role| *role != ROOT_NAME) {
                 let is_listed = self.desired.roles.iter().any(|roles| roles.contains_key(role));
                 let is_kept = self.current.roles.contains_key(role)
                     && !self.is_pruned(&self.desired.roles, role);
@@ -105,7 +105,7 @@ impl Planner<'_> {
             )));
         }
         for ((user, _), limit) in self.desired.limits.iter().flatten() {
-            if blocks_all_requests(limit) && (user == ROOT || self.is_current_user(user)) {
+            if blocks_all_requests(limit) && (user == ROOT_NAME || self.is_current_user(user)) {
                 return Err(Failure::invalid_input(format!(
                     "a rate of 0 would lock out the administrator {user:?}: remove it from the file's limits"
                 )));
@@ -117,15 +117,15 @@ impl Planner<'_> {
     /// Fails if turning authentication on could lock the caller out, because no administrator would have a
     /// usable password or certificate.
     async fn check_admin_can_log_in(&self, client: &Client) -> Outcome {
-        if self.will_be_administrator(ROOT) {
+        if self.will_be_administrator(ROOT_NAME) {
             if self.common_name.is_some_and(|name| {
-                (name == ROOT || self.is_current_user(name)) && self.will_be_administrator(name)
+                (name == ROOT_NAME || self.is_current_user(name)) && self.will_be_administrator(name)
             }) && supports_certificate_login(client).await
             {
                 return Ok(());
             }
             for (name, user) in self.desired.users.iter().flatten() {
-                if user.roles.contains(ROOT)
+                if user.roles.contains(ROOT_NAME)
                     && user.password.is_some()
                     && !(self.current.users.contains_key(name)
                         && is_passwordless(client, name).await?)
@@ -141,17 +141,17 @@ impl Planner<'_> {
         ))
     }
 
-    fn plan_grants(&self, changes: &mut Vec<Change>) {
+    fn plan_grants(&self, changes: &mut Vec<AuthChange>) {
         // The role root works without being created, but `user get --detail` fails unless it exists.
         let uses_root =
-            self.desired.users.iter().flatten().any(|(_, user)| user.roles.contains(ROOT));
-        if uses_root && !self.current.roles.contains_key(ROOT) {
-            changes.push(Change::AddRole(ROOT.to_owned()));
+            self.desired.users.iter().flatten().any(|(_, user)| user.roles.contains(ROOT_NAME));
+        if uses_root && !self.current.roles.contains_key(ROOT_NAME) {
+            changes.push(AuthChange::AddRole(ROOT_NAME.to_owned()));
         }
         for (role, permissions) in self.desired.roles.iter().flatten() {
             let existing = self.current.roles.get(role);
             if existing.is_none() {
-                changes.push(Change::AddRole(role.clone()));
+                changes.push(AuthChange::AddRole(role.clone()));
             }
             for (range, access) in permissions {
                 // A grant overwrites the role's permission for this range, so grant the union of the old and
@@ -161,31 +161,31 @@ impl Planner<'_> {
                     Some(old) if old == access || *old == PermissionType::Readwrite => continue,
                     Some(_) => PermissionType::Readwrite,
                 };
-                changes.push(Change::Grant(role.clone(), range.clone(), combined));
+                changes.push(AuthChange::Grant(role.clone(), range.clone(), combined));
             }
         }
         for (name, user) in self.desired.users.iter().flatten() {
             let existing = self.current.users.get(name);
             if existing.is_none() {
-                changes.push(Change::AddUser(name.clone(), user.password.clone()));
+                changes.push(AuthChange::AddUser(name.clone(), user.password.clone()));
             }
             let missing =
                 user.roles.iter().filter(|role| existing.is_none_or(|it| !it.contains(*role)));
-            changes.extend(missing.map(|role| Change::GrantRole(name.clone(), role.clone())));
+            changes.extend(missing.map(|role| AuthChange::GrantRole(name.clone(), role.clone())));
         }
     }
 
-    fn plan_revocations(&self, Plan { changes, notes }: &mut Plan) {
+    fn plan_revocations(&self, AuthPlan { changes, notes }: &mut AuthPlan) {
         for (name, roles) in &self.current.users {
             if let Some(user) = self.desired.users.as_ref().and_then(|users| users.get(name)) {
                 let surplus = roles.difference(&user.roles);
-                changes.extend(surplus.map(|role| Change::RevokeRole(name.clone(), role.clone())));
-            } else if self.is_pruned(&self.desired.users, name) && name != ROOT {
+                changes.extend(surplus.map(|role| AuthChange::RevokeRole(name.clone(), role.clone())));
+            } else if self.is_pruned(&self.desired.users, name) && name != ROOT_NAME {
                 if self.is_current_user(name) {
                     notes
                         .push(format!("user {name:?} is not pruned, because it is your own login"));
                 } else {
-                    changes.push(Change::DeleteUser(name.clone()));
+                    changes.push(AuthChange::DeleteUser(name.clone()));
                 }
             }
         }
@@ -194,15 +194,15 @@ impl Planner<'_> {
             {
                 changes.extend(existing.iter().filter_map(|(range, old)| {
                     match permissions.get(range) {
-                        None => Some(Change::Revoke(role.clone(), range.clone())),
+                        None => Some(AuthChange::Revoke(role.clone(), range.clone())),
                         Some(access) if access == old || *access == PermissionType::Readwrite => {
                             None
                         }
-                        Some(access) => Some(Change::Narrow(role.clone(), range.clone(), *access)),
+                        Some(access) => Some(AuthChange::Narrow(role.clone(), range.clone(), *access)),
                     }
                 }));
-            } else if self.is_pruned(&self.desired.roles, role) && role != ROOT {
-                changes.push(Change::DeleteRole(role.clone()));
+            } else if self.is_pruned(&self.desired.roles, role) && role != ROOT_NAME {
+                changes.push(AuthChange::DeleteRole(role.clone()));
             }
         }
     }
@@ -213,7 +213,7 @@ impl Planner<'_> {
         let listed = self.desired.users.as_ref().filter(|_| !self.prunes)?;
         let names: Vec<String> = (self.current.users.keys())
             .filter(|name| {
-                !listed.contains_key(*name) && *name != ROOT && !self.is_current_user(name)
+                !listed.contains_key(*name) && *name != ROOT_NAME && !self.is_current_user(name)
             })
             .map(|name| format!("{name:?}"))
             .collect();
@@ -226,16 +226,16 @@ impl Planner<'_> {
         })
     }
 
-    fn plan_quotas_and_limits(&self, Plan { changes, notes }: &mut Plan) {
-        let Planner { desired, current, .. } = self;
+    fn plan_quotas_and_limits(&self, AuthPlan { changes, notes }: &mut AuthPlan) {
+        let AuthPlanner { desired, current, .. } = self;
         for (prefix, quota) in desired.quotas.iter().flatten() {
             if current.quotas.get(prefix) != Some(quota) {
-                changes.push(Change::SetQuota(quota.clone()));
+                changes.push(AuthChange::SetQuota(quota.clone()));
             }
         }
         let prefixes =
             current.quotas.keys().filter(|prefix| self.is_pruned(&desired.quotas, prefix));
-        changes.extend(prefixes.cloned().map(Change::DeleteQuota));
+        changes.extend(prefixes.cloned().map(AuthChange::DeleteQuota));
         for (key, limit) in desired.limits.iter().flatten() {
             let user = &limit.user;
             let is_listed = desired.users.iter().any(|users| users.contains_key(user));
@@ -247,22 +247,22 @@ impl Planner<'_> {
             let previous = current.limits.get(key);
             if previous != Some(limit) {
                 changes
-                    .push(Change::SetLimit { limit: limit.clone(), previous: previous.cloned() });
+                    .push(AuthChange::SetLimit { limit: limit.clone(), previous: previous.cloned() });
             }
         }
         let limits = current.limits.iter().filter(|(key, _)| self.is_pruned(&desired.limits, key));
-        changes.extend(limits.map(|(_, limit)| Change::DeleteLimit(limit.clone())));
+        changes.extend(limits.map(|(_, limit)| AuthChange::DeleteLimit(limit.clone())));
     }
 
     /// Returns true if `user` will have a rate limit of 0, which blocks logins, once the file is applied.
-    pub(super) fn will_have_zero_limit(&self, user: &str) -> bool {
+    pub(super) fn will_have_zero_rate_limit(&self, user: &str) -> bool {
         let key = (user.to_owned(), String::new());
         let listed = self.desired.limits.as_ref().and_then(|limits| limits.get(&key));
         !self.is_pruned(&self.desired.limits, &key)
             && listed.or(self.current.limits.get(&key)).is_some_and(blocks_all_requests)
     }
 
-    async fn plan_passwords(&self, client: &Client, Plan { changes, notes }: &mut Plan) -> Outcome {
+    async fn plan_passwords(&self, client: &Client, AuthPlan { changes, notes }: &mut AuthPlan) -> Outcome {
         let mut users = Vec::from_iter(self.desired.users.iter().flatten());
         users.retain(|(name, _)| self.current.users.contains_key(*name));
         users.sort_by_key(|(name, _)| self.is_current_user(name));
@@ -286,14 +286,14 @@ impl Planner<'_> {
                 notes.push(format!(
                     "{subject} was not compared, because a rate of 0 blocks its logins"
                 ));
-                self.will_have_zero_limit(name)
+                self.will_have_zero_rate_limit(name)
             } else {
                 can_log_in(client, name, password.expose()).await.map_err(|error| {
                     Failure::with_context(&format!("cannot compare {subject}"), &error)
                 })?
             };
             if !is_kept {
-                changes.push(Change::SetPassword(name.clone(), password.clone()));
+                changes.push(AuthChange::SetPassword(name.clone(), password.clone()));
             }
         }
         Ok(())

@@ -31,7 +31,7 @@ use super::content::TbsCertificate;
 use crate::failure::{Failure, Outcome};
 
 /// The base name of the CA's files.
-pub(super) const CA: &str = "ca";
+pub(super) const CA_FILE_STEM: &str = "ca";
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_COMMON_NAME: &str = "kvd-ca";
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
@@ -66,23 +66,23 @@ pub(super) struct Authority {
 impl Authority {
     /// Creates the directory and a CA in it. Returns false if a CA already exists.
     pub(super) fn create_if_missing(dir: &Path) -> Result<bool, Failure> {
-        if file_path(dir, CA, "crt").exists() {
+        if file_path(dir, CA_FILE_STEM, "crt").exists() {
             return Ok(false);
         }
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error(dir))?;
-        let key = read_or_make_key(&file_path(dir, CA, "key"))?;
+        let key = read_or_make_key(&file_path(dir, CA_FILE_STEM, "key"))?;
         let certificate = ca_parameters().self_signed(&key).map_err(file_error(dir))?;
-        write_atomically(&file_path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
+        write_atomically(&file_path(dir, CA_FILE_STEM, "crt"), &certificate.pem(), 0o644)?;
         Ok(true)
     }
 
     pub(super) fn open(dir: &Path) -> Result<Authority, Failure> {
         let dir = std::path::absolute(dir).map_err(file_error(dir))?;
         let hint = "Set --dir to the directory that contains the CA's certificate and key.\n";
-        let file = file_path(&dir, CA, "crt");
+        let file = file_path(&dir, CA_FILE_STEM, "crt");
         read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
         let key =
-            read_key(&file_path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;
+            read_key(&file_path(&dir, CA_FILE_STEM, "key")).map_err(|failure| failure.with_details(hint))?;
         let position = CertificateDer::pem_file_iter(&file)
             .map_err(file_error(&file))?
             .position(|der| der.is_ok_and(|der| certificate_matches_key(&der, &key)))
@@ -91,19 +91,19 @@ impl Authority {
         Ok(Authority { dir, position, der, certificate, key })
     }
 
-    /// Returns the absolute path of `NAME.crt` or `NAME.key`, depending on `kind`.
-    pub(super) fn absolute_path(&self, name: &str, kind: &str) -> String {
-        file_path(&self.dir, name, kind).display().to_string()
+    /// Returns the absolute path of `NAME.crt` or `NAME.key`, depending on `extension`.
+    pub(super) fn absolute_path(&self, name: &str, extension: &str) -> String {
+        file_path(&self.dir, name, extension).display().to_string()
     }
 
-    pub(super) fn expires_within(&self, time: Duration) -> bool {
+    pub(super) fn expires_within(&self, period: Duration) -> bool {
         let end = Duration::from_secs(self.certificate.not_after.max(0).unsigned_abs());
-        UNIX_EPOCH + end < SystemTime::now() + time
+        UNIX_EPOCH + end < SystemTime::now() + period
     }
 
     /// Returns false if the name constraints of this CA, or of its issuers in `ca.crt`, forbid a host.
     pub(super) fn may_sign_for_host(&self, host: &str) -> Result<bool, Failure> {
-        let file = file_path(&self.dir, CA, "crt");
+        let file = file_path(&self.dir, CA_FILE_STEM, "crt");
         let mut others = Vec::from_iter(
             CertificateDer::pem_file_iter(&file).map_err(file_error(&file))?.flatten(),
         );
@@ -126,7 +126,7 @@ impl Authority {
         for entry in fs::read_dir(&self.dir).map_err(file_error(&self.dir))? {
             let file = entry.map_err(file_error(&self.dir))?.file_name();
             let name = file.to_str().and_then(|file| file.strip_suffix(".crt"));
-            names.extend(name.filter(|name| *name != CA).map(str::to_owned));
+            names.extend(name.filter(|name| *name != CA_FILE_STEM).map(str::to_owned));
         }
         names.sort();
         Ok(names)
@@ -167,33 +167,33 @@ impl Authority {
         let key_file = file_path(&self.dir, name, "key");
         // If a certificate exists, its key must too: a new key would not match the copies that are deployed.
         let key = if file.exists() { read_key(&key_file)? } else { read_or_make_key(&key_file)? };
-        let content = self.build_unsigned(parameters, &key)?;
+        let content = self.build_tbs_certificate(parameters, &key)?;
         write_atomically(&file, &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?), 0o644)
     }
 
     /// Renews a certificate's validity, and keeps its key, names and extensions.
     pub(super) fn renew(&self, name: &str, validity: Duration) -> Outcome {
         let file = file_path(&self.dir, name, "crt");
-        let position = if name == CA { self.position } else { 0 };
+        let position = if name == CA_FILE_STEM { self.position } else { 0 };
         let mut content = TbsCertificate::from_der(&read_certificate(&file, position)?.0)
             .map_err(file_error(&file))?;
         let mut parameters = certificate_parameters(name, validity);
         // Keep the start date (`notBefore`) when renewing the CA. After a reload, members check that each
         // open connection was valid at its handshake time, which a later start date would make false.
-        if name == CA {
+        if name == CA_FILE_STEM {
             let seconds = u64::try_from(self.certificate.not_before).unwrap_or(0);
             let start = UNIX_EPOCH + Duration::from_secs(seconds);
             parameters.not_before = start.min(SystemTime::now()).into();
         }
-        let fresh = self.build_unsigned(parameters, &self.key)?;
+        let fresh = self.build_tbs_certificate(parameters, &self.key)?;
         // A CA keeps its serial number, because the certificates that it has signed may refer to it.
-        if name != CA {
-            content.add_authority_key_id(&fresh);
+        if name != CA_FILE_STEM {
+            content.copy_missing_authority_key_id(&fresh);
             content.serial = fresh.serial;
         }
         content.algorithm = fresh.algorithm;
         // Never shorten a CA's validity, which may be longer if another tool created it.
-        if name != CA || self.expires_within(validity) {
+        if name != CA_FILE_STEM || self.expires_within(validity) {
             content.validity = fresh.validity;
         }
         // Preserve the rest of the file, which may contain a chain or other CAs.
@@ -211,25 +211,25 @@ impl Authority {
 
     /// Renews the CA's certificate. The certificates that it has signed stay valid.
     pub(super) fn renew_ca(&mut self) -> Outcome {
-        let file = file_path(&self.dir, CA, "crt");
+        let file = file_path(&self.dir, CA_FILE_STEM, "crt");
         if !kvd_tls::has_issued(&self.der, &self.der) {
             return Err(file_error(&file)(
                 "this CA certificate is not self-signed: renew it with the CA that issued it",
             ));
         }
-        self.renew(CA, DAY * CA_VALIDITY_DAYS)?;
+        self.renew(CA_FILE_STEM, DAY * CA_VALIDITY_DAYS)?;
         (self.der, self.certificate) = read_certificate(&file, self.position)?;
         Ok(())
     }
 
     /// Builds the to-be-signed fields of a new certificate, with this CA's subject copied verbatim as the
     /// issuer.
-    fn build_unsigned(
+    fn build_tbs_certificate(
         &self,
         mut parameters: CertificateParams,
         key: &KeyPair,
     ) -> Result<TbsCertificate, Failure> {
-        let file = file_path(&self.dir, CA, "crt");
+        let file = file_path(&self.dir, CA_FILE_STEM, "crt");
         let (_, ca_certificate) =
             x509_parser::parse_x509_certificate(&self.der).map_err(file_error(&file))?;
         let mut issuer = ca_parameters();
@@ -279,8 +279,8 @@ fn ca_parameters() -> CertificateParams {
     parameters
 }
 
-fn file_path(dir: &Path, name: &str, kind: &str) -> PathBuf {
-    dir.join(format!("{name}.{kind}"))
+fn file_path(dir: &Path, name: &str, extension: &str) -> PathBuf {
+    dir.join(format!("{name}.{extension}"))
 }
 
 fn file_error<E: Display>(file: &Path) -> impl Fn(E) -> Failure {

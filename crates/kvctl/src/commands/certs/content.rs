@@ -50,7 +50,7 @@ impl TbsCertificate {
     }
 
     /// Copies the authority key identifier from `other` if it is missing, because strict clients require it.
-    pub(super) fn add_authority_key_id(&mut self, other: &TbsCertificate) {
+    pub(super) fn copy_missing_authority_key_id(&mut self, other: &TbsCertificate) {
         if !self.version.is_empty() && self.authority_key_id().is_none() {
             self.extensions.extend(other.authority_key_id().cloned());
         }

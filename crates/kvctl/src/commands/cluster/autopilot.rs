@@ -19,7 +19,7 @@ pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     for endpoint in session.endpoints() {
         match fetch_status(&session.client, &endpoint).await {
             Ok((200, body)) => {
-                if let Some(is_healthy) = parse_health_summary(&body) {
+                if let Some(is_healthy) = parse_is_healthy(&body) {
                     match globals.write_out.as_str() {
                         "json" => writeln!(to.out, "{{\"healthy\":{is_healthy}}}")?,
                         _ => writeln!(to.out, "healthy: {is_healthy}")?,
@@ -47,7 +47,7 @@ pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
 /// Fetches the status. Logs in only if that is needed, because a login needs a quorum.
 async fn fetch_status(client: &Client, endpoint: &str) -> kvd_client::Result<(u16, Vec<u8>)> {
     let (mut code, mut body) = client.page(endpoint, STATUS_PATH).await?;
-    if parse_health_summary(&body).is_some() {
+    if parse_is_healthy(&body).is_some() {
         (code, body) = client.only(endpoint)?.user_page(STATUS_PATH).await?;
     }
     Ok((code.as_u16(), body))
@@ -55,7 +55,7 @@ async fn fetch_status(client: &Client, endpoint: &str) -> kvd_client::Result<(u1
 
 /// Parses the short response that an unauthenticated caller gets, which says only whether the cluster is
 /// healthy. Returns `None` for any other response.
-fn parse_health_summary(body: &[u8]) -> Option<bool> {
+fn parse_is_healthy(body: &[u8]) -> Option<bool> {
     let response: Value = serde_json::from_slice(body).ok()?;
     if response["phase"].is_null() { response["healthy"].as_bool() } else { None }
 }

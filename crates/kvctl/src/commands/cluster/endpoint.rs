@@ -8,7 +8,7 @@ use kvd_client::pb::{AlarmType, MemberListResponse};
 use kvd_client::{Client, Error, GetOptions};
 use tokio::task::JoinSet;
 
-use super::roster::{self, Contact};
+use super::roster::{self, MemberContact};
 use crate::args::{EndpointArgs, EndpointCommand, Globals, HashKvArgs};
 use crate::commands::{Session, progress};
 use crate::failure::{self, Failure, Outcome};
@@ -31,26 +31,26 @@ async fn fetch_members(
     session.client.member_list(needs_quorum).await.map_err(|err| Failure::with_context(what, &err))
 }
 
-/// Returns the given endpoints, or with `cluster` the client URLs of all members.
-async fn endpoints(session: &Session, cluster: bool) -> Result<Vec<String>, Failure> {
-    if !cluster {
+/// Returns the given endpoints, or with `all_members` the client URLs of all members.
+async fn resolve_endpoints(session: &Session, all_members: bool) -> Result<Vec<String>, Failure> {
+    if !all_members {
         return Ok(session.endpoints());
     }
     let members = fetch_members(session, true).await?.members.into_iter();
     Ok(members.flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// Returns the given endpoints, or if `cluster` is true, the client URLs of all members. In that case each
-/// URL is paired with its member's [`Contact`], which can relay requests through another member.
+/// Returns the given endpoints, or if `all_members` is true, the client URLs of all members. In that case
+/// each URL is paired with its member's [`MemberContact`], which can relay requests through another member.
 ///
 /// Differs from etcd: with `--cluster`, kvctl relays requests for a URL that it cannot reach, whereas etcdctl
 /// reports an error for that URL.
-pub(crate) async fn resolve_targets(
+pub(crate) async fn resolve_endpoint_contacts(
     session: &Session,
-    cluster: bool,
+    all_members: bool,
     needs_quorum: bool,
-) -> Result<Vec<(String, Option<Contact>)>, Failure> {
-    if !cluster {
+) -> Result<Vec<(String, Option<MemberContact>)>, Failure> {
+    if !all_members {
         return Ok(session.endpoints().into_iter().map(|url| (url, None)).collect());
     }
     let listed = fetch_members(session, needs_quorum).await?;
@@ -66,15 +66,15 @@ pub(crate) async fn resolve_targets(
 
 /// Returns a hint that lists the running members whose URLs kvctl cannot reach. It is empty if there are
 /// none.
-async fn unreachable_members_hint(session: &Session, cluster: bool) -> String {
-    if !cluster {
+async fn unreachable_members_hint(session: &Session, all_members: bool) -> String {
+    if !all_members {
         return String::new();
     }
     // This request only serves to build a hint, so ignore its errors. The command reports its own failure.
     let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);
     let contacts = roster::contact_members(&client).await.unwrap_or_default();
     let unreachable_members = (contacts.iter()).filter(|it| it.is_running() && it.url.is_none());
-    match &unreachable_members.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {
+    match &unreachable_members.map(MemberContact::name).collect::<Vec<_>>().join(", ")[..] {
         "" => String::new(),
         names => format!(
             "These members are running, but their URLs are not reachable from this machine: {names}. \
@@ -83,10 +83,10 @@ async fn unreachable_members_hint(session: &Session, cluster: bool) -> String {
     }
 }
 
-async fn print_health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
+async fn print_health(globals: &Globals, all_members: bool, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let mut probes = JoinSet::new();
-    for endpoint in endpoints(&session, cluster).await? {
+    for endpoint in resolve_endpoints(&session, all_members).await? {
         let one = session.new_client(globals, vec![endpoint.clone()])?;
         probes.spawn(probe_health(one, endpoint));
     }
@@ -108,7 +108,7 @@ async fn print_health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) ->
     session.printer.endpoint_health(to, &all)?;
     if is_unhealthy {
         if is_unreachable {
-            advice.push_str(&unreachable_members_hint(&session, cluster).await);
+            advice.push_str(&unreachable_members_hint(&session, all_members).await);
         }
         let mut failure = Failure::error("unhealthy cluster").with_details(advice);
         failure.diagnosis =
@@ -151,11 +151,11 @@ async fn describe_alarms(client: &Client) -> String {
     text
 }
 
-async fn print_status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
+async fn print_status(globals: &Globals, all_members: bool, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let mut all = Vec::new();
     let mut last_error = None;
-    for (endpoint, contact) in resolve_targets(&session, cluster, false).await? {
+    for (endpoint, contact) in resolve_endpoint_contacts(&session, all_members, false).await? {
         let indirect = contact.as_ref().filter(|it| !it.responds_at_client_url());
         if let Some((contact, status)) = indirect.and_then(|it| Some((it, it.status()?.clone()))) {
             if contact.url.is_none() {
@@ -169,7 +169,7 @@ async fn print_status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) ->
         match session.client.status(&endpoint).await {
             Ok(status) => all.push(EndpointStatus { endpoint, status }),
             Err(err) => {
-                let absence = contact.as_ref().and_then(Contact::explain_unreachable);
+                let absence = contact.as_ref().and_then(MemberContact::explain_unreachable);
                 last_error = Some(report_endpoint_error(to, "status", &endpoint, err, absence)?);
             }
         }
@@ -183,14 +183,14 @@ async fn print_status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) ->
 
 async fn hashkv(
     globals: &Globals,
-    cluster: bool,
+    all_members: bool,
     args: &HashKvArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
     let session = Session::open(globals, to).await?;
     let mut all = Vec::new();
     let mut last_error = None;
-    for endpoint in endpoints(&session, cluster).await? {
+    for endpoint in resolve_endpoints(&session, all_members).await? {
         let hashing = session.client.hash_kv(&endpoint, args.rev);
         match progress::with_spinner("hashing", hashing).await {
             Ok(hash) => all.push(EndpointHashKv { endpoint, hash }),
@@ -200,7 +200,7 @@ async fn hashkv(
     session.printer.endpoint_hashkv(to, &all)?;
     match last_error {
         Some(err) => {
-            let hint = unreachable_members_hint(&session, cluster).await;
+            let hint = unreachable_members_hint(&session, all_members).await;
             let is_denied = err.wire() == Some(WireError::PermissionDenied);
             Err(Failure::error(failure::etcdctl_error_text(&err))
                 .with_details(hint)

@@ -11,9 +11,9 @@ use kvd_base::go::number;
 use kvd_client::DowngradeAction;
 use kvd_client::pb::ResponseHeader;
 
-use super::endpoint::resolve_targets;
+use super::endpoint::resolve_endpoint_contacts;
 use super::member;
-use super::roster::{self, Contact};
+use super::roster::{self, MemberContact};
 use crate::args::{DefragArgs, DowngradeCommand, Globals};
 use crate::commands::{Session, progress};
 use crate::failure::{self, Failure, Outcome};
@@ -25,7 +25,7 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     let mut has_failed = false;
     let mut is_denied = false;
     // With `--cluster`, listing the members requires a quorum, as it does in etcdctl.
-    for (endpoint, contact) in resolve_targets(&session, args.cluster, true).await? {
+    for (endpoint, contact) in resolve_endpoint_contacts(&session, args.cluster, true).await? {
         let started = Instant::now();
         let bar = progress::elapsed_time_spinner(format!("defragmenting {endpoint}"));
         let response = match contact.as_ref().filter(|it| it.status().is_some()) {
@@ -49,7 +49,7 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
                 writeln!(to.err, "{text} ({why})")?;
                 let advice = contact
                     .as_ref()
-                    .and_then(Contact::explain_unreachable)
+                    .and_then(MemberContact::explain_unreachable)
                     .unwrap_or_else(|| failure::advice_for_endpoint(&err));
                 to.err.write_all(advice.as_bytes())?;
             }
@@ -71,7 +71,7 @@ pub(crate) async fn move_leader(
     };
     let word = word.to_string_lossy();
     let session = Session::open(globals, to).await?;
-    let target = member::member_id(&session.client, &word).await?;
+    let target = member::resolve_member_id(&session.client, &word).await?;
     // If the user specified the new leader by name, search the whole cluster for the current leader. If by
     // ID, the current leader must be among `--endpoints`, as in etcdctl.
     if number::parse_uint(&word, 16) != Ok(target) {
@@ -80,7 +80,7 @@ pub(crate) async fn move_leader(
             leader.move_leader(&session.client, target).await?;
             return session
                 .printer
-                .confirmation(to, &transfer_confirmation(leader.member.id, target, None));
+                .confirmation(to, &leader_transfer_confirmation(leader.member.id, target, None));
         }
     }
     let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
@@ -94,13 +94,13 @@ pub(crate) async fn move_leader(
         let response = leader.move_leader(target).await?;
         return session
             .printer
-            .confirmation(to, &transfer_confirmation(member, target, response.header));
+            .confirmation(to, &leader_transfer_confirmation(member, target, response.header));
     }
     let endpoints = endpoints.join(" ");
     Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))
 }
 
-fn transfer_confirmation(from: u64, target: u64, header: Option<ResponseHeader>) -> Confirmation {
+fn leader_transfer_confirmation(from: u64, target: u64, header: Option<ResponseHeader>) -> Confirmation {
     let line = format!("Leadership transferred from {from:x} to {target:x}");
     Confirmation::without_fields_format(line, header)
 }

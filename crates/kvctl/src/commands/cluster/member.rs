@@ -89,7 +89,7 @@ fn quote_for_shell(text: &str) -> String {
 async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let word = parse_member_argument(words)?;
     let session = Session::open(globals, to).await?;
-    let id = member_id(&session.client, &word).await?;
+    let id = resolve_member_id(&session.client, &word).await?;
     let response = session.client.member_remove(id).await?;
     print_member_change(&session, to, id, "removed from", response.header, response.members)
 }
@@ -98,7 +98,7 @@ async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>
     let word = parse_member_argument(&args.words)?;
     let urls = parse_peer_urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
-    let id = member_id(&session.client, &word).await?;
+    let id = resolve_member_id(&session.client, &word).await?;
     let response = session.client.member_update(id, urls).await?;
     print_member_change(&session, to, id, "updated in", response.header, response.members)
 }
@@ -106,7 +106,7 @@ async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>
 async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let word = parse_member_argument(words)?;
     let session = Session::open(globals, to).await?;
-    let id = member_id(&session.client, &word).await?;
+    let id = resolve_member_id(&session.client, &word).await?;
     let response = session.client.member_promote(id).await?;
     print_member_change(&session, to, id, "promoted in", response.header, response.members)
 }
@@ -191,20 +191,20 @@ pub(crate) fn parse_member_argument(words: &[OsString]) -> Result<String, Failur
     }
 }
 
-/// Returns the ID of the member that `word` names. An unknown ID is left for the server to refuse.
+/// Returns the ID of the member that `name_or_id` names. An unknown ID is left for the server to refuse.
 ///
 /// Differs from etcd: etcdctl takes only IDs.
-pub(crate) async fn member_id(client: &Client, word: &str) -> Result<u64, Failure> {
-    find_member_id(&client.member_list(false).await?.members, word)
+pub(crate) async fn resolve_member_id(client: &Client, name_or_id: &str) -> Result<u64, Failure> {
+    find_member_id(&client.member_list(false).await?.members, name_or_id)
 }
 
-/// Returns the ID of the member in `members` whose name or hexadecimal ID is `word`. If `word` could be
+/// Returns the ID of the member in `members` whose name or hexadecimal ID is `name_or_id`. If it could be
 /// either, such as `db`, a matching ID takes precedence over a matching name.
-pub(crate) fn find_member_id(members: &[Member], word: &str) -> Result<u64, Failure> {
-    let id = number::parse_uint(word, 16);
+pub(crate) fn find_member_id(members: &[Member], name_or_id: &str) -> Result<u64, Failure> {
+    let id = number::parse_uint(name_or_id, 16);
     let named: Vec<u64> = members
         .iter()
-        .filter(|member| !word.is_empty() && member.name == word)
+        .filter(|member| !name_or_id.is_empty() && member.name == name_or_id)
         .map(|it| it.id)
         .collect();
     match (id, &named[..]) {
@@ -218,7 +218,7 @@ pub(crate) fn find_member_id(members: &[Member], word: &str) -> Result<u64, Fail
             Err(Failure::bad_args(message).with_details(details))
         }
         _ => Err(Failure::bad_args(format!(
-            "several members are named {word}: use an ID from `kvctl member list`"
+            "several members are named {name_or_id}: use an ID from `kvctl member list`"
         ))),
     }
 }

@@ -36,7 +36,7 @@ impl Metrics {
     }
 
     /// Returns true if the member has started Raft (it reports its ID) but has no leader.
-    pub(crate) fn lacks_leader(&self) -> bool {
+    pub(crate) fn is_started_without_leader(&self) -> bool {
         self.member_id().is_some() && !self.has_leader()
     }
 

@@ -33,7 +33,7 @@ pub(crate) async fn run(
             if globals.write_out == "json" {
                 write!(to.out, "{}", escape::json(&report))?
             } else {
-                writeln!(to.out, "{}", StatusText(read_report(&report)?))?
+                writeln!(to.out, "{}", StatusDisplay(read_report(&report)?))?
             }
         }
         FollowCommand::Check(args) => {
@@ -175,11 +175,11 @@ fn to_failure(error: Error) -> Failure {
 }
 
 /// Formats a migration's status as sentences.
-struct StatusText(Status);
+struct StatusDisplay(Status);
 
-impl fmt::Display for StatusText {
+impl fmt::Display for StatusDisplay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let StatusText(status) = self;
+        let StatusDisplay(status) = self;
         let revision = status.revision;
         match (status.phase.as_str(), status.taken_over_at, status.old_revision) {
             ("none", ..) if status.trouble.is_empty() => {
@@ -216,10 +216,10 @@ impl fmt::Display for StatusText {
     }
 }
 
-impl StatusText {
+impl StatusDisplay {
     /// Writes the warnings and other details that follow the migration's summary line.
     fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let StatusText(status) = self;
+        let StatusDisplay(status) = self;
         if !status.source_alarm.is_empty() {
             write!(f, "\nWarning: {}", escape::line(&status.source_alarm))?;
         }
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     fn answer(body: &str) -> Result<String, Failure> {
-        read_report(body).map(|status| StatusText(status).to_string())
+        read_report(body).map(|status| StatusDisplay(status).to_string())
     }
 
     #[test]

@@ -12,7 +12,7 @@ use kvd_health::initial_cluster;
 use tokio::time::{Instant, sleep};
 
 use super::member::{find_member_id, parse_member_argument, parse_peer_urls};
-use super::roster::{self, Contact};
+use super::roster::{self, MemberContact};
 use crate::args::{Globals, MemberReplaceArgs};
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
@@ -20,8 +20,8 @@ use crate::print::Streams;
 
 /// How long a refused membership change is retried. The cluster accepts one only after its members have been
 /// connected for 5 s.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const MEMBERSHIP_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+const MEMBERSHIP_RETRY_PAUSE: Duration = Duration::from_millis(250);
 const UNSTARTED_MEMBER_HINT: &str = "A replaced member has no name until it starts. `kvctl doctor` prints \
     its flags again, so that you can start it.\n";
 
@@ -88,27 +88,27 @@ pub(crate) async fn replace(
 /// Checks that the cluster keeps its quorum without `old`, and returns the URLs at which the other voters
 /// respond.
 fn remaining_voter_urls(
-    contacts: &[Contact],
+    contacts: &[MemberContact],
     old: &Member,
     peer_urls: &[String],
 ) -> Result<Vec<String>, Failure> {
     if old.name.is_empty() {
-        return refuse(format!("member {:x} was never started: start it, or remove it", old.id));
+        return refuse_replacement(format!("member {:x} was never started: start it, or remove it", old.id));
     }
     let others = || contacts.iter().filter(|it| it.member.id != old.id);
     let url_holder =
         others().find(|it| it.member.peer_ur_ls.iter().any(|url| peer_urls.contains(url)));
     if let Some(other) = url_holder {
-        return refuse(format!("member {} already uses that peer URL", other.name()));
+        return refuse_replacement(format!("member {} already uses that peer URL", other.name()));
     }
     let voters = || others().filter(|it| !it.lacks_vote);
     let running = voters().filter(|it| it.is_running()).count();
     let all = contacts.iter().filter(|it| !it.lacks_vote).count();
     // A cluster of two running voters is an exception: both commit the removal, and the remaining voter is
     // then a quorum by itself.
-    let is_pair = all == 2 && contacts.iter().all(Contact::is_running);
+    let is_pair = all == 2 && contacts.iter().all(MemberContact::is_running);
     if running <= all / 2 && !is_pair {
-        return refuse(format!(
+        return refuse_replacement(format!(
             "without {}, {running} of {all} voting members are running, which is not a quorum: \
              see `kvctl doctor`",
             old.name
@@ -116,7 +116,7 @@ fn remaining_voter_urls(
     }
     let endpoints: Vec<String> = voters().filter_map(|it| it.url.clone()).collect();
     if endpoints.is_empty() {
-        refuse(format!(
+        refuse_replacement(format!(
             "only {} is reachable from this machine, and that member exits once it is removed, so kvctl \
              could not add it again: specify another member with --endpoints, or forward another member's \
              port",
@@ -127,7 +127,7 @@ fn remaining_voter_urls(
     }
 }
 
-fn refuse<T>(why: String) -> Result<T, Failure> {
+fn refuse_replacement<T>(why: String) -> Result<T, Failure> {
     Err(Failure::error(format!("{why}; nothing was changed")))
 }
 
@@ -135,12 +135,12 @@ fn refuse<T>(why: String) -> Result<T, Failure> {
 async fn retry_membership_change<T, F: Future<Output = Result<T, Error>>>(
     change: impl Fn() -> F,
 ) -> Result<T, Error> {
-    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let deadline = Instant::now() + MEMBERSHIP_RETRY_TIMEOUT;
     let attempts = async {
         loop {
             match change().await {
                 Err(error) if is_temporary_refusal(&error) && Instant::now() < deadline => {
-                    sleep(RETRY_PAUSE).await
+                    sleep(MEMBERSHIP_RETRY_PAUSE).await
                 }
                 outcome => return outcome,
             }

@@ -40,7 +40,7 @@ pub(crate) const ACTIVE_PEERS_METRIC: &str = "etcd_network_active_peers";
 
 /// A member, and the routes by which kvctl can reach it.
 #[derive(Clone)]
-pub(crate) struct Contact {
+pub(crate) struct MemberContact {
     pub(crate) member: Member,
     pub(crate) presence: Presence,
     /// The URL at which the member responded directly.
@@ -56,10 +56,10 @@ pub(crate) struct Contact {
 }
 
 /// A URL, and the result of the Status request that kvctl sent to it.
-type ProbeResult = (String, Result<StatusResponse, Error>);
+type StatusProbeResult = (String, Result<StatusResponse, Error>);
 
 /// Lists the members, and asks each for its status. It needs no leader.
-pub(crate) async fn contact_members(client: &Client) -> Result<Vec<Contact>, Failure> {
+pub(crate) async fn contact_members(client: &Client) -> Result<Vec<MemberContact>, Failure> {
     Ok(contact_listed_members(client, client.member_list(false).await?).await)
 }
 
@@ -67,7 +67,7 @@ pub(crate) async fn contact_members(client: &Client) -> Result<Vec<Contact>, Fai
 pub(crate) async fn contact_listed_members(
     client: &Client,
     listed: MemberListResponse,
-) -> Vec<Contact> {
+) -> Vec<MemberContact> {
     let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
     let endpoints = tasks::join_all(client.endpoints().map(|url| probe_status(client, url))).await;
     let locating = listed
@@ -83,13 +83,13 @@ pub(crate) async fn contact_listed_members(
 
 /// Sums the request rates that the members report. A member starts measuring when it is first asked. etcd
 /// reports no rates, and kvd reports them only to users with the root role.
-pub(crate) async fn fetch_cluster_load(client: &Client, contacts: &[Contact]) -> Load {
+pub(crate) async fn fetch_cluster_load(client: &Client, contacts: &[MemberContact]) -> Load {
     let answering = contacts.iter().filter(|it| it.status().is_some());
     let answers = tasks::join_all(answering.map(|it| it.fetch_load_report(client))).await;
     Load::sum(answers.into_iter().flatten(), excerpt)
 }
 
-async fn probe_status(client: &Client, url: &str) -> ProbeResult {
+async fn probe_status(client: &Client, url: &str) -> StatusProbeResult {
     (url.to_owned(), client.status(url).await)
 }
 
@@ -97,8 +97,8 @@ async fn probe_member(
     client: &Client,
     member: Member,
     cluster_id: u64,
-    endpoints: &[ProbeResult],
-) -> Contact {
+    endpoints: &[StatusProbeResult],
+) -> MemberContact {
     let (direct, inspection) = {
         let mut direct = pin!(find_reachable_url(client, &member, cluster_id, endpoints));
         let mut inspecting = pin!(client.inspect(member.id));
@@ -125,7 +125,7 @@ async fn probe_member(
             Presence::of_silent(&member, Presence::decode(reason, Presence::Unknown))
         }
     };
-    Contact {
+    MemberContact {
         refusal: (inspection.as_ref()).and_then(|it| PeerRefusal::from_message(&it.failure)),
         presence,
         url,
@@ -141,7 +141,7 @@ async fn find_reachable_url(
     client: &Client,
     member: &Member,
     cluster_id: u64,
-    endpoints: &[ProbeResult],
+    endpoints: &[StatusProbeResult],
 ) -> Result<(String, StatusResponse), String> {
     if let Some(response) =
         endpoints.iter().find_map(|it| verify_member_identity(cluster_id, member, it).ok())
@@ -158,7 +158,7 @@ async fn find_reachable_url(
 fn verify_member_identity(
     cluster_id: u64,
     member: &Member,
-    (url, response): &ProbeResult,
+    (url, response): &StatusProbeResult,
 ) -> Result<(String, StatusResponse), String> {
     let status = response.as_ref().map_err(failure::describe_cause)?;
     let header = status.header.unwrap_or_default();
@@ -171,7 +171,7 @@ fn verify_member_identity(
 
 /// Decides whether each unreachable member is running, from the peer connections that the other members
 /// report.
-async fn infer_liveness_from_peers(client: &Client, contacts: &mut [Contact]) {
+async fn infer_liveness_from_peers(client: &Client, contacts: &mut [MemberContact]) {
     let metrics = tasks::join_all(contacts.iter().map(|it| it.metrics(client))).await;
     let views: Vec<_> =
         (metrics.iter().map(|it| it.sums_by_label(ACTIVE_PEERS_METRIC, "Remote"))).collect();
@@ -189,7 +189,7 @@ async fn infer_liveness_from_peers(client: &Client, contacts: &mut [Contact]) {
     }
 }
 
-impl Contact {
+impl MemberContact {
     pub(crate) fn name(&self) -> String {
         member_name(&self.member)
     }

@@ -6,11 +6,11 @@ use serde::Deserialize;
 /// The response of `/v1/members`.
 #[derive(Deserialize)]
 struct MemberListResponse {
-    members: Vec<MemberProgress>,
+    members: Vec<MemberListEntry>,
 }
 
 #[derive(Deserialize)]
-struct MemberProgress {
+struct MemberListEntry {
     id: String,
     received_percent: Option<u32>,
 }

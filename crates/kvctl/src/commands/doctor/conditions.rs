@@ -9,10 +9,10 @@ use kvd_client::{Client, Subject};
 use kvd_health::{Figures, WATCH_LAG, fence};
 
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::roster::Contact;
+use crate::commands::cluster::roster::MemberContact;
 
 /// The metric that holds the storage quota, for etcd versions whose status omits it.
-pub(super) const QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
+pub(super) const STORAGE_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 /// The backup is reported as failing if it lags by more than this many seconds. Used only for kvd 0.1, which
 /// does not report the health of its backup.
 const BACKUP_AGE_MAX_SECONDS: f64 = 300.0;
@@ -21,7 +21,7 @@ const BACKUP_AGE_MAX_SECONDS: f64 = 300.0;
 /// `status` and `metrics`.
 pub(crate) async fn member_conditions(
     client: &Client,
-    contact: &Contact,
+    contact: &MemberContact,
     members: &[Member],
     status: &StatusResponse,
     metrics: &Metrics,
@@ -45,7 +45,7 @@ pub(crate) async fn member_conditions(
     let lagging = metrics.sums_by_label("kvd_watch_lagging_watchers", "revisions");
     let mut status = status.clone();
     if status.db_size_quota == 0 {
-        status.db_size_quota = metrics.sum(QUOTA_METRIC) as i64;
+        status.db_size_quota = metrics.sum(STORAGE_QUOTA_METRIC) as i64;
     }
     let figures = Figures {
         name: &contact.name(),
@@ -66,7 +66,7 @@ pub(crate) async fn member_conditions(
 }
 
 /// Returns the conditions that the member reports, or `None` if it reports none.
-async fn fetch_reported_conditions(client: &Client, contact: &Contact) -> Option<Vec<Condition>> {
+async fn fetch_reported_conditions(client: &Client, contact: &MemberContact) -> Option<Vec<Condition>> {
     if let Some(inspection) = &contact.inspection {
         return Some(inspection.conditions.clone()).filter(|it| !it.is_empty());
     }

@@ -26,14 +26,14 @@ const NEWEST_COPY_UNKNOWN_ADVICE: &str = "No copy of the data is known to contai
     copies. Keep them all, and choose the one to recover from yourself.";
 
 /// A member that is still running after the quorum loss.
-pub(super) struct Survivor {
+pub(super) struct SurvivingMember {
     pub(super) name: String,
     /// Empty if the member's metrics are unavailable.
     pub(super) metrics: Metrics,
     pub(super) status: Option<StatusResponse>,
 }
 
-impl Survivor {
+impl SurvivingMember {
     fn metric_value(&self, metric: &str) -> u64 {
         self.metrics.sum(metric) as u64
     }
@@ -43,12 +43,12 @@ impl Survivor {
         reported.max(self.metric_value("etcd_server_proposals_committed_total"))
     }
 
-    fn last_index(&self) -> u64 {
+    fn last_log_index(&self) -> u64 {
         self.metric_value(LOG_LAST_INDEX_METRIC).max(self.commit_index())
     }
 
     /// Returns true for an older kvd, which does not report the end of its log.
-    fn is_older_kvd(&self) -> bool {
+    fn is_kvd_without_last_index(&self) -> bool {
         self.metric_value("kvd_build_info") > 0 && self.metric_value(LOG_LAST_INDEX_METRIC) == 0
     }
 
@@ -61,7 +61,7 @@ impl Survivor {
         let header = self.status.as_ref().and_then(|status| status.header);
         let measured = self.metric_value("etcd_debugging_mvcc_current_revision");
         let revision = header.map_or(measured, |header| header.revision.unsigned_abs());
-        match self.last_index() {
+        match self.last_log_index() {
             0 => format!("member {name} cannot be queried from this machine"),
             last => format!("member {name} has revision {revision} and a log up to index {last}"),
         }
@@ -82,7 +82,7 @@ impl Survivor {
              --force-new-cluster, first start it once without that flag. A member with a config file \
              ignores flags: write `force-new-cluster: true` and `force-bump-revision: 1000000000` \
              into the file for that start.{}",
-            kubernetes_hint(name)
+            kubernetes_recovery_hint(name)
         )
     }
 
@@ -115,26 +115,26 @@ pub(super) fn is_scanning_backup(metrics: &Metrics) -> bool {
 }
 
 /// Returns the backup's URL, or `None` if no member reports one.
-pub(super) async fn backup_url(client: &Client) -> Option<String> {
+pub(super) async fn fetch_backup_url(client: &Client) -> Option<String> {
     let report = client.report(Subject::Backup).await.ok()?;
     let status: kvd_api::backup::BackupReport = serde_json::from_str(&report).ok()?;
     status.enabled.then_some(status.to)
 }
 
 enum NewestCopy<'a> {
-    Survivor(&'a Survivor),
+    Survivor(&'a SurvivingMember),
     Backup,
 }
 
 /// Returns the surviving member or backup that contains every acknowledged write found in any of the others,
 /// or `None` if that is uncertain.
-fn find_newest_copy(survivors: &[Survivor]) -> Option<NewestCopy<'_>> {
-    if survivors.len() > 1 && survivors.iter().any(|it| it.last_index() == 0 || it.is_older_kvd()) {
+fn find_newest_copy(survivors: &[SurvivingMember]) -> Option<NewestCopy<'_>> {
+    if survivors.len() > 1 && survivors.iter().any(|it| it.last_log_index() == 0 || it.is_kvd_without_last_index()) {
         return None;
     }
     let best = survivors
         .iter()
-        .max_by_key(|it| (it.metric_value("kvd_log_last_term"), it.last_index()))?;
+        .max_by_key(|it| (it.metric_value("kvd_log_last_term"), it.last_log_index()))?;
     if !survivors.iter().any(|it| has_backup(&it.metrics)) {
         return Some(NewestCopy::Survivor(best));
     }
@@ -147,20 +147,20 @@ fn find_newest_copy(survivors: &[Survivor]) -> Option<NewestCopy<'_>> {
     } else if survivors.iter().any(|it| it.commit_index() >= end) {
         Some(NewestCopy::Survivor(best))
     } else {
-        (end >= best.last_index()).then_some(NewestCopy::Backup)
+        (end >= best.last_log_index()).then_some(NewestCopy::Backup)
     }
 }
 
 /// Returns the recovery advice for a quorum loss. Keep the phrase "The newest copy is member", because the
 /// script `recover-quorum.sh` searches for it.
-pub(super) fn quorum_loss_remedy(survivors: &[Survivor], url: Option<&str>) -> String {
-    let mut copies: Vec<String> = survivors.iter().map(Survivor::describe).collect();
-    copies.extend(BTreeSet::from_iter(survivors.iter().flat_map(Survivor::describe_backups)));
+pub(super) fn quorum_loss_remedy(survivors: &[SurvivingMember], backup_url: Option<&str>) -> String {
+    let mut copies: Vec<String> = survivors.iter().map(SurvivingMember::describe).collect();
+    copies.extend(BTreeSet::from_iter(survivors.iter().flat_map(SurvivingMember::describe_backups)));
     let has_backup = survivors.iter().any(|it| has_backup(&it.metrics));
     if has_backup && copies.len() == survivors.len() {
         copies.push("the backup's last revision is unknown".to_owned());
     }
-    let url = shell_word(url.unwrap_or("URL"));
+    let url = shell_word(backup_url.unwrap_or("URL"));
     let steps = match find_newest_copy(survivors) {
         Some(NewestCopy::Survivor(survivor)) => survivor.recovery_steps(),
         Some(NewestCopy::Backup) => format!(
@@ -182,7 +182,7 @@ pub(super) fn quorum_loss_remedy(survivors: &[Survivor], url: Option<&str>) -> S
 }
 
 /// Suggests the Kubernetes recovery script if `survivor` is the name or URL of a pod from kvd's manifests.
-fn kubernetes_hint(survivor: &str) -> String {
+fn kubernetes_recovery_hint(survivor: &str) -> String {
     let host = survivor.rsplit('/').next().unwrap_or_default();
     let survivor = host.split(['.', ':']).next().unwrap_or_default();
     match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
@@ -201,7 +201,7 @@ mod tests {
 
     /// Returns the remedy for logs with a commit index, a last term and a last index.
     fn advice(logs: &[[u64; 3]], backup_state: &str, backup_index: u64) -> String {
-        let survivors = logs.iter().enumerate().map(|(number, [committed, term, last])| Survivor {
+        let survivors = logs.iter().enumerate().map(|(number, [committed, term, last])| SurvivingMember {
             name: format!("m{number}"),
             status: None,
             metrics: Metrics(format!(
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn an_etcd_gets_only_flags_that_it_has() {
         for (metrics, has_bump) in [("", false), ("kvd_build_info 1\n", true)] {
-            let survivor = Survivor {
+            let survivor = SurvivingMember {
                 name: "m0".to_owned(),
                 status: None,
                 metrics: Metrics(format!("etcd_server_version 1\n{metrics}")),

@@ -20,7 +20,7 @@ use kvd_client::{Client, Error};
 use kvd_health::Finding;
 
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::roster::Contact;
+use crate::commands::cluster::roster::MemberContact;
 use crate::failure;
 
 const SEPARATE_CLUSTERS_RUNBOOK: &str = "docs/runbooks.md#the-members-form-separate-clusters";
@@ -107,7 +107,7 @@ impl EndpointProbes {
 
     /// Reports a problem for each endpoint that did not respond, unless its member is already reported as not
     /// running.
-    pub(super) fn find_unreachable(&self, contacts: &[Contact]) -> Vec<Finding> {
+    pub(super) fn find_unreachable(&self, contacts: &[MemberContact]) -> Vec<Finding> {
         let absent = contacts.iter().filter(|it| !it.is_running());
         let reported = Vec::from_iter(absent.flat_map(|it| &it.member.client_ur_ls));
         self.0

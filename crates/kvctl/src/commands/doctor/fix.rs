@@ -8,10 +8,10 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, Code};
 use kvd_health::fence;
 
-use super::conditions::QUOTA_METRIC;
-use super::{Examination, MemberReport, notify};
+use super::conditions::STORAGE_QUOTA_METRIC;
+use super::{ClusterExamination, MemberReport, notify_wrapped};
 use crate::args::Globals;
-use crate::commands::cluster::roster::{self, Contact};
+use crate::commands::cluster::roster::{self, MemberContact};
 use crate::commands::output::confirm;
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
@@ -26,7 +26,7 @@ const QUOTA_FULL_FRACTION: f64 = 0.95;
 pub(super) async fn apply_remedies(
     globals: &Globals,
     session: &Session,
-    examination: &Examination,
+    examination: &ClusterExamination,
     is_confirmed: bool,
     to: &mut Streams<'_>,
 ) -> Result<bool, Failure> {
@@ -36,7 +36,7 @@ pub(super) async fn apply_remedies(
     // Change nothing if a migration has deliberately made the cluster read-only with an alarm. In some etcd
     // releases, disarming NOSPACE would make the cluster writable again.
     if fence(&alarms, &members).is_some() {
-        notify(
+        notify_wrapped(
             to,
             "--fix makes no changes to a cluster that is fenced by a cutover (made read-only, so \
             that another cluster can take over).",
@@ -45,16 +45,16 @@ pub(super) async fn apply_remedies(
     }
     let alarms: Vec<AlarmMember> =
         alarms.into_iter().filter(|alarm| alarm.alarm() == AlarmType::Nospace).collect();
-    let needs_space = |contact: &&Contact| {
+    let needs_space = |contact: &&MemberContact| {
         find_member_report(examination, contact).is_some_and(|report| {
             !alarms.is_empty()
                 || is_condition_bad(report, "quota")
                 || is_condition_bad(report, "fragmentation")
         })
     };
-    let mut stores: Vec<&Contact> = examination.contacts.iter().filter(needs_space).collect();
+    let mut stores: Vec<&MemberContact> = examination.contacts.iter().filter(needs_space).collect();
     if stores.is_empty() {
-        notify(to, "There is nothing that --fix can repair.")?;
+        notify_wrapped(to, "There is nothing that --fix can repair.")?;
         return Ok(false);
     }
     stores.sort_by_key(|contact| contact.is_leader());
@@ -63,18 +63,18 @@ pub(super) async fn apply_remedies(
     if !alarms.is_empty() {
         plan.push_str(", and disarm NOSPACE if that frees enough space");
     }
-    notify(to, &format!("{plan}. Keys and history are preserved."))?;
+    notify_wrapped(to, &format!("{plan}. Keys and history are preserved."))?;
     if !is_confirmed && !confirm(&globals.prompt_with_profile("Continue?"), to)? {
         return Err(Failure::error("nothing was changed; use --yes to skip the confirmation"));
     }
     let untimed_client = session.without_default_timeout(globals);
     for (contact, name) in stores.iter().zip(names) {
         match progress::with_spinner("defragmenting", contact.defragment(&untimed_client)).await {
-            Ok(()) => notify(to, &format!("defragmented {name}"))?,
+            Ok(()) => notify_wrapped(to, &format!("defragmented {name}"))?,
             // The defragmentation was incomplete because of a long-running read. Continue, because it may
             // have freed enough space to disarm NOSPACE.
             Err(error) if error.code() == Some(Code::Aborted) => {
-                notify(to, &format!("{name}: {error}"))?;
+                notify_wrapped(to, &format!("{name}: {error}"))?;
             }
             Err(error) => {
                 return Err(Failure::with_context(&format!("cannot defragment {name}"), &error));
@@ -88,8 +88,8 @@ pub(super) async fn apply_remedies(
 }
 
 fn find_member_report<'e>(
-    examination: &'e Examination,
-    contact: &Contact,
+    examination: &'e ClusterExamination,
+    contact: &MemberContact,
 ) -> Option<&'e MemberReport> {
     (examination.reports.iter()).find(|report| report.view.member.id == contact.member.id)
 }
@@ -101,7 +101,7 @@ fn is_condition_bad(report: &MemberReport, condition: &str) -> bool {
 /// Disarms the alarms, unless a running member is still full or cannot be checked.
 async fn disarm_alarms(
     client: &Client,
-    before: &Examination,
+    before: &ClusterExamination,
     alarms: &[AlarmMember],
     to: &mut Streams<'_>,
 ) -> Outcome {
@@ -109,21 +109,21 @@ async fn disarm_alarms(
         let name = contact.name();
         let Some((status, report)) = contact.status().zip(find_member_report(before, contact))
         else {
-            return notify(
+            return notify_wrapped(
                 to,
                 &format!("NOSPACE was not disarmed: {name} cannot be checked for free space"),
             );
         };
-        let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA_METRIC));
+        let quota = (status.db_size_quota as f64).max(report.metrics.sum(STORAGE_QUOTA_METRIC));
         let is_machine_full = (contact.inspection.iter())
             .flat_map(|inspection| &inspection.conditions)
             .any(|it| matches!(&*it.name, "disk_space" | "memory") && it.state() == State::Bad);
         if is_machine_full || quota > 0.0 && status.db_size as f64 > QUOTA_FULL_FRACTION * quota {
-            return notify(to, &format!("NOSPACE was not disarmed: {name} is still too full"));
+            return notify_wrapped(to, &format!("NOSPACE was not disarmed: {name} is still too full"));
         }
     }
     for alarm in alarms {
         client.alarm_disarm(alarm).await?;
     }
-    notify(to, "disarmed NOSPACE")
+    notify_wrapped(to, "disarmed NOSPACE")
 }

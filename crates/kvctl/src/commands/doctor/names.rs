@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use kvd_base::tasks;
 use kvd_client::Endpoint;
 
-use crate::commands::cluster::roster::{Contact, REQUEST_TIMEOUT};
+use crate::commands::cluster::roster::{MemberContact, REQUEST_TIMEOUT};
 
 /// Returns a message for each host name of a stopped member that DNS cannot resolve. The messages are only
 /// informational, because doctor already reports the stopped member as a problem.
-pub(super) async fn find_unresolved_hosts(contacts: &[Contact]) -> Vec<String> {
+pub(super) async fn find_unresolved_hosts(contacts: &[MemberContact]) -> Vec<String> {
     let missing = unresolvable_hosts(list_hosts(contacts, false)).await;
     // If the names of running members do not resolve either, this machine simply uses a different DNS from
     // the cluster.
@@ -26,7 +26,7 @@ pub(super) async fn find_unresolved_hosts(contacts: &[Contact]) -> Vec<String> {
         .collect()
 }
 
-fn list_hosts(contacts: &[Contact], is_running: bool) -> BTreeSet<String> {
+fn list_hosts(contacts: &[MemberContact], is_running: bool) -> BTreeSet<String> {
     contacts
         .iter()
         .filter(|it| it.is_running() == is_running)

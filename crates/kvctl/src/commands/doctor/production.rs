@@ -11,16 +11,16 @@ use kvd_base::urls::Url;
 use kvd_client::{Client, GetOptions};
 use kvd_health::Finding;
 
-use super::Examination;
+use super::ClusterExamination;
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::roster::Contact;
+use crate::commands::cluster::roster::MemberContact;
 
 const CHECKLIST_DOC_LINK: &str = "docs/production.md#checklist";
 /// kube-apiserver writes this key each time that it compacts the store.
 const KUBERNETES_COMPACTION_KEY: &str = "compact_rev_key";
 
 /// Runs the production checklist, and adds the problems and informational notes to `examination`.
-pub(super) async fn run_checklist(client: &Client, examination: &mut Examination) {
+pub(super) async fn run_checklist(client: &Client, examination: &mut ClusterExamination) {
     let members =
         Vec::from_iter(examination.contacts.iter().map(|it| MemberSettings::new(it, examination)));
     let mut findings = Vec::from_iter(check_voter_count(&examination.contacts));
@@ -60,7 +60,7 @@ struct MemberSettings {
 }
 
 impl MemberSettings {
-    fn new(contact: &Contact, examination: &Examination) -> MemberSettings {
+    fn new(contact: &MemberContact, examination: &ClusterExamination) -> MemberSettings {
         let report = examination.reports.iter().find(|it| it.view.member.id == contact.member.id);
         let metrics = match report {
             // The member's metrics could not be fetched over HTTP, so use the metrics from its Inspect RPC
@@ -105,7 +105,7 @@ fn report_affected_members(
     (!names.is_empty()).then(|| Finding::new(format!("{}: {problem}", names.join(", ")), remedy))
 }
 
-fn check_voter_count(contacts: &[Contact]) -> Option<Finding> {
+fn check_voter_count(contacts: &[MemberContact]) -> Option<Finding> {
     let voters = contacts.iter().filter(|it| !it.member.is_learner && !it.lacks_vote).count();
     let consequence = match voters {
         0..3 => "so it cannot survive a member failure".to_owned(),
@@ -262,7 +262,7 @@ fn find_misspelled_settings(member: &MemberSettings) -> impl Iterator<Item = Fin
 }
 
 /// Returns a host that is in the peer URLs of several members.
-fn find_shared_host(contacts: &[Contact]) -> Option<String> {
+fn find_shared_host(contacts: &[MemberContact]) -> Option<String> {
     let mut seen = BTreeSet::new();
     contacts
         .iter()

@@ -5,7 +5,7 @@ use kvd_base::{escape, tasks};
 use kvd_client::{Client, Error};
 use kvd_health::{ClusterView, Finding, MemberView};
 
-use crate::commands::cluster::roster::Contact;
+use crate::commands::cluster::roster::MemberContact;
 
 /// The names of the health checks that make a member unready when they fail. Doctor reports such a failure
 /// directly, so it adds no separate "not ready" problem.
@@ -18,7 +18,7 @@ const UNREADY_REMEDY: &str = "It may be catching up, so run `kvctl doctor` again
 /// time after `view` was collected, so that healthy members have had time to reach its commit index.
 pub(super) async fn find_unready_members(
     client: &Client,
-    contacts: &[Contact],
+    contacts: &[MemberContact],
     view: &ClusterView,
 ) -> Vec<Finding> {
     if !view.has_quorum {
@@ -27,7 +27,7 @@ pub(super) async fn find_unready_members(
     let leader = contacts
         .iter()
         .filter(|it| it.is_leader())
-        .filter_map(Contact::status)
+        .filter_map(MemberContact::status)
         .max_by_key(|it| it.raft_term);
     let committed = leader.map_or(0, |status| status.raft_applied_index);
     let suspects = contacts.iter().zip(&view.members).filter(|(_, member)| should_be_ready(member));
@@ -49,7 +49,7 @@ fn should_be_ready(member: &MemberView) -> bool {
 }
 
 /// Returns why the member is not ready, or `None` if it is ready or there is no way to tell.
-async fn find_unready_reason(client: &Client, contact: &Contact, committed: u64) -> Option<String> {
+async fn find_unready_reason(client: &Client, contact: &MemberContact, committed: u64) -> Option<String> {
     if let Some(percent) = contact.inspection.as_ref().and_then(|it| it.received_percent) {
         return Some(format!("it has received {percent} % of a snapshot"));
     }

@@ -13,7 +13,7 @@ use kvd_base::tasks;
 use kvd_client::{Client, Subject};
 use kvd_health::{Finding, RECOVERY_RUNBOOK, refused_member, repair_remedy};
 
-use super::copies::{self, Survivor};
+use super::copies::{self, SurvivingMember};
 use super::{BACKUP_WAIT, REEXAMINE_PAUSE};
 use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::{ACTIVE_PEERS_METRIC, KNOWN_PEERS_METRIC};
@@ -62,7 +62,7 @@ async fn diagnose_peer_connection_failure(client: &Client, endpoint: &str) -> Op
         failures
             .map(|((url, _), (reason, _))| format!("its TLS connections to {url} fail: {reason}")),
     );
-    if metrics.lacks_leader() && !failures.is_empty() {
+    if metrics.is_started_without_leader() && !failures.is_empty() {
         return Some(Finding {
             problem: format!("the member at {endpoint} has no leader; {}", failures.join("; ")),
             remedy: PEER_TLS_REMEDY.to_owned(),
@@ -75,7 +75,7 @@ async fn diagnose_peer_connection_failure(client: &Client, endpoint: &str) -> Op
         let refusal = PeerRefusal::ALL.into_iter().find(|it| it.label() == label)?;
         Some((escape::line(&peer).into_owned(), refusal))
     }));
-    (metrics.lacks_leader() && !refusals.is_empty()).then(|| {
+    (metrics.is_started_without_leader() && !refusals.is_empty()).then(|| {
         let member = format!("the member at {endpoint}");
         refused_member(&member, &member_replace_command("NAME", 0), &refusals)
     })
@@ -155,7 +155,7 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
 
 /// Collects the member IDs that appear in the label `label` of `metric`, across all surviving members.
 /// Samples with the value 0 are skipped.
-fn member_ids_in_metric(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
+fn member_ids_in_metric(survivors: &[SurvivingMember], metric: &str, label: &str) -> BTreeSet<String> {
     survivors
         .iter()
         .flat_map(|it| it.metrics.samples_with_label(metric, label))
@@ -165,7 +165,7 @@ fn member_ids_in_metric(survivors: &[Survivor], metric: &str, label: &str) -> BT
 }
 
 /// Returns the distinct members behind the client's endpoints, or `None` if any of them has a leader.
-async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
+async fn leaderless_members(client: &Client) -> Option<Vec<SurvivingMember>> {
     let pages = tasks::join_all(client.endpoints().map(|endpoint| client.metrics(endpoint))).await;
     let mut by_id = BTreeMap::new();
     for (endpoint, page) in client.endpoints().zip(pages) {
@@ -179,7 +179,7 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
             continue;
         };
         let name = endpoint.to_owned();
-        by_id.insert(id, Survivor { name, metrics, status: None });
+        by_id.insert(id, SurvivingMember { name, metrics, status: None });
     }
     Some(by_id.into_values().collect())
 }

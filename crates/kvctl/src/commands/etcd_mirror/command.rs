@@ -4,7 +4,7 @@ use super::cluster::{Cluster, ClusterKind};
 use super::go_back::go_back;
 use super::run::mirror;
 use crate::args::{Globals, MirrorCommand, TlsFiles};
-use crate::commands::child::Signals;
+use crate::commands::child::SignalListener;
 use crate::commands::session::{Identity, Session};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     let kvd = Cluster::new(ClusterKind::Kvd, session.client, globals.tls()?.is_some())?;
     match command {
         MirrorCommand::Run(_) => {
-            let mut signals = Signals::new()?;
+            let mut signals = SignalListener::new()?;
             tokio::select! {
                 outcome = mirror(&kvd, &etcd) => outcome,
                 _ = signals.next() => Ok(()),

@@ -19,7 +19,7 @@ use super::history::{self, HashComparison, OnDisconnect, RevisionFeed};
 use super::leases;
 use super::users::{self, PasswordComparison};
 use crate::args::GoBackArgs;
-use crate::commands::child::Signals;
+use crate::commands::child::SignalListener;
 use crate::commands::outage::notify;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -253,7 +253,7 @@ impl Handover<'_> {
     /// Makes kvd read-only, waits for etcd to catch up, and commits the handover to etcd. Returns kvd's last
     /// revision.
     async fn hand_over(&self, mut comparison: RevisionComparator) -> Result<i64, Failure> {
-        let mut signals = Signals::new()?;
+        let mut signals = SignalListener::new()?;
         let started = Instant::now();
         // Do not let a signal cancel the request that raises the alarm. A cancelled request could still take
         // effect after the cleanup has disarmed the alarm, and leave kvd read-only.

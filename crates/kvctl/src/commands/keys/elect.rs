@@ -11,7 +11,7 @@ use kvd_client::{Election, GetOptions, Session as Lease};
 
 use super::ownership;
 use crate::args::{ElectArgs, Globals};
-use crate::commands::child::Signals;
+use crate::commands::child::SignalListener;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::{Streams, to_range_response};
@@ -32,7 +32,7 @@ pub(crate) async fn run(globals: &Globals, args: &ElectArgs, to: &mut Streams<'_
     };
     let session = Session::open(globals, to).await?;
     let lease = Lease::new(&session.client, Lease::TTL_DEFAULT).await?;
-    let mut signals = Signals::new()?;
+    let mut signals = SignalListener::new()?;
     let mut election = Election::new(&lease, bytes(name));
     let outcome = match proposal {
         None => observe(&session, &election, &mut signals, to).await,
@@ -45,7 +45,7 @@ pub(crate) async fn run(globals: &Globals, args: &ElectArgs, to: &mut Streams<'_
 async fn observe(
     session: &Session,
     election: &Election<'_>,
-    signals: &mut Signals,
+    signals: &mut SignalListener,
     to: &mut Streams<'_>,
 ) -> Outcome {
     let mut observer = election.observe();
@@ -71,7 +71,7 @@ async fn campaign(
     session: &Session,
     lease: &Lease,
     election: &mut Election<'_>,
-    signals: &mut Signals,
+    signals: &mut SignalListener,
     value: &OsString,
     to: &mut Streams<'_>,
 ) -> Outcome {

@@ -9,7 +9,7 @@ use super::pages::Pages;
 use crate::args::{FindArgs, Globals};
 use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
-use crate::commands::{Session, bytes, prefix};
+use crate::commands::{Session, bytes, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -19,7 +19,7 @@ pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_
     };
     let json = wants_json(globals)?;
     let text = bytes(text).to_ascii_lowercase();
-    let prefix = prefix(below)?;
+    let prefix = parse_prefix_argument(below)?;
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let mut pages = Pages::new(&session.client, &prefix, 0);

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::ownership;
 use super::process_tree::{self, ProcessTree};
 use crate::args::{Globals, LockArgs};
-use crate::commands::child::{self, Signals};
+use crate::commands::child::{self, SignalListener};
 use crate::commands::outage::notify;
 use crate::commands::{Session, bytes};
 use crate::failure::{self, Failure, Outcome};
@@ -40,7 +40,7 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
     let ttl = if args.ttl > 0 { args.ttl } else { Lease::TTL_DEFAULT };
     let lease = Lease::new(&session.client, ttl).await?;
     let mut mutex = Mutex::new(&lease, bytes(name));
-    let mut signals = Signals::new()?;
+    let mut signals = SignalListener::new()?;
     let stop = async {
         signals.next().await;
     };
@@ -95,7 +95,7 @@ async fn hold_lock(
     session: &Session,
     lease: &Lease,
     mutex: &mut Mutex<'_>,
-    signals: &mut Signals,
+    signals: &mut SignalListener,
     command: &[OsString],
     to: &mut Streams<'_>,
 ) -> Outcome {
@@ -132,7 +132,7 @@ async fn print_lock_key(
 async fn run_under_lock(
     lease: &Lease,
     mutex: &mut Mutex<'_>,
-    signals: &mut Signals,
+    signals: &mut SignalListener,
     command: &[OsString],
 ) -> Outcome {
     // By default these signals would kill kvctl, and leave the command running without the lock.
@@ -174,7 +174,7 @@ fn spawn_command(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessT
 /// lock. After a normal exit it does not, because the command may have started a daemon on purpose.
 async fn wait_forwarding_signals(
     running: &mut ProcessTree,
-    signals: &mut Signals,
+    signals: &mut SignalListener,
 ) -> io::Result<ExitStatus> {
     let mut is_signalled = false;
     let status = loop {
@@ -204,7 +204,7 @@ async fn wait_forwarding_signals(
 
 /// Waits for the processes that have outlived the command. If kvctl receives another signal, it sends them
 /// SIGTERM, because background processes ignore the SIGINT from Ctrl-C.
-async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) -> io::Result<()> {
+async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut SignalListener) -> io::Result<()> {
     let mut is_reported = false;
     loop {
         tokio::select! {

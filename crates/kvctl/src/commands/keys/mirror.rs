@@ -19,7 +19,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
 use super::resuming_watch::ResumingWatch;
 use crate::args::{Globals, MirrorArgs};
-use crate::commands::child::Signals;
+use crate::commands::child::SignalListener;
 use crate::commands::outage::Outage;
 use crate::commands::session::{self, Session};
 use crate::failure::{self, Failure, Outcome};
@@ -48,7 +48,7 @@ pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'
     let mut reports = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut mirror = Mirror::new(session.client, target, args);
-    let mut signals = Signals::new()?;
+    let mut signals = SignalListener::new()?;
     let outcome = tokio::select! {
         ended = mirror.replicate(to, &mut reports) => ended,
         _ = signals.next() => Err(Failure::silent(failure::SUCCESS)),

@@ -18,7 +18,7 @@ use crate::args::{Globals, TreeArgs};
 use crate::commands::limits::quota;
 use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
-use crate::commands::{Session, prefix};
+use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -34,7 +34,7 @@ struct KeyCountOptions<'w> {
 
 pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
-    let prefix = prefix(&args.words)?;
+    let prefix = parse_prefix_argument(&args.words)?;
     let with_sizes = match &args.by[..] {
         "name" | "keys" => false,
         "size" => true,

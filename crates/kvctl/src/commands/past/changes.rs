@@ -18,7 +18,7 @@ use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::Pages;
 use crate::commands::output::{as_json, excerpt, fits_in_excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
-use crate::commands::{Session, prefix};
+use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -240,7 +240,7 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
         return Err(Failure::bad_args("diff needs --from=REVISION or --from=TIME, such as 10m"));
     }
     let json = wants_json(globals)?;
-    let prefix = prefix(&args.words)?;
+    let prefix = parse_prefix_argument(&args.words)?;
     let viewer = args.view.viewer()?;
     let with_values = !args.keys_only;
     let client = &Session::open(globals, to).await?.client;

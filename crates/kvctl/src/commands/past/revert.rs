@@ -19,7 +19,7 @@ use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
 use crate::commands::output::{confirm, excerpt, key_text};
 use crate::commands::progress;
-use crate::commands::{Session, prefix};
+use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -43,7 +43,7 @@ struct RevertPlan {
 
 pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Streams<'_>) -> Outcome {
     check_to_and_undo_flags(args)?;
-    let prefix = prefix(&args.words)?;
+    let prefix = parse_prefix_argument(&args.words)?;
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;

@@ -10,7 +10,7 @@ use kvd_health::{Load, Presence};
 use serde::Serialize;
 
 use crate::commands::cluster::metrics::Metrics;
-use crate::commands::cluster::roster::{self, Contact};
+use crate::commands::cluster::roster::{self, MemberContact};
 use crate::failure::Failure;
 
 const CALLS_STARTED_METRIC: &str = "grpc_server_started_total";
@@ -22,7 +22,7 @@ const KEY_COUNT_METRIC: &str = "etcd_debugging_mvcc_keys_total";
 /// The responses of all members at one time.
 pub(super) struct ClusterSample {
     at: Instant,
-    members: Vec<(Contact, Option<MemberSample>)>,
+    members: Vec<(MemberContact, Option<MemberSample>)>,
     load: Load,
 }
 
@@ -118,7 +118,7 @@ impl Overview {
 }
 
 /// Returns the row of a member that has not answered.
-fn unreachable_member_row(contact: &Contact) -> MemberRow {
+fn unreachable_member_row(contact: &MemberContact) -> MemberRow {
     let problem = match &contact.presence {
         Presence::Down(reason) | Presence::Refuses(_, reason) => reason.clone(),
         Presence::Rejects(refusal) => refusal.reason().to_owned(),

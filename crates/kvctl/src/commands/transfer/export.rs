@@ -14,12 +14,12 @@ use crate::args::{ExportArgs, Globals};
 use crate::commands::keys::pages::Pages;
 use crate::commands::output::{as_json, notify};
 use crate::commands::progress;
-use crate::commands::{Session, prefix};
+use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::Outcome;
 use crate::print::Streams;
 
 pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Streams<'_>) -> Outcome {
-    let prefix = prefix(&args.words)?;
+    let prefix = parse_prefix_argument(&args.words)?;
     let session = Session::open(globals, to).await?;
     let mut pages = Pages::new(&session.client, &prefix, args.rev);
     // The granted TTL of each lease, or 0 if it has expired.
