@@ -92,7 +92,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     if args.fix && fix::apply_remedies(globals, &session, &examination, args.yes, to).await? {
         examination = examine_with_startup_retries(&client).await?;
     }
-    let unreachable = endpoints.find_unreachable(&examination.contacts);
+    let unreachable = endpoints.diagnose_unreachable(&examination.contacts);
     examination.findings.extend(unreachable);
     if args.production {
         production::run_checklist(&client, &mut examination).await;
@@ -189,7 +189,7 @@ async fn examine_cluster(client: &Client) -> Result<ClusterExamination, Failure>
     }
     let Judgement { mut findings, notes: load_notes, patience } = judge(&view);
     findings.extend(readiness::find_unready_members(client, &contacts, &view).await);
-    let name_notes = names::find_unresolved_hosts(&contacts).await;
+    let name_notes = names::describe_unresolved_hosts(&contacts).await;
     let notes =
         [describe_coverage_gaps(&contacts, &reports, &findings), name_notes, load_notes, limit_notes]
             .concat();

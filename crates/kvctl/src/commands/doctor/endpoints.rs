@@ -107,7 +107,7 @@ impl EndpointProbes {
 
     /// Reports a problem for each endpoint that did not respond, unless its member is already reported as not
     /// running.
-    pub(super) fn find_unreachable(&self, contacts: &[MemberContact]) -> Vec<Finding> {
+    pub(super) fn diagnose_unreachable(&self, contacts: &[MemberContact]) -> Vec<Finding> {
         let absent = contacts.iter().filter(|it| !it.is_running());
         let reported = Vec::from_iter(absent.flat_map(|it| &it.member.client_ur_ls));
         self.0
@@ -192,7 +192,7 @@ impl EndpointProbe {
         Ok(response)
     }
 
-    fn header(&self) -> Option<ResponseHeader> {
+    fn status_header(&self) -> Option<ResponseHeader> {
         self.status.as_ref().ok()?.header
     }
 
@@ -214,7 +214,7 @@ impl EndpointProbe {
         {
             return true;
         }
-        let (Some(ours), Some(theirs)) = (self.header(), other.header()) else {
+        let (Some(ours), Some(theirs)) = (self.status_header(), other.status_header()) else {
             return false;
         };
         // A proxy may answer a member list request with its own address instead of the real members. Trust a
@@ -251,7 +251,7 @@ impl EndpointProbe {
 
 fn describe_cluster(group: &[&EndpointProbe]) -> String {
     let endpoints = Vec::from_iter(group.iter().map(|it| it.endpoint.as_str())).join(", ");
-    let Some(header) = group.iter().find_map(|it| it.header()) else {
+    let Some(header) = group.iter().find_map(|it| it.status_header()) else {
         return endpoints;
     };
     let has_leader = (group.iter().flat_map(|it| &it.status)).any(|status| status.leader != 0);

@@ -19,7 +19,7 @@ use crate::print::Streams;
 
 /// If a store uses more than this fraction of its quota, NOSPACE stays armed, because it would soon be raised
 /// again.
-const QUOTA_FULL_FRACTION: f64 = 0.95;
+const QUOTA_NEARLY_FULL_FRACTION: f64 = 0.95;
 
 /// Asks the user for confirmation, then defragments members and disarms NOSPACE as needed. Returns false if
 /// there was nothing to do.
@@ -118,7 +118,7 @@ async fn disarm_alarms(
         let is_machine_full = (contact.inspection.iter())
             .flat_map(|inspection| &inspection.conditions)
             .any(|it| matches!(&*it.name, "disk_space" | "memory") && it.state() == State::Bad);
-        if is_machine_full || quota > 0.0 && status.db_size as f64 > QUOTA_FULL_FRACTION * quota {
+        if is_machine_full || quota > 0.0 && status.db_size as f64 > QUOTA_NEARLY_FULL_FRACTION * quota {
             return notify_wrapped(to, &format!("NOSPACE was not disarmed: {name} is still too full"));
         }
     }

@@ -9,11 +9,11 @@ use crate::commands::cluster::roster::{MemberContact, REQUEST_TIMEOUT};
 
 /// Returns a message for each host name of a stopped member that DNS cannot resolve. The messages are only
 /// informational, because doctor already reports the stopped member as a problem.
-pub(super) async fn find_unresolved_hosts(contacts: &[MemberContact]) -> Vec<String> {
-    let missing = unresolvable_hosts(list_hosts(contacts, false)).await;
+pub(super) async fn describe_unresolved_hosts(contacts: &[MemberContact]) -> Vec<String> {
+    let missing = unresolvable_hosts(member_hosts(contacts, false)).await;
     // If the names of running members do not resolve either, this machine simply uses a different DNS from
     // the cluster.
-    if missing.is_empty() || !unresolvable_hosts(list_hosts(contacts, true)).await.is_empty() {
+    if missing.is_empty() || !unresolvable_hosts(member_hosts(contacts, true)).await.is_empty() {
         return Vec::new();
     }
     missing
@@ -26,7 +26,7 @@ pub(super) async fn find_unresolved_hosts(contacts: &[MemberContact]) -> Vec<Str
         .collect()
 }
 
-fn list_hosts(contacts: &[MemberContact], is_running: bool) -> BTreeSet<String> {
+fn member_hosts(contacts: &[MemberContact], is_running: bool) -> BTreeSet<String> {
     contacts
         .iter()
         .filter(|it| it.is_running() == is_running)

@@ -28,7 +28,7 @@ pub(super) async fn run_checklist(client: &Client, examination: &mut ClusterExam
     findings.extend(check_compaction(client, &members, &mut examination.notes).await);
     let authentication = check_authentication(client).await;
     let has_authentication = authentication.is_none();
-    findings.extend(check_settings(&members, has_authentication));
+    findings.extend(check_production_settings(&members, has_authentication));
     if has_authentication {
         findings.extend(check_peer_port_rejects_clients(&members));
     }
@@ -80,12 +80,12 @@ impl MemberSettings {
         self.metrics.samples_with_label("kvd_setting_enabled", "setting").next().is_some()
     }
 
-    fn is_off(&self, setting: &str) -> bool {
-        self.setting(setting) == Some(false)
+    fn is_setting_off(&self, setting: &str) -> bool {
+        self.setting_enabled(setting) == Some(false)
     }
 
     /// Returns whether the setting `name` is enabled, or `None` if the member does not report it.
-    fn setting(&self, name: &str) -> Option<bool> {
+    fn setting_enabled(&self, name: &str) -> Option<bool> {
         self.metrics
             .sums_by_label("kvd_setting_enabled", "setting")
             .get(name)
@@ -147,7 +147,7 @@ async fn check_compaction(
 ) -> Option<Finding> {
     let finding = report_affected_members(
         members,
-        |it| it.is_off("auto_compaction"),
+        |it| it.is_setting_off("auto_compaction"),
         "automatic compaction is off",
         "Set --auto-compaction-retention=1h on every member, unless kube-apiserver compacts the store. \
          Without compaction, the history grows until the store is full.",
@@ -168,7 +168,7 @@ async fn check_compaction(
     Some(finding)
 }
 
-fn check_settings(
+fn check_production_settings(
     members: &[MemberSettings],
     has_authentication: bool,
 ) -> impl Iterator<Item = Finding> {
@@ -190,8 +190,8 @@ fn check_settings(
             members,
             // Client certificates are not required if authentication is on and the client port uses TLS.
             |it| {
-                it.is_off("client_mtls")
-                    && !(has_authentication && it.setting("client_tls") == Some(true))
+                it.is_setting_off("client_mtls")
+                    && !(has_authentication && it.setting_enabled("client_tls") == Some(true))
             },
             "the client port accepts connections without mTLS",
             "Listen only on https:// client URLs, and set --cert-file, --key-file, --trusted-ca-file and \
@@ -199,7 +199,7 @@ fn check_settings(
         ),
         report_affected_members(
             members,
-            |it| it.is_off("peer_mtls"),
+            |it| it.is_setting_off("peer_mtls"),
             "the peer port accepts connections without mTLS",
             "Anyone who reaches that port can read the whole store. Listen only on https:// peer URLs, and \
              set --peer-cert-file, --peer-key-file, --peer-trusted-ca-file and --peer-client-cert-auth.",
@@ -214,7 +214,7 @@ fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> impl Iterator<
     let findings = [
         report_affected_members(
             members,
-            |it| it.setting("peer_trusts_clients") == Some(true),
+            |it| it.setting_enabled("peer_trusts_clients") == Some(true),
             "the peer port admits client certificates, whose holders can read and write all data there",
             "Set --peer-cert-allowed-cn to the common names in the members' peer certificates, and restart \
              one member at a time. Or give the peers a CA of their own.",
@@ -222,7 +222,7 @@ fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> impl Iterator<
         report_affected_members(
             members,
             |it| {
-                it.setting("peer_mtls") == Some(true) && it.setting("peer_trusts_clients").is_none()
+                it.setting_enabled("peer_mtls") == Some(true) && it.setting_enabled("peer_trusts_clients").is_none()
             },
             "cannot check whether the peer port admits client certificates",
             "Upgrade these members to kvd 0.6.0 or later, or check by hand that they have \

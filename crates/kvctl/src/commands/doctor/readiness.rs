@@ -29,10 +29,10 @@ pub(super) async fn find_unready_members(
         .filter(|it| it.is_leader())
         .filter_map(MemberContact::status)
         .max_by_key(|it| it.raft_term);
-    let committed = leader.map_or(0, |status| status.raft_applied_index);
+    let commit_index = leader.map_or(0, |status| status.raft_applied_index);
     let suspects = contacts.iter().zip(&view.members).filter(|(_, member)| should_be_ready(member));
     let checks = suspects.map(|(contact, _)| async move {
-        let reason = find_unready_reason(client, contact, committed).await?;
+        let reason = find_unready_reason(client, contact, commit_index).await?;
         Some(Finding::new(
             format!("member {} is not ready: {reason}", contact.name()),
             UNREADY_REMEDY,
@@ -49,7 +49,7 @@ fn should_be_ready(member: &MemberView) -> bool {
 }
 
 /// Returns why the member is not ready, or `None` if it is ready or there is no way to tell.
-async fn find_unready_reason(client: &Client, contact: &MemberContact, committed: u64) -> Option<String> {
+async fn find_unready_reason(client: &Client, contact: &MemberContact, commit_index: u64) -> Option<String> {
     if let Some(percent) = contact.inspection.as_ref().and_then(|it| it.received_percent) {
         return Some(format!("it has received {percent} % of a snapshot"));
     }
@@ -70,6 +70,6 @@ async fn find_unready_reason(client: &Client, contact: &MemberContact, committed
         }
     }
     let applied = client.inspect(contact.member.id).await.ok()?.status?.raft_applied_index;
-    (applied < committed)
-        .then(|| format!("it has applied only {applied} of {committed} log entries"))
+    (applied < commit_index)
+        .then(|| format!("it has applied only {applied} of {commit_index} log entries"))
 }

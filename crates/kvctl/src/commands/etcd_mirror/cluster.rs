@@ -20,9 +20,10 @@ const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Advice for the operator when etcd has a CORRUPT alarm. kvd raises that alarm to make a migration's source
 /// cluster read-only.
-pub(super) const ETCD_FENCED_REMEDY: &str = "If this etcd has the addresses of the cluster that kvd was \
-    migrated from, kvd has fenced it: run `kvctl follow finish` on kvd, and then `etcdctl alarm disarm` on \
-    etcd. Otherwise restore etcd again from a snapshot of kvd that has no alarm.";
+pub(super) const ETCD_CORRUPT_ALARM_REMEDY: &str = "If this etcd has the addresses of the cluster that \
+    kvd was migrated from, kvd has fenced it: run `kvctl follow finish` on kvd, and then \
+    `etcdctl alarm disarm` on etcd. \
+    Otherwise restore etcd again from a snapshot of kvd that has no alarm.";
 
 /// The error of a mirror operation, classified by whether a retry can succeed.
 pub(super) enum MirrorError {
@@ -41,7 +42,7 @@ pub(super) fn fatal_error(cause: impl Into<String>, remedy: &str) -> MirrorError
 }
 
 /// Returns the error for a `cause` that the operator can remove while the mirror runs.
-pub(super) fn blocked_error(cause: impl Into<String>, remedy: &str) -> MirrorError {
+pub(super) fn needs_operator_error(cause: impl Into<String>, remedy: &str) -> MirrorError {
     MirrorError::Blocked(fatal_error(cause, remedy).into())
 }
 
@@ -141,13 +142,13 @@ impl Cluster {
     fn classify_error(&self, error: &Error) -> MirrorError {
         let cause = format!("{self}: {}", failure::describe_cause(error));
         match (self.kind, error.wire()) {
-            (ClusterKind::Etcd, Some(WireError::NoSpace)) => blocked_error(
+            (ClusterKind::Etcd, Some(WireError::NoSpace)) => needs_operator_error(
                 cause,
                 "Raise etcd's --quota-backend-bytes or defragment it, and run `etcdctl alarm disarm`. To \
                  defragment a single member, stop it and use `etcdutl defrag`.",
             ),
             (ClusterKind::Etcd, Some(WireError::CorruptCluster)) => {
-                blocked_error(cause, ETCD_FENCED_REMEDY)
+                needs_operator_error(cause, ETCD_CORRUPT_ALARM_REMEDY)
             }
             (
                 _,
@@ -164,7 +165,7 @@ impl Cluster {
                               one: restart the mirror with the new password, and with etcd's in \
                               KVCTL_DEST_PASSWORD.";
                 if self.has_accepted_login.get() {
-                    blocked_error(cause, remedy)
+                    needs_operator_error(cause, remedy)
                 } else {
                     fatal_error(cause, remedy)
                 }
@@ -175,7 +176,7 @@ impl Cluster {
 
     /// Returns the current revision, by a linearizable read.
     pub(super) async fn revision(&self) -> MirrorResult<i64> {
-        revision_of(&self.client).await.map_cluster_err(self)
+        read_current_revision(&self.client).await.map_cluster_err(self)
     }
 
     /// Returns a client for a member that has applied all committed writes. Use it for RPCs that are not
@@ -184,7 +185,7 @@ impl Cluster {
         let reads = self
             .members
             .iter()
-            .map(|member| async move { revision_of(member).await.map(|_| member) }.boxed());
+            .map(|member| async move { read_current_revision(member).await.map(|_| member) }.boxed());
         Ok(select_ok(reads).await.map_cluster_err(self)?.0)
     }
 
@@ -257,7 +258,7 @@ impl Cluster {
     }
 }
 
-async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
+async fn read_current_revision(client: &Client) -> kvd_client::Result<i64> {
     let answer = client.get(b"\0", GetOptions::new().count_only()).await?;
     Ok(answer.header.unwrap_or_default().revision)
 }

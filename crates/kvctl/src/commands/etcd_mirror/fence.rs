@@ -19,7 +19,7 @@ use crate::failure::Failure;
 
 /// The interval between checks that kvd still has the alarm that makes it read-only. Leases are checked less
 /// often: [`CHECK_DELAY_PER_LEASE`] is added for each lease.
-const FENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const READ_ONLY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_DELAY_PER_LEASE: Duration = Duration::from_millis(2);
 /// How long a lease is kept alive at etcd beyond its TTL at kvd, to allow for rounding and slow responses.
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_secs(2);
@@ -108,7 +108,7 @@ impl ReadOnlyEnforcer<'_> {
         let mut last_report = String::new();
         loop {
             let started = Instant::now();
-            let report = match self.reraise_alarm_and_report(&mut final_revision).await {
+            let report = match self.reraise_alarm_if_disarmed(&mut final_revision).await {
                 Ok(report) => report,
                 Err(MirrorError::Retry(reason)) => format!(
                     "Cannot reach {reason}. If you have stopped kvd, it is expected to be unreachable: stop \
@@ -122,7 +122,7 @@ impl ReadOnlyEnforcer<'_> {
                 notify(&report);
                 last_report = report;
             }
-            sleep_until(started + FENCE_CHECK_INTERVAL).await;
+            sleep_until(started + READ_ONLY_CHECK_INTERVAL).await;
         }
     }
 
@@ -153,7 +153,7 @@ impl ReadOnlyEnforcer<'_> {
 
     /// If kvd's write-blocking alarm has been disarmed, raises it again. Returns a status line for the
     /// operator.
-    async fn reraise_alarm_and_report(
+    async fn reraise_alarm_if_disarmed(
         &self,
         final_revision: &mut Option<i64>,
     ) -> MirrorResult<String> {
@@ -225,6 +225,6 @@ impl ReadOnlyEnforcer<'_> {
     }
 }
 
-fn lease_check_interval(leases: usize) -> Duration {
-    FENCE_CHECK_INTERVAL + CHECK_DELAY_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
+fn lease_check_interval(lease_count: usize) -> Duration {
+    READ_ONLY_CHECK_INTERVAL + CHECK_DELAY_PER_LEASE * u32::try_from(lease_count).unwrap_or(u32::MAX)
 }

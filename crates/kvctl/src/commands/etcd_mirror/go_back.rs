@@ -11,13 +11,13 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{
-    Cluster, ClusterResultExt as _, ETCD_FENCED_REMEDY, MirrorError, MirrorResult,
+    Cluster, ClusterResultExt as _, ETCD_CORRUPT_ALARM_REMEDY, MirrorError, MirrorResult,
     check_source_and_destination, fatal_error,
 };
 use super::fence::{self, HandoverStage};
 use super::history::{self, HashComparison, OnDisconnect, RevisionFeed};
 use super::leases;
-use super::users::{self, PasswordComparison};
+use super::users::{self, PasswordComparisonMode};
 use crate::args::GoBackArgs;
 use crate::commands::child::SignalListener;
 use crate::commands::outage::notify;
@@ -36,8 +36,8 @@ const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
-const STILL_FENCED_ADVICE: &str = "kvd may still be fenced, and reject writes. To go back to etcd, fix the \
-    reported error and run this command again. To stay on kvd, make sure that no client uses etcd, stop \
+const STILL_READ_ONLY_ADVICE: &str = "kvd may still be fenced, and reject writes. To go back to etcd, fix \
+    the reported error and run this command again. To stay on kvd, make sure that no client uses etcd, stop \
     the mirror, and run `kvctl alarm disarm` on kvd.\n";
 
 pub(super) async fn go_back(
@@ -57,14 +57,14 @@ pub(super) async fn go_back(
     let revision = if fence::is_alarm_raised(handover.kvd, &handover.handed_over_alarm).await? {
         // An earlier `go-back` command has completed the handover to etcd. Verify that etcd has all of kvd's
         // data, because kvd may since have accepted writes, or etcd may have been replaced.
-        handover.check_alarms().await?;
+        handover.check_no_blocking_alarms().await?;
         history::check_no_writes_lost(handover.kvd, etcd).await?
     } else {
         let was_fenced = fence::is_alarm_raised(handover.kvd, &handover.pausing_alarm).await?;
         match handover.prepare_handover(args).await {
             Ok(comparison) => handover.hand_over(comparison).await?,
             Err(error) if was_fenced => {
-                return Err(Failure::from(error).append_details(STILL_FENCED_ADVICE));
+                return Err(Failure::from(error).append_details(STILL_READ_ONLY_ADVICE));
             }
             Err(error) => return Err(Failure::from(error).append_details("kvd was not fenced.\n")),
         }
@@ -129,12 +129,12 @@ impl Handover<'_> {
                 "Run `kvctl follow finish` first, or return to the source with `kvctl follow give-back`.",
             ));
         }
-        self.check_alarms().await?;
+        self.check_no_blocking_alarms().await?;
         let auth_revision = self.auth_revision().await?;
         let password_mode = if args.ignore_passwords {
-            PasswordComparison::Ignore
+            PasswordComparisonMode::Ignore
         } else {
-            PasswordComparison::Compare
+            PasswordComparisonMode::Compare
         };
         users::compare_users_and_roles(kvd, etcd, password_mode).await?;
         notify("Comparing the histories.");
@@ -143,7 +143,7 @@ impl Handover<'_> {
         self.check_lease_ttls().await?;
         notify("Waiting for the mirror.");
         let catch_up = async {
-            self.wait_for_mirror().await?;
+            self.check_mirror_is_running().await?;
             loop {
                 let started = Instant::now();
                 comparison.compare_up_to(kvd.revision().await?).await?;
@@ -167,13 +167,13 @@ impl Handover<'_> {
 
     /// Fails if etcd has an alarm, or if kvd has been made read-only for a cutover to a cluster other than
     /// this etcd.
-    async fn check_alarms(&self) -> MirrorResult {
+    async fn check_no_blocking_alarms(&self) -> MirrorResult {
         let answer = self.etcd.client.alarm_list().await.map_cluster_err(self.etcd)?;
         if let Some(alarm) = answer.alarms.first() {
             return Err(fatal_error(
                 format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
                 match alarm.alarm() {
-                    AlarmType::Corrupt => ETCD_FENCED_REMEDY,
+                    AlarmType::Corrupt => ETCD_CORRUPT_ALARM_REMEDY,
                     _ => "Fix the cause of the alarm, run `etcdctl alarm disarm`, and try again.",
                 },
             ));
@@ -240,7 +240,7 @@ impl Handover<'_> {
     }
 
     /// Checks that the mirror is running: grants a lease only in etcd, and waits for the mirror to revoke it.
-    async fn wait_for_mirror(&self) -> MirrorResult {
+    async fn check_mirror_is_running(&self) -> MirrorResult {
         let etcd = self.etcd;
         let ttl = 2 * MIRROR_CATCH_UP_TIMEOUT.as_secs().cast_signed();
         let probe_lease = etcd.client.lease_grant(ttl, 0).await.map_cluster_err(etcd)?;
@@ -283,7 +283,7 @@ impl Handover<'_> {
                         .to_owned()
                 }
                 Err(lift_error) => format!(
-                    "The fence was not lifted: {}\n{STILL_FENCED_ADVICE}",
+                    "The fence was not lifted: {}\n{STILL_READ_ONLY_ADVICE}",
                     Failure::from(lift_error).message
                 ),
             };
@@ -292,11 +292,11 @@ impl Handover<'_> {
         // This alarm records that the switch to etcd is final. From here on, kvd stays read-only unless an
         // operator runs `kvctl alarm disarm`.
         let commit_result = self.raise_alarm(&self.handed_over_alarm).await;
-        commit_result.map_err(|error| Failure::from(error).append_details(STILL_FENCED_ADVICE))?;
+        commit_result.map_err(|error| Failure::from(error).append_details(STILL_READ_ONLY_ADVICE))?;
         // Check that kvd's revision is unchanged. Somebody may have disarmed the alarm that kept kvd
         // read-only while etcd was catching up.
         let revision = with_retries(async || self.kvd.revision().await).await;
-        match revision.map_err(|error| Failure::from(error).append_details(STILL_FENCED_ADVICE))? {
+        match revision.map_err(|error| Failure::from(error).append_details(STILL_READ_ONLY_ADVICE))? {
             revision if revision == comparison.equal_through => {
                 notify(&format!("kvd has been fenced for {} ms.", started.elapsed().as_millis()));
                 Ok(revision)
@@ -326,8 +326,8 @@ impl Handover<'_> {
         // Revoke etcd's copies of the leases that no longer exist in kvd. This cannot be left to `mirror
         // run`, which revokes them with a delay, and stops revoking once etcd has taken over.
         let ended_leases = etcd_leases.difference(&kvd_leases).copied();
-        leases::for_each_lease(ended_leases, |id| leases::revoke_if_empty(etcd, id)).await?;
-        self.check_alarms().await?;
+        leases::for_each_lease(ended_leases, |id| leases::try_revoke_keyless_lease(etcd, id)).await?;
+        self.check_no_blocking_alarms().await?;
         if self.auth_revision().await? != comparison.auth_revision {
             let reason = "kvd's users or roles have changed since they were compared";
             return Err(MirrorError::Retry(reason.to_owned()));

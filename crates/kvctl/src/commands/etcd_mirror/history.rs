@@ -15,7 +15,7 @@ use kvd_client::{
 use tokio::time::timeout;
 
 use super::cluster::{
-    Cluster, ClusterResultExt as _, MirrorError, MirrorResult, blocked_error, fatal_error,
+    Cluster, ClusterResultExt as _, MirrorError, MirrorResult, needs_operator_error, fatal_error,
 };
 
 const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
@@ -32,13 +32,13 @@ const SAMPLE_KEY_COUNT: i64 = 8;
 const KEYS_PER_PAGE: i64 = 500;
 
 /// Returns the error for an etcd that can no longer catch up, and must be restored again.
-pub(super) fn needs_restore_error(cause: String) -> MirrorError {
+pub(super) fn etcd_needs_restore_error(cause: String) -> MirrorError {
     fatal_error(cause, RESTORE_REMEDY)
 }
 
 /// Returns the error for an etcd with a change that kvd did not make.
 pub(super) fn divergence_error(evidence: String) -> MirrorError {
-    needs_restore_error(format!(
+    etcd_needs_restore_error(format!(
         "{evidence}: a client wrote to etcd, a lease expired there while the mirror was down or \
          disconnected, or one of the clusters was restored from different data"
     ))
@@ -72,14 +72,14 @@ pub(super) struct RevisionFeed {
 }
 
 impl RevisionFeed {
-    /// Opens a feed of the cluster's revisions after `last`.
+    /// Opens a feed of the cluster's revisions after `last_revision`.
     pub(super) async fn watch_after(
         cluster: &Cluster,
-        last: i64,
+        last_revision: i64,
         on_disconnect: OnDisconnect,
     ) -> MirrorResult<RevisionFeed> {
         let stream = cluster.client.with_required_leader().watch_stream();
-        let options = WatchOptions::new().from_key().revision(last + 1);
+        let options = WatchOptions::new().from_key().revision(last_revision + 1);
         let watch = timeout(cluster.client.request_timeout(), stream.watch(b"\0", options)).await;
         Ok(RevisionFeed {
             cluster: cluster.clone(),
@@ -87,7 +87,7 @@ impl RevisionFeed {
             stream,
             on_disconnect,
             queue: VecDeque::new(),
-            last_revision: last,
+            last_revision,
         })
     }
 
@@ -137,7 +137,7 @@ impl RevisionFeed {
     }
 
     fn skipped_revision_error(&self) -> MirrorError {
-        needs_restore_error(format!(
+        etcd_needs_restore_error(format!(
             "{} skipped revision {}: it was written through the v2 API, which cannot be mirrored, or \
              the revision was bumped",
             self.cluster,
@@ -147,7 +147,7 @@ impl RevisionFeed {
 }
 
 /// Returns the oldest revision at or after `lower_bound` that has not been compacted.
-pub(super) async fn oldest_revision(cluster: &Cluster, lower_bound: i64) -> MirrorResult<i64> {
+pub(super) async fn oldest_readable_revision(cluster: &Cluster, lower_bound: i64) -> MirrorResult<i64> {
     let options = GetOptions::new().count_only().revision(lower_bound);
     match cluster.client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => {}
@@ -198,16 +198,16 @@ pub(super) async fn compare_histories(
             "etcd is at revision {revision}, but kvd only at {kvd_revision}"
         )));
     }
-    let oldest_readable = oldest_revision(kvd, 1).await?;
+    let oldest_readable = oldest_readable_revision(kvd, 1).await?;
     if oldest_readable > revision {
         return Ok(HashComparison::Compacted(oldest_readable));
     }
     // Compare a few keys before compacting etcd. If etcd is not a copy of kvd, this check fails, and no
     // unrelated cluster loses its history.
     let key_count = compare_sample_keys(kvd, etcd, revision).await?;
-    let etcd_oldest = oldest_revision(etcd, oldest_readable).await?;
-    if etcd_oldest > oldest_revision(kvd, oldest_readable).await? {
-        return Err(blocked_error(
+    let etcd_oldest = oldest_readable_revision(etcd, oldest_readable).await?;
+    if etcd_oldest > oldest_readable_revision(kvd, oldest_readable).await? {
+        return Err(needs_operator_error(
             format!(
                 "etcd is compacted at revision {etcd_oldest}, ahead of kvd, so the hashes cannot be compared"
             ),
@@ -247,8 +247,8 @@ pub(super) async fn compare_histories(
 /// Compares the number of keys at `revision`, and the first few keys. Returns the key count.
 async fn compare_sample_keys(kvd: &Cluster, etcd: &Cluster, revision: i64) -> MirrorResult<i64> {
     let (kvd_keys, etcd_keys) = tokio::try_join!(
-        read_page(kvd, revision, b"\0", SAMPLE_KEY_COUNT),
-        read_page(etcd, revision, b"\0", SAMPLE_KEY_COUNT)
+        read_key_page(kvd, revision, b"\0", SAMPLE_KEY_COUNT),
+        read_key_page(etcd, revision, b"\0", SAMPLE_KEY_COUNT)
     )?;
     if kvd_keys != etcd_keys {
         return Err(divergence_error(format!("the keys differ at revision {revision}")));
@@ -267,7 +267,7 @@ pub(super) async fn check_no_writes_lost(kvd: &Cluster, etcd: &Cluster) -> Mirro
             &format!("etcd is only at revision {etcd_revision}"),
         ));
     }
-    let oldest_readable = oldest_revision(etcd, 1).await?;
+    let oldest_readable = oldest_readable_revision(etcd, 1).await?;
     if oldest_readable > kvd_revision {
         return Err(fatal_error(
             format!(
@@ -279,7 +279,7 @@ pub(super) async fn check_no_writes_lost(kvd: &Cluster, etcd: &Cluster) -> Mirro
         ));
     }
     let mut hashes_differ = false;
-    if oldest_readable < kvd_revision && oldest_readable == oldest_revision(kvd, 1).await? {
+    if oldest_readable < kvd_revision && oldest_readable == oldest_readable_revision(kvd, 1).await? {
         let (kvd_hash, etcd_hash) =
             tokio::try_join!(fetch_kv_hash(kvd, kvd_revision), fetch_kv_hash(etcd, kvd_revision))?;
         if kvd_hash.hash == etcd_hash.hash {
@@ -297,13 +297,13 @@ pub(super) async fn check_no_writes_lost(kvd: &Cluster, etcd: &Cluster) -> Mirro
     }
 }
 
-/// Returns the error for a kvd that stopped accepting writes at revision `last`, but has writes that etcd
-/// lacks.
-pub(super) fn lost_writes_error(last: i64, evidence: &str) -> MirrorError {
+/// Returns the error for a kvd that stopped accepting writes at revision `final_revision`, but has
+/// writes that etcd lacks.
+pub(super) fn lost_writes_error(final_revision: i64, evidence: &str) -> MirrorError {
     fatal_error(
         format!(
-            "kvd is fenced at revision {last} with writes that etcd does not have ({evidence}): the fence \
-             was lifted for a while, or etcd was restored"
+            "kvd is fenced at revision {final_revision} with writes that etcd does not have ({evidence}): \
+             the fence was lifted for a while, or etcd was restored"
         ),
         "If clients use etcd, keep kvd's data, and repeat the lost writes in etcd. To list them, run `kvctl \
          watch --prefix '' --rev=N` on kvd, where N follows the last revision that was mirrored. If no \
@@ -321,8 +321,8 @@ async fn first_different_key(
     let mut start_key = vec![0];
     loop {
         let ((_, kvd_pairs), (_, etcd_pairs)) = tokio::try_join!(
-            read_page(kvd, revision, &start_key, KEYS_PER_PAGE),
-            read_page(etcd, revision, &start_key, KEYS_PER_PAGE)
+            read_key_page(kvd, revision, &start_key, KEYS_PER_PAGE),
+            read_key_page(etcd, revision, &start_key, KEYS_PER_PAGE)
         )?;
         let equal_count =
             kvd_pairs.iter().zip(&etcd_pairs).take_while(|(one, other)| one == other).count();
@@ -336,7 +336,7 @@ async fn first_different_key(
 }
 
 /// Returns the number of keys from `start_key` at `revision`, and the first `limit` of them.
-async fn read_page(
+async fn read_key_page(
     cluster: &Cluster,
     revision: i64,
     start_key: &[u8],

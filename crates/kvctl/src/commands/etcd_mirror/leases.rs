@@ -31,7 +31,7 @@ const RENEWALS_PER_ROUND: usize = 1000;
 const RENEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Renewals are ordered by expiry time. A lease that the mirror has never renewed has no known expiry time,
 /// so it is assumed to expire after this long.
-const ASSUMED_REMAINING_TTL: Duration = Duration::from_secs(10);
+const UNRENEWED_LEASE_ASSUMED_TTL: Duration = Duration::from_secs(10);
 
 /// Runs `request` for each lease, with limited concurrency. Returns the results in no particular order.
 pub(super) async fn for_each_lease<T, F: Future<Output = MirrorResult<T>>>(
@@ -60,7 +60,7 @@ pub(super) async fn copy_lease(kvd: &Cluster, etcd: &Cluster, id: i64) -> Mirror
     if etcd_ttl.is_some() {
         // A client may have granted the same ID again with another TTL.
         let is_outdated = kvd_ttl.is_some() && kvd_ttl != etcd_ttl;
-        if !is_outdated || !revoke_if_empty(etcd, id).await? {
+        if !is_outdated || !try_revoke_keyless_lease(etcd, id).await? {
             return Ok(());
         }
     }
@@ -75,7 +75,7 @@ pub(super) async fn copy_lease(kvd: &Cluster, etcd: &Cluster, id: i64) -> Mirror
 
 /// Revokes a lease in etcd unless keys are attached to it, because deleting them would create a revision.
 /// Returns true if the lease no longer exists.
-pub(super) async fn revoke_if_empty(etcd: &Cluster, id: i64) -> MirrorResult<bool> {
+pub(super) async fn try_revoke_keyless_lease(etcd: &Cluster, id: i64) -> MirrorResult<bool> {
     let lease = etcd.client.lease_time_to_live(id, true).await.map_cluster_err(etcd)?;
     if !lease.keys.is_empty() {
         return Ok(false);
@@ -142,7 +142,7 @@ async fn renew_due_leases(
     for id in etcd_leases.iter().map(|lease| lease.id).filter(|id| should_renew(*id)) {
         match renewals.get(&id) {
             None if new_leases.contains(&id) => due_leases.push((now + RENEW_TIMEOUT, id)),
-            None => due_leases.push((now + ASSUMED_REMAINING_TTL, id)),
+            None => due_leases.push((now + UNRENEWED_LEASE_ASSUMED_TTL, id)),
             Some(last) if now >= last.sent_at + last.ttl / 3 => {
                 due_leases.push((last.sent_at + last.ttl, id));
             }

@@ -14,8 +14,8 @@ use kvd_client::{
     Txn, WireError,
 };
 
-use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, blocked_error};
-use super::history::{Revision, divergence_error, needs_restore_error};
+use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, needs_operator_error};
+use super::history::{Revision, divergence_error, etcd_needs_restore_error};
 use super::leases;
 
 /// etcd's default for `--max-txn-ops`.
@@ -92,7 +92,7 @@ fn classify_txn_rejection(
         || error.wire().is_none() && error.code() == Some(Code::ResourceExhausted);
     let required_flag = match error.wire() {
         Some(WireError::TooManyOps) => format!("--max-txn-ops={}", operations.max(2)),
-        Some(WireError::DuplicateKey) => return Err(needs_restore_error(cause)),
+        Some(WireError::DuplicateKey) => return Err(etcd_needs_restore_error(cause)),
         Some(WireError::RequestedLeaseNotFound) => return Err(MirrorError::Retry(cause)),
         _ if is_too_large => {
             // Estimate the request's size generously: a key appears once in its operation and up to twice in
@@ -103,7 +103,7 @@ fn classify_txn_rejection(
         }
         _ => return Err(error).map_cluster_err(etcd),
     };
-    Err(blocked_error(cause, &format!("Restart etcd's members with {required_flag} or more.")))
+    Err(needs_operator_error(cause, &format!("Restart etcd's members with {required_flag} or more.")))
 }
 
 /// If `revision` deleted its keys because a lease expired or was revoked, returns that lease's ID. Always

@@ -25,10 +25,10 @@ const MIRROR_LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and c
     mirror.";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The shortest and longest pause between retries after an error that only the operator can fix. Each retry
-/// hashes both stores, so within these bounds, pause = last hashing time * [`BLOCKED_RETRY_PAUSE_FACTOR`].
-const BLOCKED_RETRY_PAUSE_RANGE: (Duration, Duration) =
+/// hashes both stores, so within these bounds, pause = last hashing time * [`OPERATOR_WAIT_FACTOR`].
+const OPERATOR_WAIT_RANGE: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(30));
-const BLOCKED_RETRY_PAUSE_FACTOR: u32 = 10;
+const OPERATOR_WAIT_FACTOR: u32 = 10;
 /// How long a transaction that was in flight when etcd became unreachable is assumed to have been applied.
 /// During this time, etcd counts as one revision ahead of the last revision it confirmed.
 const IN_FLIGHT_TXN_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ const HASH_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const HASH_CHECK_INTERVAL_FACTOR: u32 = 100;
 /// If etcd's revision advances unexpectedly this many times, the mirror concludes that a second mirror is
 /// writing to etcd. A single unexpected advance may just be this mirror's own delayed transaction.
-const UNEXPECTED_REVISIONS_MAX: u32 = 3;
+const UNEXPECTED_ETCD_WRITES_MAX: u32 = 3;
 
 /// Copies kvd's writes to etcd until etcd takes over, and then keeps kvd read-only. Returns only on a fatal
 /// error.
@@ -100,7 +100,7 @@ async fn wait_for_cluster_identity(
         match kvd.identity().await {
             Err(MirrorError::Retry(reason)) => {
                 printer
-                    .report_and_pause(&format!(
+                    .announce_wait_and_sleep(&format!(
                         "{reason}. Until kvd responds, leases in etcd can expire."
                     ))
                     .await;
@@ -133,7 +133,7 @@ impl StatusPrinter {
         }
     }
 
-    async fn report_and_pause(&mut self, reason: &str) {
+    async fn announce_wait_and_sleep(&mut self, reason: &str) {
         self.print(format!("Waiting for {reason}"));
         sleep(RETRY_PAUSE).await;
     }
@@ -174,7 +174,7 @@ impl Mirror<'_> {
     async fn run(&mut self, configured_kvd: &Cluster) -> Result<AlarmMember, Failure> {
         loop {
             let session = async {
-                if let Some(alarm) = self.read_cluster_states(configured_kvd).await? {
+                if let Some(alarm) = self.connect_and_detect_handover(configured_kvd).await? {
                     return Ok(Some(alarm));
                 }
                 self.replay_revisions().await.map(|()| None)
@@ -191,7 +191,7 @@ impl Mirror<'_> {
                 Ok(None) => self.unexpected_revision_count += 1,
                 Err(MirrorError::Retry(reason)) => {
                     self.unexpected_revision_count = 0;
-                    self.printer.report_and_pause(&reason).await;
+                    self.printer.announce_wait_and_sleep(&reason).await;
                 }
                 Err(MirrorError::Blocked(failure)) => {
                     self.unexpected_revision_count = 0;
@@ -202,8 +202,8 @@ impl Mirror<'_> {
                         format_warning(&failure)
                     ));
                     let pause =
-                        self.verify_duration.unwrap_or_default() * BLOCKED_RETRY_PAUSE_FACTOR;
-                    sleep(pause.clamp(BLOCKED_RETRY_PAUSE_RANGE.0, BLOCKED_RETRY_PAUSE_RANGE.1))
+                        self.verify_duration.unwrap_or_default() * OPERATOR_WAIT_FACTOR;
+                    sleep(pause.clamp(OPERATOR_WAIT_RANGE.0, OPERATOR_WAIT_RANGE.1))
                         .await;
                 }
                 Err(MirrorError::Fatal(failure)) => return Err(failure),
@@ -213,7 +213,7 @@ impl Mirror<'_> {
 
     /// Contacts both clusters and reads etcd's revision. If clients have already been told to move to etcd,
     /// returns the alarm that keeps kvd read-only.
-    async fn read_cluster_states(
+    async fn connect_and_detect_handover(
         &mut self,
         configured_kvd: &Cluster,
     ) -> MirrorResult<Option<AlarmMember>> {
@@ -266,7 +266,7 @@ impl Mirror<'_> {
         let etcd_revision_max =
             if self.revision == 0 { self.kvd.revision().await.ok()? } else { self.revision };
         if self.revision == 0 && self.outage.is_none() {
-            let oldest = history::oldest_revision(&self.kvd, 1).await.ok()?;
+            let oldest = history::oldest_readable_revision(&self.kvd, 1).await.ok()?;
             if oldest > 1 {
                 notify(&format!(
                     "kvd's history begins at revision {oldest}. If etcd stopped before that \
@@ -276,10 +276,10 @@ impl Mirror<'_> {
         }
         let (outage_start, etcd_revision_max) =
             *self.outage.get_or_insert((Instant::now(), etcd_revision_max));
-        let oldest_readable = history::oldest_revision(&self.kvd, etcd_revision_max).await.ok()?;
+        let oldest_readable = history::oldest_readable_revision(&self.kvd, etcd_revision_max).await.ok()?;
         let in_flight_count = i64::from(outage_start.elapsed() < IN_FLIGHT_TXN_GRACE_PERIOD);
         (oldest_readable > etcd_revision_max + in_flight_count).then(|| {
-            history::needs_restore_error(format!(
+            history::etcd_needs_restore_error(format!(
                 "etcd is unavailable and has confirmed no revision after {etcd_revision_max}, but kvd has \
                  compacted the revisions before {oldest_readable}"
             ))
@@ -294,12 +294,12 @@ impl Mirror<'_> {
         self.compacted_revision = 1;
         self.ended_leases = (0, Vec::new());
         if let HashComparison::Compacted(oldest_readable) = self.compare_hashes().await? {
-            return Err(history::needs_restore_error(format!(
+            return Err(history::etcd_needs_restore_error(format!(
                 "etcd is at revision {}, but kvd has compacted the revisions before {oldest_readable}",
                 self.revision
             )));
         }
-        if self.unexpected_revision_count >= UNEXPECTED_REVISIONS_MAX {
+        if self.unexpected_revision_count >= UNEXPECTED_ETCD_WRITES_MAX {
             return Err(fatal_error(
                 "another mirror is writing to this etcd",
                 "Run only one mirror per etcd cluster.",
@@ -413,7 +413,7 @@ impl Mirror<'_> {
                 // Confirm that the lease has ended, because the member that listed kvd's leases may have
                 // lagged.
                 if leases::granted_ttl(kvd, id).await?.is_none() {
-                    leases::revoke_if_empty(etcd, id).await?;
+                    leases::try_revoke_keyless_lease(etcd, id).await?;
                 }
                 Ok(())
             })
@@ -421,7 +421,7 @@ impl Mirror<'_> {
             let etcd_only_leases = etcd_leases.difference(&kvd_leases);
             self.ended_leases = (kvd_revision, etcd_only_leases.copied().collect());
         }
-        let oldest_readable = history::oldest_revision(kvd, self.compacted_revision).await?;
+        let oldest_readable = history::oldest_readable_revision(kvd, self.compacted_revision).await?;
         if oldest_readable > self.compacted_revision && oldest_readable <= self.revision {
             history::compact(etcd, oldest_readable, false).await?;
             self.compacted_revision = oldest_readable;

@@ -15,7 +15,7 @@ use crate::commands::outage::notify;
 
 /// Whether users with different password hashes count as different.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum PasswordComparison {
+pub(super) enum PasswordComparisonMode {
     Compare,
     Ignore,
 }
@@ -27,7 +27,7 @@ type AuthSettings = BTreeMap<String, Vec<Vec<u8>>>;
 pub(super) async fn compare_users_and_roles(
     kvd: &Cluster,
     etcd: &Cluster,
-    passwords: PasswordComparison,
+    passwords: PasswordComparisonMode,
 ) -> MirrorResult {
     if has_no_users_or_roles(kvd).await? && has_no_users_or_roles(etcd).await? {
         return Ok(());
@@ -43,7 +43,7 @@ pub(super) async fn compare_users_and_roles(
             (Some(_), Some(_)) => "differs",
             // A password that exists in only one cluster means that its user does too. The user is reported,
             // so skip the password.
-            _ if name.starts_with(PASSWORD_LABEL_PREFIX) => continue,
+            _ if name.starts_with(PASSWORD_DESCRIPTION_PREFIX) => continue,
             (Some(_), None) => "is missing in etcd",
             (None, _) => "exists only in etcd",
         };
@@ -61,7 +61,7 @@ pub(super) async fn compare_users_and_roles(
     ))
 }
 
-const PASSWORD_LABEL_PREFIX: &str = "the password of user";
+const PASSWORD_DESCRIPTION_PREFIX: &str = "the password of user";
 
 async fn has_no_users_or_roles(cluster: &Cluster) -> MirrorResult<bool> {
     let users = cluster.client.user_list().await.map_cluster_err(cluster)?.users;
@@ -71,26 +71,26 @@ async fn has_no_users_or_roles(cluster: &Cluster) -> MirrorResult<bool> {
 
 /// Saves a snapshot to an anonymous temporary file, which is deleted when the returned reader is dropped.
 async fn download_snapshot(cluster: &Cluster) -> MirrorResult<Reader> {
-    let mut file = tempfile::tempfile().map_err(snapshot_error)?;
+    let mut file = tempfile::tempfile().map_err(unreadable_snapshot_error)?;
     let member = cluster.up_to_date_member().await?;
     let mut snapshot = member.snapshot().await.map_cluster_err(cluster)?;
     while let Some(chunk) = snapshot.next().await.map_cluster_err(cluster)? {
-        file.write_all(&chunk).map_err(snapshot_error)?;
+        file.write_all(&chunk).map_err(unreadable_snapshot_error)?;
     }
-    Reader::open(file).map_err(snapshot_error)
+    Reader::open(file).map_err(unreadable_snapshot_error)
 }
 
-fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> MirrorResult<AuthSettings> {
+fn read_auth_settings(file: &Reader, passwords: PasswordComparisonMode) -> MirrorResult<AuthSettings> {
     let mut settings = AuthSettings::new();
-    let enabled_value = file.get(b"auth", b"authEnabled").map_err(snapshot_error)?;
+    let enabled_value = file.get(b"auth", b"authEnabled").map_err(unreadable_snapshot_error)?;
     let is_enabled = enabled_value.is_some_and(|value| value[..] == [1]);
     let name = "whether authentication is on".to_owned();
     settings.insert(name, vec![vec![is_enabled.into()]]);
     for user in read_bucket_records::<User>(file, b"authUsers")? {
         let name = quote(&user.name);
-        if passwords == PasswordComparison::Compare {
+        if passwords == PasswordComparisonMode::Compare {
             settings
-                .insert(format!("{PASSWORD_LABEL_PREFIX} {name}"), vec![user.password.to_vec()]);
+                .insert(format!("{PASSWORD_DESCRIPTION_PREFIX} {name}"), vec![user.password.to_vec()]);
         }
         let roles = user.roles.into_iter().map(String::into_bytes);
         settings.insert(format!("user {name}"), roles.collect());
@@ -105,15 +105,15 @@ fn read_auth_settings(file: &Reader, passwords: PasswordComparison) -> MirrorRes
 
 fn read_bucket_records<T: Message + Default>(file: &Reader, bucket: &[u8]) -> MirrorResult<Vec<T>> {
     let mut records = Vec::new();
-    if let Some(mut cursor) = file.bucket(bucket).map_err(snapshot_error)? {
-        while let Some((_, record)) = cursor.next_pair().map_err(snapshot_error)? {
-            records.push(T::decode(record).map_err(snapshot_error)?);
+    if let Some(mut cursor) = file.bucket(bucket).map_err(unreadable_snapshot_error)? {
+        while let Some((_, record)) = cursor.next_pair().map_err(unreadable_snapshot_error)? {
+            records.push(T::decode(record).map_err(unreadable_snapshot_error)?);
         }
     }
     Ok(records)
 }
 
-fn snapshot_error(error: impl Display) -> MirrorError {
+fn unreadable_snapshot_error(error: impl Display) -> MirrorError {
     fatal_error(
         format!("cannot read the users from a snapshot: {error}"),
         "Set TMPDIR to a directory with room for one snapshot, and try again.",

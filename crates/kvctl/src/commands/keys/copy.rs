@@ -10,7 +10,7 @@ use kvd_client::{
     Client, Compare, DeleteOptions, GetOptions, KeyValue, Op, PutOptions, Txn, prefix_end,
 };
 
-use super::pages::Pages;
+use super::pages::KeyPager;
 use crate::args::{CopyArgs, Globals};
 use crate::commands::output::{excerpt, folder_hint, print_key_summary};
 use crate::commands::progress;
@@ -91,7 +91,7 @@ async fn read_source_pairs(client: &Client, from: &[u8]) -> Result<(Vec<KeyValue
         let revision = response.header.map_or(0, |header| header.revision);
         return Ok((response.kvs, revision));
     }
-    let mut pages = Pages::new(client, from, 0);
+    let mut pages = KeyPager::new(client, from, 0);
     let mut pairs = Vec::new();
     loop {
         let page = pages.next().await?;
@@ -139,7 +139,7 @@ impl CopyJob<'_> {
     ) -> Outcome {
         let is_single_batch = batches.len() == 1;
         for (number, batch) in batches.iter().enumerate() {
-            let txn = self.copy_txn(batch, is_single_batch, number == 0);
+            let txn = self.build_copy_txn(batch, is_single_batch, number == 0);
             let response = client.txn(txn).await?;
             for (pair, response) in batch.iter().zip(response.responses) {
                 if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
@@ -163,7 +163,7 @@ impl CopyJob<'_> {
             return Ok(());
         }
         for batch in batches {
-            if !client.txn(CopyJob::delete_txn(batch)).await?.succeeded {
+            if !client.txn(CopyJob::build_delete_txn(batch)).await?.succeeded {
                 let message = "another client changed a key: all keys were copied, but some \
                     source keys were not deleted";
                 return Err(Failure::error(message));
@@ -174,8 +174,8 @@ impl CopyJob<'_> {
 
     /// Returns the transaction that copies one batch. For a move with only one batch, it also deletes the old
     /// keys.
-    fn copy_txn(&self, batch: &[KeyValue], is_single_batch: bool, is_first: bool) -> Txn {
-        let mut conditions = compare_mod_revisions(batch);
+    fn build_copy_txn(&self, batch: &[KeyValue], is_single_batch: bool, is_first: bool) -> Txn {
+        let mut conditions = keys_unchanged_conditions(batch);
         if !self.overwrite && is_first {
             let mut is_free = Compare::create_revision(self.into).equal(0);
             if is_folder(self.into) {
@@ -203,13 +203,13 @@ impl CopyJob<'_> {
     }
 
     /// Returns the transaction that deletes the source keys of a batch.
-    fn delete_txn(batch: &[KeyValue]) -> Txn {
+    fn build_delete_txn(batch: &[KeyValue]) -> Txn {
         let deletions = batch.iter().map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
-        Txn::new().when(compare_mod_revisions(batch)).and_then(deletions)
+        Txn::new().when(keys_unchanged_conditions(batch)).and_then(deletions)
     }
 }
 
-fn compare_mod_revisions(batch: &[KeyValue]) -> Vec<Compare> {
+fn keys_unchanged_conditions(batch: &[KeyValue]) -> Vec<Compare> {
     batch.iter().map(|pair| Compare::mod_revision(&pair.key).equal(pair.mod_revision)).collect()
 }
 

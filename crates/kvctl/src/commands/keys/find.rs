@@ -5,7 +5,7 @@ use kvd_client::KeyValue;
 use kvd_viewer::Viewer;
 use serde_json::json;
 
-use super::pages::Pages;
+use super::pages::KeyPager;
 use crate::args::{FindArgs, Globals};
 use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
@@ -22,7 +22,7 @@ pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_
     let prefix = parse_prefix_argument(below)?;
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
-    let mut pages = Pages::new(&session.client, &prefix, 0);
+    let mut pages = KeyPager::new(&session.client, &prefix, 0);
     if args.keys_only {
         pages = pages.keys_only();
     }

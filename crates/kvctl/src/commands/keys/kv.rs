@@ -19,10 +19,10 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Delay between the warning about a range delete and the request, so that the user can press Ctrl-C.
-const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
+const RANGE_DELETE_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>) -> Outcome {
-    let (key, options) = get_request(args)?;
+    let (key, options) = build_get_request(args)?;
     let mut request = options.into_request(key);
     let mut session = Session::open(globals, to).await?;
     if !args.at.is_empty() && args.rev != 0 {
@@ -75,7 +75,7 @@ fn render_kubernetes_values(response: &mut RangeResponse, viewer: &Viewer) -> Ou
 }
 
 /// Turns the arguments of `get` into a request.
-pub(crate) fn get_request(args: &GetArgs) -> Result<(Bytes, GetOptions), Failure> {
+pub(crate) fn build_get_request(args: &GetArgs) -> Result<(Bytes, GetOptions), Failure> {
     let Some(key) = args.keys.first() else {
         return Err(Failure::bad_args(
             "get command needs one argument as key and an optional argument as range_end",
@@ -93,12 +93,12 @@ pub(crate) fn get_request(args: &GetArgs) -> Result<(Bytes, GetOptions), Failure
     }
     let span = span_from_flags(args.keys.get(1), args.prefix, args.from_key)?;
     // Parse `--order` before `--sort-by`, so that if both are invalid, the error is the same as etcdctl's.
-    let order = sort_order(&args.order)?;
+    let order = parse_sort_order(&args.order)?;
     options = options
         .span(span)
         .limit(args.limit)
         .revision(args.rev)
-        .sort(sort_target(&args.sort_by)?, order);
+        .sort(parse_sort_target(&args.sort_by)?, order);
     if args.keys_only {
         options = options.keys_only();
     }
@@ -122,7 +122,7 @@ pub(crate) fn get_request(args: &GetArgs) -> Result<(Bytes, GetOptions), Failure
     Ok((bytes(key).into(), options))
 }
 
-fn sort_order(order: &str) -> Result<SortOrder, Failure> {
+fn parse_sort_order(order: &str) -> Result<SortOrder, Failure> {
     match order.to_uppercase().as_str() {
         "" => Ok(SortOrder::None),
         "ASCEND" => Ok(SortOrder::Ascend),
@@ -131,7 +131,7 @@ fn sort_order(order: &str) -> Result<SortOrder, Failure> {
     }
 }
 
-fn sort_target(target: &str) -> Result<SortTarget, Failure> {
+fn parse_sort_target(target: &str) -> Result<SortTarget, Failure> {
     match target.to_uppercase().as_str() {
         "" | "KEY" => Ok(SortTarget::Key),
         "CREATE" => Ok(SortTarget::Create),
@@ -164,7 +164,7 @@ fn span_from_flags(end: Option<&OsString>, prefix: bool, from_key: bool) -> Resu
 }
 
 pub(crate) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>) -> Outcome {
-    let (key, value, options) = put_request(args, true)?;
+    let (key, value, options) = build_put_request(args, true)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let Some(ttl) = args.ttl else {
@@ -177,10 +177,10 @@ pub(crate) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>)
 }
 
 /// Turns the arguments of `put` into a request. Reads a missing value from standard input if
-/// `may_read` is true.
-pub(crate) fn put_request(
+/// `may_read_stdin` is true.
+pub(crate) fn build_put_request(
     args: &PutArgs,
-    may_read: bool,
+    may_read_stdin: bool,
 ) -> Result<(Bytes, Bytes, PutOptions), Failure> {
     let Some(key) = args.words.first() else {
         return Err(missing_value_failure());
@@ -193,7 +193,7 @@ pub(crate) fn put_request(
         }
         Some(value) => bytes(value),
         None if args.ignore_value => Vec::new(),
-        None if may_read => {
+        None if may_read_stdin => {
             let mut value = Vec::new();
             std::io::stdin().lock().read_to_end(&mut value).map_err(|_| missing_value_failure())?;
             if value.is_empty() {
@@ -228,7 +228,7 @@ fn missing_value_failure() -> Failure {
 }
 
 pub(crate) async fn del(globals: &Globals, args: &DelArgs, to: &mut Streams<'_>) -> Outcome {
-    let (key, options) = del_request(args)?;
+    let (key, options) = build_del_request(args)?;
     warn_of_range_delete(args, to).await?;
     let session = Session::open(globals, to).await?;
     let response = session.client.delete(key, options).await?;
@@ -236,7 +236,7 @@ pub(crate) async fn del(globals: &Globals, args: &DelArgs, to: &mut Streams<'_>)
 }
 
 /// Turns the arguments of `del` into a request.
-pub(crate) fn del_request(args: &DelArgs) -> Result<(Bytes, DeleteOptions), Failure> {
+pub(crate) fn build_del_request(args: &DelArgs) -> Result<(Bytes, DeleteOptions), Failure> {
     let (Some(key), 1..=2) = (args.keys.first(), args.keys.len()) else {
         return Err(Failure::bad_args(
             "del command needs one argument as key and an optional argument as range_end",
@@ -261,7 +261,7 @@ pub(crate) async fn warn_of_range_delete(args: &DelArgs, to: &mut Streams<'_>) -
             quote(&bytes(from)),
             quote(&bytes(end)),
         )?;
-        tokio::time::sleep(RANGE_DELETE_DELAY).await;
+        tokio::time::sleep(RANGE_DELETE_WARNING_DELAY).await;
     }
     Ok(())
 }

@@ -151,7 +151,7 @@ async fn run_under_lock(
         return Err(lock_lost_failure(lease));
     }
     let unlocked = mutex.unlock().await;
-    child::check_exit_status(status, command).map_err(to_failure)?;
+    child::check_exit_status(status, command).map_err(child_error_to_failure)?;
     Ok(unlocked?)
 }
 
@@ -251,6 +251,6 @@ fn lock_lost_failure(lease: &Lease) -> Failure {
     Failure::error(format!("the lock was lost while the command ran: {reason}"))
 }
 
-fn to_failure(why: child::ChildError) -> Failure {
+fn child_error_to_failure(why: child::ChildError) -> Failure {
     Failure::new(why.code, why.text)
 }

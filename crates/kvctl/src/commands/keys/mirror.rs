@@ -28,9 +28,9 @@ use crate::print::Streams;
 /// Number of key-value pairs per range request during the initial copy.
 const KEYS_PER_PAGE: i64 = 1000;
 /// Interval at which the number of copied keys is printed.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a write to an unavailable destination is retried.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'_>) -> Outcome {
@@ -45,7 +45,7 @@ pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
         ));
     }
-    let mut reports = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
+    let mut reports = interval_at(Instant::now() + PROGRESS_REPORT_INTERVAL, PROGRESS_REPORT_INTERVAL);
     reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut mirror = Mirror::new(session.client, target, args);
     let mut signals = SignalListener::new()?;
@@ -96,7 +96,7 @@ impl Mirror {
     async fn replicate(&mut self, to: &mut Streams<'_>, reports: &mut Interval) -> Outcome {
         let from = match self.next_revision {
             Some(revision) => revision,
-            None => self.copy_all(to, reports).await?,
+            None => self.copy_all_keys(to, reports).await?,
         };
         // Require a leader, or a partitioned member would keep the watch open without sending changes.
         let stream = self.source.with_required_leader().watch_stream();
@@ -105,7 +105,7 @@ impl Mirror {
         loop {
             tokio::select! {
                 _ = reports.tick() => self.report_progress(to)?,
-                response = watch.next() => self.apply(response?).await?,
+                response = watch.next() => self.replicate_events(response?).await?,
             }
         }
     }
@@ -117,7 +117,7 @@ impl Mirror {
     }
 
     /// Copies all keys at the current revision and returns the next revision.
-    async fn copy_all(
+    async fn copy_all_keys(
         &mut self,
         to: &mut Streams<'_>,
         reports: &mut Interval,
@@ -140,8 +140,8 @@ impl Mirror {
             }
             let last = page.kvs.last().map(|kv| kv.key.to_vec());
             for kv in page.kvs {
-                let op = [self.put(&kv)];
-                self.write(&op).await?;
+                let op = [self.build_put_op(&kv)];
+                self.write_to_destination(&op).await?;
             }
             tokio::select! {
                 biased;
@@ -162,35 +162,35 @@ impl Mirror {
     }
 
     /// Writes the events of a watch response to the destination, in separate transactions for each revision.
-    async fn apply(&mut self, response: WatchResponse) -> Outcome {
+    async fn replicate_events(&mut self, response: WatchResponse) -> Outcome {
         let mut ops = Vec::new();
         let mut current = 0;
         for event in &response.events {
             let Some(kv) = &event.kv else { continue };
             if current != 0 && kv.mod_revision > current {
-                self.write(&ops).await?;
+                self.write_to_destination(&ops).await?;
                 ops.clear();
                 self.next_revision = Some(kv.mod_revision);
             } else if ops.len() == self.ops_max {
-                self.write(&ops).await?;
+                self.write_to_destination(&ops).await?;
                 ops.clear();
             }
             current = kv.mod_revision;
             ops.push(match event.r#type() {
-                EventType::Put => self.put(kv),
+                EventType::Put => self.build_put_op(kv),
                 EventType::Delete => {
                     Op::delete(self.destination_key(&kv.key), DeleteOptions::new())
                 }
             });
         }
         if !ops.is_empty() {
-            self.write(&ops).await?;
+            self.write_to_destination(&ops).await?;
             self.next_revision = Some(current + 1);
         }
         Ok(())
     }
 
-    fn put(&self, kv: &KeyValue) -> Op {
+    fn build_put_op(&self, kv: &KeyValue) -> Op {
         Op::put(self.destination_key(&kv.key), kv.value.clone(), PutOptions::new())
     }
 
@@ -200,8 +200,8 @@ impl Mirror {
     }
 
     /// Writes to the destination, and retries while it is unavailable.
-    async fn write(&mut self, ops: &[Op]) -> Outcome {
-        let end = Instant::now() + RETRY_TIMEOUT;
+    async fn write_to_destination(&mut self, ops: &[Op]) -> Outcome {
+        let end = Instant::now() + WRITE_RETRY_TIMEOUT;
         let mut outage = Outage::default();
         outage.begin("the destination cluster does not respond");
         loop {

@@ -7,7 +7,7 @@ use crate::failure::Failure;
 
 const KEYS_PER_PAGE: i64 = 2_000;
 
-pub(crate) struct Pages {
+pub(crate) struct KeyPager {
     client: Client,
     /// The first key of the next page, or `None` after the last page.
     next: Option<Bytes>,
@@ -17,11 +17,11 @@ pub(crate) struct Pages {
     pub(crate) revision: i64,
 }
 
-impl Pages {
+impl KeyPager {
     /// Prepares to read the keys under `prefix` at `revision`, or at the current revision if that is 0.
     pub(crate) fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
         let (first, end) = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-        Pages { client: client.clone(), next: Some(first), end, keys_only: false, revision }
+        KeyPager { client: client.clone(), next: Some(first), end, keys_only: false, revision }
     }
 
     /// Leaves out the values.

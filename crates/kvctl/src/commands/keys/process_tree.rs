@@ -165,12 +165,12 @@ fn running_processes() -> Vec<(Process, Pid)> {
         return Vec::new();
     }
     let entries = fs::read_dir(procfs).into_iter().flatten().flatten();
-    entries.filter_map(|entry| read_process(entry.file_name().to_str()?.parse().ok()?)).collect()
+    entries.filter_map(|entry| read_process_and_parent(entry.file_name().to_str()?.parse().ok()?)).collect()
 }
 
 /// Reads a process and its parent from the file that `proc_pid_stat(5)` describes. Returns `None` if the
 /// process has ended.
-fn read_process(id: i32) -> Option<(Process, Pid)> {
+fn read_process_and_parent(id: i32) -> Option<(Process, Pid)> {
     let stat = fs::read(kvd_os::procfs()?.join(format!("{id}/stat"))).ok()?;
     // Skip to the last `)`, because the program's name, which is in parentheses, may contain any byte.
     let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;

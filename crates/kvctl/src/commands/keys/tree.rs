@@ -13,7 +13,7 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::pages::Pages;
+use super::pages::KeyPager;
 use crate::args::{Globals, TreeArgs};
 use crate::commands::limits::quota;
 use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
@@ -23,7 +23,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Default time limit for each request of `tree`. The server counts a million keys in less than a second.
-const PAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const DEFAULT_REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The prefix whose keys are counted, the number of folder levels, and whether sizes are summed too.
 struct KeyCountOptions<'w> {
@@ -50,12 +50,12 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
         with_sizes,
     };
     let session = Session::open(globals, to).await?;
-    let time_limit = globals.explicit_command_timeout().unwrap_or(PAGE_TIMEOUT);
+    let time_limit = globals.explicit_command_timeout().unwrap_or(DEFAULT_REQUEST_TIMEOUT);
     let client = session.client.with_timeout(time_limit);
     let counting = async {
-        match count_on_server(&client, &scope).await? {
+        match count_keys_on_server(&client, &scope).await? {
             Some(folders) => Ok(folders),
-            None => count_locally(&client, &scope).await,
+            None => count_keys_locally(&client, &scope).await,
         }
     };
     let Folders { mut folders, revision, .. } =
@@ -125,7 +125,7 @@ struct FolderEntry {
 }
 
 /// Asks the server to count. Returns `None` if it cannot, because it is an etcd or an older kvd.
-async fn count_on_server(
+async fn count_keys_on_server(
     client: &Client,
     scope: &KeyCountOptions<'_>,
 ) -> Result<Option<Folders>, Failure> {
@@ -178,8 +178,8 @@ fn percent_encode(bytes: &[u8]) -> String {
 }
 
 /// Reads all keys, and counts them in kvctl.
-async fn count_locally(client: &Client, scope: &KeyCountOptions<'_>) -> Result<Folders, Failure> {
-    let mut pages = Pages::new(client, scope.prefix, 0);
+async fn count_keys_locally(client: &Client, scope: &KeyCountOptions<'_>) -> Result<Folders, Failure> {
+    let mut pages = KeyPager::new(client, scope.prefix, 0);
     if !scope.with_sizes {
         pages = pages.keys_only();
     }

@@ -93,7 +93,7 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
             ));
         }
         TxnLineOp::Put(args) => {
-            let (key, value, options) = kv::put_request(&args, false)?;
+            let (key, value, options) = kv::build_put_request(&args, false)?;
             Op::put(key, value, options)
         }
         TxnLineOp::Get(args) if args.backup.from_backup.is_some() || !args.at.is_empty() => {
@@ -102,11 +102,11 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
             ));
         }
         TxnLineOp::Get(args) => {
-            let (key, options) = kv::get_request(&args)?;
+            let (key, options) = kv::build_get_request(&args)?;
             Op::get(key, options)
         }
         TxnLineOp::Del(args) => {
-            let (key, options) = kv::del_request(&args)?;
+            let (key, options) = kv::build_del_request(&args)?;
             kv::warn_of_range_delete(&args, to).await?;
             Op::delete(key, options)
         }
@@ -166,11 +166,11 @@ fn parse_lease_id(text: &str) -> Result<i64, String> {
     }
 }
 
-type ComparisonParts = (Vec<u8>, Vec<u8>, Vec<u8>);
+type KeyOperatorValue = (Vec<u8>, Vec<u8>, Vec<u8>);
 
 /// Parses `"key") operator "value"`, as Go's `Sscanf` does with `%q) %s %q`. The error contains the key and
 /// the operator, as far as they could be parsed.
-fn scan_comparison(text: &[u8]) -> Result<ComparisonParts, (Vec<u8>, Vec<u8>)> {
+fn scan_comparison(text: &[u8]) -> Result<KeyOperatorValue, (Vec<u8>, Vec<u8>)> {
     let (key, rest) =
         unquote_prefix(text.trim_ascii_start()).ok_or_else(|| (Vec::new(), Vec::new()))?;
     let only_key = || (key.clone(), Vec::new());

@@ -56,9 +56,9 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     let client = session.client.with_required_leader();
     let started = ResumingWatch::begin(&client.watch_stream(), &key, options, args.rev).await;
     let mut events = match started {
-        Ok(watch) => EventSource::On(Box::new(watch)),
+        Ok(watch) => WatchOrRefusal::On(Box::new(watch)),
         Err(error) if failure::is_refused_login(&error) => return Err(error.into()),
-        Err(error) => EventSource::Refused(error),
+        Err(error) => WatchOrRefusal::Refused(error),
     };
     loop {
         let next = events.next().await;
@@ -111,16 +111,16 @@ fn key_and_options(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure>
 }
 
 /// A running watch, or the response with which the server refused to create it.
-enum EventSource {
+enum WatchOrRefusal {
     On(Box<ResumingWatch>),
     Refused(Error),
 }
 
-impl EventSource {
+impl WatchOrRefusal {
     async fn next(&mut self) -> Result<WatchResponse, Error> {
         match self {
-            EventSource::On(watch) => watch.next().await,
-            EventSource::Refused(error) => Err(error.clone()),
+            WatchOrRefusal::On(watch) => watch.next().await,
+            WatchOrRefusal::Refused(error) => Err(error.clone()),
         }
     }
 }
@@ -253,8 +253,8 @@ async fn run_interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'
                             }
                         };
                         let events = match started {
-                            Ok(watch) => EventSource::On(Box::new(watch)),
-                            Err(error) => EventSource::Refused(error),
+                            Ok(watch) => WatchOrRefusal::On(Box::new(watch)),
+                            Err(error) => WatchOrRefusal::Refused(error),
                         };
                         tasks::spawn(forward_responses(events, command, responses.clone()));
                     }
@@ -268,7 +268,7 @@ async fn run_interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'
 
 /// Forwards the responses of a watch to `responses` until the watch ends.
 async fn forward_responses(
-    mut events: EventSource,
+    mut events: WatchOrRefusal,
     command: Vec<OsString>,
     responses: mpsc::Sender<PendingResponse>,
 ) {

@@ -15,7 +15,7 @@ use super::from_backup::{Backup, ClusterConnection, FROM_BACKUP_FLAG_HINT};
 use super::hunks::diff_hunks;
 use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
-use crate::commands::keys::pages::Pages;
+use crate::commands::keys::pages::KeyPager;
 use crate::commands::output::{as_json, excerpt, fits_in_excerpt, key_text, notify, wants_json};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
@@ -44,14 +44,14 @@ pub(crate) struct RevisionDiff {
 
 /// Iterates over the keys under a prefix, fetching a page at a time.
 struct KeyCursor {
-    pages: Pages,
+    pages: KeyPager,
     page: std::vec::IntoIter<KeyValue>,
 }
 
 impl KeyCursor {
     fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
         KeyCursor {
-            pages: Pages::new(client, prefix, revision).keys_only(),
+            pages: KeyPager::new(client, prefix, revision).keys_only(),
             page: Vec::new().into_iter(),
         }
     }
@@ -95,7 +95,7 @@ pub(crate) async fn changes_since_backup(
 ) -> Result<RevisionDiff, Failure> {
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
     let older = backup.read_range_at(point, bounds, to).await?;
-    let mut pages = Pages::new(client, prefix, 0);
+    let mut pages = KeyPager::new(client, prefix, 0);
     let mut pairs = BTreeMap::new();
     loop {
         let page = pages.next().await?;

@@ -11,7 +11,7 @@ use kvd_base::amounts::counted;
 use serde_json::json;
 
 use crate::args::{ExportArgs, Globals};
-use crate::commands::keys::pages::Pages;
+use crate::commands::keys::pages::KeyPager;
 use crate::commands::output::{as_json, notify};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
@@ -21,7 +21,7 @@ use crate::print::Streams;
 pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Streams<'_>) -> Outcome {
     let prefix = parse_prefix_argument(&args.words)?;
     let session = Session::open(globals, to).await?;
-    let mut pages = Pages::new(&session.client, &prefix, args.rev);
+    let mut pages = KeyPager::new(&session.client, &prefix, args.rev);
     // The granted TTL of each lease, or 0 if it has expired.
     let mut leases: HashMap<i64, i64> = HashMap::new();
     let mut keys = 0;
