@@ -41,14 +41,14 @@ pub(crate) struct Failure {
     /// Details, usage or advice, which are printed verbatim with the message.
     pub(crate) details: String,
     /// The kind of follow-up check that may explain the failure.
-    pub(crate) diagnosis: Option<Diagnosis>,
+    pub(crate) diagnosis: Option<DiagnosisKind>,
     /// True if the command failed because it asked for a time before the oldest uncompacted revision.
     pub(crate) is_before_history: bool,
 }
 
 /// A kind of failure whose cause kvctl tries to find with further requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Diagnosis {
+pub(crate) enum DiagnosisKind {
     /// No server could be reached. kvctl checks whether a starting member is waiting for a quorum.
     Unreachable,
     /// The request timed out, or the member has no leader. kvctl checks which members are reachable.
@@ -99,9 +99,9 @@ impl Failure {
 
     /// If `is_denied`, marks the failure as a denied permission, so that the user's permissions are printed
     /// with it.
-    pub(crate) fn mark_denied_if(mut self, is_denied: bool) -> Self {
+    pub(crate) fn mark_permission_denied_if(mut self, is_denied: bool) -> Self {
         if is_denied {
-            self.diagnosis = Some(Diagnosis::Denied);
+            self.diagnosis = Some(DiagnosisKind::Denied);
         }
         self
     }
@@ -122,21 +122,21 @@ impl Failure {
         self.append_details(why)
     }
 
-    /// Creates a failure with the message `what: error`, where `what` describes the failed action.
-    pub(crate) fn with_context(what: &str, error: &Error) -> Self {
-        let mut failure = Self::error(format!("{what}: {}", etcdctl_error_text(error)))
-            .with_details(advice(error));
+    /// Creates a failure with the message `action: error`, where `action` describes the failed action.
+    pub(crate) fn with_context(action: &str, error: &Error) -> Self {
+        let mut failure = Self::error(format!("{action}: {}", etcdctl_error_text(error)))
+            .with_details(advice_for_error(error));
         failure.diagnosis = diagnosis_for_error(error);
         failure
     }
 
     /// Returns the text for stderr.
-    pub(crate) fn report(&self) -> String {
+    pub(crate) fn stderr_text(&self) -> String {
         let mut report = String::new();
         if !self.message.is_empty() {
             report = format!("Error: {}\n", self.message);
         }
-        if self.diagnosis == Some(Diagnosis::Denied) {
+        if self.diagnosis == Some(DiagnosisKind::Denied) {
             // Print the details first, because scripts expect the error on the last line, as with etcdctl.
             report.insert_str(0, &self.details);
         } else {
@@ -174,10 +174,10 @@ pub(crate) fn is_refused_login(error: &Error) -> bool {
     matches!(error, Error::Login(_)) && error.wire() == Some(WireError::AuthFailed)
 }
 
-fn diagnosis_for_error(error: &Error) -> Option<Diagnosis> {
+fn diagnosis_for_error(error: &Error) -> Option<DiagnosisKind> {
     match (error, error.wire()) {
         (Error::Login(error), _) => diagnosis_for_error(error),
-        (Error::NoConnection { .. }, _) => Some(Diagnosis::Unreachable),
+        (Error::NoConnection { .. }, _) => Some(DiagnosisKind::Unreachable),
         (Error::DeadlineExceeded, _)
         | (
             _,
@@ -187,9 +187,9 @@ fn diagnosis_for_error(error: &Error) -> Option<Diagnosis> {
                 | WireError::TimeoutDueToLeaderFail
                 | WireError::TimeoutDueToConnectionLost,
             ),
-        ) => Some(Diagnosis::Timeout),
-        (_, Some(WireError::PermissionDenied)) => Some(Diagnosis::Denied),
-        _ if error.code() == Some(Code::Unimplemented) => Some(Diagnosis::Unimplemented),
+        ) => Some(DiagnosisKind::Timeout),
+        (_, Some(WireError::PermissionDenied)) => Some(DiagnosisKind::Denied),
+        _ if error.code() == Some(Code::Unimplemented) => Some(DiagnosisKind::Unimplemented),
         _ => None,
     }
 }
@@ -200,10 +200,10 @@ const UNREACHABLE_ADVICE: &str = "Is a server running there? Specify another wit
 
 /// Returns advice for an error, or an empty string if there is none. For a connection failure, it lists each
 /// endpoint that was tried, with the reason.
-pub(crate) fn advice(error: &Error) -> String {
+pub(crate) fn advice_for_error(error: &Error) -> String {
     let (waited, tried) = match error {
         Error::NoConnection { waited, tried } => (waited, tried),
-        Error::Login(error) => return advice(error),
+        Error::Login(error) => return advice_for_error(error),
         Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
             return "This server runs etcd. Point --endpoints at a kvd member.\n".to_owned();
         }
@@ -230,7 +230,7 @@ pub(crate) fn advice(error: &Error) -> String {
                 delete keys. Only a compaction frees history.\n".to_owned();
         }
         _ if error.wire() == Some(WireError::NoSpace) => {
-            return format!("{}\n{NO_SPACE_CAUSES}\n", no_space_remedy());
+            return format!("{}\n{NO_SPACE_ADVICE}\n", no_space_remedy());
         }
         // The server aborted in the middle of a message. tonic then reports only this decoding error, not the
         // server's gRPC status.
@@ -246,8 +246,8 @@ pub(crate) fn advice(error: &Error) -> String {
     advice + unreachable_advice(tried)
 }
 
-/// Like [`advice`], for a command that contacts each endpoint separately. The text refers to one endpoint,
-/// because the others may have responded.
+/// Like [`advice_for_error`], for a command that contacts each endpoint separately. The text refers to one
+/// endpoint, because the others may have responded.
 pub(crate) fn advice_for_endpoint(error: &Error) -> String {
     match error {
         Error::NoConnection { waited, tried } => {
@@ -261,7 +261,7 @@ pub(crate) fn advice_for_endpoint(error: &Error) -> String {
             lines.collect::<String>() + unreachable_advice(tried)
         }
         Error::Login(error) => advice_for_endpoint(error),
-        _ => advice(error),
+        _ => advice_for_error(error),
     }
 }
 
@@ -276,7 +276,7 @@ fn is_tls_error(reason: &str) -> bool {
 
 /// Further advice for `database space exceeded`, which a member also returns when it runs out of disk space
 /// or memory.
-const NO_SPACE_CAUSES: &str = "The same error appears when a member runs out of disk space or memory. In that \
+const NO_SPACE_ADVICE: &str = "The same error appears when a member runs out of disk space or memory. In that \
     case, give it more instead. `kvctl doctor` shows which limit was reached.";
 
 /// Advice for a truncated response.
@@ -317,7 +317,7 @@ impl From<Error> for Failure {
             _ => ERROR,
         };
         let mut failure =
-            Failure::new(code, etcdctl_error_text(&error)).with_details(advice(&error));
+            Failure::new(code, etcdctl_error_text(&error)).with_details(advice_for_error(&error));
         failure.diagnosis = diagnosis_for_error(&error);
         failure
     }

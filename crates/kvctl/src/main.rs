@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::from(failure::SUCCESS),
         Err(failure) => {
             // A failed write to standard error cannot be reported anywhere.
-            let _ = err.write_all(failure.report().as_bytes());
+            let _ = err.write_all(failure.stderr_text().as_bytes());
             ExitCode::from(failure.code)
         }
     }

@@ -16,7 +16,7 @@ use super::cluster::roster::{self, MemberContact};
 use super::session::anonymous_client;
 use crate::args::{Command, Globals};
 use crate::commands::cluster::metrics::Metrics;
-use crate::failure::{Diagnosis, Failure, Outcome};
+use crate::failure::{DiagnosisKind, Failure, Outcome};
 
 /// Time limit for asking an endpoint which cluster it belongs to.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_millis(300);
@@ -57,21 +57,21 @@ pub(crate) async fn check_single_cluster(globals: &Globals) -> Outcome {
 pub(crate) async fn explain_failure(
     globals: &Globals,
     command: &Command,
-    diagnosis: Diagnosis,
+    diagnosis: DiagnosisKind,
 ) -> String {
     let Some(client) = anonymous_client(globals, DIAGNOSIS_TIMEOUT) else {
         return String::new();
     };
     let endpoints: Vec<String> = client.endpoints().map(str::to_owned).collect();
     match diagnosis {
-        Diagnosis::Denied => denial::explain_denial(globals, command).await,
-        Diagnosis::Timeout => explain_timeout(&client, endpoints).await,
-        Diagnosis::Unreachable => {
+        DiagnosisKind::Denied => denial::explain_denial(globals, command).await,
+        DiagnosisKind::Timeout => explain_timeout(&client, endpoints).await,
+        DiagnosisKind::Unreachable => {
             let findings =
                 endpoints.iter().map(|endpoint| explain_starting_member(&client, endpoint));
             tasks::join_all(findings).await.concat()
         }
-        Diagnosis::Unimplemented => {
+        DiagnosisKind::Unimplemented => {
             let findings =
                 endpoints.iter().map(|endpoint| explain_peer_port_mistake(&client, endpoint));
             tasks::join_all(findings).await.concat()

@@ -35,7 +35,7 @@ pub(crate) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
 }
 
 /// Returns a hint to add a trailing slash if there are keys under `key/`, or else an empty string.
-pub(crate) async fn folder_hint(client: &Client, key: &[u8]) -> String {
+pub(crate) async fn trailing_slash_hint(client: &Client, key: &[u8]) -> String {
     let folder = [key, b"/"].concat();
     let options = GetOptions::new().prefix().count_only();
     match client.get(&folder, options).await {
@@ -63,7 +63,7 @@ pub(crate) fn wildcard_warning(key: &[u8]) -> Option<String> {
 }
 
 /// Returns bytes as a JSON string, or as `{"base64": …}` if they are not UTF-8.
-pub(crate) fn as_json(bytes: &[u8]) -> Value {
+pub(crate) fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
         Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
@@ -76,18 +76,18 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
 }
 
 /// Like [`excerpt`], but with a higher limit, so that similar keys remain distinguishable.
-pub(crate) fn key_text(key: &[u8]) -> String {
+pub(crate) fn key_excerpt(key: &[u8]) -> String {
     excerpt_with_limit(key, KEY_CHARACTERS_MAX)
 }
 
 /// Returns true if [`excerpt`] shows all of a value.
 pub(crate) fn fits_in_excerpt(bytes: &[u8]) -> bool {
-    prefix_byte_len(bytes, VALUE_CHARACTERS_MAX) == bytes.len()
+    byte_len_of_chars(bytes, VALUE_CHARACTERS_MAX) == bytes.len()
 }
 
 /// Returns the byte length of the first `characters` characters. An invalid UTF-8 byte counts as one
 /// character.
-fn prefix_byte_len(bytes: &[u8], characters: usize) -> usize {
+fn byte_len_of_chars(bytes: &[u8], characters: usize) -> usize {
     bytes
         .utf8_chunks()
         .flat_map(|chunk| {
@@ -98,7 +98,7 @@ fn prefix_byte_len(bytes: &[u8], characters: usize) -> usize {
 }
 
 pub(crate) fn excerpt_with_limit(bytes: &[u8], characters: usize) -> String {
-    let cut = &bytes[..prefix_byte_len(bytes, characters)];
+    let cut = &bytes[..byte_len_of_chars(bytes, characters)];
     let mut line = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains(is_special) => text[..cut.len()].to_owned(),
         _ => quote(cut),
@@ -113,22 +113,22 @@ pub(crate) fn excerpt_with_limit(bytes: &[u8], characters: usize) -> String {
 pub(crate) fn print_key_summary(
     to: &mut Streams<'_>,
     keys: &[impl AsRef<[u8]>],
-    what: &str,
+    action: &str,
 ) -> Outcome {
     if keys.is_empty() {
         return Ok(());
     }
-    notify(to, &summarize_keys(keys, what))
+    notify(to, &summarize_keys(keys, action))
 }
 
-/// Returns a summary such as `5 keys deleted: a, b, c, …`, where `what` is `deleted`.
-pub(crate) fn summarize_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
+/// Returns a summary such as `5 keys deleted: a, b, c, …`, where `action` is `deleted`.
+pub(crate) fn summarize_keys(keys: &[impl AsRef<[u8]>], action: &str) -> String {
     const LISTED_KEYS_MAX: usize = 3;
     let names: Vec<String> =
-        keys.iter().take(LISTED_KEYS_MAX).map(|key| key_text(key.as_ref())).collect();
+        keys.iter().take(LISTED_KEYS_MAX).map(|key| key_excerpt(key.as_ref())).collect();
     let more = if keys.len() > LISTED_KEYS_MAX { ", …" } else { "" };
     let count = counted(keys.len() as u64, "key");
-    format!("{count} {what}: {}{more}", names.join(", "))
+    format!("{count} {action}: {}{more}", names.join(", "))
 }
 
 /// Writes a line to standard error, after all data that was written before.
@@ -161,6 +161,6 @@ mod tests {
         let long = excerpt(&[b'a'; 3000]);
         assert_eq!(long, format!("{}… (2.9 KiB)", "a".repeat(VALUE_CHARACTERS_MAX)));
         assert_eq!((size(1023), size(1 << 20)), ("1023 B".into(), "1.0 MiB".into()));
-        assert_eq!(as_json(&[0xff]), json!({ "base64": "/w==" }));
+        assert_eq!(bytes_to_json(&[0xff]), json!({ "base64": "/w==" }));
     }
 }

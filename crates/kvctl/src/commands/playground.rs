@@ -19,15 +19,15 @@ use crate::print::Streams;
 /// Time for the cluster to elect a leader.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two checks for a certificate, or for a member that has exited.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MEMBERS_MAX: i64 = 9;
 /// The port that kvctl connects to without `--endpoints`.
 const DEFAULT_PORT: u16 = 2379;
 
 /// The running members and their names. Dropping this stops them.
-struct Members(Vec<(String, Child)>);
+struct MemberProcesses(Vec<(String, Child)>);
 
-impl Members {
+impl MemberProcesses {
     /// Lists each member's process ID, so that the user can stop or pause it.
     fn describe_pids(&self) -> String {
         let names = self.0.iter().map(|(name, child)| format!("{name} is process {}", child.id()));
@@ -48,7 +48,7 @@ impl Members {
                     ));
                 }
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(MEMBER_POLL_INTERVAL).await;
         }
     }
 
@@ -74,7 +74,7 @@ impl Members {
     }
 }
 
-impl Drop for Members {
+impl Drop for MemberProcesses {
     fn drop(&mut self) {
         for (_, child) in &mut self.0 {
             if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
@@ -100,7 +100,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     let (clients, peers) = urls.split_at(urls.len() / 2);
     let cluster: Vec<String> =
         peers.iter().enumerate().map(|(n, url)| format!("m{n}={url}")).collect();
-    let mut members = Members(Vec::new());
+    let mut members = MemberProcesses(Vec::new());
     for (number, (client, peer)) in clients.iter().zip(peers).enumerate() {
         let name = format!("m{number}");
         let child = start_member(folder.path(), &name, client, peer, &cluster.join(","), args.tls)?;
@@ -137,15 +137,15 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
 
 /// Waits until every member has generated its certificate, and concatenates them into the CA file
 /// `ca_file`.
-async fn write_ca_file(folder: &Path, members: usize, ca_file: &Path) -> Result<(), Failure> {
+async fn write_ca_file(folder: &Path, member_count: usize, ca_file: &Path) -> Result<(), Failure> {
     let mut all = Vec::new();
-    for number in 0..members {
+    for number in 0..member_count {
         let certificate = folder.join(format!("m{number}/fixtures/client/cert.pem"));
         let reading = tokio::time::timeout(STARTUP_TIMEOUT, async {
             loop {
                 match std::fs::read(&certificate) {
                     Ok(pem) if pem.ends_with(b"-----END CERTIFICATE-----\n") => return pem,
-                    _ => tokio::time::sleep(POLL_INTERVAL).await,
+                    _ => tokio::time::sleep(MEMBER_POLL_INTERVAL).await,
                 }
             }
         });

@@ -23,18 +23,18 @@ pub(crate) fn key_progress_bar() -> ProgressBar {
     spinner("{spinner} {human_pos} keys, {elapsed}")
 }
 
-/// Returns a spinner that shows `what` and the elapsed time.
-pub(crate) fn elapsed_time_spinner(what: String) -> ProgressBar {
-    spinner("{spinner} {msg} {elapsed}").with_message(what)
+/// Returns a spinner that shows `message` and the elapsed time.
+pub(crate) fn elapsed_time_spinner(message: String) -> ProgressBar {
+    spinner("{spinner} {msg} {elapsed}").with_message(message)
 }
 
 /// Shows a spinner while `work` runs, unless it finishes quickly. `work` must print nothing.
-pub(crate) async fn with_spinner<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_spinner<T>(message: &str, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     if let Ok(done) = timeout(SPINNER_DELAY, &mut work).await {
         return done;
     }
-    let _spinner = elapsed_time_spinner(what.to_owned());
+    let _spinner = elapsed_time_spinner(message.to_owned());
     work.await
 }
 

@@ -42,15 +42,15 @@ impl Session {
             endpoints = globals.endpoints();
         }
         LOGIN.get_or_init(|| (endpoints.clone(), identity.clone()));
-        let client = client(globals, endpoints, &identity, tls.clone())?;
+        let client = build_client(globals, endpoints, &identity, tls.clone())?;
         Ok(Session { client, printer, identity, tls })
     }
 
     /// Creates a client with the endpoints and identity of the command's session, to diagnose a failure.
     /// Returns `None` if the command opened no session.
-    pub(crate) fn reopen(globals: &Globals) -> Option<(Client, &'static Identity)> {
+    pub(crate) fn client_for_diagnosis(globals: &Globals) -> Option<(Client, &'static Identity)> {
         let (endpoints, identity) = LOGIN.get()?;
-        Some((client(globals, endpoints.clone(), identity, globals.tls().ok()?).ok()?, identity))
+        Some((build_client(globals, endpoints.clone(), identity, globals.tls().ok()?).ok()?, identity))
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -70,7 +70,7 @@ impl Session {
         globals: &Globals,
         endpoints: Vec<String>,
     ) -> Result<Client, Failure> {
-        client(globals, endpoints, &self.identity, self.tls.clone())
+        build_client(globals, endpoints, &self.identity, self.tls.clone())
     }
 
     /// Makes a client for another cluster. The user and the TLS options default to those of this session.
@@ -82,7 +82,7 @@ impl Session {
         tls: Option<TlsOptions>,
     ) -> Result<Client, Failure> {
         let identity = identity.unwrap_or(&self.identity);
-        client(globals, endpoints, identity, tls.or(self.tls.clone()))
+        build_client(globals, endpoints, identity, tls.or(self.tls.clone()))
     }
 }
 
@@ -102,13 +102,13 @@ impl Identity {
         }
         match globals.user() {
             None => Ok(Identity::Anonymous),
-            Some(user) => Self::user(user, globals.password(), "Password: ", to).await,
+            Some(user) => Self::from_user_or_prompt(user, globals.password(), "Password: ", to).await,
         }
     }
 
     /// Returns the identity for `user`. With a `password`, `user` is a plain name. Otherwise it may be
     /// `name:password`.
-    pub(crate) async fn user(
+    pub(crate) async fn from_user_or_prompt(
         user: &str,
         password: Option<&str>,
         prompt: &str,
@@ -136,7 +136,7 @@ impl Identity {
 
 /// Returns the common name of the certificate in `--cert`. Returns `None` if the file is unusable, which
 /// opening the session has already reported.
-pub(crate) fn common_name(globals: &Globals) -> Option<String> {
+pub(crate) fn client_cert_common_name(globals: &Globals) -> Option<String> {
     let certificate = CertificateDer::from_pem_file(globals.cert.as_ref()?).ok()?;
     Certificate::read(&certificate).ok()?.common_name
 }
@@ -172,11 +172,11 @@ fn client_with_time_limit(
     let mut globals = globals.clone();
     globals.command_timeout = time_limit;
     globals.dial_timeout = time_limit;
-    client(&globals, globals.endpoints(), identity, globals.tls().ok()?).ok()
+    build_client(&globals, globals.endpoints(), identity, globals.tls().ok()?).ok()
 }
 
 /// Creates a client that shares no connections with any other.
-pub(crate) fn client(
+pub(crate) fn build_client(
     globals: &Globals,
     endpoints: Vec<String>,
     identity: &Identity,
@@ -223,7 +223,7 @@ pub(crate) async fn mirror_destination_client(
     let password = Some(&args.dest_password[..]).filter(|password| !password.is_empty());
     let identity = match &args.dest_user[..] {
         "" => Identity::Anonymous,
-        user => Identity::user(user, password, "Destination Password: ", to).await?,
+        user => Identity::from_user_or_prompt(user, password, "Destination Password: ", to).await?,
     };
     fn non_empty(flag: &str) -> Option<&str> {
         Some(flag).filter(|value| !value.is_empty())
@@ -234,11 +234,11 @@ pub(crate) async fn mirror_destination_client(
         cacert: non_empty(&args.dest_cacert),
     };
     let tls = files.options(args.dest_insecure_transport)?;
-    client(globals, vec![endpoint], &identity, tls)
+    build_client(globals, vec![endpoint], &identity, tls)
 }
 
 /// Parses a JSON status report that a server has returned.
-pub(crate) fn read_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+pub(crate) fn parse_status_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_json::from_str(text)
         .map_err(|error| Failure::error(format!("cannot parse the server's response: {error}")))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   each member's status, metrics and traffic ─► ClusterSample ─┐
-//!                                     previous ClusterSample ───┴─► Overview ─► terminal, text or JSON
+//!                                     previous ClusterSample ───┴─► ClusterOverview ─► output
 //! ```
 
 mod cluster;
@@ -21,7 +21,7 @@ use super::cluster::roster;
 use crate::args::{Globals, TopArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-use cluster::{ClusterSample, Overview};
+use cluster::{ClusterSample, ClusterOverview};
 
 /// Rates need two samples. The first two are at most this far apart, so that the first screen appears
 /// quickly.
@@ -32,11 +32,11 @@ pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
     let interval = args.interval.max(Duration::from_millis(100));
     let session = Session::open(globals, to).await?;
     let client = session.client.with_timeout(roster::REQUEST_TIMEOUT);
-    let before = ClusterSample::take(&client).await?;
+    let before = ClusterSample::from_members(&client).await?;
     tokio::time::sleep(FIRST_SAMPLE_INTERVAL.min(interval)).await;
-    let sample = ClusterSample::take(&client).await?;
+    let sample = ClusterSample::from_members(&client).await?;
     if json || args.once || !std::io::stdout().is_terminal() {
-        let overview = Overview::from_samples(&before, &sample);
+        let overview = ClusterOverview::from_samples(&before, &sample);
         if json {
             writeln!(to.out, "{}", json!(overview))?
         } else {
@@ -59,7 +59,7 @@ async fn redraw_until_quit(
     interval: Duration,
 ) -> Outcome {
     loop {
-        let overview = Overview::from_samples(&before, &sample);
+        let overview = ClusterOverview::from_samples(&before, &sample);
         let refresh_at = std::time::Instant::now() + interval;
         loop {
             terminal.draw(|frame| draw::draw(&overview, frame.area(), frame.buffer_mut()))?;
@@ -73,7 +73,7 @@ async fn redraw_until_quit(
                 KeyPress::Other => {}
             }
         }
-        (before, sample) = (sample, ClusterSample::take(client).await?);
+        (before, sample) = (sample, ClusterSample::from_members(client).await?);
     }
 }
 

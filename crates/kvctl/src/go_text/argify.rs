@@ -9,9 +9,9 @@ use kvd_base::go::quote::unquote_prefix;
 
 /// The error for a double-quoted argument with an escape that is invalid in Go.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct InvalidSyntax;
+pub(crate) struct InvalidEscape;
 
-pub(crate) fn argify(line: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSyntax> {
+pub(crate) fn split_quoted_args(line: &[u8]) -> Result<Vec<Vec<u8>>, InvalidEscape> {
     let mut args = Vec::new();
     let mut rest = line;
     while let Some((first, after)) = rest.split_first() {
@@ -28,7 +28,7 @@ pub(crate) fn argify(line: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSyntax> {
         let (token, remaining) = rest.split_at(end);
         rest = remaining;
         args.push(match first {
-            b'"' => unquote_prefix(token).ok_or(InvalidSyntax)?.0,
+            b'"' => unquote_prefix(token).ok_or(InvalidEscape)?.0,
             b'\'' => token[1..token.len() - 1].to_vec(),
             _ => token.to_vec(),
         });
@@ -61,7 +61,7 @@ mod tests {
     use kvd_base::go::quote::quote;
 
     fn split(line: &str) -> Vec<String> {
-        let args = argify(line.as_bytes()).expect("valid");
+        let args = split_quoted_args(line.as_bytes()).expect("valid");
         args.into_iter().map(|arg| String::from_utf8(arg).expect("text")).collect()
     }
 
@@ -75,19 +75,19 @@ mod tests {
         assert_eq!(split(r#"put a"b c"d"#), ["put", "a\"b", "c\"d"]);
         assert_eq!(split(r#"put "" ''"#), ["put", "", ""]);
         assert_eq!(split("  "), Vec::<String>::new());
-        assert_eq!(argify(br#"put a "bad\q""#), Err(InvalidSyntax));
+        assert_eq!(split_quoted_args(br#"put a "bad\q""#), Err(InvalidEscape));
     }
 
     proptest! {
         #[test]
         fn no_line_breaks_it(line: Vec<u8>) {
-            let _ = argify(&line);
+            let _ = split_quoted_args(&line);
         }
 
         #[test]
         fn any_bytes_survive_double_quotes(args: Vec<Vec<u8>>) {
             let line = args.iter().map(|arg| quote(arg)).collect::<Vec<_>>().join(" ");
-            prop_assert_eq!(argify(line.as_bytes()), Ok(args));
+            prop_assert_eq!(split_quoted_args(line.as_bytes()), Ok(args));
         }
 
         #[test]
@@ -95,13 +95,13 @@ mod tests {
             let args: Vec<String> = args.iter().map(|arg| arg.replace('\'', "")).collect();
             let line = args.iter().map(|arg| format!("'{arg}'")).collect::<Vec<_>>().join(" ");
             let bytes: Vec<Vec<u8>> = args.into_iter().map(String::into_bytes).collect();
-            prop_assert_eq!(argify(line.as_bytes()), Ok(bytes));
+            prop_assert_eq!(split_quoted_args(line.as_bytes()), Ok(bytes));
         }
 
         #[test]
         fn plain_words_need_no_quotes(words in prop::collection::vec("[a-z0-9/_=.-]+", 0..9)) {
             let bytes: Vec<Vec<u8>> = words.iter().map(|word| word.clone().into_bytes()).collect();
-            prop_assert_eq!(argify(words.join(" ").as_bytes()), Ok(bytes));
+            prop_assert_eq!(split_quoted_args(words.join(" ").as_bytes()), Ok(bytes));
         }
     }
 }

@@ -17,9 +17,9 @@ use super::file;
 use super::model::AuthChange;
 use super::plan::{AuthPlan, AuthPlanner};
 use crate::args::{AuthApplyArgs, Globals};
-use crate::commands::limits::quota::QUOTA_TIMEOUT;
+use crate::commands::limits::quota::QUOTA_SET_TIMEOUT;
 use crate::commands::output::{notify, wants_json};
-use crate::commands::session::{Identity, Session, common_name};
+use crate::commands::session::{Identity, Session, client_cert_common_name};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -44,7 +44,7 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
     };
     let client = &session.client;
     let current = CurrentAuthState::read(client, &desired).await?;
-    let common_name = common_name(globals);
+    let common_name = client_cert_common_name(globals);
     let planner = AuthPlanner {
         desired: &desired,
         current: &current,
@@ -131,7 +131,7 @@ async fn apply_change(
         AuthChange::DeleteUser(user) => _ = client.user_delete(user).await?,
         AuthChange::SetQuota(quota) => {
             let client =
-                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_TIMEOUT));
+                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_SET_TIMEOUT));
             let warning = client.quota_set(quota.clone()).await?.warning;
             return Ok(Some(warning).filter(|warning| !warning.is_empty()));
         }

@@ -13,7 +13,7 @@ use kvd_client::{Client, Error};
 use super::model::ROOT_NAME;
 use crate::args::{Command, Globals};
 use crate::commands::bytes;
-use crate::commands::session::{Identity, Session, common_name};
+use crate::commands::session::{Identity, Session, client_cert_common_name};
 
 /// Returns the explanation to print with the error. It is empty if the cluster does not respond in time, or
 /// if the command also uses another cluster, which may be the one that refused.
@@ -21,12 +21,12 @@ pub(crate) async fn explain_denial(globals: &Globals, command: &Command) -> Stri
     if matches!(command, Command::MakeMirror(_) | Command::Mirror(_) | Command::Follow(_)) {
         return String::new();
     }
-    let Some((client, identity)) = Session::reopen(globals) else {
+    let Some((client, identity)) = Session::client_for_diagnosis(globals) else {
         return String::new();
     };
     let user = match identity {
         Identity::User { name, .. } => name.clone(),
-        Identity::Anonymous if globals.cert.is_some() => common_name(globals).unwrap_or_default(),
+        Identity::Anonymous if globals.cert.is_some() => client_cert_common_name(globals).unwrap_or_default(),
         Identity::Anonymous | Identity::Token(_) => return String::new(),
     };
     if user.is_empty() {

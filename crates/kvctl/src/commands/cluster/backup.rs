@@ -11,7 +11,7 @@ use crate::args::{BackupCommand, Globals};
 use crate::commands::Session;
 use crate::commands::output::wants_json;
 use crate::commands::progress;
-use crate::commands::session::read_report;
+use crate::commands::session::parse_status_report;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -50,9 +50,9 @@ pub(crate) async fn backup(
     })?;
     if json {
         // Parse as generic JSON. Parsing into `BackupReport` would drop any fields that a newer member adds.
-        return Ok(writeln!(to.out, "{}", read_report::<Value>(&report)?)?);
+        return Ok(writeln!(to.out, "{}", parse_status_report::<Value>(&report)?)?);
     }
-    let status: BackupReport = read_report(&report)?;
+    let status: BackupReport = parse_status_report(&report)?;
     if !status.enabled {
         return Err(Failure::error(
             "this member has no continuous backup: start all members with --backup-to",
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     fn lines(status: &Value) -> String {
-        let rows = status_rows(&read_report(&status.to_string()).expect("a report"), 1_000_010);
+        let rows = status_rows(&parse_status_report(&status.to_string()).expect("a report"), 1_000_010);
         let lines = rows.iter().map(|(name, value)| format!("{name}: {value}\n"));
         lines.collect()
     }

@@ -101,7 +101,7 @@ async fn print_health(globals: &Globals, all_members: bool, to: &mut Streams<'_>
         if let Some(error) = error {
             advice.push_str(&failure::advice_for_endpoint(&error));
             is_unreachable |=
-                Failure::from(error).diagnosis == Some(failure::Diagnosis::Unreachable);
+                Failure::from(error).diagnosis == Some(failure::DiagnosisKind::Unreachable);
         }
         all.push(health);
     }
@@ -112,7 +112,7 @@ async fn print_health(globals: &Globals, all_members: bool, to: &mut Streams<'_>
         }
         let mut failure = Failure::error("unhealthy cluster").with_details(advice);
         failure.diagnosis =
-            (is_unreachable && all.len() == 1).then_some(failure::Diagnosis::Unreachable);
+            (is_unreachable && all.len() == 1).then_some(failure::DiagnosisKind::Unreachable);
         return Err(failure);
     }
     Ok(())
@@ -204,7 +204,7 @@ async fn hashkv(
             let is_denied = err.wire() == Some(WireError::PermissionDenied);
             Err(Failure::error(failure::etcdctl_error_text(&err))
                 .with_details(hint)
-                .mark_denied_if(is_denied))
+                .mark_permission_denied_if(is_denied))
         }
         None => Ok(()),
     }

@@ -56,7 +56,7 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
         }
     }
     if has_failed {
-        return Err(Failure::silent(failure::ERROR).mark_denied_if(is_denied));
+        return Err(Failure::silent(failure::ERROR).mark_permission_denied_if(is_denied));
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use kvd_client::{Client, Code, Error, Subject};
 use serde_json::{Value, json};
 
 use crate::args::{FollowCommand, Globals, TakeOverArgs};
-use crate::commands::session::read_report;
+use crate::commands::session::parse_status_report;
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -33,7 +33,7 @@ pub(crate) async fn run(
             if globals.write_out == "json" {
                 write!(to.out, "{}", escape::json(&report))?
             } else {
-                writeln!(to.out, "{}", StatusDisplay(read_report(&report)?))?
+                writeln!(to.out, "{}", StatusDisplay(parse_status_report(&report)?))?
             }
         }
         FollowCommand::Check(args) => {
@@ -117,7 +117,7 @@ async fn await_with_progress<T>(
         report = fetch_status(client) => report,
     };
     // Ignore errors here: the main request reports an unreachable cluster.
-    let status = report.ok().and_then(|report| read_report(&report).ok());
+    let status = report.ok().and_then(|report| parse_status_report(&report).ok());
     if let Some(notice) = status.and_then(|status| describe_wait_reason(&status, quiet_for)) {
         spinner.suspend(|| writeln!(to.err, "{notice}").and_then(|()| to.err.flush()))?;
     }
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     fn answer(body: &str) -> Result<String, Failure> {
-        read_report(body).map(|status| StatusDisplay(status).to_string())
+        parse_status_report(body).map(|status| StatusDisplay(status).to_string())
     }
 
     #[test]
@@ -290,6 +290,6 @@ mod tests {
             code: Code::FailedPrecondition,
             message: "the copy is 4 revisions behind".to_owned(),
         };
-        assert_eq!(to_failure(error).report(), "Error: the copy is 4 revisions behind\n");
+        assert_eq!(to_failure(error).stderr_text(), "Error: the copy is 4 revisions behind\n");
     }
 }

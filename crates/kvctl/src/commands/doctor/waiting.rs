@@ -17,7 +17,7 @@ use super::copies::{self, SurvivingMember};
 use super::{BACKUP_WAIT, REEXAMINE_PAUSE};
 use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::{ACTIVE_PEERS_METRIC, KNOWN_PEERS_METRIC};
-use crate::failure::{Diagnosis, Failure};
+use crate::failure::{DiagnosisKind, Failure};
 
 const REFUSING_PEERS_METRIC: &str = "kvd_network_refusing_peers";
 const TLS_FAILURES_METRIC: &str = "kvd_tls_peer_failing";
@@ -33,7 +33,7 @@ pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Ve
     if let Some(finding) = findings.into_iter().flatten().next() {
         return vec![finding];
     }
-    let is_unreachable = failure.diagnosis == Some(Diagnosis::Unreachable);
+    let is_unreachable = failure.diagnosis == Some(DiagnosisKind::Unreachable);
     let checks = client.endpoints().map(|endpoint| async move {
         let member = async {
             if is_unreachable { find_unjoined_member(client, endpoint).await } else { None }

@@ -12,7 +12,7 @@ use kvd_api::follow::Status;
 use kvd_base::tasks;
 use kvd_client::{Client, Code, Error, GetOptions, Subject, WireError};
 
-use crate::commands::session::read_report;
+use crate::commands::session::parse_status_report;
 use crate::failure::{self, Failure};
 
 /// The timeout for the status requests that find a member's cluster ID and whether it is the leader.
@@ -170,7 +170,7 @@ impl Cluster {
                     fatal_error(cause, remedy)
                 }
             }
-            _ => MirrorError::Fatal(Failure::error(cause).with_details(failure::advice(error))),
+            _ => MirrorError::Fatal(Failure::error(cause).with_details(failure::advice_for_error(error))),
         }
     }
 
@@ -284,7 +284,7 @@ pub(super) async fn check_source_and_destination(
         }
         report => report.map_cluster_err(kvd)?,
     };
-    let migration_status: Status = read_report(&report).map_err(MirrorError::Fatal)?;
+    let migration_status: Status = parse_status_report(&report).map_err(MirrorError::Fatal)?;
     if migration_status.phase != "none" && migration_status.taken_over_at.is_none() {
         return Err(fatal_error(
             "kvd follows another cluster (--follow), and has not taken over from it",

@@ -28,7 +28,7 @@ pub(crate) async fn run(
     let password = args.dest_password.as_deref();
     let identity = match (&args.dest_user, password, &session.identity) {
         (Some(user), ..) | (None, Some(_), Identity::User { name: user, .. }) => {
-            Some(Identity::user(user, password, "etcd password: ", to).await?)
+            Some(Identity::from_user_or_prompt(user, password, "etcd password: ", to).await?)
         }
         (None, Some(_), _) => {
             return Err(Failure::bad_args(

@@ -12,7 +12,7 @@ use kvd_client::{
 
 use super::pages::KeyPager;
 use crate::args::{CopyArgs, Globals};
-use crate::commands::output::{excerpt, folder_hint, print_key_summary};
+use crate::commands::output::{excerpt, trailing_slash_hint, print_key_summary};
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
@@ -44,7 +44,7 @@ pub(crate) async fn copy(
         progress::with_spinner("reading the keys", read_source_pairs(client, &from)).await?;
     if pairs.is_empty() {
         let missing = Failure::error(format!("{} does not exist", excerpt(&from)));
-        return Err(missing.with_details(folder_hint(client, &from).await));
+        return Err(missing.with_details(trailing_slash_hint(client, &from).await));
     }
     let job = CopyJob { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
     let batches = split_into_batches(&pairs);

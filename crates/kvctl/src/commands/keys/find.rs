@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::pages::KeyPager;
 use crate::args::{FindArgs, Globals};
-use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
+use crate::commands::output::{bytes_to_json, excerpt, key_excerpt, notify, wants_json};
 use crate::commands::progress;
 use crate::commands::{Session, bytes, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
@@ -58,12 +58,12 @@ fn write_matches(
         match find_matching_line(&viewer.text(&kv.value), text) {
             None if find_matching_line(&kv.key, text).is_none() => continue,
             _ if json => {
-                let key = as_json(&kv.key);
-                let value = as_json(&kv.value);
+                let key = bytes_to_json(&kv.key);
+                let value = bytes_to_json(&kv.value);
                 writeln!(to.out, "{}", json!({ "key": key, "value": value }))?;
             }
-            Some(line) => writeln!(to.out, "{}: {}", key_text(&kv.key), excerpt(line))?,
-            None => writeln!(to.out, "{}", key_text(&kv.key))?,
+            Some(line) => writeln!(to.out, "{}: {}", key_excerpt(&kv.key), excerpt(line))?,
+            None => writeln!(to.out, "{}", key_excerpt(&kv.key))?,
         }
         count += 1;
     }

@@ -28,7 +28,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
     if !args.at.is_empty() && args.rev != 0 {
         return Err(Failure::bad_args("`--at` and `--rev` cannot be set at the same time"));
     }
-    let mut response = match past::from_backup::range_in_backup(
+    let mut response = match past::from_backup::read_range_from_backup(
         &session.client,
         &args.backup,
         &request,

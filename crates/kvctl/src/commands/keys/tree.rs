@@ -16,7 +16,7 @@ use serde_json::json;
 use super::pages::KeyPager;
 use crate::args::{Globals, TreeArgs};
 use crate::commands::limits::quota;
-use crate::commands::output::{as_json, excerpt, key_text, notify, wants_json};
+use crate::commands::output::{bytes_to_json, excerpt, key_excerpt, notify, wants_json};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
@@ -97,7 +97,7 @@ fn print_overlapping_quotas(
         let name = quota.prefix();
         let overlaps = name.starts_with(prefix) || prefix.starts_with(name);
         if overlaps && folders.iter().all(|folder| folder.name != name) {
-            notify(to, &format!("quota of {}: {}", key_text(name), quota::describe_quota(quota)))?;
+            notify(to, &format!("quota of {}: {}", key_excerpt(name), quota::describe_quota(quota)))?;
         }
     }
     Ok(())
@@ -212,7 +212,7 @@ fn write_json(
     to: &mut Streams<'_>,
 ) -> Outcome {
     for folder in folders {
-        let mut line = json!({ "name": as_json(&folder.name), "keys": folder.keys });
+        let mut line = json!({ "name": bytes_to_json(&folder.name), "keys": folder.keys });
         if with_sizes {
             line["bytes"] = json!(folder.bytes);
             line["history_bytes"] = json!(folder.history_bytes);

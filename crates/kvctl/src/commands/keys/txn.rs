@@ -24,7 +24,7 @@ use super::kv;
 use crate::args::{Globals, TxnArgs, TxnLineOp, parse_txn_line};
 use crate::commands::Session;
 use crate::failure::{Failure, Outcome};
-use crate::go_text::argify::argify;
+use crate::go_text::argify::split_quoted_args;
 use crate::print::Streams;
 
 pub(crate) async fn txn(globals: &Globals, args: &TxnArgs, to: &mut Streams<'_>) -> Outcome {
@@ -78,7 +78,7 @@ async fn read_ops(input: &mut impl BufRead, to: &mut Streams<'_>) -> Result<Vec<
 
 async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
     let text = String::from_utf8_lossy(line);
-    let words = argify(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
+    let words = split_quoted_args(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
     if words.len() < 2 {
         return Err(Failure::invalid_input(format!("invalid txn compare request: {text}")));
     }

@@ -19,7 +19,7 @@ use crate::commands::child;
 use crate::commands::past::times::EventTimes;
 use crate::commands::{Session, bytes, past};
 use crate::failure::{self, Failure, Outcome};
-use crate::go_text::argify::argify;
+use crate::go_text::argify::split_quoted_args;
 use crate::print::{Streams, WatchOutput};
 
 /// Maximum number of responses that wait to be printed, across all watches.
@@ -67,7 +67,7 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         if ended {
             let failure = Failure::new(failure::INTERRUPTED, "watch is canceled by the server");
             return Err(
-                failure.mark_denied_if(wire_error == Some(kvd_client::WireError::PermissionDenied))
+                failure.mark_permission_denied_if(wire_error == Some(kvd_client::WireError::PermissionDenied))
             );
         }
     }
@@ -165,7 +165,7 @@ impl EventPrinter<'_> {
             // `--diff` prints the time of each event. If `--rev` replays old events, fetch their times from
             // the server, up to the revision in the first response's header.
             let until = if self.replays { output.header.revision } else { 0 };
-            let reading = EventTimes::fetch_up_to(until, &self.session.client);
+            let reading = EventTimes::fetch_up_to_revision(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
             past::changes::write_events(&output.events, times, &self.viewer, to)?;
         } else {
@@ -292,7 +292,7 @@ enum InteractiveCommand {
 
 fn parse_interactive_command(line: &[u8], args: &WatchArgs) -> Result<InteractiveCommand, Failure> {
     let text = String::from_utf8_lossy(line);
-    let words = argify(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
+    let words = split_quoted_args(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
     let Some(first) = words.first() else {
         let refusal = format!("Invalid command: {text} (watch and progress supported)");
         return Ok(InteractiveCommand::Nothing(refusal));

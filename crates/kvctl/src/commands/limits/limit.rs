@@ -7,10 +7,10 @@ use kvd_client::{Client, Code, RateLimit};
 use kvd_health::operator_caveat;
 use serde_json::json;
 
-use super::quota::explain_unsupported;
+use super::quota::explain_unsupported_limits;
 use crate::args::{Globals, LimitCommand, LimitTargetArgs};
 use crate::commands::Session;
-use crate::commands::output::{key_text, notify, wants_json};
+use crate::commands::output::{key_excerpt, notify, wants_json};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -29,21 +29,21 @@ pub(crate) async fn limit(
                 return Err(Failure::bad_args("specify a rate with --requests or --bytes"));
             }
             let client = Session::open(globals, to).await?.client;
-            let limit = client.rate_limit_set(limit).await.map_err(explain_unsupported)?;
-            if let Some(warning) = self_limit_warning(globals, &client, &limit).await {
+            let limit = client.rate_limit_set(limit).await.map_err(explain_unsupported_limits)?;
+            if let Some(warning) = operator_lockout_warning(globals, &client, &limit).await {
                 notify(to, &warning)?;
             }
             vec![limit]
         }
         LimitCommand::List(_) => {
             let client = Session::open(globals, to).await?.client;
-            client.rate_limit_list(false).await.map_err(explain_unsupported)?
+            client.rate_limit_list(false).await.map_err(explain_unsupported_limits)?
         }
         LimitCommand::Delete(args) => {
             let limit = limit_for_client(args)?;
             let name = limited_client_name(&limit);
             let client = Session::open(globals, to).await?.client;
-            return if client.rate_limit_delete(limit).await.map_err(explain_unsupported)? {
+            return if client.rate_limit_delete(limit).await.map_err(explain_unsupported_limits)? {
                 notify(to, &format!("deleted the rate limit of {name}"))
             } else {
                 Err(Failure::error(format!("{name} has no rate limit: see `kvctl limit list`")))
@@ -68,7 +68,7 @@ pub(crate) async fn limit(
 }
 
 /// Returns a warning if the limit that was just set may apply to the operator.
-async fn self_limit_warning(
+async fn operator_lockout_warning(
     globals: &Globals,
     client: &Client,
     limit: &RateLimit,
@@ -120,9 +120,9 @@ fn limit_for_client(args: &LimitTargetArgs) -> Result<RateLimit, Failure> {
 
 fn limited_client_name(limit: &RateLimit) -> String {
     if limit.user.is_empty() {
-        format!("address {}", key_text(limit.address.as_bytes()))
+        format!("address {}", key_excerpt(limit.address.as_bytes()))
     } else {
-        format!("user {}", key_text(limit.user.as_bytes()))
+        format!("user {}", key_excerpt(limit.user.as_bytes()))
     }
 }
 

@@ -6,7 +6,7 @@ use kvd_client::{Client, Code, Error, Quota, QuotaUsage};
 use serde_json::{Value, json};
 
 use crate::args::{Globals, QuotaCommand};
-use crate::commands::output::{as_json, key_text, notify, wants_json, wildcard_warning};
+use crate::commands::output::{bytes_to_json, key_excerpt, notify, wants_json, wildcard_warning};
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -33,8 +33,8 @@ pub(crate) async fn quota(
             }
             let client = Session::open(globals, to).await?.client;
             let client =
-                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_TIMEOUT));
-            let usage = client.quota_set(quota).await.map_err(explain_unsupported)?;
+                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_SET_TIMEOUT));
+            let usage = client.quota_set(quota).await.map_err(explain_unsupported_limits)?;
             if let Some(warning) = wildcard_warning(usage.prefix()) {
                 notify(to, &format!("warning: {warning}"))?;
             }
@@ -45,20 +45,20 @@ pub(crate) async fn quota(
         }
         QuotaCommand::List(_) => {
             let client = Session::open(globals, to).await?.client;
-            client.quota_list(false).await.map_err(explain_unsupported)?
+            client.quota_list(false).await.map_err(explain_unsupported_limits)?
         }
         QuotaCommand::Delete(args) => {
             let prefix = parse_prefix_argument(&args.words)?;
-            let name = key_text(&prefix);
+            let name = key_excerpt(&prefix);
             let client = Session::open(globals, to).await?.client;
-            return if client.quota_delete(&prefix).await.map_err(explain_unsupported)? {
+            return if client.quota_delete(&prefix).await.map_err(explain_unsupported_limits)? {
                 notify(to, &format!("deleted the quota of {name}"))
             } else {
                 Err(Failure::error(format!("{name} has no quota: see `kvctl quota list`")))
             };
         }
     };
-    let names: Vec<String> = quotas.iter().map(|it| key_text(it.prefix())).collect();
+    let names: Vec<String> = quotas.iter().map(|it| key_excerpt(it.prefix())).collect();
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
     for (quota, name) in quotas.iter().zip(names) {
         if json {
@@ -71,7 +71,7 @@ pub(crate) async fn quota(
 }
 
 /// Default time limit for `quota set`. It is long because the members must count the existing keys.
-pub(crate) const QUOTA_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+pub(crate) const QUOTA_SET_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 fn parse_prefix_argument(words: &[OsString]) -> Result<Vec<u8>, Failure> {
     match words {
@@ -89,7 +89,7 @@ pub(crate) async fn fetch_visible_quotas(client: &Client) -> Result<Vec<QuotaUsa
 }
 
 /// Explains the error from a server that does not support quotas and rate limits.
-pub(crate) fn explain_unsupported(error: Error) -> Failure {
+pub(crate) fn explain_unsupported_limits(error: Error) -> Failure {
     match error.code() {
         Some(Code::Unimplemented) => Failure::error(
             "this server does not support quotas or rate limits: it needs a newer kvd",
@@ -108,7 +108,7 @@ pub(crate) fn describe_quota(quota: &QuotaUsage) -> String {
 pub(crate) fn quota_json(usage: &QuotaUsage) -> Value {
     let quota = usage.quota.clone().unwrap_or_default();
     json!({
-        "prefix": as_json(&quota.prefix),
+        "prefix": bytes_to_json(&quota.prefix),
         "warn_only": quota.warn_only,
         "bytes": { "used": usage.bytes, "limit": quota.bytes },
         "keys": { "used": usage.keys, "limit": quota.keys },

@@ -16,7 +16,7 @@ use super::hunks::diff_hunks;
 use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::KeyPager;
-use crate::commands::output::{as_json, excerpt, fits_in_excerpt, key_text, notify, wants_json};
+use crate::commands::output::{bytes_to_json, excerpt, fits_in_excerpt, key_excerpt, notify, wants_json};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
@@ -226,13 +226,13 @@ impl RevisionDiff {
 }
 
 /// Reads the value of a key at a revision.
-async fn value_at(client: &Client, key: &Bytes, at: i64) -> Result<KeyValue, Failure> {
-    let response = client.get(key, GetOptions::new().revision(at)).await?;
+async fn value_at(client: &Client, key: &Bytes, revision: i64) -> Result<KeyValue, Failure> {
+    let response = client.get(key, GetOptions::new().revision(revision)).await?;
     response
         .kvs
         .into_iter()
         .next()
-        .ok_or_else(|| Failure::error(format!("{} does not exist at revision {at}", excerpt(key))))
+        .ok_or_else(|| Failure::error(format!("{} does not exist at revision {revision}", excerpt(key))))
 }
 
 pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {
@@ -265,10 +265,10 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     };
     for change in &difference.changes {
         if json {
-            let mut line = json!({ "key": as_json(&change.key), "change": change_kind(change) });
+            let mut line = json!({ "key": bytes_to_json(&change.key), "change": change_kind(change) });
             if with_values {
-                line["before"] = json!(change.before.as_ref().map(|kv| as_json(&kv.value)));
-                line["after"] = json!(change.after.as_ref().map(|kv| as_json(&kv.value)));
+                line["before"] = json!(change.before.as_ref().map(|kv| bytes_to_json(&kv.value)));
+                line["after"] = json!(change.after.as_ref().map(|kv| bytes_to_json(&kv.value)));
             }
             writeln!(to.out, "{line}")?;
             continue;
@@ -305,7 +305,7 @@ fn count_changes_of_kind(changes: &[Change], kind: &str) -> u64 {
 
 /// Colours `text` green if `sign` is `+`, and red if it is `-`. Does nothing unless standard output is a
 /// terminal and `NO_COLOR` is unset.
-fn colour_by_sign(sign: char, text: &str) -> String {
+fn colour_diff_text(sign: char, text: &str) -> String {
     let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     match (has_colour, sign) {
         (true, '+') => format!("\x1b[32m{text}\x1b[0m"),
@@ -316,7 +316,7 @@ fn colour_by_sign(sign: char, text: &str) -> String {
 
 /// Prints the changed key. If `viewer` is given, also prints the key's old and new values.
 fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) -> Outcome {
-    let key = key_text(&change.key);
+    let key = key_excerpt(&change.key);
     let (sign, kv) = match (&change.before, &change.after) {
         (Some(before), Some(after)) => {
             writeln!(to.out, "~ {key}")?;
@@ -332,7 +332,7 @@ fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) 
     writeln!(
         to.out,
         "{}",
-        colour_by_sign(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
+        colour_diff_text(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
     )?;
     // If the value is a Kubernetes object, print it as YAML below the key. For an encrypted object, the YAML
     // is a single line that repeats what was just printed, so skip it.
@@ -360,10 +360,10 @@ pub(crate) fn write_events(
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
         let time = times.format_time(kv.mod_revision);
-        let key = key_text(&kv.key);
+        let key = key_excerpt(&kv.key);
         let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
         let whole = |sign, value| {
-            colour_by_sign(sign, &format!("{sign} {key} = {}", excerpt(&viewer.title(value))))
+            colour_diff_text(sign, &format!("{sign} {key} = {}", excerpt(&viewer.title(value))))
         };
         let line = match (event.r#type(), before) {
             (EventType::Put, Some(before)) => {
@@ -387,7 +387,7 @@ pub(crate) fn write_events(
 fn format_hunks(before: &[u8], after: &[u8]) -> Vec<String> {
     diff_hunks(before, after)
         .into_iter()
-        .map(|(old, new)| format!("{} -> {}", colour_by_sign('-', &old), colour_by_sign('+', &new)))
+        .map(|(old, new)| format!("{} -> {}", colour_diff_text('-', &old), colour_diff_text('+', &new)))
         .collect()
 }
 
@@ -404,7 +404,7 @@ pub(crate) fn write_value_diff(before: &[u8], after: &[u8], to: &mut Streams<'_>
             let line = change.value().trim_end_matches('\n');
             let line = format!("{}{}", change.tag(), kvd_base::escape::json(line));
             let sign = line.chars().next().unwrap_or(' ');
-            writeln!(to.out, "  {}", colour_by_sign(sign, &line))?;
+            writeln!(to.out, "  {}", colour_diff_text(sign, &line))?;
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ use crate::args::{BackupSourceArgs, Globals};
 use crate::commands::Session;
 use crate::commands::output::notify;
 use crate::commands::progress;
-use crate::commands::session::read_report;
+use crate::commands::session::parse_status_report;
 use crate::failure::Failure;
 use crate::print::Streams;
 
@@ -67,7 +67,7 @@ fn backup_failure(error: kvd_backup::Error) -> Failure {
 
 /// Asks the cluster for the name under which it stores its continuous backup. Fails if it has no backup.
 async fn cluster_backup_name(client: &Client) -> Result<String, Failure> {
-    let status: BackupReport = read_report(&client.report(Subject::Backup).await?)?;
+    let status: BackupReport = parse_status_report(&client.report(Subject::Backup).await?)?;
     status.history.ok_or_else(|| Failure::error("the cluster has written no continuous backup"))
 }
 
@@ -186,15 +186,15 @@ impl Backup {
         }
     }
 
-    /// Fails if the backup may lack writes made before the Unix time `seconds`. If the backup ends earlier,
-    /// the live cluster is asked whether it was merely idle since then. `key` is any key that the user may
-    /// read.
-    async fn check_covers_time(&self, seconds: i64, key: &[u8]) -> Result<(), Failure> {
-        let Some(end) = self.history.planner.ranges().pop().filter(|end| end.until < seconds)
+    /// Fails if the backup may lack writes made before `unix_time`. If the backup ends earlier,
+    /// the live cluster is asked whether it was merely idle since then. `probe_key` is any key that the user
+    /// may read.
+    async fn check_covers_time(&self, unix_time: i64, probe_key: &[u8]) -> Result<(), Failure> {
+        let Some(end) = self.history.planner.ranges().pop().filter(|end| end.until < unix_time)
         else {
             return Ok(());
         };
-        if self.cluster_revision_at(seconds, key).await.is_some_and(|it| it <= end.last) {
+        if self.cluster_revision_at(unix_time, probe_key).await.is_some_and(|it| it <= end.last) {
             return Ok(());
         }
         Err(Failure::error(format!(
@@ -203,19 +203,19 @@ impl Backup {
              failing",
             end.last,
             kvd_backup::time(end.until),
-            kvd_backup::time(seconds)
+            kvd_backup::time(unix_time)
         )))
     }
 
-    /// Returns an upper bound on the cluster's revision at the Unix time `seconds`. Returns `None` if the
+    /// Returns an upper bound on the cluster's revision at `unix_time`. Returns `None` if the
     /// cluster does not respond, or if this backup is not the cluster's own.
-    async fn cluster_revision_at(&self, seconds: i64, key: &[u8]) -> Option<i64> {
+    async fn cluster_revision_at(&self, unix_time: i64, probe_key: &[u8]) -> Option<i64> {
         let client = self.client.as_ref()?;
         if cluster_backup_name(client).await.ok()? != self.history.name {
             return None;
         }
-        let current = current_revision(client, key).await.ok()?;
-        let earlier = RevisionTimes::fetch(client).await.revision_at(seconds);
+        let current = current_revision(client, probe_key).await.ok()?;
+        let earlier = RevisionTimes::fetch(client).await.revision_at(unix_time);
         Some(earlier.filter(|revision| *revision > 0).unwrap_or(current))
     }
 
@@ -289,7 +289,7 @@ fn is_key_in_range(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
 
 /// Answers a range request from the backup in `--from-backup`, at the time `at` or else at the request's
 /// revision. Returns `None` without that flag.
-pub(crate) async fn range_in_backup(
+pub(crate) async fn read_range_from_backup(
     client: &Client,
     source: &BackupSourceArgs,
     request: &RangeRequest,

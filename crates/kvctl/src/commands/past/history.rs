@@ -13,7 +13,7 @@ use super::replay::{key_or_prefix_span, read_past_events};
 use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
-    as_json, excerpt, folder_hint, key_text, notify, summarize_keys, wants_json,
+    bytes_to_json, excerpt, trailing_slash_hint, key_excerpt, notify, summarize_keys, wants_json,
 };
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
@@ -53,7 +53,7 @@ pub(crate) async fn history(
         };
     let count = usize::try_from(args.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     if args.deleted {
-        show_deletions(&events, &times, count, json, to)?;
+        print_recent_deletions(&events, &times, count, json, to)?;
         notify_of_compaction(compacted, to)?;
         if compacted.is_some() && args.backup.from_backup.is_none() {
             notify(to, from_backup::FROM_BACKUP_FLAG_HINT.trim_end())?;
@@ -86,7 +86,7 @@ pub(crate) async fn history(
 }
 
 /// Prints a line for each of the last `count` revisions that have deleted keys.
-fn show_deletions(
+fn print_recent_deletions(
     events: &[Event],
     times: &RevisionTimes,
     count: usize,
@@ -103,7 +103,7 @@ fn show_deletions(
         let time = times.formatted_time_of(revision);
         let keys = Vec::from_iter(deleted.iter().map(|kv| &kv.key));
         if json {
-            let keys = Vec::from_iter(keys.iter().map(|key| as_json(key)));
+            let keys = Vec::from_iter(keys.iter().map(|key| bytes_to_json(key)));
             writeln!(to.out, "{}", json!({ "revision": revision, "time": time, "keys": keys }))?;
         } else {
             let time = time.map_or_else(String::new, |time| format!(" at {time}"));
@@ -129,7 +129,7 @@ async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<KeyHis
     let (events, compacted) =
         progress::with_spinner("reading the history", fetch_events(client, key)).await?;
     if events.is_empty() {
-        let failure = no_changes_error(key, compacted).with_details(folder_hint(client, key).await);
+        let failure = no_changes_error(key, compacted).with_details(trailing_slash_hint(client, key).await);
         return Err(
             failure.append_details(compacted.map_or("", |_| from_backup::FROM_BACKUP_FLAG_HINT))
         );
@@ -171,7 +171,7 @@ fn print_event(
         return Ok(());
     };
     let time = change.time.as_ref().map_or_else(String::new, |time| format!(" at {time}"));
-    let key = if is_folder { format!("{} ", key_text(&kv.key)) } else { String::new() };
+    let key = if is_folder { format!("{} ", key_excerpt(&kv.key)) } else { String::new() };
     if change.event.r#type() == EventType::Delete {
         writeln!(to.out, "revision {}{time}: {key}deleted", kv.mod_revision)?;
         return Ok(());
@@ -201,11 +201,11 @@ fn to_json(PastEvent { time, event, .. }: &PastEvent, is_folder: bool) -> serde_
             "time": time,
             "version": kv.version,
             "lease": kv.lease,
-            "value": as_json(&kv.value),
+            "value": bytes_to_json(&kv.value),
         }),
     };
     if is_folder {
-        line["key"] = as_json(&kv.key);
+        line["key"] = bytes_to_json(&kv.key);
     }
     line
 }

@@ -13,7 +13,7 @@ use similar::{Algorithm, DiffTag, capture_diff_slices_deadline};
 use crate::commands::output::{excerpt, excerpt_with_limit, fits_in_excerpt};
 
 /// Number of equal bytes that are shown before and after a difference.
-const CONTEXT_BYTES: usize = 24;
+const HUNK_CONTEXT_BYTES: usize = 24;
 /// The maximum number of characters shown of the old or the new text of one difference.
 const HUNK_CHARACTERS_MAX: usize = 200;
 /// The maximum number of differences shown for one pair of values.
@@ -56,8 +56,8 @@ fn differing_ranges(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usi
         match ranges.last_mut() {
             _ if tag == DiffTag::Equal => {}
             Some((old, new))
-                if old_range.start - old.end <= 2 * CONTEXT_BYTES
-                    && (old_at - old.start).max(new_at - new.start) + 2 * CONTEXT_BYTES
+                if old_range.start - old.end <= 2 * HUNK_CONTEXT_BYTES
+                    && (old_at - old.start).max(new_at - new.start) + 2 * HUNK_CONTEXT_BYTES
                         <= HUNK_CHARACTERS_MAX =>
             {
                 (old.end, new.end) = (old_at, new_at);
@@ -77,7 +77,7 @@ fn count_bytes(words: &[&[u8]]) -> usize {
 fn split_into_words(value: &[u8]) -> Vec<&[u8]> {
     value
         .chunk_by(|left, right| is_word_byte(left) && is_word_byte(right))
-        .flat_map(|run| run.chunks(CONTEXT_BYTES))
+        .flat_map(|run| run.chunks(HUNK_CONTEXT_BYTES))
         .collect()
 }
 
@@ -85,10 +85,10 @@ fn is_word_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || !byte.is_ascii()
 }
 
-/// Returns the bytes of `value` in `part` as text, with up to [`CONTEXT_BYTES`] of context on each side.
+/// Returns the bytes of `value` in `part` as text, with up to [`HUNK_CONTEXT_BYTES`] of context on each side.
 fn excerpt_with_context(value: &[u8], part: &Range<usize>) -> String {
-    let mut start = part.start.saturating_sub(CONTEXT_BYTES);
-    let mut end = (part.end + CONTEXT_BYTES).min(value.len());
+    let mut start = part.start.saturating_sub(HUNK_CONTEXT_BYTES);
+    let mut end = (part.end + HUNK_CONTEXT_BYTES).min(value.len());
     if let Ok(text) = std::str::from_utf8(value) {
         start = (0..=start).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
         end = (end..value.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(value.len());

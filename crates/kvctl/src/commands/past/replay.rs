@@ -36,7 +36,7 @@ pub(crate) async fn read_past_events(
         return Ok(Vec::new());
     }
     let is_progress_early = match client.any_status().await {
-        Ok(status) => reports_progress_early(&status.version),
+        Ok(status) => has_early_progress_bug(&status.version),
         // Only newer server versions deny the Status RPC. They send a progress notification only
         // after all past events.
         Err(error) if error.code() == Some(Code::PermissionDenied) => false,
@@ -53,7 +53,7 @@ pub(crate) async fn read_past_events(
 }
 
 /// Returns true for the etcd versions that may report progress before they have sent all events.
-fn reports_progress_early(version: &str) -> bool {
+fn has_early_progress_bug(version: &str) -> bool {
     let numbers = version.split(['.', '-']).map_while(|part| part.parse().ok());
     matches!(numbers.collect::<Vec<u32>>()[..], [3, ..=3, ..] | [3, 4, ..31, ..] | [3, 5, ..13, ..])
 }
@@ -126,10 +126,10 @@ mod tests {
     #[test]
     fn the_progress_of_an_older_etcd_is_not_trusted() {
         for version in ["3.3.27", "3.4.23", "3.5.0-rc.1", "3.5.12"] {
-            assert!(reports_progress_early(version), "{version}");
+            assert!(has_early_progress_bug(version), "{version}");
         }
         for version in ["3.4.31", "3.5.13", "3.6.0", "3.7.0"] {
-            assert!(!reports_progress_early(version), "{version}");
+            assert!(!has_early_progress_bug(version), "{version}");
         }
     }
 }

@@ -17,7 +17,7 @@ use super::hunks::diff_hunks;
 use super::times::HistoryPoint;
 use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
-use crate::commands::output::{confirm, excerpt, key_text};
+use crate::commands::output::{confirm, excerpt, key_excerpt};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
@@ -66,7 +66,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         }
         None => {
             remarks.extend(
-                HistoryPoint::from_argument(&args.to)?.describe_time(&args.to, old_revision),
+                HistoryPoint::from_argument(&args.to)?.explain_time_argument(&args.to, old_revision),
             );
             (
                 format!("since revision {old_revision}"),
@@ -87,14 +87,14 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     }
     if args.undo.is_some() {
         let superseded = difference.take_overwritten_changes(client).await?;
-        print_list(to, "leave out", &superseded, |it| {
-            format!("{}: a later revision has changed it", key_text(&it.key))
+        print_planned_changes(to, "leave out", &superseded, |it| {
+            format!("{}: a later revision has changed it", key_excerpt(&it.key))
         })?;
     }
     let plan = RevertPlan::new(client, difference.changes, args.with_leases).await?;
-    plan.show(&action, &viewer, to)?;
+    plan.print(&action, &viewer, to)?;
     write!(to.err, "{remarks}")?;
-    confirm_and_write(client, plan, globals, args.yes, to).await
+    confirm_and_revert(client, plan, globals, args.yes, to).await
 }
 
 fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
@@ -111,7 +111,7 @@ fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
     }))
 }
 
-async fn confirm_and_write(
+async fn confirm_and_revert(
     client: &Client,
     plan: RevertPlan,
     globals: &Globals,
@@ -170,27 +170,27 @@ impl RevertPlan {
     }
 
     /// Prints the plan, starting with the changes that lose data.
-    fn show(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
-        print_list(to, "delete", &self.deleted, |it| {
-            format!("{} = {}", key_text(&it.key), excerpt(&viewer.title(value_of(&it.after))))
+    fn print(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
+        print_planned_changes(to, "delete", &self.deleted, |it| {
+            format!("{} = {}", key_excerpt(&it.key), excerpt(&viewer.title(value_of(&it.after))))
         })?;
-        print_list(to, "overwrite", &self.overwritten, |it| {
+        print_planned_changes(to, "overwrite", &self.overwritten, |it| {
             let hunks =
                 diff_hunks(&viewer.text(value_of(&it.after)), &viewer.text(value_of(&it.before)));
             let arrows: Vec<String> =
                 hunks.iter().map(|(now, then)| format!("{now} -> {then}")).collect();
-            format!("{}: {}{}", key_text(&it.key), arrows.join("; "), describe_lease(it))
+            format!("{}: {}{}", key_excerpt(&it.key), arrows.join("; "), describe_lease(it))
         })?;
-        print_list(to, "restore", &self.restored, |it| {
+        print_planned_changes(to, "restore", &self.restored, |it| {
             format!(
                 "{} = {}{}",
-                key_text(&it.key),
+                key_excerpt(&it.key),
                 excerpt(&viewer.title(value_of(&it.before))),
                 describe_lease(it)
             )
         })?;
-        print_list(to, "leave out", &self.skipped, |(it, reason)| {
-            format!("{}: {reason}", key_text(&it.key))
+        print_planned_changes(to, "leave out", &self.skipped, |(it, reason)| {
+            format!("{}: {reason}", key_excerpt(&it.key))
         })?;
         let skipped = match self.skipped.len() {
             0 => String::new(),
@@ -214,7 +214,7 @@ fn describe_lease(change: &Change) -> String {
     }
 }
 
-fn print_list<T>(
+fn print_planned_changes<T>(
     to: &mut Streams<'_>,
     verb: &str,
     items: &[T],

@@ -42,10 +42,10 @@ impl RevisionTimes {
         Some(*seconds)
     }
 
-    /// Returns the revision that was current at the Unix time `seconds`, or 0 if that is the latest revision.
-    /// Returns `None` if `seconds` precedes the first recorded time.
-    pub(crate) fn revision_at(&self, seconds: i64) -> Option<i64> {
-        let next = self.0.partition_point(|(_, recorded)| *recorded <= seconds);
+    /// Returns the revision that was current at `unix_time`, or 0 if that is the latest revision.
+    /// Returns `None` if `unix_time` precedes the first recorded time.
+    pub(crate) fn revision_at(&self, unix_time: i64) -> Option<i64> {
+        let next = self.0.partition_point(|(_, recorded)| *recorded <= unix_time);
         match (next, self.0.get(next)) {
             (0, _) => None,
             (_, Some((revision, _))) => Some(revision - 1),
@@ -63,7 +63,7 @@ pub(crate) struct EventTimes {
 impl EventTimes {
     /// Fetches the server's recorded times for the revisions up to `until`. Events after that revision are
     /// live, and get the current time. Pass 0 if all events are live.
-    pub(crate) async fn fetch_up_to(until: i64, client: &Client) -> EventTimes {
+    pub(crate) async fn fetch_up_to_revision(until: i64, client: &Client) -> EventTimes {
         let past = match until {
             0 => RevisionTimes(Vec::new()),
             _ => RevisionTimes::fetch(client).await,
@@ -106,7 +106,7 @@ impl HistoryPoint {
     /// Returns a sentence that shows the user how the time argument `text` was interpreted, such as "10m
     /// means 2026-05-04 12:00:00 +02:00." Returns `None` if `text` is a revision. `revision` is the revision
     /// at that time.
-    pub(crate) fn describe_time(&self, text: &str, revision: i64) -> Option<String> {
+    pub(crate) fn explain_time_argument(&self, text: &str, revision: i64) -> Option<String> {
         let HistoryPoint::Time(time) = self else {
             return None;
         };
@@ -179,7 +179,7 @@ async fn locate_in_history(
             "this server does not record the time of each revision: specify a revision instead";
         return Err(Failure::error(message));
     };
-    let oldest = match oldest_readable_revision(client, non_empty_key(key)).await {
+    let oldest = match oldest_readable_revision(client, key_or_smallest_key(key)).await {
         // The server knows the time of its very first write, and the requested time is earlier. The store was
         // therefore still empty.
         None if *first <= EMPTY_STORE_REVISION + 1 => {
@@ -193,12 +193,12 @@ async fn locate_in_history(
 }
 
 /// Replaces the empty prefix with the smallest key, because requests cannot have an empty key.
-fn non_empty_key(key: &[u8]) -> &[u8] {
+fn key_or_smallest_key(key: &[u8]) -> &[u8] {
     if key.is_empty() { b"\0" } else { key }
 }
 
 pub(crate) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
-    let response = client.get(non_empty_key(key), GetOptions::new().keys_only()).await?;
+    let response = client.get(key_or_smallest_key(key), GetOptions::new().keys_only()).await?;
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
@@ -254,7 +254,7 @@ pub(crate) async fn resolve_diff_start(
         // The server may have compacted a revision whose time it still knows, so check that the revision is
         // readable.
         ResolvedRevision::At(revision) => {
-            match oldest_readable_revision(client, non_empty_key(key)).await {
+            match oldest_readable_revision(client, key_or_smallest_key(key)).await {
                 Some(first) if first > revision => (first, format!("revision {first}")),
                 _ => return Ok((revision, None)),
             }

@@ -19,7 +19,7 @@ use tokio::net::unix::pipe;
 use tokio::time::sleep;
 
 /// Time between two checks for a reader of a pipe.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PIPE_READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The destination of a snapshot.
 pub(super) enum Destination {
@@ -83,15 +83,15 @@ impl Destination {
                 (part.as_path(), options.open(part).await.map(Sink::File))
             }
             Destination::Device(path) => {
-                (path.as_path(), options.open(path).await.map(Sink::stream))
+                (path.as_path(), options.open(path).await.map(Sink::from_stream))
             }
-            Destination::Pipe(path) => (path.as_path(), open_pipe(path).await.map(Sink::stream)),
+            Destination::Pipe(path) => (path.as_path(), open_pipe(path).await.map(Sink::from_stream)),
             Destination::Output => {
                 let output = io::stdout()
                     .as_fd()
                     .try_clone_to_owned()
                     .map(|output| File::from_std(output.into()));
-                (Path::new("standard output"), output.map(Sink::stream))
+                (Path::new("standard output"), output.map(Sink::from_stream))
             }
         };
         opened.map_err(|error| {
@@ -102,7 +102,7 @@ impl Destination {
     }
 
     /// Renames the finished `.part` file to its final name.
-    pub(super) fn complete(&self) -> Result<(), String> {
+    pub(super) fn rename_to_final_path(&self) -> Result<(), String> {
         let Destination::File { path, part } = self else {
             return Ok(());
         };
@@ -114,7 +114,7 @@ impl Destination {
     }
 
     /// Removes the incomplete file. Returns a message for the user if that fails.
-    pub(super) async fn discard(&self) -> Option<String> {
+    pub(super) async fn remove_partial_file(&self) -> Option<String> {
         let Destination::File { part, .. } = self else {
             return None;
         };
@@ -138,7 +138,7 @@ async fn open_pipe(path: &Path) -> io::Result<pipe::Sender> {
     loop {
         match pipe::OpenOptions::new().open_sender(path) {
             Err(error) if error.raw_os_error() == Some(Errno::NXIO.raw_os_error()) => {
-                sleep(POLL_INTERVAL).await;
+                sleep(PIPE_READER_POLL_INTERVAL).await;
             }
             opened => return opened,
         }
@@ -152,14 +152,14 @@ pub(super) enum Sink {
 }
 
 impl Sink {
-    fn stream(stream: impl AsyncWrite + Unpin + 'static) -> Sink {
+    fn from_stream(stream: impl AsyncWrite + Unpin + 'static) -> Sink {
         Sink::Stream(Box::new(stream))
     }
 
-    pub(super) async fn write(&mut self, piece: &[u8]) -> io::Result<()> {
+    pub(super) async fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         match self {
-            Sink::File(file) => file.write_all(piece).await,
-            Sink::Stream(stream) => stream.write_all(piece).await,
+            Sink::File(file) => file.write_all(chunk).await,
+            Sink::Stream(stream) => stream.write_all(chunk).await,
         }
     }
 

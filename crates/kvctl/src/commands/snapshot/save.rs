@@ -19,7 +19,7 @@ use super::Session;
 use super::destination::{Destination, Sink};
 use crate::args::Globals;
 use crate::commands::progress;
-use crate::failure::{self, Diagnosis, Failure, Outcome};
+use crate::failure::{self, DiagnosisKind, Failure, Outcome};
 use crate::print::Streams;
 
 /// The hint after a timeout. The cluster may have lost its quorum, which makes logging in impossible.
@@ -47,10 +47,10 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
     let version = match saved {
         Ok(version) => version,
         Err(mut failure) => {
-            if failure.diagnosis == Some(Diagnosis::Timeout) {
+            if failure.diagnosis == Some(DiagnosisKind::Timeout) {
                 failure.details.insert_str(0, OFFLINE_SNAPSHOT_HINT);
             }
-            let cleanup_error = destination.discard().await;
+            let cleanup_error = destination.remove_partial_file().await;
             return Err(failure.append_details(&cleanup_error.unwrap_or_default()));
         }
     };
@@ -77,7 +77,7 @@ async fn fetch_snapshot(client: &Client, destination: &Destination) -> Result<St
     let snapshot = client.snapshot().await.map_err(transfer_failure)?;
     let version = snapshot.version().to_owned();
     write_and_verify(snapshot, sink).await?;
-    destination.complete().map_err(interrupted_failure)?;
+    destination.rename_to_final_path().map_err(interrupted_failure)?;
     Ok(version)
 }
 

@@ -33,7 +33,7 @@ struct MemberSample {
 
 impl ClusterSample {
     /// Takes a sample from all members.
-    pub(super) async fn take(client: &Client) -> Result<ClusterSample, Failure> {
+    pub(super) async fn from_members(client: &Client) -> Result<ClusterSample, Failure> {
         let contacts = roster::contact_members(client).await?;
         let requests = contacts.iter().map(|contact| async {
             Some(MemberSample {
@@ -52,7 +52,7 @@ impl ClusterSample {
 
 /// The cluster's state, and its activity per second.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Overview {
+pub(super) struct ClusterOverview {
     pub(super) leader: Option<String>,
     pub(super) revision: i64,
     pub(super) keys: u64,
@@ -77,10 +77,10 @@ pub(super) struct MemberRow {
     pub(super) events: f64,
 }
 
-impl Overview {
-    pub(super) fn from_samples(before: &ClusterSample, now: &ClusterSample) -> Overview {
+impl ClusterOverview {
+    pub(super) fn from_samples(before: &ClusterSample, now: &ClusterSample) -> ClusterOverview {
         let seconds = (now.at - before.at).as_secs_f64().max(0.001);
-        let mut overview = Overview::default();
+        let mut overview = ClusterOverview::default();
         let mut calls: BTreeMap<String, f64> = BTreeMap::new();
         let statuses = || now.members.iter().filter_map(|(it, _)| it.status());
         let committed = statuses().map(|status| status.raft_index).max();

@@ -13,7 +13,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 
-use super::cluster::{MemberRow, Overview};
+use super::cluster::{MemberRow, ClusterOverview};
 
 /// The minimum terminal width for side-by-side tables. Output to a pipe or file also uses this width.
 const WIDE_LAYOUT_COLUMNS: u16 = 120;
@@ -30,10 +30,10 @@ const LOAD_TABLE_COLUMNS: [(&str, u16); 6] =
 const HIDEABLE_COLUMNS: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
 
 /// Draws the summary line and all tables into `area`.
-pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
+pub(super) fn draw(overview: &ClusterOverview, area: Rect, buffer: &mut Buffer) {
     let [summary_area, members, rest] = Layout::vertical([
         Constraint::Length(2),
-        table_height(overview.members.len()),
+        table_height_constraint(overview.members.len()),
         Constraint::Fill(1),
     ])
     .areas(area);
@@ -49,10 +49,10 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     let (calls, load_areas, hidden) = if area.width >= WIDE_LAYOUT_COLUMNS {
         let [calls, right] =
             Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(rest);
-        (calls, stack_tables([prefixes, addresses, users], right), &[][..])
+        (calls, split_area_among_tables([prefixes, addresses, users], right), &[][..])
     } else {
         let [load_areas @ .., calls] =
-            stack_tables([prefixes, addresses, users, overview.calls.len()], rest);
+            split_area_among_tables([prefixes, addresses, users, overview.calls.len()], rest);
         let rows = loads.iter().flat_map(|(_, rows)| rows.iter().take(LOAD_TABLE_ROWS_MAX));
         (calls, load_areas, columns_to_hide(rows, area.width))
     };
@@ -68,18 +68,18 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
 
 /// Splits `area` vertically among tables whose row counts are `rows`. Shortens the longest table until all
 /// fit.
-fn stack_tables<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
+fn split_area_among_tables<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
     let room = usize::from(area.height).saturating_sub(N * TABLE_OVERHEAD_LINES);
     while rows.iter().sum::<usize>() > room
         && let Some(longest) = rows.iter_mut().max()
     {
         *longest -= 1;
     }
-    Layout::vertical(rows.map(table_height)).areas(area)
+    Layout::vertical(rows.map(table_height_constraint)).areas(area)
 }
 
-fn table_height(count: usize) -> Constraint {
-    length_constraint(count + TABLE_OVERHEAD_LINES)
+fn table_height_constraint(row_count: usize) -> Constraint {
+    length_constraint(row_count + TABLE_OVERHEAD_LINES)
 }
 
 fn length_constraint(cells: usize) -> Constraint {
@@ -110,7 +110,7 @@ fn columns_to_hide<'r>(
 }
 
 /// Returns the overview as lines of text.
-pub(super) fn overview_text(overview: &Overview) -> String {
+pub(super) fn overview_text(overview: &ClusterOverview) -> String {
     let loads = [&overview.load.prefixes, &overview.load.addresses, &overview.load.users]
         .map(|rows| rows.len().clamp(1, LOAD_TABLE_ROWS_MAX) + TABLE_OVERHEAD_LINES);
     let right: usize = loads.iter().sum();
@@ -118,7 +118,7 @@ pub(super) fn overview_text(overview: &Overview) -> String {
     render_to_string(overview, WIDE_LAYOUT_COLUMNS, u16::try_from(height).unwrap_or(u16::MAX))
 }
 
-fn render_to_string(overview: &Overview, width: u16, height: u16) -> String {
+fn render_to_string(overview: &ClusterOverview, width: u16, height: u16) -> String {
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
     draw(overview, area, &mut buffer);
@@ -130,7 +130,7 @@ fn render_to_string(overview: &Overview, width: u16, height: u16) -> String {
     format!("{}\n", text.trim_end())
 }
 
-fn summary_line(overview: &Overview) -> Line<'_> {
+fn summary_line(overview: &ClusterOverview) -> Line<'_> {
     let answering = overview.members.iter().filter(|it| it.role != "unknown");
     let leader = overview.leader.as_deref().unwrap_or("none");
     Line::from(format!(
@@ -194,7 +194,7 @@ fn call_rates_table(calls: &[(String, f64)]) -> Table<'_> {
     Table::new(rows, widths).header(header_row(["CALL", "/S"]))
 }
 
-fn build_load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
+fn build_load_table<'r>(name_header: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
     let rows = loads.iter().take(LOAD_TABLE_ROWS_MAX).map(|load| {
         let name = match &load.name[..] {
             "" => "-".to_owned(),
@@ -218,7 +218,7 @@ fn build_load_table<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str
     let shown = LOAD_TABLE_COLUMNS.into_iter().filter(|(title, _)| !hidden.contains(title));
     let widths = shown.clone().map(|(_, width)| Constraint::Length(width));
     Table::new(rows, once(Constraint::Fill(1)).chain(widths))
-        .header(header_row(once(kind).chain(shown.map(|(title, _)| title))))
+        .header(header_row(once(name_header).chain(shown.map(|(title, _)| title))))
 }
 
 /// Formats a rate, with one decimal place if it is below ten.
@@ -245,7 +245,7 @@ mod tests {
             latency_ms: Some(2.5),
             ..LoadRow::default()
         };
-        let overview = Overview {
+        let overview = ClusterOverview {
             leader: Some("m0".to_owned()),
             revision: 7,
             keys: 1,
@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(overview_text(&overview), include_str!("picture.txt"));
 
         let address = "2001:db8:1111:2222:3333:4444:5555:6666";
-        let busy = Overview {
+        let busy = ClusterOverview {
             calls: vec![("Range".to_owned(), 12.0); 20],
             load: Load {
                 prefixes: vec![load("/registry/pods/", 12.0); 20],

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::args::{ExportArgs, Globals};
 use crate::commands::keys::pages::KeyPager;
-use crate::commands::output::{as_json, notify};
+use crate::commands::output::{bytes_to_json, notify};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::Outcome;
@@ -37,7 +37,7 @@ pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Stream
             break;
         }
         for kv in page {
-            let mut line = json!({ "key": as_json(&kv.key), "value": as_json(&kv.value) });
+            let mut line = json!({ "key": bytes_to_json(&kv.key), "value": bytes_to_json(&kv.value) });
             if kv.lease != 0 {
                 let ttl = match leases.get(&kv.lease) {
                     Some(ttl) => *ttl,

@@ -22,7 +22,7 @@ use crate::commands::output::excerpt;
 use crate::failure::Failure;
 
 /// Approximate size of the records that are parsed and validated together, before any of them is written.
-const BATCH_BYTES: usize = 16 << 20;
+const PARSE_BATCH_BYTES: usize = 16 << 20;
 
 /// A key-value pair parsed from the input of `import`.
 pub(crate) struct Record {
@@ -108,7 +108,7 @@ impl RecordReader {
     pub(crate) fn next_batch(&mut self) -> Result<Vec<Record>, Failure> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        while bytes < BATCH_BYTES {
+        while bytes < PARSE_BATCH_BYTES {
             let first_byte = self.input.skip_white_space();
             let line = self.input.number;
             let Some(first_byte) = first_byte.map_err(|error| invalid_line_failure(line, error))?
