@@ -93,39 +93,39 @@ impl Confirmation {
 
 pub(crate) trait Printer {
     /// Returns the format's name, as in `--write-out`.
-    fn name(&self) -> &'static str;
+    fn format_name(&self) -> &'static str;
 
     /// Omits the keys from later output. Returns false if the format does not support that.
-    fn print_values_only(&mut self) -> bool {
+    fn try_enable_values_only(&mut self) -> bool {
         false
     }
 
     fn put(&self, _to: &mut Streams<'_>, _response: &PutResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn get(&self, _to: &mut Streams<'_>, _response: &RangeResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn del(&self, _to: &mut Streams<'_>, _response: &DeleteRangeResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn txn(&self, _to: &mut Streams<'_>, _response: &TxnResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn watch(&self, _to: &mut Streams<'_>, _response: &WatchOutput) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn alarm(&self, _to: &mut Streams<'_>, _response: &AlarmResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn lease_grant(&self, _to: &mut Streams<'_>, _response: &LeaseGrantResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn lease_revoke(
@@ -134,7 +134,7 @@ pub(crate) trait Printer {
         _id: i64,
         _response: &LeaseRevokeResponse,
     ) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn lease_keep_alive(
@@ -142,29 +142,29 @@ pub(crate) trait Printer {
         _to: &mut Streams<'_>,
         _response: &LeaseKeepAliveResponse,
     ) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
-    /// Prints the response to `lease timetolive`. `keys` is true if the request asked for the attached keys.
+    /// Prints the response to `lease timetolive`. `with_keys` is true if the request asked for the keys.
     fn lease_time_to_live(
         &self,
         _to: &mut Streams<'_>,
         _response: &LeaseTimeToLiveResponse,
-        _keys: bool,
+        _with_keys: bool,
     ) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
-    fn leases(&self, _to: &mut Streams<'_>, _response: &LeaseLeasesResponse) -> Outcome {
-        self.unsupported_format()
+    fn lease_list(&self, _to: &mut Streams<'_>, _response: &LeaseLeasesResponse) -> Outcome {
+        self.refuse_unsupported_format()
     }
 
-    fn confirmation(&self, _to: &mut Streams<'_>, _done: &Confirmation) -> Outcome {
-        self.unsupported_format()
+    fn confirmation(&self, _to: &mut Streams<'_>, _confirmation: &Confirmation) -> Outcome {
+        self.refuse_unsupported_format()
     }
 
     fn member_add(&self, _to: &mut Streams<'_>, _response: &MemberAddResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     /// Prints the response to a membership change. The `simple` format prints only `line`.
@@ -174,66 +174,66 @@ pub(crate) trait Printer {
         _line: &str,
         _response: &MemberListResponse,
     ) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn member_list(&self, _to: &mut Streams<'_>, _response: &MemberListResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn auth_status(&self, _to: &mut Streams<'_>, _response: &AuthStatusResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn user_get(&self, _to: &mut Streams<'_>, _name: &str, _: &AuthUserGetResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn user_list(&self, _to: &mut Streams<'_>, _response: &AuthUserListResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn role_get(&self, _to: &mut Streams<'_>, _name: &str, _: &AuthRoleGetResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
     fn role_list(&self, _to: &mut Streams<'_>, _response: &AuthRoleListResponse) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
-    fn endpoint_health(&self, _to: &mut Streams<'_>, _all: &[EndpointHealth]) -> Outcome {
-        self.unsupported_format()
+    fn endpoint_health(&self, _to: &mut Streams<'_>, _endpoints: &[EndpointHealth]) -> Outcome {
+        self.refuse_unsupported_format()
     }
 
-    fn endpoint_status(&self, _to: &mut Streams<'_>, _all: &[EndpointStatus]) -> Outcome {
-        self.unsupported_format()
+    fn endpoint_status(&self, _to: &mut Streams<'_>, _endpoints: &[EndpointStatus]) -> Outcome {
+        self.refuse_unsupported_format()
     }
 
-    fn endpoint_hashkv(&self, _to: &mut Streams<'_>, _all: &[EndpointHashKv]) -> Outcome {
-        self.unsupported_format()
+    fn endpoint_hashkv(&self, _to: &mut Streams<'_>, _endpoints: &[EndpointHashKv]) -> Outcome {
+        self.refuse_unsupported_format()
     }
 
-    fn autopilot(&self, _to: &mut Streams<'_>, _status: &Status) -> Outcome {
-        self.unsupported_format()
+    fn autopilot_status(&self, _to: &mut Streams<'_>, _status: &Status) -> Outcome {
+        self.refuse_unsupported_format()
     }
 
     fn snapshot_status(&self, _to: &mut Streams<'_>, _status: &SnapshotStatus) -> Outcome {
-        self.unsupported_format()
+        self.refuse_unsupported_format()
     }
 
-    fn unsupported_format(&self) -> Outcome {
-        Err(Failure::bad_feature(format!("{} not supported as output format", self.name())))
+    fn refuse_unsupported_format(&self) -> Outcome {
+        Err(Failure::bad_feature(format!("{} not supported as output format", self.format_name())))
     }
 }
 
 /// Returns the printer for a format by its name on the command line.
 pub(crate) fn printer(format: &str, hex: bool) -> Result<Box<dyn Printer>, Failure> {
     Ok(match format {
-        "simple" => Box::new(simple::Simple::new(hex)),
-        "json" => Box::new(json::Json { hex }),
-        "fields" => Box::new(fields::Fields { hex }),
-        "table" => Box::new(table::Table),
-        "protobuf" => Box::new(protobuf::Protobuf),
+        "simple" => Box::new(simple::SimplePrinter::new(hex)),
+        "json" => Box::new(json::JsonPrinter { hex }),
+        "fields" => Box::new(fields::FieldsPrinter { hex }),
+        "table" => Box::new(table::TablePrinter),
+        "protobuf" => Box::new(protobuf::ProtobufPrinter),
         _ => return Err(Failure::bad_feature("unsupported output format")),
     })
 }
@@ -248,7 +248,7 @@ pub(crate) fn to_range_response(response: GetResponse) -> RangeResponse {
     }
 }
 
-fn decode(response: &RangeResponse) -> Result<Vec<KeyValue>, Failure> {
+fn decode_key_values(response: &RangeResponse) -> Result<Vec<KeyValue>, Failure> {
     response
         .decode_kvs()
         .map_err(|err| Failure::error(format!("the response could not be decoded: {err}")))

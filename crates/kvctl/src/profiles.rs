@@ -32,12 +32,12 @@ impl Profiles {
     /// Reads the user's file. Returns no profiles if there is none.
     pub(crate) fn load() -> Result<Profiles, Failure> {
         match profiles_path() {
-            Some(path) => Self::read(&path),
+            Some(path) => Self::load_from(&path),
             None => Ok(Profiles::default()),
         }
     }
 
-    fn read(path: &Path) -> Result<Profiles, Failure> {
+    fn load_from(path: &Path) -> Result<Profiles, Failure> {
         let wrong = |why: &str| Failure::error(format!("{}: {why}", path.display()));
         let text = match kvd_base::text_file::read(path) {
             Ok(text) => text,
@@ -57,10 +57,10 @@ impl Profiles {
         let path = profiles_path().ok_or_else(|| {
             Failure::error("cannot find the configuration directory: set HOME or XDG_CONFIG_HOME")
         })?;
-        self.write(&path)
+        self.save_to(&path)
     }
 
-    fn write(&self, path: &Path) -> Result<(), Failure> {
+    fn save_to(&self, path: &Path) -> Result<(), Failure> {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
         let text = serde_json::to_vec_pretty(self).map_err(std::io::Error::from)?;
@@ -84,7 +84,7 @@ impl Profiles {
 }
 
 /// Refuses a profile that is empty, or has a key that is not one of the global `flags`.
-pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Result<(), Failure> {
+pub(crate) fn check_profile_keys(name: &str, profile: &Profile, flags: &[&str]) -> Result<(), Failure> {
     let why = match profile.keys().find(|key| !flags.contains(&key.as_str())) {
         Some(key) => format!("has the unknown key {key:?}: use one of {}", flags.join(", ")),
         None if profile.is_empty() => "is empty: add \"endpoints\"".to_owned(),
@@ -113,17 +113,17 @@ mod tests {
     fn profiles_are_for_their_owner_alone() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("kvd/profiles.json");
-        assert_eq!(Profiles::read(&path).unwrap(), Profiles::default());
+        assert_eq!(Profiles::load_from(&path).unwrap(), Profiles::default());
         let mut profiles = Profiles::default();
         let flags = Profile::from([("endpoints".to_owned(), "a:2379".to_owned())]);
         profiles.profiles.insert("prod".to_owned(), flags.clone());
-        profiles.write(&path).unwrap();
+        profiles.save_to(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let read = Profiles::read(&path).unwrap();
+        let read = Profiles::load_from(&path).unwrap();
         assert_eq!(read.find(Some("prod")).unwrap(), Some(&flags));
         assert_eq!(read.find(None).unwrap(), None);
         assert!(read.find(Some("test")).unwrap_err().message.contains("profiles: prod"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(Profiles::read(&path).unwrap_err().message.contains("chmod 600"));
+        assert!(Profiles::load_from(&path).unwrap_err().message.contains("chmod 600"));
     }
 }

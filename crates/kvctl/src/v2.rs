@@ -47,10 +47,10 @@ pub(crate) fn main(words: &[OsString], to: &mut Streams<'_>) -> u8 {
     let flushed = to.out.flush();
     match outcome {
         Ok(()) => match flushed {
-            Ok(()) => failure::SUCCESS,
+            Ok(()) => failure::EXIT_SUCCESS,
             // The reader closed the pipe.
-            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => failure::SUCCESS,
-            Err(_) => failure::BAD_ARGS,
+            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => failure::EXIT_SUCCESS,
+            Err(_) => failure::EXIT_BAD_ARGS,
         },
         Err(failure) => {
             // A failed write to standard error cannot be reported anywhere.
@@ -61,8 +61,8 @@ pub(crate) fn main(words: &[OsString], to: &mut Streams<'_>) -> u8 {
 }
 
 fn run(words: &[String], environment: &BTreeMap<String, String>, to: &mut Streams<'_>) -> Outcome {
-    let words = match args::parse(words, environment)? {
-        ParseOutcome::Run(words) => words,
+    let command_line = match args::parse(words, environment)? {
+        ParseOutcome::Run(command_line) => command_line,
         ParseOutcome::Version => {
             write!(to.out, "kvctl version: {ETCD_VERSION}\nAPI version: 2\n")?;
             return Ok(());
@@ -73,31 +73,31 @@ fn run(words: &[String], environment: &BTreeMap<String, String>, to: &mut Stream
         }
         ParseOutcome::UsageError { usage, message } => {
             to.out.write_all(usage.as_bytes())?;
-            return Err(Failure::new(failure::BAD_ARGS, format!("{message}\n")));
+            return Err(Failure::new(failure::EXIT_BAD_ARGS, format!("{message}\n")));
         }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(command(&words, to))
+    runtime.block_on(run_command(&command_line, to))
 }
 
-async fn command(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    match words.command {
-        "cluster-health" => health::cluster_health(words, to).await,
-        "member list" => members::list(words, to).await,
-        "member add" => members::add(words, to).await,
-        "member remove" => members::remove(words, to).await,
-        "member update" => members::update(words, to).await,
-        "watch" => watch::watch(words, to).await,
-        "exec-watch" => watch::exec_watch(words, to).await,
-        "get" => keys::get(words, to).await,
-        "ls" => keys::ls(words, to).await,
-        "set" => keys::set(words, to).await,
-        "mk" => keys::mk(words, to).await,
-        "update" => keys::update(words, to).await,
-        "mkdir" => keys::set_directory(words, Some(false), to).await,
-        "setdir" => keys::set_directory(words, None, to).await,
-        "updatedir" => keys::set_directory(words, Some(true), to).await,
-        "rm" | "rmdir" => keys::rm(words, to).await,
+async fn run_command(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    match command_line.command {
+        "cluster-health" => health::cluster_health(command_line, to).await,
+        "member list" => members::list(command_line, to).await,
+        "member add" => members::add(command_line, to).await,
+        "member remove" => members::remove(command_line, to).await,
+        "member update" => members::update(command_line, to).await,
+        "watch" => watch::watch(command_line, to).await,
+        "exec-watch" => watch::exec_watch(command_line, to).await,
+        "get" => keys::get(command_line, to).await,
+        "ls" => keys::ls(command_line, to).await,
+        "set" => keys::set(command_line, to).await,
+        "mk" => keys::mk(command_line, to).await,
+        "update" => keys::update(command_line, to).await,
+        "mkdir" => keys::set_directory(command_line, Some(false), to).await,
+        "setdir" => keys::set_directory(command_line, None, to).await,
+        "updatedir" => keys::set_directory(command_line, Some(true), to).await,
+        "rm" | "rmdir" => keys::rm(command_line, to).await,
         other => Err(Failure::bad_args(format!(
             "'{other}' is not supported with API 2; use API 3 (KVCTL_API=3) for users, roles, auth and \
              snapshots"

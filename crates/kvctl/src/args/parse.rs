@@ -126,7 +126,7 @@ pub(super) fn profile_flags(
     let globals = root.get_arguments().filter(|arg| arg.is_global_set());
     let flags = globals.filter_map(clap::Arg::get_long);
     let flags: Vec<&str> = flags.filter(|flag| *flag != "profile").collect();
-    profiles::check_flags(name.unwrap_or_default(), profile, &flags)?;
+    profiles::check_profile_keys(name.unwrap_or_default(), profile, &flags)?;
     let others =
         profile.iter().filter(|(name, _)| !is_on_command_line(matches, &name.replace('-', "_")));
     let flags = others.map(|(name, value)| format!("--{name}={value}").into());

@@ -4,7 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_base::go::escape_html;
 
-/// A JSON object under construction. Every method except `raw` omits a zero value, as Go's `omitempty` does.
+/// A JSON object under construction. Every method except `raw_field` omits a zero value, as Go's `omitempty`
+/// does.
 #[derive(Debug)]
 pub(crate) struct Object {
     text: String,
@@ -16,46 +17,46 @@ impl Object {
     }
 
     /// Adds a field whose value is already encoded as JSON.
-    pub(crate) fn raw(mut self, name: &str, value: &str) -> Self {
+    pub(crate) fn raw_field(mut self, name: &str, value: &str) -> Self {
         if self.text.len() > 1 {
             self.text.push(',');
         }
-        self.text.push_str(&string(name));
+        self.text.push_str(&encode_string(name));
         self.text.push(':');
         self.text.push_str(value);
         self
     }
 
-    pub(crate) fn optional(self, name: &str, value: Option<String>) -> Self {
+    pub(crate) fn optional_field(self, name: &str, value: Option<String>) -> Self {
         match value {
-            Some(value) => self.raw(name, &value),
+            Some(value) => self.raw_field(name, &value),
             None => self,
         }
     }
 
-    pub(crate) fn int(self, name: &str, value: i64) -> Self {
-        if value == 0 { self } else { self.raw(name, &value.to_string()) }
+    pub(crate) fn int_field(self, name: &str, value: i64) -> Self {
+        if value == 0 { self } else { self.raw_field(name, &value.to_string()) }
     }
 
-    pub(crate) fn uint(self, name: &str, value: u64) -> Self {
-        if value == 0 { self } else { self.raw(name, &value.to_string()) }
+    pub(crate) fn uint_field(self, name: &str, value: u64) -> Self {
+        if value == 0 { self } else { self.raw_field(name, &value.to_string()) }
     }
 
-    pub(crate) fn bool(self, name: &str, value: bool) -> Self {
-        if value { self.raw(name, "true") } else { self }
+    pub(crate) fn bool_field(self, name: &str, value: bool) -> Self {
+        if value { self.raw_field(name, "true") } else { self }
     }
 
-    pub(crate) fn string(self, name: &str, value: &str) -> Self {
-        if value.is_empty() { self } else { self.raw(name, &string(value)) }
+    pub(crate) fn string_field(self, name: &str, value: &str) -> Self {
+        if value.is_empty() { self } else { self.raw_field(name, &encode_string(value)) }
     }
 
-    pub(crate) fn bytes(self, name: &str, value: &[u8]) -> Self {
-        if value.is_empty() { self } else { self.raw(name, &base64(value)) }
+    pub(crate) fn bytes_field(self, name: &str, value: &[u8]) -> Self {
+        if value.is_empty() { self } else { self.raw_field(name, &encode_base64(value)) }
     }
 
-    pub(crate) fn list(self, name: &str, values: impl IntoIterator<Item = String>) -> Self {
-        let list = array(values);
-        if list == "[]" { self } else { self.raw(name, &list) }
+    pub(crate) fn list_field(self, name: &str, values: impl IntoIterator<Item = String>) -> Self {
+        let list = encode_array(values);
+        if list == "[]" { self } else { self.raw_field(name, &list) }
     }
 
     pub(crate) fn finish(mut self) -> String {
@@ -65,18 +66,18 @@ impl Object {
 }
 
 /// Builds an array from values that are already encoded as JSON.
-pub(crate) fn array(values: impl IntoIterator<Item = String>) -> String {
+pub(crate) fn encode_array(values: impl IntoIterator<Item = String>) -> String {
     let values: Vec<String> = values.into_iter().collect();
     format!("[{}]", values.join(","))
 }
 
 /// Encodes bytes as Go does: base64 in quotes.
-pub(crate) fn base64(value: &[u8]) -> String {
+pub(crate) fn encode_base64(value: &[u8]) -> String {
     format!("\"{}\"", STANDARD.encode(value))
 }
 
 /// Quotes a string and escapes the characters that Go escapes, among them `<`, `>` and `&`.
-pub(crate) fn string(value: &str) -> String {
+pub(crate) fn encode_string(value: &str) -> String {
     escape_html(&serde_json::Value::from(value).to_string())
 }
 
@@ -87,14 +88,14 @@ mod tests {
     #[test]
     fn zero_values_are_left_out_and_strings_escaped_as_in_go() {
         let object = Object::new()
-            .int("zero", 0)
-            .int("one", -1)
-            .uint("big", u64::MAX)
-            .bool("no", false)
-            .bytes("bytes", b"foo")
-            .string("text", "<a&\"b\"\n\u{1}>")
-            .list("none", [])
-            .list("some", [string("x")])
+            .int_field("zero", 0)
+            .int_field("one", -1)
+            .uint_field("big", u64::MAX)
+            .bool_field("no", false)
+            .bytes_field("bytes", b"foo")
+            .string_field("text", "<a&\"b\"\n\u{1}>")
+            .list_field("none", [])
+            .list_field("some", [encode_string("x")])
             .finish();
         assert_eq!(
             object,

@@ -5,11 +5,11 @@ use kvd_autopilot::status::{MemberStatus, Phase, Status};
 use super::Streams;
 use crate::failure::Outcome;
 
-pub(super) const HEADER: [&str; 9] =
+pub(super) const MEMBER_TABLE_HEADER: [&str; 9] =
     ["NAME", "ID", "ROLE", "HEALTHY", "LAST CONTACT", "LAG", "STABLE", "DESIRED", "PEER ADDRS"];
 
 /// Returns one row for each member.
-pub(super) fn rows(status: &Status) -> Vec<Vec<String>> {
+pub(super) fn member_rows(status: &Status) -> Vec<Vec<String>> {
     status.members.iter().map(member_row).collect()
 }
 
@@ -19,9 +19,9 @@ fn member_row(member: &MemberStatus) -> Vec<String> {
         member.id.clone(),
         member.role.clone(),
         member.healthy.to_string(),
-        or_unknown(member.last_contact_ms.map(format_time)),
+        or_unknown(member.last_contact_ms.map(format_duration)),
         or_unknown(member.lag.map(|lag| lag.to_string())),
-        format_time(member.stable_ms),
+        format_duration(member.stable_ms),
         or_unknown(member.desired.map(|desired| desired.to_string())),
         member.peer_urls.join(","),
     ]
@@ -31,7 +31,7 @@ fn or_unknown(text: Option<String>) -> String {
     text.unwrap_or_else(|| "unknown".to_owned())
 }
 
-fn format_time(millis: u64) -> String {
+fn format_duration(millis: u64) -> String {
     match millis {
         0..10_000 => format!("{millis}ms"),
         _ => format!("{}s", millis / 1_000),
@@ -92,7 +92,7 @@ fn print_actions(to: &mut Streams<'_>, status: &Status) -> Outcome {
         writeln!(
             to.out,
             "{} ago: {} {}: {}{outcome}",
-            format_time(done.age_ms),
+            format_duration(done.age_ms),
             done.action,
             done.member,
             done.reason
@@ -113,7 +113,7 @@ mod tests {
         let mut err = Vec::new();
         let mut to = Streams { out: &mut out, err: &mut err };
         let printer = printer(format, false).expect("a format");
-        printer.autopilot(&mut to, status).expect("printed");
+        printer.autopilot_status(&mut to, status).expect("printed");
         String::from_utf8(out).expect("text")
     }
 

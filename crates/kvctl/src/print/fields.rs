@@ -12,15 +12,15 @@ use kvd_client::{KeyValue, RangeResponse};
 use super::simple::alarm_name;
 use super::{
     Confirmation, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
-    WatchOutput, decode,
+    WatchOutput, decode_key_values,
 };
 use crate::failure::Outcome;
 
-pub(super) struct Fields {
+pub(super) struct FieldsPrinter {
     pub(super) hex: bool,
 }
 
-impl Fields {
+impl FieldsPrinter {
     fn print_header(&self, to: &mut Streams<'_>, header: Option<&ResponseHeader>) -> Outcome {
         let header = header.copied().unwrap_or_default();
         self.print_id(to, "ClusterID", header.cluster_id)?;
@@ -64,7 +64,7 @@ impl Fields {
         Ok(())
     }
 
-    fn print_status(&self, to: &mut Streams<'_>, endpoint: &EndpointStatus) -> Outcome {
+    fn print_endpoint_status(&self, to: &mut Streams<'_>, endpoint: &EndpointStatus) -> Outcome {
         let status = &endpoint.status;
         self.print_header(to, status.header.as_ref())?;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
@@ -90,8 +90,8 @@ impl Fields {
     }
 }
 
-impl Printer for Fields {
-    fn name(&self) -> &'static str {
+impl Printer for FieldsPrinter {
+    fn format_name(&self) -> &'static str {
         "fields"
     }
 
@@ -102,7 +102,7 @@ impl Printer for Fields {
 
     fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
         self.print_header(to, response.header.as_ref())?;
-        decode(response)?.iter().try_for_each(|kv| self.print_key_value(to, "", kv))?;
+        decode_key_values(response)?.iter().try_for_each(|kv| self.print_key_value(to, "", kv))?;
         writeln!(to.out, "\"More\" : {}", response.more)?;
         writeln!(to.out, "\"Count\" : {}", response.count)?;
         Ok(())
@@ -190,7 +190,7 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+    fn lease_list(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
         self.print_header(to, response.header.as_ref())?;
         for lease in &response.leases {
             self.print_lease_id(to, lease.id)?;
@@ -198,11 +198,11 @@ impl Printer for Fields {
         Ok(())
     }
 
-    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
-        if !done.has_fields {
-            return self.unsupported_format();
+    fn confirmation(&self, to: &mut Streams<'_>, confirmation: &Confirmation) -> Outcome {
+        if !confirmation.has_fields {
+            return self.refuse_unsupported_format();
         }
-        self.print_header(to, done.header.as_ref())
+        self.print_header(to, confirmation.header.as_ref())
     }
 
     fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
@@ -254,7 +254,7 @@ impl Printer for Fields {
     }
 
     fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
-        endpoints.iter().try_for_each(|endpoint| self.print_status(to, endpoint))
+        endpoints.iter().try_for_each(|endpoint| self.print_endpoint_status(to, endpoint))
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {

@@ -14,7 +14,7 @@ use prost::Message;
 use super::{Confirmation, Printer, Streams, WatchOutput};
 use crate::failure::Outcome;
 
-pub(super) struct Protobuf;
+pub(super) struct ProtobufPrinter;
 
 fn print_encoded(to: &mut Streams<'_>, response: &impl Message) -> Outcome {
     to.out.write_all(&response.encode_to_vec())?;
@@ -26,8 +26,8 @@ fn print_header(to: &mut Streams<'_>, header: Option<ResponseHeader>) -> Outcome
     print_encoded(to, &header.unwrap_or_default())
 }
 
-impl Printer for Protobuf {
-    fn name(&self) -> &'static str {
+impl Printer for ProtobufPrinter {
+    fn format_name(&self) -> &'static str {
         "protobuf"
     }
 
@@ -88,14 +88,14 @@ impl Printer for Protobuf {
         print_header(to, response.header)
     }
 
-    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+    fn lease_list(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
         print_header(to, response.header)
     }
 
-    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
+    fn confirmation(&self, to: &mut Streams<'_>, confirmation: &Confirmation) -> Outcome {
         // Encode every confirmation as a `DowngradeResponse`, which gives the same bytes as the original
         // response: the header is always field 1, and an empty version is omitted.
-        let message = DowngradeResponse { header: done.header, version: done.version.clone() };
+        let message = DowngradeResponse { header: confirmation.header, version: confirmation.version.clone() };
         print_encoded(to, &message)
     }
 

@@ -12,18 +12,18 @@ use kvd_client::{KeyValue, Permission, PermissionType, RangeResponse, prefix_end
 
 use super::{
     Confirmation, EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams,
-    WatchOutput, autopilot, decode, table,
+    WatchOutput, autopilot, decode_key_values, table,
 };
 use crate::failure::Outcome;
 
-pub(super) struct Simple {
+pub(super) struct SimplePrinter {
     hex: bool,
     values_only: bool,
 }
 
-impl Simple {
+impl SimplePrinter {
     pub(super) fn new(hex: bool) -> Self {
-        Simple { hex, values_only: false }
+        SimplePrinter { hex, values_only: false }
     }
 
     fn print_key_value(&self, to: &mut Streams<'_>, kv: &KeyValue) -> Outcome {
@@ -60,8 +60,8 @@ fn print_lines(to: &mut Streams<'_>, names: &[String]) -> Outcome {
     Ok(())
 }
 
-fn print_permission(to: &mut Streams<'_>, granted: &Permission) -> Outcome {
-    let Permission { key, range_end, .. } = granted;
+fn print_permission(to: &mut Streams<'_>, permission: &Permission) -> Outcome {
+    let Permission { key, range_end, .. } = permission;
     let is_open_ended = range_end[..] == b"\0"[..];
     let (left, middle, right) = match &range_end[..] {
         b"" => ("\t", "", ""),
@@ -85,12 +85,12 @@ fn print_permission(to: &mut Streams<'_>, granted: &Permission) -> Outcome {
     Ok(())
 }
 
-impl Printer for Simple {
-    fn name(&self) -> &'static str {
+impl Printer for SimplePrinter {
+    fn format_name(&self) -> &'static str {
         "simple"
     }
 
-    fn print_values_only(&mut self) -> bool {
+    fn try_enable_values_only(&mut self) -> bool {
         self.values_only = true;
         true
     }
@@ -101,7 +101,7 @@ impl Printer for Simple {
     }
 
     fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
-        decode(response)?.iter().try_for_each(|kv| self.print_key_value(to, kv))
+        decode_key_values(response)?.iter().try_for_each(|kv| self.print_key_value(to, kv))
     }
 
     fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
@@ -185,7 +185,7 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn leases(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
+    fn lease_list(&self, to: &mut Streams<'_>, response: &LeaseLeasesResponse) -> Outcome {
         writeln!(to.out, "found {} leases", response.leases.len())?;
         for lease in &response.leases {
             writeln!(to.out, "{:016x}", lease.id)?;
@@ -193,8 +193,8 @@ impl Printer for Simple {
         Ok(())
     }
 
-    fn confirmation(&self, to: &mut Streams<'_>, done: &Confirmation) -> Outcome {
-        writeln!(to.out, "{}", done.line)?;
+    fn confirmation(&self, to: &mut Streams<'_>, confirmation: &Confirmation) -> Outcome {
+        writeln!(to.out, "{}", confirmation.line)?;
         Ok(())
     }
 
@@ -252,10 +252,10 @@ impl Printer for Simple {
             if name == "root" && response.perm.is_empty() {
                 writeln!(to.out, "\t[, <open ended>")?;
             }
-            for granted in &response.perm {
-                let kind = granted.perm_type();
+            for permission in &response.perm {
+                let kind = permission.perm_type();
                 if kind == access || kind == PermissionType::Readwrite {
-                    print_permission(to, granted)?;
+                    print_permission(to, permission)?;
                 }
             }
         }
@@ -281,16 +281,16 @@ impl Printer for Simple {
     }
 
     fn endpoint_status(&self, to: &mut Streams<'_>, endpoints: &[EndpointStatus]) -> Outcome {
-        print_rows(to, table::status_rows(endpoints))
+        print_rows(to, table::endpoint_status_rows(endpoints))
     }
 
-    fn autopilot(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
+    fn autopilot_status(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
         autopilot::print_summary(to, status)?;
-        print_rows(to, autopilot::rows(status))
+        print_rows(to, autopilot::member_rows(status))
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
-        print_rows(to, vec![table::snapshot_row(status)])
+        print_rows(to, vec![table::snapshot_status_row(status)])
     }
 
     fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {

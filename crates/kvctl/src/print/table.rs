@@ -8,10 +8,10 @@ use super::autopilot;
 use super::{EndpointHashKv, EndpointHealth, EndpointStatus, Printer, SnapshotStatus, Streams};
 use crate::failure::Outcome;
 
-pub(super) struct Table;
+pub(super) struct TablePrinter;
 
-impl Printer for Table {
-    fn name(&self) -> &'static str {
+impl Printer for TablePrinter {
+    fn format_name(&self) -> &'static str {
         "table"
     }
 
@@ -54,21 +54,21 @@ impl Printer for Table {
             "DOWNGRADE TARGET VERSION",
             "DOWNGRADE ENABLED",
         ];
-        print_table(to, &header, &status_rows(endpoints))
+        print_table(to, &header, &endpoint_status_rows(endpoints))
     }
 
-    fn autopilot(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
+    fn autopilot_status(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
         autopilot::print_summary(to, status)?;
         if status.members.is_empty() {
             Ok(())
         } else {
-            print_table(to, &autopilot::HEADER, &autopilot::rows(status))
+            print_table(to, &autopilot::MEMBER_TABLE_HEADER, &autopilot::member_rows(status))
         }
     }
 
     fn snapshot_status(&self, to: &mut Streams<'_>, status: &SnapshotStatus) -> Outcome {
         let header = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-        print_table(to, &header, &[snapshot_row(status)])
+        print_table(to, &header, &[snapshot_status_row(status)])
     }
 
     fn endpoint_hashkv(&self, to: &mut Streams<'_>, endpoints: &[EndpointHashKv]) -> Outcome {
@@ -76,7 +76,7 @@ impl Printer for Table {
     }
 }
 
-pub(super) fn snapshot_row(status: &SnapshotStatus) -> Vec<String> {
+pub(super) fn snapshot_status_row(status: &SnapshotStatus) -> Vec<String> {
     vec![
         format!("{:x}", status.hash),
         status.revision.to_string(),
@@ -104,7 +104,7 @@ pub(super) fn member_rows(response: &MemberListResponse) -> Vec<Vec<String>> {
         .collect()
 }
 
-pub(super) fn status_rows(endpoints: &[EndpointStatus]) -> Vec<Vec<String>> {
+pub(super) fn endpoint_status_rows(endpoints: &[EndpointStatus]) -> Vec<Vec<String>> {
     endpoints
         .iter()
         .map(|endpoint| {
@@ -116,10 +116,10 @@ pub(super) fn status_rows(endpoints: &[EndpointStatus]) -> Vec<Vec<String>> {
                 format!("{member_id:x}"),
                 status.version.clone(),
                 status.storage_version.clone(),
-                human_size(status.db_size),
-                human_size(status.db_size_in_use),
+                format_byte_size(status.db_size),
+                format_byte_size(status.db_size_in_use),
                 format!("{}%", percentage_not_in_use(status.db_size, status.db_size_in_use)),
-                human_size(status.db_size_quota),
+                format_byte_size(status.db_size_quota),
                 (status.leader == member_id).to_string(),
                 status.is_learner.to_string(),
                 status.raft_term.to_string(),
@@ -152,7 +152,7 @@ fn percentage_not_in_use(size: i64, in_use: i64) -> i64 {
 }
 
 /// Formats a size. As in etcdctl, a negative value wraps around to a huge one.
-fn human_size(bytes: i64) -> String {
+fn format_byte_size(bytes: i64) -> String {
     go::size(bytes as u64)
 }
 

@@ -77,13 +77,13 @@ fn get_in_every_format() {
 #[test]
 fn values_only_leaves_keys_out() {
     let mut simple = printer("simple", false).expect("format");
-    assert!(simple.print_values_only());
+    assert!(simple.try_enable_values_only());
     let mut out = Vec::new();
     let mut err = Vec::new();
     simple.get(&mut Streams { out: &mut out, err: &mut err }, &get_answer()).expect("printed");
     assert_eq!(out, b"over\n\xff\n");
     for format in ["json", "fields", "table", "protobuf"] {
-        assert!(!printer(format, false).expect("format").print_values_only(), "{format}");
+        assert!(!printer(format, false).expect("format").try_enable_values_only(), "{format}");
     }
 }
 

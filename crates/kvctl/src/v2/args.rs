@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kvd_base::go::parse_bool;
 
-use super::failure::{Failure, Outcome, UNKNOWN_COMMAND};
+use super::failure::{Failure, Outcome, EXIT_UNKNOWN_COMMAND};
 use super::help;
 use super::table::{
     COMMANDS, Command, Flag, FlagKind, GLOBAL_FLAGS, MEMBER_COMMANDS, UNSUPPORTED_COMMANDS,
@@ -54,15 +54,15 @@ pub(super) fn parse(
             if parser.try_take_command(word)? {
                 continue;
             }
-            parser.words.args.push(word.clone());
+            parser.command_line.args.push(word.clone());
         } else if word == "--" {
             only_args = true;
-            parser.words.dashes_at = Some(parser.words.args.len());
+            parser.command_line.dashes_at = Some(parser.command_line.args.len());
         } else if let Err(parsed) = parser.parse_flag(word, &mut rest) {
             return Ok(parsed);
         }
     }
-    let ArgsParser { mut words, command, in_member, .. } = parser;
+    let ArgsParser { mut command_line, command, in_member, .. } = parser;
     let Some(command) = command else {
         return Ok(ParseOutcome::Help(if in_member {
             help::member_help()
@@ -70,9 +70,9 @@ pub(super) fn parse(
             help::root_help()
         }));
     };
-    words.command = command.name;
+    command_line.command = command.name;
     for flag in GLOBAL_FLAGS {
-        if words.flags.contains_key(flag.name) {
+        if command_line.flags.contains_key(flag.name) {
             continue;
         }
         let name = flag.name.to_uppercase().replace('-', "_");
@@ -88,15 +88,15 @@ pub(super) fn parse(
                     "invalid value {value:?} for {variable}: {why}"
                 )));
             }
-            words.flags.insert(flag.name, value.clone());
+            command_line.flags.insert(flag.name, value.clone());
         }
     }
-    Ok(ParseOutcome::Run(words))
+    Ok(ParseOutcome::Run(command_line))
 }
 
 #[derive(Default)]
 struct ArgsParser {
-    words: CommandLine,
+    command_line: CommandLine,
     command: Option<&'static Command>,
     in_member: bool,
     wants_help: bool,
@@ -122,13 +122,13 @@ impl ArgsParser {
         }
         match self.command {
             Some(command) if self.wants_help => {
-                Err(Failure { code: super::failure::SUCCESS, text: help::command_help(command) })
+                Err(Failure { code: super::failure::EXIT_SUCCESS, text: help::command_help(command) })
             }
             Some(_) => Ok(true),
             None if UNSUPPORTED_COMMANDS.contains(&word) => Err(Failure::bad_args(format!(
                 "'{word}' is not supported with API 2; use API 3 (KVCTL_API=3)"
             ))),
-            None => Err(Failure::new(UNKNOWN_COMMAND, format!("No help topic for '{word}'\n"))),
+            None => Err(Failure::new(EXIT_UNKNOWN_COMMAND, format!("No help topic for '{word}'\n"))),
         }
     }
 
@@ -143,7 +143,7 @@ impl ArgsParser {
             None => (named, None),
         };
         match name {
-            "help" | "h" => return Err(ParseOutcome::Help(self.help())),
+            "help" | "h" => return Err(ParseOutcome::Help(self.help_text())),
             "version" | "v" if self.command.is_none() => return Err(ParseOutcome::Version),
             _ => {}
         }
@@ -167,11 +167,11 @@ impl ArgsParser {
             };
             return Err(self.usage_error(message));
         }
-        self.words.flags.insert(flag.name, value);
+        self.command_line.flags.insert(flag.name, value);
         Ok(())
     }
 
-    fn help(&self) -> String {
+    fn help_text(&self) -> String {
         match self.command {
             Some(command) => help::command_help(command),
             None if self.in_member => help::member_help(),
@@ -180,7 +180,7 @@ impl ArgsParser {
     }
 
     fn usage_error(&self, message: String) -> ParseOutcome {
-        let usage = format!("Incorrect Usage: {message}\n\n{}", self.help());
+        let usage = format!("Incorrect Usage: {message}\n\n{}", self.help_text());
         ParseOutcome::UsageError { usage, message }
     }
 }
@@ -203,24 +203,24 @@ impl CommandLine {
     }
 
     /// Returns a flag's value, or an empty string if it is not given.
-    pub(super) fn text(&self, flag: &str) -> &str {
+    pub(super) fn flag_text(&self, flag: &str) -> &str {
         self.flags.get(flag).map_or("", String::as_str)
     }
 
     /// Returns a flag's value as a number, or 0 if it is not given.
-    pub(super) fn number(&self, flag: &str) -> i64 {
-        self.text(flag).parse().unwrap_or(0)
+    pub(super) fn flag_number(&self, flag: &str) -> i64 {
+        self.flag_text(flag).parse().unwrap_or(0)
     }
 
     /// Returns a flag's value as a duration, or `default` if it is not given. Returns `None` for 0, which
     /// means no limit.
-    pub(super) fn duration(&self, flag: &str, default: Duration) -> Option<Duration> {
+    pub(super) fn timeout_flag(&self, flag: &str, default: Duration) -> Option<Duration> {
         let duration = self.flags.get(flag).and_then(|value| duration::parse(value).ok());
         Some(duration.unwrap_or(default)).filter(|duration| !duration.is_zero())
     }
 
-    pub(super) fn output(&self) -> &str {
-        match self.text("output") {
+    pub(super) fn output_format(&self) -> &str {
+        match self.flag_text("output") {
             "" => "simple",
             output => output,
         }
@@ -229,14 +229,14 @@ impl CommandLine {
     /// Returns the first argument.
     ///
     /// Fails if there is none.
-    pub(super) fn key(&self) -> Outcome<&str> {
+    pub(super) fn key_arg(&self) -> Outcome<&str> {
         self.args.first().map(String::as_str).ok_or_else(|| Failure::bad_args("key required"))
     }
 
     /// Returns the second argument, or else the text of standard input.
     ///
     /// Fails if both are missing, or there is a third argument, which etcdctl ignores.
-    pub(super) fn value(&self) -> Outcome<String> {
+    pub(super) fn value_arg_or_stdin(&self) -> Outcome<String> {
         if let Some(word) = self.args.get(2) {
             let message = format!("unexpected argument {word:?}: quote a value with spaces");
             return Err(Failure::bad_args(message));
@@ -260,25 +260,25 @@ mod tests {
     fn parsed(line: &str) -> CommandLine {
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         match parse(&words, &BTreeMap::new()).unwrap() {
-            ParseOutcome::Run(words) => words,
+            ParseOutcome::Run(command_line) => command_line,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn flags_stand_anywhere_before_the_dashes() {
-        let words = parsed("-o json set k v --ttl 5 --endpoints=a,b");
-        assert_eq!((words.command, words.output()), ("set", "json"));
-        assert_eq!((words.number("ttl"), words.text("endpoints")), (5, "a,b"));
-        assert_eq!(words.args, ["k", "v"]);
-        let words = parsed("exec-watch -r k -- sh -c env");
-        assert!(words.is_set("recursive"));
+        let command_line = parsed("-o json set k v --ttl 5 --endpoints=a,b");
+        assert_eq!((command_line.command, command_line.output_format()), ("set", "json"));
+        assert_eq!((command_line.flag_number("ttl"), command_line.flag_text("endpoints")), (5, "a,b"));
+        assert_eq!(command_line.args, ["k", "v"]);
+        let command_line = parsed("exec-watch -r k -- sh -c env");
+        assert!(command_line.is_set("recursive"));
         assert_eq!(
-            (words.dashes_at, &words.args[1..]),
+            (command_line.dashes_at, &command_line.args[1..]),
             (Some(1), &["sh", "-c", "env"].map(String::from)[..])
         );
-        let words = parsed("set -- k -v");
-        assert_eq!(words.args, ["k", "-v"]);
+        let command_line = parsed("set -- k -v");
+        assert_eq!(command_line.args, ["k", "-v"]);
         assert_eq!(parsed("member list").command, "member list");
     }
 
@@ -291,11 +291,11 @@ mod tests {
             pair("ETCDCTL_TIMEOUT", "7s"),
         ]);
         let words = ["ls".to_owned()];
-        let Ok(ParseOutcome::Run(words)) = parse(&words, &environment) else {
+        let Ok(ParseOutcome::Run(command_line)) = parse(&words, &environment) else {
             panic!("it is a command");
         };
-        assert_eq!(words.text("endpoints"), "k");
-        let timeout = words.duration("timeout", Duration::from_secs(2));
+        assert_eq!(command_line.flag_text("endpoints"), "k");
+        let timeout = command_line.timeout_flag("timeout", Duration::from_secs(2));
         assert_eq!(timeout, Some(Duration::from_secs(7)));
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::args::CommandLine;
 use super::exchange::{self, Credentials, HttpRequest, HttpResponse, RequestError};
-use super::failure::{BAD_CONNECTION, Failure, Outcome, SERVER_ERROR};
+use super::failure::{EXIT_BAD_CONNECTION, Failure, Outcome, EXIT_SERVER_ERROR};
 use crate::args::SrvDiscovery;
 use crate::commands::{discovery, prompt};
 use crate::print::Streams;
@@ -20,9 +20,9 @@ use crate::print::Streams;
 /// etcdctl's default of `--endpoints`.
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 /// etcdctl's default of `--timeout`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
+const DEFAULT_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// etcdctl's default of `--total-timeout`.
-const TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member in the response of `/v2/members`.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -73,7 +73,7 @@ impl Error {
 
     /// Converts the error to the failure with which etcdctl would exit.
     pub(super) fn into_failure(self, code: u8) -> Failure {
-        let mut failure = Failure::error(code, &self.text());
+        let mut failure = Failure::with_error_prefix(code, &self.text());
         if let Error::All(errors) = &self {
             for (number, error) in errors.iter().enumerate() {
                 let line = format!("error #{number}: {}\n", error.text);
@@ -100,28 +100,28 @@ impl Client {
     ///
     /// Fails if the domain has no endpoints, only one of the certificate and its key is given, or the
     /// password is missing.
-    pub(super) async fn without_member_sync(
-        words: &CommandLine,
+    pub(super) async fn new_without_member_sync(
+        command_line: &CommandLine,
         to: &mut Streams<'_>,
     ) -> Outcome<Client> {
-        let mut endpoints = discover_endpoints(words, to).await?;
+        let mut endpoints = discover_endpoints(command_line, to).await?;
         if endpoints.is_empty() {
-            endpoints = endpoints_from_flags(words);
+            endpoints = endpoints_from_flags(command_line);
         }
         endpoints.shuffle(&mut rand::rng());
         let credentials = Credentials {
-            tls: tls_from_flags(words)?,
-            authorization: authorization_header(words, to).await?,
+            tls: tls_from_flags(command_line)?,
+            authorization: authorization_header(command_line, to).await?,
         };
         let client = Client {
             endpoints,
             pinned: 0,
             credentials,
-            limit: words.duration("timeout", DEFAULT_TIMEOUT),
-            total: words.duration("total-timeout", TOTAL_TIMEOUT),
-            debug: words.is_set("debug"),
+            limit: command_line.timeout_flag("timeout", DEFAULT_HEADER_TIMEOUT),
+            total: command_line.timeout_flag("total-timeout", DEFAULT_TOTAL_TIMEOUT),
+            debug: command_line.is_set("debug"),
         };
-        if client.debug && words.command == "cluster-health" {
+        if client.debug && command_line.command == "cluster-health" {
             let endpoints = client.endpoints.join(", ");
             writeln!(to.err, "Cluster-Endpoints: {endpoints}")?;
         }
@@ -136,21 +136,21 @@ impl Client {
     /// Creates a client for the endpoints of all members, or only for the given endpoints with `--no-sync`.
     ///
     /// Fails if no endpoint can be reached, or the members publish none.
-    pub(super) async fn new(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
-        let mut client = Client::without_member_sync(words, to).await?;
-        if !words.is_set("no-sync") {
+    pub(super) async fn new(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome<Client> {
+        let mut client = Client::new_without_member_sync(command_line, to).await?;
+        if !command_line.is_set("no-sync") {
             if client.debug {
                 let endpoints = client.endpoints.join(",");
                 writeln!(to.err, "start to sync cluster using endpoints({endpoints})")?;
             }
-            match client.members(to).await {
+            match client.fetch_members(to).await {
                 Ok(members) => {
                     let mut urls: Vec<String> =
                         members.into_iter().flat_map(|member| member.client_urls).collect();
                     if urls.is_empty() {
                         let endpoints = client.endpoints.join(",");
                         return Err(Failure::new(
-                            SERVER_ERROR,
+                            EXIT_SERVER_ERROR,
                             format!(
                                 "etcd cluster has no published client endpoints.\nTry '--no-sync' \
                                  if you want to access non-published client \
@@ -163,7 +163,7 @@ impl Client {
                     client.pinned = 0;
                 }
                 Err(error) if error.is_connection_error() => {
-                    return Err(error.into_failure(BAD_CONNECTION));
+                    return Err(error.into_failure(EXIT_BAD_CONNECTION));
                 }
                 // As in etcdctl, ignore other errors from listing the members, and keep the given endpoints.
                 Err(_) => {}
@@ -180,12 +180,12 @@ impl Client {
         Ok(client)
     }
 
-    /// Sends a request to each endpoint in turn until one responds. With `once`, the request is not retried,
-    /// because it could take effect twice.
+    /// Sends a request to each endpoint in turn until one responds. With `at_most_once`, the request is not
+    /// retried, because it could take effect twice.
     pub(super) async fn send(
         &mut self,
         request: &HttpRequest,
-        once: bool,
+        at_most_once: bool,
         to: &mut Streams<'_>,
     ) -> Result<HttpResponse, Error> {
         let deadline = if request.is_long_poll {
@@ -223,7 +223,7 @@ impl Client {
                 }),
                 Err(error) => error,
             };
-            if once {
+            if at_most_once {
                 self.pinned = (position + 1) % self.endpoints.len();
                 return Err(Error::One(error));
             }
@@ -233,37 +233,37 @@ impl Client {
     }
 
     /// Lists the members in the order of their IDs.
-    pub(super) async fn members(&mut self, to: &mut Streams<'_>) -> Result<Vec<Member>, Error> {
+    pub(super) async fn fetch_members(&mut self, to: &mut Streams<'_>) -> Result<Vec<Member>, Error> {
         #[derive(Deserialize)]
-        struct Members {
+        struct MembersResponse {
             members: Vec<Member>,
         }
         let request = HttpRequest::new(Method::GET, "/v2/members");
         let response = self.send(&request, false, to).await?;
         expect_status(&response, &[200])?;
-        let members: Members = serde_json::from_slice(&response.body)
+        let members: MembersResponse = serde_json::from_slice(&response.body)
             .map_err(|error| Error::other(error.to_string()))?;
         Ok(members.members)
     }
 }
 
 /// Looks up the endpoints of `--discovery-srv`. Empty without the flag.
-async fn discover_endpoints(words: &CommandLine, to: &mut Streams<'_>) -> Outcome<Vec<String>> {
-    let domain = words.text("discovery-srv");
+async fn discover_endpoints(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome<Vec<String>> {
+    let domain = command_line.flag_text("discovery-srv");
     if domain.is_empty() {
         return Ok(Vec::new());
     }
-    let discovery = SrvDiscovery { domain, name: "", is_insecure: words.is_set("insecure-discovery") };
+    let discovery = SrvDiscovery { domain, name: "", is_insecure: command_line.is_set("insecure-discovery") };
     discovery::discover_endpoints(discovery, to)
         .await
         .map_err(|failure| Failure::bad_args(failure.message))
 }
 
 /// Returns the endpoints of `--endpoints` and its old names, or etcdctl's default.
-fn endpoints_from_flags(words: &CommandLine) -> Vec<String> {
+fn endpoints_from_flags(command_line: &CommandLine) -> Vec<String> {
     let list = ["endpoints", "endpoint", "peers"]
         .into_iter()
-        .map(|flag| words.text(flag))
+        .map(|flag| command_line.flag_text(flag))
         .find(|text| !text.is_empty());
     let endpoints = list.unwrap_or(DEFAULT_ENDPOINTS).split(',').map(|endpoint| {
         let endpoint = endpoint.trim().trim_end_matches('/');
@@ -274,9 +274,9 @@ fn endpoints_from_flags(words: &CommandLine) -> Vec<String> {
 }
 
 /// Reads `--ca-file`, `--cert-file` and `--key-file`.
-fn tls_from_flags(words: &CommandLine) -> Outcome<TlsOptions> {
+fn tls_from_flags(command_line: &CommandLine) -> Outcome<TlsOptions> {
     let mut tls = TlsOptions::new();
-    let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|flag| words.text(flag));
+    let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|flag| command_line.flag_text(flag));
     if !ca.is_empty() {
         tls = tls.ca(ca);
     }
@@ -294,10 +294,10 @@ fn tls_from_flags(words: &CommandLine) -> Outcome<TlsOptions> {
 
 /// Reads `--username` and asks for a missing password.
 async fn authorization_header(
-    words: &CommandLine,
+    command_line: &CommandLine,
     to: &mut Streams<'_>,
 ) -> Outcome<Option<String>> {
-    let user = match words.text("username") {
+    let user = match command_line.flag_text("username") {
         "" => return Ok(None),
         user if user.contains(':') => user.to_owned(),
         name => {

@@ -21,7 +21,7 @@ impl RequestError {
         RequestError { text: text.into(), is_connection: false }
     }
 
-    fn connection(text: impl Into<String>) -> RequestError {
+    fn connection_failed(text: impl Into<String>) -> RequestError {
         RequestError { text: text.into(), is_connection: true }
     }
 }
@@ -63,16 +63,16 @@ pub(super) struct Credentials {
 
 /// Sends a request to an endpoint, `http://host:port`, and reads the response.
 ///
-/// `limit` is the time limit for the response headers.
+/// `header_timeout` is the time limit for the response headers.
 pub(super) async fn send(
     endpoint: &str,
     request: &HttpRequest,
     credentials: &Credentials,
-    limit: Option<Duration>,
+    header_timeout: Option<Duration>,
 ) -> Result<HttpResponse, RequestError> {
-    let headers = exchange(endpoint, request, credentials);
-    let response = match limit {
-        Some(limit) if !request.is_long_poll => match timeout(limit, headers).await {
+    let headers = connect_and_send(endpoint, request, credentials);
+    let response = match header_timeout {
+        Some(header_timeout) if !request.is_long_poll => match timeout(header_timeout, headers).await {
             Ok(response) => response?,
             Err(_) => {
                 return Err(RequestError::other(format!(
@@ -89,11 +89,11 @@ pub(super) async fn send(
         .into_body()
         .read(usize::MAX)
         .await
-        .map_err(|error| RequestError::connection(error.to_string()))?;
+        .map_err(|error| RequestError::connection_failed(error.to_string()))?;
     Ok(HttpResponse { status, index: index.unwrap_or(0), body })
 }
 
-async fn exchange(
+async fn connect_and_send(
     endpoint: &str,
     request: &HttpRequest,
     credentials: &Credentials,
@@ -115,7 +115,7 @@ async fn exchange(
     let server =
         Endpoint::parse(endpoint).map_err(|error| RequestError::other(error.to_string()))?;
     let stream = connect_http1(&server, &credentials.tls).await.map_err(|error| {
-        RequestError::connection(if is_unknown_host(&error) {
+        RequestError::connection_failed(if is_unknown_host(&error) {
             format!("dial tcp: lookup {}: no such host", uri.host().unwrap_or_default())
         } else {
             format!("dial tcp {address}: connect: {}", go_error_text(&error))
@@ -138,7 +138,7 @@ async fn exchange(
         wire_request.body(body).map_err(|error| RequestError::other(error.to_string()))?;
     http1::send(stream, wire_request)
         .await
-        .map_err(|error| RequestError::connection(error.to_string()))
+        .map_err(|error| RequestError::connection_failed(error.to_string()))
 }
 
 /// Reports whether the host name is unknown. The system resolver indicates that only in its message.
@@ -170,12 +170,12 @@ pub(super) fn encode_form(mut pairs: Vec<(&str, String)>) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-fn percent_encode(text: &str, kept: &[u8], is_form: bool) -> String {
+fn percent_encode(text: &str, unescaped_bytes: &[u8], space_as_plus: bool) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
-            b' ' if is_form => encoded.push('+'),
-            byte if byte.is_ascii_alphanumeric() || kept.contains(&byte) => {
+            b' ' if space_as_plus => encoded.push('+'),
+            byte if byte.is_ascii_alphanumeric() || unescaped_bytes.contains(&byte) => {
                 encoded.push(char::from(byte));
             }
             byte => encoded.push_str(&format!("%{byte:02X}")),

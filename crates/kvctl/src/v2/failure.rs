@@ -2,17 +2,17 @@
 
 use std::io;
 
-pub(super) const SUCCESS: u8 = 0;
+pub(super) const EXIT_SUCCESS: u8 = 0;
 /// The command line is invalid. etcdctl also uses this code for some other errors.
-pub(super) const BAD_ARGS: u8 = 1;
+pub(super) const EXIT_BAD_ARGS: u8 = 1;
 /// No endpoint can be reached.
-pub(super) const BAD_CONNECTION: u8 = 2;
+pub(super) const EXIT_BAD_CONNECTION: u8 = 2;
 /// The command does not exist.
-pub(super) const UNKNOWN_COMMAND: u8 = 3;
+pub(super) const EXIT_UNKNOWN_COMMAND: u8 = 3;
 /// The server refused the request.
-pub(super) const SERVER_ERROR: u8 = 4;
+pub(super) const EXIT_SERVER_ERROR: u8 = 4;
 /// Not all members are healthy.
-pub(super) const CLUSTER_NOT_HEALTHY: u8 = 5;
+pub(super) const EXIT_CLUSTER_NOT_HEALTHY: u8 = 5;
 
 /// The result of a command.
 pub(super) type Outcome<T = ()> = Result<T, Failure>;
@@ -32,12 +32,12 @@ impl Failure {
     }
 
     /// Creates a failure in etcdctl's format, with two spaces after `Error:`.
-    pub(super) fn error(code: u8, message: &str) -> Failure {
+    pub(super) fn with_error_prefix(code: u8, message: &str) -> Failure {
         Failure::new(code, format!("Error:  {message}\n"))
     }
 
     pub(super) fn bad_args(message: impl AsRef<str>) -> Failure {
-        Failure::error(BAD_ARGS, message.as_ref())
+        Failure::with_error_prefix(EXIT_BAD_ARGS, message.as_ref())
     }
 }
 
@@ -45,7 +45,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
             // The reader closed the pipe.
-            io::ErrorKind::BrokenPipe => Failure::new(SUCCESS, ""),
+            io::ErrorKind::BrokenPipe => Failure::new(EXIT_SUCCESS, ""),
             _ => Failure::bad_args(error.to_string()),
         }
     }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::args::CommandLine;
 use super::client::{Client, Member};
 use super::exchange::{self, Credentials, HttpRequest};
-use super::failure::{CLUSTER_NOT_HEALTHY, Failure, Outcome, SERVER_ERROR};
+use super::failure::{EXIT_CLUSTER_NOT_HEALTHY, Failure, Outcome, EXIT_SERVER_ERROR};
 use crate::print::Streams;
 
 /// Time between checks with `--forever`.
@@ -25,13 +25,13 @@ enum HealthResponse {
 }
 
 /// Runs `cluster-health`, which exits with code 5 unless all members are healthy.
-pub(super) async fn cluster_health(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let mut client = Client::without_member_sync(words, to).await?;
-    let members = match client.members(to).await {
+pub(super) async fn cluster_health(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let mut client = Client::new_without_member_sync(command_line, to).await?;
+    let members = match client.fetch_members(to).await {
         Ok(members) => members,
         Err(error) => {
             writeln!(to.out, "cluster may be unhealthy: failed to list members")?;
-            return Err(error.into_failure(SERVER_ERROR));
+            return Err(error.into_failure(EXIT_SERVER_ERROR));
         }
     };
     // `/health` requires no login.
@@ -39,7 +39,7 @@ pub(super) async fn cluster_health(words: &CommandLine, to: &mut Streams<'_>) ->
     loop {
         let mut healthy = 0;
         for member in &members {
-            healthy += usize::from(is_healthy(member, &credentials, to).await?);
+            healthy += usize::from(report_member_health(member, &credentials, to).await?);
         }
         let all = healthy == members.len();
         writeln!(
@@ -52,8 +52,8 @@ pub(super) async fn cluster_health(words: &CommandLine, to: &mut Streams<'_>) ->
             }
         )?;
         to.out.flush()?;
-        if !words.is_set("forever") {
-            return if all { Ok(()) } else { Err(Failure::new(CLUSTER_NOT_HEALTHY, "")) };
+        if !command_line.is_set("forever") {
+            return if all { Ok(()) } else { Err(Failure::new(EXIT_CLUSTER_NOT_HEALTHY, "")) };
         }
         writeln!(to.out, "\nnext check after 10 second...\n")?;
         to.out.flush()?;
@@ -64,8 +64,9 @@ pub(super) async fn cluster_health(words: &CommandLine, to: &mut Streams<'_>) ->
     }
 }
 
-/// Checks a member's health, trying each of its client URLs until one responds.
-async fn is_healthy(
+/// Prints a member's health, trying each of its client URLs until one responds. Returns true if it is
+/// healthy.
+async fn report_member_health(
     member: &Member,
     credentials: &Credentials,
     to: &mut Streams<'_>,
@@ -76,7 +77,7 @@ async fn is_healthy(
         return Ok(false);
     }
     for url in &member.client_urls {
-        match fetch_health(url, credentials).await {
+        match fetch_is_healthy(url, credentials).await {
             Ok(true) => {
                 writeln!(to.out, "member {id} is healthy: got healthy result from {url}")?;
                 return Ok(true);
@@ -95,7 +96,7 @@ async fn is_healthy(
     Ok(false)
 }
 
-async fn fetch_health(url: &str, credentials: &Credentials) -> Result<bool, String> {
+async fn fetch_is_healthy(url: &str, credentials: &Credentials) -> Result<bool, String> {
     let request = HttpRequest::new(Method::GET, "/health");
     let response = exchange::send(url, &request, credentials, Some(RESPONSE_TIMEOUT))
         .await

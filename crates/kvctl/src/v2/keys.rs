@@ -5,8 +5,8 @@ use http::Method;
 use super::args::CommandLine;
 use super::client::Client;
 use super::exchange::{HttpRequest, encode_form, encode_key_path};
-use super::failure::{BAD_ARGS, Failure, Outcome, SERVER_ERROR};
-use super::print::{self, Node, Reply};
+use super::failure::{EXIT_BAD_ARGS, Failure, Outcome, EXIT_SERVER_ERROR};
+use super::print::{self, Node, KeysReply};
 use crate::print::Streams;
 
 /// Builds the URL path and query for a key. It adds a leading slash, collapses repeated slashes and keeps a
@@ -33,57 +33,57 @@ pub(super) fn path_and_query(key: &str, query: Vec<(&str, String)>) -> String {
     target
 }
 
-async fn send(
-    words: &CommandLine,
+async fn send_keys_request(
+    command_line: &CommandLine,
     request: HttpRequest,
-    once: bool,
+    at_most_once: bool,
     to: &mut Streams<'_>,
-) -> Outcome<Reply> {
-    let mut client = Client::new(words, to).await?;
-    let response = client.send(&request, once, to).await;
-    let reply = response.and_then(|response| print::parse_reply(&response));
+) -> Outcome<KeysReply> {
+    let mut client = Client::new(command_line, to).await?;
+    let response = client.send(&request, at_most_once, to).await;
+    let reply = response.and_then(|response| print::parse_keys_reply(&response));
     match reply {
         Ok(Some(reply)) => Ok(reply),
-        Ok(None) => Err(Failure::error(SERVER_ERROR, "client: response body is empty")),
-        Err(error) => Err(error.into_failure(SERVER_ERROR)),
+        Ok(None) => Err(Failure::with_error_prefix(EXIT_SERVER_ERROR, "client: response body is empty")),
+        Err(error) => Err(error.into_failure(EXIT_SERVER_ERROR)),
     }
 }
 
-async fn read(
-    words: &CommandLine,
+async fn get_node(
+    command_line: &CommandLine,
     key: &str,
     recursive: bool,
     to: &mut Streams<'_>,
-) -> Outcome<Reply> {
+) -> Outcome<KeysReply> {
     let query = vec![
         ("recursive", recursive.to_string()),
-        ("sorted", words.is_set("sort").to_string()),
-        ("quorum", words.is_set("quorum").to_string()),
+        ("sorted", command_line.is_set("sort").to_string()),
+        ("quorum", command_line.is_set("quorum").to_string()),
     ];
-    send(words, HttpRequest::new(Method::GET, path_and_query(key, query)), false, to).await
+    send_keys_request(command_line, HttpRequest::new(Method::GET, path_and_query(key, query)), false, to).await
 }
 
 /// Runs `get KEY`, which prints a key's value and fails for a directory.
-pub(super) async fn get(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let reply = read(words, words.key()?, false, to).await?;
+pub(super) async fn get(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let reply = get_node(command_line, command_line.key_arg()?, false, to).await?;
     if reply.node.dir {
         let text = format!("{}: is a directory\n", reply.node.key);
-        return Err(Failure::new(BAD_ARGS, text));
+        return Err(Failure::new(EXIT_BAD_ARGS, text));
     }
-    print::print_reply(words, &reply, to)
+    print::print_reply(command_line, &reply, to)
 }
 
 /// Runs `ls [KEY]`, which lists a directory, by default the root.
-pub(super) async fn ls(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let key = words.args.first().map_or("/", String::as_str);
-    let reply = read(words, key, words.is_set("recursive"), to).await?;
-    if words.output() != "simple" {
-        return print::print_reply(words, &reply, to);
+pub(super) async fn ls(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let key = command_line.args.first().map_or("/", String::as_str);
+    let reply = get_node(command_line, key, command_line.is_set("recursive"), to).await?;
+    if command_line.output_format() != "simple" {
+        return print::print_reply(command_line, &reply, to);
     }
     if !reply.node.dir {
         writeln!(to.out, "{}", reply.node.key)?;
     }
-    print_nodes(reply.node.nodes.as_deref().unwrap_or_default(), words.is_set("p"), to)
+    print_nodes(reply.node.nodes.as_deref().unwrap_or_default(), command_line.is_set("p"), to)
 }
 
 fn print_nodes(nodes: &[Node], marks_directories: bool, to: &mut Streams<'_>) -> Outcome {
@@ -95,27 +95,27 @@ fn print_nodes(nodes: &[Node], marks_directories: bool, to: &mut Streams<'_>) ->
     Ok(())
 }
 
-/// Sends a PUT for one key. With `once`, the request is not retried on another endpoint.
-async fn put(
-    words: &CommandLine,
+/// Sends a PUT for one key. With `at_most_once`, the request is not retried on another endpoint.
+async fn put_node(
+    command_line: &CommandLine,
     key: &str,
     query: Vec<(&str, String)>,
     value: Option<String>,
-    once: bool,
+    at_most_once: bool,
     to: &mut Streams<'_>,
-) -> Outcome<Reply> {
+) -> Outcome<KeysReply> {
     let mut request = HttpRequest::new(Method::PUT, path_and_query(key, query));
-    request.body = Some(form_body(words, value));
-    send(words, request, once, to).await
+    request.body = Some(value_and_ttl_form(command_line, value));
+    send_keys_request(command_line, request, at_most_once, to).await
 }
 
-fn form_body(words: &CommandLine, value: Option<String>) -> (&'static str, String) {
+fn value_and_ttl_form(command_line: &CommandLine, value: Option<String>) -> (&'static str, String) {
     let mut pairs = Vec::new();
     if let Some(value) = value {
         pairs.push(("value", value));
     }
-    if words.number("ttl") > 0 {
-        pairs.push(("ttl", words.number("ttl").to_string()));
+    if command_line.flag_number("ttl") > 0 {
+        pairs.push(("ttl", command_line.flag_number("ttl").to_string()));
     }
     ("application/x-www-form-urlencoded", encode_form(pairs))
 }
@@ -123,89 +123,89 @@ fn form_body(words: &CommandLine, value: Option<String>) -> (&'static str, Strin
 /// Returns the `prevValue` and `prevIndex` query parameters for a conditional write. `value` and `index` are
 /// the names of the flags to read them from.
 fn compare_and_swap_params<'a>(
-    words: &CommandLine,
+    command_line: &CommandLine,
     value: &str,
     index: &str,
 ) -> Vec<(&'a str, String)> {
     let mut query = Vec::new();
-    if !words.text(value).is_empty() {
-        query.push(("prevValue", words.text(value).to_owned()));
+    if !command_line.flag_text(value).is_empty() {
+        query.push(("prevValue", command_line.flag_text(value).to_owned()));
     }
-    if words.number(index) != 0 {
+    if command_line.flag_number(index) != 0 {
         // As in etcdctl, a negative number becomes a very large one.
-        query.push(("prevIndex", (words.number(index).cast_unsigned()).to_string()));
+        query.push(("prevIndex", (command_line.flag_number(index).cast_unsigned()).to_string()));
     }
     query
 }
 
 /// Runs `set KEY VALUE`, which creates or overwrites a key.
-pub(super) async fn set(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let key = words.key()?;
-    let value = words.value()?;
-    let query = compare_and_swap_params(words, "swap-with-value", "swap-with-index");
-    let reply = put(words, key, query, Some(value), false, to).await?;
-    print::print_reply(words, &reply, to)
+pub(super) async fn set(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let key = command_line.key_arg()?;
+    let value = command_line.value_arg_or_stdin()?;
+    let query = compare_and_swap_params(command_line, "swap-with-value", "swap-with-index");
+    let reply = put_node(command_line, key, query, Some(value), false, to).await?;
+    print::print_reply(command_line, &reply, to)
 }
 
 /// Runs `mk KEY VALUE`, which creates a key and fails if it exists.
-pub(super) async fn mk(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let key = words.key()?;
-    let value = words.value()?;
-    let reply = if words.is_set("in-order") {
+pub(super) async fn mk(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let key = command_line.key_arg()?;
+    let value = command_line.value_arg_or_stdin()?;
+    let reply = if command_line.is_set("in-order") {
         let mut request = HttpRequest::new(Method::POST, path_and_query(key, Vec::new()));
-        request.body = Some(form_body(words, Some(value)));
+        request.body = Some(value_and_ttl_form(command_line, Some(value)));
         // Never retry this POST, because a retry could create a second key. etcdctl does retry it.
-        send(words, request, true, to).await?
+        send_keys_request(command_line, request, true, to).await?
     } else {
         let query = vec![("prevExist", "false".to_owned())];
-        put(words, key, query, Some(value), true, to).await?
+        put_node(command_line, key, query, Some(value), true, to).await?
     };
-    print::print_reply(words, &reply, to)
+    print::print_reply(command_line, &reply, to)
 }
 
 /// Runs `update KEY VALUE`, which overwrites a key and fails if it does not exist.
-pub(super) async fn update(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let key = words.key()?;
-    let value = words.value()?;
+pub(super) async fn update(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let key = command_line.key_arg()?;
+    let value = command_line.value_arg_or_stdin()?;
     let query = vec![("prevExist", "true".to_owned())];
-    let reply = put(words, key, query, Some(value), false, to).await?;
-    print::print_reply(words, &reply, to)
+    let reply = put_node(command_line, key, query, Some(value), false, to).await?;
+    print::print_reply(command_line, &reply, to)
 }
 
-/// Runs `mkdir`, `setdir` or `updatedir`. Unless `exists` is `None`, it is sent as the `prevExist` condition.
+/// Runs `mkdir`, `setdir` or `updatedir`. Unless `prev_exist` is `None`, it is sent as `prevExist`.
 pub(super) async fn set_directory(
-    words: &CommandLine,
-    exists: Option<bool>,
+    command_line: &CommandLine,
+    prev_exist: Option<bool>,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let key = words.key()?;
+    let key = command_line.key_arg()?;
     let mut query = vec![("dir", "true".to_owned())];
-    if let Some(exists) = exists {
-        query.push(("prevExist", exists.to_string()));
+    if let Some(prev_exist) = prev_exist {
+        query.push(("prevExist", prev_exist.to_string()));
     }
-    let reply = put(words, key, query, None, exists == Some(false), to).await?;
-    match words.output() {
+    let reply = put_node(command_line, key, query, None, prev_exist == Some(false), to).await?;
+    match command_line.output_format() {
         "simple" => Ok(()),
-        _ => print::print_reply(words, &reply, to),
+        _ => print::print_reply(command_line, &reply, to),
     }
 }
 
 /// Runs `rm KEY` or `rmdir KEY`, which delete a key or a directory.
-pub(super) async fn rm(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let key = words.key()?;
-    let mut query = compare_and_swap_params(words, "with-value", "with-index");
-    if words.is_set("dir") || words.command == "rmdir" {
+pub(super) async fn rm(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let key = command_line.key_arg()?;
+    let mut query = compare_and_swap_params(command_line, "with-value", "with-index");
+    if command_line.is_set("dir") || command_line.command == "rmdir" {
         query.push(("dir", "true".to_owned()));
     }
-    if words.is_set("recursive") {
+    if command_line.is_set("recursive") {
         query.push(("recursive", "true".to_owned()));
     }
     let request = HttpRequest::new(Method::DELETE, path_and_query(key, query));
-    let reply = send(words, request, true, to).await?;
-    if reply.node.dir && words.output() == "simple" {
+    let reply = send_keys_request(command_line, request, true, to).await?;
+    if reply.node.dir && command_line.output_format() == "simple" {
         return Ok(());
     }
-    print::print_reply(words, &reply, to)
+    print::print_reply(command_line, &reply, to)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::args::CommandLine;
 use super::client::Error;
 use super::exchange::HttpResponse;
 use super::failure::Outcome;
-use crate::go_text::json::{Object, array, string};
+use crate::go_text::json::{Object, encode_array, encode_string};
 use crate::print::Streams;
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -24,7 +24,7 @@ pub(super) struct Node {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Reply {
+pub(super) struct KeysReply {
     pub(super) action: String,
     pub(super) node: Node,
     pub(super) prev_node: Option<Node>,
@@ -43,12 +43,12 @@ struct ErrorResponse {
 }
 
 /// Reads a response of `/v2/keys`. Returns `None` if its body is empty.
-pub(super) fn parse_reply(response: &HttpResponse) -> Result<Option<Reply>, Error> {
+pub(super) fn parse_keys_reply(response: &HttpResponse) -> Result<Option<KeysReply>, Error> {
     if response.status.is_success() {
         if response.body.is_empty() {
             return Ok(None);
         }
-        let mut reply: Reply =
+        let mut reply: KeysReply =
             serde_json::from_slice(&response.body).map_err(invalid_json_error)?;
         reply.index = response.index;
         return Ok(Some(reply));
@@ -66,10 +66,10 @@ fn invalid_json_error(_: serde_json::Error) -> Error {
 }
 
 /// Prints a reply in the chosen format.
-pub(super) fn print_reply(words: &CommandLine, reply: &Reply, to: &mut Streams<'_>) -> Outcome {
+pub(super) fn print_reply(command_line: &CommandLine, reply: &KeysReply, to: &mut Streams<'_>) -> Outcome {
     let previous = reply.prev_node.clone().unwrap_or_default();
     let is_deletion = reply.action == "delete";
-    match words.output() {
+    match command_line.output_format() {
         "simple" if is_deletion => writeln!(to.out, "PrevNode.Value: {}", previous.value)?,
         "simple" => writeln!(to.out, "{}", reply.node.value)?,
         "extended" => {
@@ -87,9 +87,9 @@ pub(super) fn print_reply(words: &CommandLine, reply: &Reply, to: &mut Streams<'
         "json" => {
             let previous = reply.prev_node.as_ref();
             let object = Object::new()
-                .raw("action", &string(&reply.action))
-                .raw("node", &node_to_json(&reply.node))
-                .raw("prevNode", &previous.map_or("null".to_owned(), node_to_json));
+                .raw_field("action", &encode_string(&reply.action))
+                .raw_field("node", &node_to_json(&reply.node))
+                .raw_field("prevNode", &previous.map_or("null".to_owned(), node_to_json));
             writeln!(to.out, "{}", object.finish())?;
         }
         other => writeln!(to.err, "Unsupported output format: {other}")?,
@@ -101,17 +101,17 @@ pub(super) fn print_reply(words: &CommandLine, reply: &Reply, to: &mut Streams<'
 
 fn node_to_json(node: &Node) -> String {
     let nodes = match &node.nodes {
-        Some(nodes) => array(nodes.iter().map(node_to_json)),
+        Some(nodes) => encode_array(nodes.iter().map(node_to_json)),
         None => "null".to_owned(),
     };
     Object::new()
-        .raw("key", &string(&node.key))
-        .bool("dir", node.dir)
-        .raw("value", &string(&node.value))
-        .raw("nodes", &nodes)
-        .raw("createdIndex", &node.created_index.to_string())
-        .raw("modifiedIndex", &node.modified_index.to_string())
-        .optional("expiration", node.expiration.as_deref().map(string))
-        .int("ttl", node.ttl)
+        .raw_field("key", &encode_string(&node.key))
+        .bool_field("dir", node.dir)
+        .raw_field("value", &encode_string(&node.value))
+        .raw_field("nodes", &nodes)
+        .raw_field("createdIndex", &node.created_index.to_string())
+        .raw_field("modifiedIndex", &node.modified_index.to_string())
+        .optional_field("expiration", node.expiration.as_deref().map(encode_string))
+        .int_field("ttl", node.ttl)
         .finish()
 }

@@ -8,9 +8,9 @@ use kvd_base::tasks;
 use super::args::CommandLine;
 use super::client::Client;
 use super::exchange::HttpRequest;
-use super::failure::{BAD_ARGS, Failure, Outcome, SERVER_ERROR};
+use super::failure::{EXIT_BAD_ARGS, Failure, Outcome, EXIT_SERVER_ERROR};
 use super::keys::path_and_query;
-use super::print::{self, Reply};
+use super::print::{self, KeysReply};
 use crate::print::Streams;
 
 /// A watch that continues after each event.
@@ -23,17 +23,17 @@ struct Watcher<'a> {
 }
 
 impl<'a> Watcher<'a> {
-    async fn new(words: &CommandLine, key: &'a str, to: &mut Streams<'_>) -> Outcome<Watcher<'a>> {
-        let after = u64::try_from(words.number("after-index")).unwrap_or(0);
+    async fn new(command_line: &CommandLine, key: &'a str, to: &mut Streams<'_>) -> Outcome<Watcher<'a>> {
+        let after = u64::try_from(command_line.flag_number("after-index")).unwrap_or(0);
         Ok(Watcher {
-            client: Client::new(words, to).await?,
+            client: Client::new(command_line, to).await?,
             key,
-            recursive: words.is_set("recursive"),
+            recursive: command_line.is_set("recursive"),
             index: if after == 0 { 0 } else { after + 1 },
         })
     }
 
-    async fn next(&mut self, to: &mut Streams<'_>) -> Outcome<Reply> {
+    async fn next_event(&mut self, to: &mut Streams<'_>) -> Outcome<KeysReply> {
         loop {
             let query = vec![
                 ("wait", "true".to_owned()),
@@ -44,8 +44,8 @@ impl<'a> Watcher<'a> {
             request.is_long_poll = true;
             let response = self.client.send(&request, false, to).await;
             let reply = response
-                .and_then(|response| print::parse_reply(&response))
-                .map_err(|error| error.into_failure(SERVER_ERROR))?;
+                .and_then(|response| print::parse_keys_reply(&response))
+                .map_err(|error| error.into_failure(EXIT_SERVER_ERROR))?;
             // An empty reply means that the server has closed the watch, so send the request again.
             if let Some(reply) = reply {
                 self.index = reply.node.modified_index + 1;
@@ -56,19 +56,19 @@ impl<'a> Watcher<'a> {
 }
 
 /// Runs `watch KEY`, which prints the next change, or every change with `--forever`.
-pub(super) async fn watch(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let mut watcher = Watcher::new(words, words.key()?, to).await?;
+pub(super) async fn watch(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let mut watcher = Watcher::new(command_line, command_line.key_arg()?, to).await?;
     let run = async {
         loop {
-            let reply = watcher.next(to).await?;
+            let reply = watcher.next_event(to).await?;
             if reply.node.dir {
                 continue;
             }
             if watcher.recursive {
                 writeln!(to.out, "[{}] {}", reply.action, reply.node.key)?;
             }
-            print::print_reply(words, &reply, to)?;
-            if !words.is_set("forever") {
+            print::print_reply(command_line, &reply, to)?;
+            if !command_line.is_set("forever") {
                 return Ok(());
             }
         }
@@ -80,16 +80,16 @@ pub(super) async fn watch(words: &CommandLine, to: &mut Streams<'_>) -> Outcome 
 ///
 /// Differs from etcdctl: without `--` the key comes first, as etcdctl's help says, where etcdctl
 /// takes the last word.
-pub(super) async fn exec_watch(words: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let Some((key, command)) = words.args.split_first().filter(|(_, rest)| !rest.is_empty()) else {
+pub(super) async fn exec_watch(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
+    let Some((key, command)) = command_line.args.split_first().filter(|(_, rest)| !rest.is_empty()) else {
         return Err(Failure::bad_args("key and command to exec required"));
     };
     let program = &command[0];
     let args = &command[1..];
-    let mut watcher = Watcher::new(words, key, to).await?;
+    let mut watcher = Watcher::new(command_line, key, to).await?;
     let run = async {
         loop {
-            let reply = watcher.next(to).await?;
+            let reply = watcher.next_event(to).await?;
             if reply.node.dir {
                 writeln!(to.err, "Ignored dir {} change", reply.node.key)?;
                 continue;
@@ -107,7 +107,7 @@ pub(super) async fn exec_watch(words: &CommandLine, to: &mut Streams<'_>) -> Out
                 Ok(mut child) => drop(tasks::spawn_blocking(move || child.wait())),
                 Err(error) => {
                     let text = format!("exec: {program:?}: {error}\n");
-                    return Err(Failure::new(BAD_ARGS, text));
+                    return Err(Failure::new(EXIT_BAD_ARGS, text));
                 }
             }
         }

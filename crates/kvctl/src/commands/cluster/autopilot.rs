@@ -30,7 +30,7 @@ pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
                 let status: Status = serde_json::from_slice(&body).map_err(|error| {
                     Failure::error(format!("cannot parse the response from {endpoint}: {error}"))
                 })?;
-                return session.printer.autopilot(to, &status);
+                return session.printer.autopilot_status(to, &status);
             }
             Ok((code, _)) => errors.push(format!(
                 "{endpoint} returned HTTP {code}: it does not support autopilot, or serves HTTP on \

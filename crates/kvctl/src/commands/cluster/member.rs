@@ -62,7 +62,7 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     let session = Session::open(globals, to).await?;
     let response = session.client.member_add(urls, args.learner).await?;
     session.printer.member_add(to, &response)?;
-    if session.printer.name() != "simple" {
+    if session.printer.format_name() != "simple" {
         return Ok(());
     }
     let added = response.member.map_or(0, |member| member.id);

@@ -50,10 +50,10 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
             }
         }
     };
-    if args.count_only && session.printer.name() != "fields" {
+    if args.count_only && session.printer.format_name() != "fields" {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
-    if args.print_value_only && !session.printer.print_values_only() {
+    if args.print_value_only && !session.printer.try_enable_values_only() {
         return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
     if args.pretty {

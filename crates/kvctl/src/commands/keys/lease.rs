@@ -64,7 +64,7 @@ async fn time_to_live(
 async fn list(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let response = session.client.leases().await.map_err(connection_failure)?;
-    session.printer.leases(to, &response)
+    session.printer.lease_list(to, &response)
 }
 
 async fn keep_alive(
@@ -85,7 +85,7 @@ async fn keep_alive(
         session.printer.lease_keep_alive(to, &response)?;
         to.out.flush()?;
     }
-    if session.printer.name() == "simple" {
+    if session.printer.format_name() == "simple" {
         writeln!(to.out, "lease {id:016x} expired or revoked.")?;
     }
     Ok(())
