@@ -123,7 +123,9 @@ impl fmt::Debug for kvdpeerpb::snapshot_part::Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header(header) => f.debug_tuple("Header").field(header).finish(),
-            Self::Chunk(chunk) => f.debug_tuple("Chunk").field(&RedactedSecret(chunk.len())).finish(),
+            Self::Chunk(chunk) => {
+                f.debug_tuple("Chunk").field(&RedactedSecret(chunk.len())).finish()
+            }
             Self::Crc(crc) => f.debug_tuple("Crc").field(crc).finish(),
         }
     }

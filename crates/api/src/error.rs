@@ -249,7 +249,9 @@ impl NotServingReason {
     /// Returns the text that identifies this reason in an error message.
     pub fn message(self) -> &'static str {
         match self {
-            NotServingReason::Repairing => "this member repairs its damaged store from another member",
+            NotServingReason::Repairing => {
+                "this member repairs its damaged store from another member"
+            }
             NotServingReason::LacksRoom => "its disk lacks room for a copy of the store",
             NotServingReason::NotJoined => "it runs, but has not joined the cluster",
         }

@@ -57,7 +57,8 @@ pub fn folder_at_depth(key: &[u8], prefix_len: usize, depth: usize) -> &[u8] {
     let Some(slashes_to_skip) = depth.checked_sub(1) else {
         return key;
     };
-    let mut slashes = key.iter().enumerate().skip(prefix_len + 1).filter(|(_, byte)| **byte == b'/');
+    let mut slashes =
+        key.iter().enumerate().skip(prefix_len + 1).filter(|(_, byte)| **byte == b'/');
     match slashes.nth(slashes_to_skip) {
         Some((end, _)) => &key[..=end],
         None => key,

@@ -32,8 +32,7 @@ pub const BACKUP_FAILURE_REMEDY: &str = "`kvctl backup status` shows the last fa
                                      destination. If it is a missing directory, mount or create it.";
 /// The error text of a backup verification that ran out of memory. Callers look for this text to tell that
 /// failure from a problem with the backup storage.
-pub const VERIFICATION_OOM_MESSAGE: &str =
-    "a backup verification does not fit into --memory-limit";
+pub const VERIFICATION_OOM_MESSAGE: &str = "a backup verification does not fit into --memory-limit";
 /// The remedy for a store that is too large.
 pub const FULL_STORE_REMEDY: &str = "\
     `kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
@@ -62,7 +61,11 @@ impl Condition {
     }
 
     /// Creates the result of a health check: failed if there is a `problem`, and otherwise passed.
-    pub fn from_problem(name: &str, problem: Option<String>, remedy: impl Into<String>) -> Condition {
+    pub fn from_problem(
+        name: &str,
+        problem: Option<String>,
+        remedy: impl Into<String>,
+    ) -> Condition {
         match problem {
             Some(cause) => Condition::bad(name, cause, remedy),
             None => Condition::good(name),

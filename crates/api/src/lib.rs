@@ -58,7 +58,8 @@ pub const PROTOCOL_LEVEL: u32 = 7;
 pub const PREVIOUS_PROTOCOL_LEVEL: u32 = 6;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
-pub const ETCD_PROTO_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));
+pub const ETCD_PROTO_DESCRIPTORS: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));
 
 /// The serialised descriptors of gRPC's health service and of kvd's own, for reflection.
 pub const HEALTH_AND_KVD_DESCRIPTORS: &[u8] =

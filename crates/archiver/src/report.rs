@@ -3,7 +3,9 @@
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
-use kvd_api::backup::{FailedAction, FullBackup, LastUpload, BackupReport, RevisionSpan, Verification};
+use kvd_api::backup::{
+    BackupReport, FailedAction, FullBackup, LastUpload, RevisionSpan, Verification,
+};
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingRequest;

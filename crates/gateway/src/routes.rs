@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn every_rpc_has_a_route_and_every_route_an_rpc() {
-        let pool = DescriptorPool::decode(kvd_api::ETCD_PROTO_DESCRIPTORS).expect("descriptors decode");
+        let pool =
+            DescriptorPool::decode(kvd_api::ETCD_PROTO_DESCRIPTORS).expect("descriptors decode");
         let rpcs: BTreeSet<String> = pool
             .services()
             .flat_map(|service| {

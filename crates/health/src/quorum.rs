@@ -75,9 +75,10 @@ fn refused(view: &ClusterView) -> Option<Finding> {
     }
     let running = Vec::from_iter(view.members.iter().filter(|it| it.presence.is_running()));
     let (member, replace) = match running[..] {
-        [only] => {
-            (format!("member {}", only.name()), member_replace_command(&only.member.name, only.member.id))
-        }
+        [only] => (
+            format!("member {}", only.name()),
+            member_replace_command(&only.member.name, only.member.id),
+        ),
         _ => ("the queried member".to_owned(), member_replace_command("NAME", 0)),
     };
     let mut finding = refused_member(&member, &replace, &refusals);

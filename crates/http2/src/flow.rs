@@ -239,7 +239,8 @@ impl FlowControl {
         }
         stream.receive_window += i64::from(increment);
         debug_assert!(
-            stream.is_restored_after_throttling || stream.receive_window <= i64::from(STREAM_RECEIVE_WINDOW),
+            stream.is_restored_after_throttling
+                || stream.receive_window <= i64::from(STREAM_RECEIVE_WINDOW),
             "consumed more than the stream received"
         );
         (increment > 0).then_some(increment)

@@ -23,7 +23,7 @@ use crate::frame::{Frame, flag, kind};
 use crate::handler::Handler;
 use crate::head::{HeadDecoder, HeaderBlock, RequestHead};
 use crate::settings::Options;
-use crate::stream::{StreamPollOutcome, ResponseState, RequestState, Stream};
+use crate::stream::{RequestState, ResponseState, Stream, StreamPollOutcome};
 use crate::streams::Streams;
 use crate::wake::WakeQueue;
 use crate::writer::FrameWriter;
@@ -160,9 +160,11 @@ impl<H: Handler> Session<H> {
             let Some((stream, waker)) = self.streams.get(slot) else {
                 continue;
             };
-            let drive = || stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, waker);
+            let drive =
+                || stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, waker);
             // A panic in one handler must not end the other streams. The panic hook logs it.
-            let progress = catch_unwind(AssertUnwindSafe(drive)).unwrap_or(StreamPollOutcome::Failed);
+            let progress =
+                catch_unwind(AssertUnwindSafe(drive)).unwrap_or(StreamPollOutcome::Failed);
             let is_request_complete = stream.is_request_complete();
             let is_counted = stream.counted_bytes > 0 || stream.has_unsent_data();
             let fits = !is_counted || self.recount_and_check_budget(slot);
@@ -170,8 +172,11 @@ impl<H: Handler> Session<H> {
                 // Abort a waiting stream whose buffered data exceeds the memory budget. A stream that waits
                 // only for the socket (`OutputFull`) is spared: all streams are paused then, so memory use
                 // cannot grow.
-                StreamPollOutcome::Pending | StreamPollOutcome::Blocked(_) if !fits => self.shed_stream(slot),
-                StreamPollOutcome::Pending | StreamPollOutcome::Blocked(ExhaustedWindow::Stream) => {}
+                StreamPollOutcome::Pending | StreamPollOutcome::Blocked(_) if !fits => {
+                    self.shed_stream(slot)
+                }
+                StreamPollOutcome::Pending
+                | StreamPollOutcome::Blocked(ExhaustedWindow::Stream) => {}
                 StreamPollOutcome::Blocked(ExhaustedWindow::Connection) => {
                     self.streams.park_until_window_update(slot)
                 }
@@ -302,7 +307,8 @@ impl<H: Handler> Session<H> {
                 }
                 if is_large {
                     self.switch_to_streaming(slot);
-                } else if !frame.has_flag(flag::END_STREAM) && !self.recount_and_check_budget(slot) {
+                } else if !frame.has_flag(flag::END_STREAM) && !self.recount_and_check_budget(slot)
+                {
                     self.shed_stream(slot);
                 }
             }
@@ -353,7 +359,8 @@ impl<H: Handler> Session<H> {
         };
         if let RequestState::Buffering(head, message) = &mut stream.request {
             let pipe = Arc::new(BodyPipe::new(&self.flow, message, waker.clone()));
-            stream.reply = ResponseState::Ready(Arc::clone(head), Body::streaming(Arc::clone(&pipe)));
+            stream.reply =
+                ResponseState::Ready(Arc::clone(head), Body::streaming(Arc::clone(&pipe)));
             stream.request = RequestState::Streaming(pipe);
             self.streams.queue_for_poll(slot);
         }
@@ -399,7 +406,8 @@ impl<H: Handler> Session<H> {
             return Err(Error::protocol("CONTINUATION without HEADERS"));
         };
         partial.block.extend_from_slice(frame.payload);
-        if partial.block.len() > ENCODED_HEADERS_LIMIT_FACTOR * self.options.head_bytes_max as usize {
+        if partial.block.len() > ENCODED_HEADERS_LIMIT_FACTOR * self.options.head_bytes_max as usize
+        {
             let what = "the headers far exceed the size limit";
             return Err(Error::new(Reason::EnhanceYourCalm, what));
         }

@@ -160,7 +160,9 @@ impl<H: Handler> Stream<H> {
         };
         let consumed_bytes = pipe.take_window_increment();
         if let Some(increment) =
-            flow.take_stream_window_update(&mut self.windows, consumed_bytes, || pipe.reader_wants_data())
+            flow.take_stream_window_update(&mut self.windows, consumed_bytes, || {
+                pipe.reader_wants_data()
+            })
         {
             writer.write_window_update(self.id, increment);
         }
@@ -259,7 +261,8 @@ impl<H: Handler> Stream<H> {
     /// Returns true if this is a unary call whose request or response may be large. Only a call that is
     /// already sending a [`FastPathResponse::Message`] is known to be small.
     pub(crate) fn is_large_unary_call(&self) -> bool {
-        self.is_unary && !matches!(&self.reply, ResponseState::Sending(sending) if sending.body.is_none())
+        self.is_unary
+            && !matches!(&self.reply, ResponseState::Sending(sending) if sending.body.is_none())
     }
 
     /// Returns true if response data is waiting for a send window or for the output to drain.

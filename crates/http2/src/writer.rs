@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 
 use crate::error::Reason;
-use crate::frame::{self, HEADER_BYTES, DEFAULT_PAYLOAD_MAX, flag, kind};
+use crate::frame::{self, DEFAULT_PAYLOAD_MAX, HEADER_BYTES, flag, kind};
 use crate::hpack::Encoder;
 use crate::output::Output;
 

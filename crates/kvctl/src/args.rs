@@ -42,10 +42,10 @@ pub(crate) use cluster::{
 pub(crate) use common::{parse_revision, parse_time_to_live};
 pub(crate) use environment::{Environment, variable_for_flag};
 pub(crate) use extensions::{
-    BackupSourceArgs, CopyArgs, DiffArgs, DoctorArgs, EditArgs, ImportEncoding, ExportArgs, FindArgs,
-    HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
+    BackupSourceArgs, CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs,
+    ImportArgs, ImportEncoding, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
-pub(crate) use globals::{SrvDiscovery, Globals, TlsFiles};
+pub(crate) use globals::{Globals, SrvDiscovery, TlsFiles};
 pub(crate) use kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LockArgs, PutArgs, TxnArgs,
     TxnLineOp, WatchArgs,

@@ -84,7 +84,11 @@ impl Profiles {
 }
 
 /// Refuses a profile that is empty, or has a key that is not one of the global `flags`.
-pub(crate) fn check_profile_keys(name: &str, profile: &Profile, flags: &[&str]) -> Result<(), Failure> {
+pub(crate) fn check_profile_keys(
+    name: &str,
+    profile: &Profile,
+    flags: &[&str],
+) -> Result<(), Failure> {
     let why = match profile.keys().find(|key| !flags.contains(&key.as_str())) {
         Some(key) => format!("has the unknown key {key:?}: use one of {}", flags.join(", ")),
         None if profile.is_empty() => "is empty: add \"endpoints\"".to_owned(),

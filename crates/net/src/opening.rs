@@ -87,7 +87,8 @@ impl StartupGate {
                 break;
             }
             let election = status.wait_for(|now| now.leader.is_some());
-            if timeout(STARTUP_LEADER_TIMEOUT, election).await.is_err() && !self.is_root_setup_pending(member)
+            if timeout(STARTUP_LEADER_TIMEOUT, election).await.is_err()
+                && !self.is_root_setup_pending(member)
             {
                 warn!(
                     "no leader for {STARTUP_LEADER_TIMEOUT:?}: serving only serializable reads and \

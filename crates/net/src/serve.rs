@@ -45,6 +45,6 @@ pub use connection::{ListenerTls, Options};
 pub use listener::{BindError, Listener, resolve_url};
 pub use server::{ServerHandle, start, start_axum_server, start_client_server};
 pub use services::{
-    FastPathCall, FastPathCallFuture, FastPathRouter, GrpcService, ServedProtocols, Serve, Services,
+    FastPathCall, FastPathCallFuture, FastPathRouter, GrpcService, Serve, ServedProtocols, Services,
 };
 pub use workers::Workers;

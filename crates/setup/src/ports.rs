@@ -81,7 +81,9 @@ impl Listeners {
     /// error, because the settings may be meant for another machine.
     pub(crate) fn warn_if_unbindable(settings: &Settings) {
         for (flag, urls) in listen_flags(settings) {
-            for error in urls.iter().filter_map(|url| Listener::check_address_is_local(url, flag).err()) {
+            for error in
+                urls.iter().filter_map(|url| Listener::check_address_is_local(url, flag).err())
+            {
                 tracing::warn!("the member would not start on this machine: {error}");
             }
         }
@@ -162,8 +164,11 @@ impl Security {
         let client = ReloadableTls::open(Port::Client, client_options, Arc::clone(metrics))?;
         let peer_options = options(settings, Port::Peer, &peer_urls)?;
         let peer = ReloadableTls::open(Port::Peer, peer_options, Arc::clone(metrics))?;
-        let tls_with_files: Vec<Arc<ReloadableTls>> =
-            [&client, &peer].into_iter().filter(|port_tls| port_tls.has_reloadable_files()).cloned().collect();
+        let tls_with_files: Vec<Arc<ReloadableTls>> = [&client, &peer]
+            .into_iter()
+            .filter(|port_tls| port_tls.has_reloadable_files())
+            .cloned()
+            .collect();
         let watch = if tls_with_files.is_empty() {
             None
         } else {
@@ -171,7 +176,8 @@ impl Security {
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
         let name = settings.member.name.clone();
-        let reporter = Arc::new(TlsHealthReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
+        let reporter =
+            Arc::new(TlsHealthReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
         Ok(Security { client, peer, finder, reporter, _certificate_watch: watch })
     }
 

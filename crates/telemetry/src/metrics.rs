@@ -35,12 +35,12 @@ use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
 pub use conditions::RecentLatencies;
-pub use grpc::{RpcCounters, OpenCall};
+pub use grpc::{OpenCall, RpcCounters};
 pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, cached_anonymous_memory};
 pub use slow::SlowLog;
-pub use table::REFUSALS;
 pub use table::MetricTable;
+pub use table::REFUSALS;
 
 use process::ProcessMetrics;
 use table::to_gauge_value;

@@ -213,8 +213,8 @@ impl ChunkedText {
                     self.output.pending_parts.pop_front();
                 }
             } else if self.has_more_records {
-                self.has_more_records =
-                    (self.write_record)(&mut self.output).map_err(|error| invalid_protobuf(&error))?;
+                self.has_more_records = (self.write_record)(&mut self.output)
+                    .map_err(|error| invalid_protobuf(&error))?;
             } else {
                 self.is_finished = true;
             }

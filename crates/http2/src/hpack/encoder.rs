@@ -6,7 +6,8 @@ use super::{DEFAULT_TABLE_BYTES, FIELD_OVERHEAD_BYTES};
 use crate::head::is_connection_specific;
 
 /// The fields of every successful gRPC response. They go into the dynamic table, so each then takes one byte.
-const GRPC_SUCCESS_FIELDS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-status", "0")];
+const GRPC_SUCCESS_FIELDS: [(&str, &str); 2] =
+    [("content-type", "application/grpc"), ("grpc-status", "0")];
 /// Index of the newest entry in the dynamic table, which follows the 61 static entries.
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
@@ -98,8 +99,9 @@ impl Encoder {
     }
 
     fn write_field(&mut self, name: &str, value: &[u8], out: &mut Vec<u8>) {
-        let position =
-            GRPC_SUCCESS_FIELDS.iter().position(|field| field.0 == name && field.1.as_bytes() == value);
+        let position = GRPC_SUCCESS_FIELDS
+            .iter()
+            .position(|field| field.0 == name && field.1.as_bytes() == value);
         if let Some(position) = position {
             if let Some(age) = self.indexed.iter().position(|indexed| *indexed == position) {
                 return write_integer(0x80, 7, FIRST_DYNAMIC_INDEX + age, out);

@@ -62,7 +62,9 @@ impl<H: Handler> Session<H> {
         }
         if !frame.has_flag(flag::ACK) {
             self.writer.write_frame(kind::PING, flag::ACK, 0, frame.payload);
-        } else if self.shutdown == ShutdownPhase::Announced && frame.payload == SHUTDOWN_PING_PAYLOAD {
+        } else if self.shutdown == ShutdownPhase::Announced
+            && frame.payload == SHUTDOWN_PING_PAYLOAD
+        {
             self.shutdown = ShutdownPhase::Final;
             self.writer.write_go_away(self.last_stream_id, Reason::NoError, "");
         }

@@ -56,7 +56,8 @@ impl<H: Handler> Session<H> {
         let uses_large_budget = is_large_unary_call
             && self.streams.len() <= GUARANTEED_STREAMS
             && !self.memory_usage.was_shed_with_many_streams;
-        bytes <= self.options.fast_path_bytes_max || self.handler.may_buffer(uses_large_budget, bytes)
+        bytes <= self.options.fast_path_bytes_max
+            || self.handler.may_buffer(uses_large_budget, bytes)
     }
 
     /// Returns true if the connection's unread request data fits the memory budget. The check is skipped for

@@ -68,7 +68,10 @@ impl<H: Handler> Session<H> {
             }
             Some(at) if !is_memory_low && at.elapsed() >= THROTTLE_DURATION_MIN => {
                 if self.flow.unread_bytes() > 0
-                    || self.streams.iter_open().any(|(_, stream)| Self::has_throttled_window(stream))
+                    || self
+                        .streams
+                        .iter_open()
+                        .any(|(_, stream)| Self::has_throttled_window(stream))
                 {
                     self.throttled_at = Some(Instant::now());
                 } else {
@@ -81,7 +84,8 @@ impl<H: Handler> Session<H> {
 
     /// Returns true for a streaming request whose receive window was shrunk and has not been restored.
     fn has_throttled_window(stream: &Stream<H>) -> bool {
-        matches!(stream.request, RequestState::Streaming(_)) && !stream.windows.is_restored_after_throttling()
+        matches!(stream.request, RequestState::Streaming(_))
+            && !stream.windows.is_restored_after_throttling()
     }
 
     fn announce_initial_receive_window(&mut self, window: u32) {

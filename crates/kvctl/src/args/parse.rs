@@ -184,8 +184,10 @@ fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) ->
         let parents = help::full_command_name(&path);
         let word = error_context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
         let similar = help::suggest_similar_commands(path[path.len() - 1], &word);
-        let equivalent = if path.len() == 1 { equivalents::hint_for_foreign_command(&word) } else { None };
-        let similar = equivalents::hint_for_snapshot_restore(words).or(equivalent).unwrap_or(similar);
+        let equivalent =
+            if path.len() == 1 { equivalents::hint_for_foreign_command(&word) } else { None };
+        let similar =
+            equivalents::hint_for_snapshot_restore(words).or(equivalent).unwrap_or(similar);
         let details = format!("{similar}Run '{parents} --help' for usage.\n");
         return Failure::error(format!("{text} for \"{parents}\"")).with_details(details);
     }

@@ -90,7 +90,10 @@ enum ArgumentKind {
 }
 
 /// Returns the clap definition with completers attached. `typed_words` contains the words up to the cursor.
-pub(crate) fn command_with_completers(lookups: CompletionLookups, typed_words: &[OsString]) -> Command {
+pub(crate) fn command_with_completers(
+    lookups: CompletionLookups,
+    typed_words: &[OsString],
+) -> Command {
     add_completers(command(), "", lookups, typed_words)
 }
 
@@ -156,7 +159,9 @@ fn fixed_value_completer(values: &'static [&'static str]) -> ArgValueCandidates 
 
 fn server_completer(lookup: CompletionLookup, typed_words: Vec<OsString>) -> ArgValueCompleter {
     ArgValueCompleter::new(move |current: &OsStr| {
-        let (Some(prefix), Some(globals)) = (current.to_str(), parse_unfinished_globals(&typed_words)) else {
+        let (Some(prefix), Some(globals)) =
+            (current.to_str(), parse_unfinished_globals(&typed_words))
+        else {
             return Vec::new();
         };
         lookup(&globals, prefix)

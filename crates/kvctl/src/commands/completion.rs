@@ -9,7 +9,7 @@ use kvd_client::{Client, GetOptions, Result};
 
 use super::build_runtime;
 use super::session::non_interactive_client;
-use crate::args::{Globals, CompletionLookups, command_with_completers, help};
+use crate::args::{CompletionLookups, Globals, command_with_completers, help};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 

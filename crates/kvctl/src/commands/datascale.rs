@@ -93,7 +93,11 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     Ok(())
 }
 
-async fn put_random_keys(clients: Vec<Client>, key_count: u64, prefix: &str) -> BTreeMap<String, usize> {
+async fn put_random_keys(
+    clients: Vec<Client>,
+    key_count: u64,
+    prefix: &str,
+) -> BTreeMap<String, usize> {
     let bar = ProgressBar::new(key_count).with_style(progress_bar_style());
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();

@@ -179,8 +179,8 @@ async fn examine_cluster(client: &Client) -> Result<ClusterExamination, Failure>
     let members = reports.iter().map(|it| it.view.clone()).collect();
     reports.retain(|it| it.view.serving_status().is_some());
     // etcd 3.4 lists the members even without a quorum, so also require a leader.
-    let has_quorum =
-        is_read_confirmed && contacts.iter().filter_map(MemberContact::status).any(|it| it.leader != 0);
+    let has_quorum = is_read_confirmed
+        && contacts.iter().filter_map(MemberContact::status).any(|it| it.leader != 0);
     let mut view = ClusterView { members, has_quorum, recovery: None, quotas, rate_limits, load };
     if !has_quorum {
         let url = copies::fetch_backup_url(client).await;
@@ -190,9 +190,13 @@ async fn examine_cluster(client: &Client) -> Result<ClusterExamination, Failure>
     let Judgement { mut findings, notes: load_notes, patience } = judge(&view);
     findings.extend(readiness::find_unready_members(client, &contacts, &view).await);
     let name_notes = names::describe_unresolved_hosts(&contacts).await;
-    let notes =
-        [describe_coverage_gaps(&contacts, &reports, &findings), name_notes, load_notes, limit_notes]
-            .concat();
+    let notes = [
+        describe_coverage_gaps(&contacts, &reports, &findings),
+        name_notes,
+        load_notes,
+        limit_notes,
+    ]
+    .concat();
     Ok(ClusterExamination { contacts, reports, has_quorum, findings, notes, patience })
 }
 

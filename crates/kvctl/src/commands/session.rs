@@ -50,7 +50,10 @@ impl Session {
     /// Returns `None` if the command opened no session.
     pub(crate) fn client_for_diagnosis(globals: &Globals) -> Option<(Client, &'static Identity)> {
         let (endpoints, identity) = LOGIN.get()?;
-        Some((build_client(globals, endpoints.clone(), identity, globals.tls().ok()?).ok()?, identity))
+        Some((
+            build_client(globals, endpoints.clone(), identity, globals.tls().ok()?).ok()?,
+            identity,
+        ))
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -102,7 +105,9 @@ impl Identity {
         }
         match globals.user() {
             None => Ok(Identity::Anonymous),
-            Some(user) => Self::from_user_or_prompt(user, globals.password(), "Password: ", to).await,
+            Some(user) => {
+                Self::from_user_or_prompt(user, globals.password(), "Password: ", to).await
+            }
         }
     }
 

@@ -21,7 +21,7 @@ use super::cluster::roster;
 use crate::args::{Globals, TopArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-use cluster::{ClusterSample, ClusterOverview};
+use cluster::{ClusterOverview, ClusterSample};
 
 /// Rates need two samples. The first two are at most this far apart, so that the first screen appears
 /// quickly.

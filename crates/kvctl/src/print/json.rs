@@ -140,7 +140,8 @@ impl Printer for JsonPrinter {
             .leases
             .iter()
             .map(|lease| Object::new().raw_field("id", &lease.id.to_string()).finish());
-        let text = object_with_inlined_header(response.header.as_ref()).raw_field("leases", &encode_array(leases));
+        let text = object_with_inlined_header(response.header.as_ref())
+            .raw_field("leases", &encode_array(leases));
         print_line(to, &text.finish())
     }
 
@@ -254,7 +255,10 @@ fn format_permission(permission: &Permission) -> String {
 }
 
 fn format_alarm(alarm: &AlarmMember) -> String {
-    Object::new().uint_field("memberID", alarm.member_id).int_field("alarm", alarm.alarm.into()).finish()
+    Object::new()
+        .uint_field("memberID", alarm.member_id)
+        .int_field("alarm", alarm.alarm.into())
+        .finish()
 }
 
 fn print_line(to: &mut Streams<'_>, text: &str) -> Outcome {
@@ -275,8 +279,13 @@ fn print_name_list(
 }
 
 /// Prints a list, or `null` if it is empty, as Go does for a nil slice.
-fn print_array_or_null<T>(to: &mut Streams<'_>, items: &[T], to_json: impl Fn(&T) -> String) -> Outcome {
-    let text = if items.is_empty() { "null".to_owned() } else { encode_array(items.iter().map(to_json)) };
+fn print_array_or_null<T>(
+    to: &mut Streams<'_>,
+    items: &[T],
+    to_json: impl Fn(&T) -> String,
+) -> Outcome {
+    let text =
+        if items.is_empty() { "null".to_owned() } else { encode_array(items.iter().map(to_json)) };
     print_line(to, &text)
 }
 
@@ -369,7 +378,8 @@ fn format_del(response: &DeleteRangeResponse) -> String {
 }
 
 fn format_txn(response: &TxnResponse) -> Result<String, Failure> {
-    let responses = response.responses.iter().map(format_response_op).collect::<Result<Vec<_>, _>>()?;
+    let responses =
+        response.responses.iter().map(format_response_op).collect::<Result<Vec<_>, _>>()?;
     Ok(Object::new()
         .optional_field("header", format_header(response.header.as_ref()))
         .bool_field("succeeded", response.succeeded)
@@ -385,11 +395,15 @@ fn format_response_op(op: &ResponseOp) -> Result<String, Failure> {
         Some(Response::ResponseRange(response)) => {
             object.raw_field("response_range", &format_get(response)?)
         }
-        Some(Response::ResponsePut(response)) => object.raw_field("response_put", &format_put(response)),
+        Some(Response::ResponsePut(response)) => {
+            object.raw_field("response_put", &format_put(response))
+        }
         Some(Response::ResponseDeleteRange(response)) => {
             object.raw_field("response_delete_range", &format_del(response))
         }
-        Some(Response::ResponseTxn(response)) => object.raw_field("response_txn", &format_txn(response)?),
+        Some(Response::ResponseTxn(response)) => {
+            object.raw_field("response_txn", &format_txn(response)?)
+        }
         None => object,
     };
     Ok(Object::new().raw_field("Response", &inner.finish()).finish())

@@ -95,7 +95,10 @@ impl Printer for ProtobufPrinter {
     fn confirmation(&self, to: &mut Streams<'_>, confirmation: &Confirmation) -> Outcome {
         // Encode every confirmation as a `DowngradeResponse`, which gives the same bytes as the original
         // response: the header is always field 1, and an empty version is omitted.
-        let message = DowngradeResponse { header: confirmation.header, version: confirmation.version.clone() };
+        let message = DowngradeResponse {
+            header: confirmation.header,
+            version: confirmation.version.clone(),
+        };
         print_encoded(to, &message)
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kvd_base::go::parse_bool;
 
-use super::failure::{Failure, Outcome, EXIT_UNKNOWN_COMMAND};
+use super::failure::{EXIT_UNKNOWN_COMMAND, Failure, Outcome};
 use super::help;
 use super::table::{
     COMMANDS, Command, Flag, FlagKind, GLOBAL_FLAGS, MEMBER_COMMANDS, UNSUPPORTED_COMMANDS,
@@ -121,14 +121,17 @@ impl ArgsParser {
             self.command = COMMANDS.iter().find(|command| command.name == word);
         }
         match self.command {
-            Some(command) if self.wants_help => {
-                Err(Failure { code: super::failure::EXIT_SUCCESS, text: help::command_help(command) })
-            }
+            Some(command) if self.wants_help => Err(Failure {
+                code: super::failure::EXIT_SUCCESS,
+                text: help::command_help(command),
+            }),
             Some(_) => Ok(true),
             None if UNSUPPORTED_COMMANDS.contains(&word) => Err(Failure::bad_args(format!(
                 "'{word}' is not supported with API 2; use API 3 (KVCTL_API=3)"
             ))),
-            None => Err(Failure::new(EXIT_UNKNOWN_COMMAND, format!("No help topic for '{word}'\n"))),
+            None => {
+                Err(Failure::new(EXIT_UNKNOWN_COMMAND, format!("No help topic for '{word}'\n")))
+            }
         }
     }
 
@@ -269,7 +272,10 @@ mod tests {
     fn flags_stand_anywhere_before_the_dashes() {
         let command_line = parsed("-o json set k v --ttl 5 --endpoints=a,b");
         assert_eq!((command_line.command, command_line.output_format()), ("set", "json"));
-        assert_eq!((command_line.flag_number("ttl"), command_line.flag_text("endpoints")), (5, "a,b"));
+        assert_eq!(
+            (command_line.flag_number("ttl"), command_line.flag_text("endpoints")),
+            (5, "a,b")
+        );
         assert_eq!(command_line.args, ["k", "v"]);
         let command_line = parsed("exec-watch -r k -- sh -c env");
         assert!(command_line.is_set("recursive"));

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::args::CommandLine;
 use super::exchange::{self, Credentials, HttpRequest, HttpResponse, RequestError};
-use super::failure::{EXIT_BAD_CONNECTION, Failure, Outcome, EXIT_SERVER_ERROR};
+use super::failure::{EXIT_BAD_CONNECTION, EXIT_SERVER_ERROR, Failure, Outcome};
 use crate::args::SrvDiscovery;
 use crate::commands::{discovery, prompt};
 use crate::print::Streams;
@@ -233,7 +233,10 @@ impl Client {
     }
 
     /// Lists the members in the order of their IDs.
-    pub(super) async fn fetch_members(&mut self, to: &mut Streams<'_>) -> Result<Vec<Member>, Error> {
+    pub(super) async fn fetch_members(
+        &mut self,
+        to: &mut Streams<'_>,
+    ) -> Result<Vec<Member>, Error> {
         #[derive(Deserialize)]
         struct MembersResponse {
             members: Vec<Member>,
@@ -248,12 +251,16 @@ impl Client {
 }
 
 /// Looks up the endpoints of `--discovery-srv`. Empty without the flag.
-async fn discover_endpoints(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome<Vec<String>> {
+async fn discover_endpoints(
+    command_line: &CommandLine,
+    to: &mut Streams<'_>,
+) -> Outcome<Vec<String>> {
     let domain = command_line.flag_text("discovery-srv");
     if domain.is_empty() {
         return Ok(Vec::new());
     }
-    let discovery = SrvDiscovery { domain, name: "", is_insecure: command_line.is_set("insecure-discovery") };
+    let discovery =
+        SrvDiscovery { domain, name: "", is_insecure: command_line.is_set("insecure-discovery") };
     discovery::discover_endpoints(discovery, to)
         .await
         .map_err(|failure| Failure::bad_args(failure.message))
@@ -276,7 +283,8 @@ fn endpoints_from_flags(command_line: &CommandLine) -> Vec<String> {
 /// Reads `--ca-file`, `--cert-file` and `--key-file`.
 fn tls_from_flags(command_line: &CommandLine) -> Outcome<TlsOptions> {
     let mut tls = TlsOptions::new();
-    let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|flag| command_line.flag_text(flag));
+    let [ca, cert, key] =
+        ["ca-file", "cert-file", "key-file"].map(|flag| command_line.flag_text(flag));
     if !ca.is_empty() {
         tls = tls.ca(ca);
     }

@@ -72,14 +72,16 @@ pub(super) async fn send(
 ) -> Result<HttpResponse, RequestError> {
     let headers = connect_and_send(endpoint, request, credentials);
     let response = match header_timeout {
-        Some(header_timeout) if !request.is_long_poll => match timeout(header_timeout, headers).await {
-            Ok(response) => response?,
-            Err(_) => {
-                return Err(RequestError::other(format!(
-                    "client: endpoint {endpoint} exceeded header timeout"
-                )));
+        Some(header_timeout) if !request.is_long_poll => {
+            match timeout(header_timeout, headers).await {
+                Ok(response) => response?,
+                Err(_) => {
+                    return Err(RequestError::other(format!(
+                        "client: endpoint {endpoint} exceeded header timeout"
+                    )));
+                }
             }
-        },
+        }
         _ => headers.await?,
     };
     let status = response.status();

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::args::CommandLine;
 use super::client::{Client, Member};
 use super::exchange::{self, Credentials, HttpRequest};
-use super::failure::{EXIT_CLUSTER_NOT_HEALTHY, Failure, Outcome, EXIT_SERVER_ERROR};
+use super::failure::{EXIT_CLUSTER_NOT_HEALTHY, EXIT_SERVER_ERROR, Failure, Outcome};
 use crate::print::Streams;
 
 /// Time between checks with `--forever`.

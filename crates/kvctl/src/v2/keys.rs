@@ -5,8 +5,8 @@ use http::Method;
 use super::args::CommandLine;
 use super::client::Client;
 use super::exchange::{HttpRequest, encode_form, encode_key_path};
-use super::failure::{EXIT_BAD_ARGS, Failure, Outcome, EXIT_SERVER_ERROR};
-use super::print::{self, Node, KeysReply};
+use super::failure::{EXIT_BAD_ARGS, EXIT_SERVER_ERROR, Failure, Outcome};
+use super::print::{self, KeysReply, Node};
 use crate::print::Streams;
 
 /// Builds the URL path and query for a key. It adds a leading slash, collapses repeated slashes and keeps a
@@ -44,7 +44,9 @@ async fn send_keys_request(
     let reply = response.and_then(|response| print::parse_keys_reply(&response));
     match reply {
         Ok(Some(reply)) => Ok(reply),
-        Ok(None) => Err(Failure::with_error_prefix(EXIT_SERVER_ERROR, "client: response body is empty")),
+        Ok(None) => {
+            Err(Failure::with_error_prefix(EXIT_SERVER_ERROR, "client: response body is empty"))
+        }
         Err(error) => Err(error.into_failure(EXIT_SERVER_ERROR)),
     }
 }
@@ -60,7 +62,13 @@ async fn get_node(
         ("sorted", command_line.is_set("sort").to_string()),
         ("quorum", command_line.is_set("quorum").to_string()),
     ];
-    send_keys_request(command_line, HttpRequest::new(Method::GET, path_and_query(key, query)), false, to).await
+    send_keys_request(
+        command_line,
+        HttpRequest::new(Method::GET, path_and_query(key, query)),
+        false,
+        to,
+    )
+    .await
 }
 
 /// Runs `get KEY`, which prints a key's value and fails for a directory.

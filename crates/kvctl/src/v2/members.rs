@@ -74,8 +74,8 @@ pub(super) async fn add(command_line: &CommandLine, to: &mut Streams<'_>) -> Out
     if response.status.as_u16() != 201 {
         return Err(failure_from_response_body(&response.body));
     }
-    let added: Member =
-        serde_json::from_slice(&response.body).map_err(|error| failure_from_text(error.to_string()))?;
+    let added: Member = serde_json::from_slice(&response.body)
+        .map_err(|error| failure_from_text(error.to_string()))?;
     writeln!(to.out, "Added member named {name} with ID {} to cluster", added.id)?;
     let mut initial = Vec::new();
     for member in client.fetch_members(to).await.map_err(failure_from_client_error)? {
@@ -99,7 +99,10 @@ pub(super) async fn remove(command_line: &CommandLine, to: &mut Streams<'_>) -> 
     };
     let mut client = Client::new(command_line, to).await?;
     let members = client.fetch_members(to).await.map_err(|error| {
-        failure_from_text(format!("Error while verifying ID against known members: {}", error.text()))
+        failure_from_text(format!(
+            "Error while verifying ID against known members: {}",
+            error.text()
+        ))
     })?;
     for member in members.iter().filter(|member| member.name == *id) {
         writeln!(
@@ -110,7 +113,9 @@ pub(super) async fn remove(command_line: &CommandLine, to: &mut Streams<'_>) -> 
         )?;
     }
     if !members.iter().any(|member| member.id == *id) {
-        return Err(failure_from_text(format!("Couldn't find a member in the cluster with an ID of {id}.")));
+        return Err(failure_from_text(format!(
+            "Couldn't find a member in the cluster with an ID of {id}."
+        )));
     }
     let request = HttpRequest::new(Method::DELETE, format!("/v2/members/{}", encode_key_path(id)));
     client

@@ -66,7 +66,11 @@ fn invalid_json_error(_: serde_json::Error) -> Error {
 }
 
 /// Prints a reply in the chosen format.
-pub(super) fn print_reply(command_line: &CommandLine, reply: &KeysReply, to: &mut Streams<'_>) -> Outcome {
+pub(super) fn print_reply(
+    command_line: &CommandLine,
+    reply: &KeysReply,
+    to: &mut Streams<'_>,
+) -> Outcome {
     let previous = reply.prev_node.clone().unwrap_or_default();
     let is_deletion = reply.action == "delete";
     match command_line.output_format() {

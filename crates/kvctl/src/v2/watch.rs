@@ -8,7 +8,7 @@ use kvd_base::tasks;
 use super::args::CommandLine;
 use super::client::Client;
 use super::exchange::HttpRequest;
-use super::failure::{EXIT_BAD_ARGS, Failure, Outcome, EXIT_SERVER_ERROR};
+use super::failure::{EXIT_BAD_ARGS, EXIT_SERVER_ERROR, Failure, Outcome};
 use super::keys::path_and_query;
 use super::print::{self, KeysReply};
 use crate::print::Streams;
@@ -23,7 +23,11 @@ struct Watcher<'a> {
 }
 
 impl<'a> Watcher<'a> {
-    async fn new(command_line: &CommandLine, key: &'a str, to: &mut Streams<'_>) -> Outcome<Watcher<'a>> {
+    async fn new(
+        command_line: &CommandLine,
+        key: &'a str,
+        to: &mut Streams<'_>,
+    ) -> Outcome<Watcher<'a>> {
         let after = u64::try_from(command_line.flag_number("after-index")).unwrap_or(0);
         Ok(Watcher {
             client: Client::new(command_line, to).await?,
@@ -81,7 +85,8 @@ pub(super) async fn watch(command_line: &CommandLine, to: &mut Streams<'_>) -> O
 /// Differs from etcdctl: without `--` the key comes first, as etcdctl's help says, where etcdctl
 /// takes the last word.
 pub(super) async fn exec_watch(command_line: &CommandLine, to: &mut Streams<'_>) -> Outcome {
-    let Some((key, command)) = command_line.args.split_first().filter(|(_, rest)| !rest.is_empty()) else {
+    let Some((key, command)) = command_line.args.split_first().filter(|(_, rest)| !rest.is_empty())
+    else {
         return Err(Failure::bad_args("key and command to exec required"));
     };
     let program = &command[0];

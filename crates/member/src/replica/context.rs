@@ -449,7 +449,9 @@ impl MemberContext {
         match address {
             Some(address) if *address == self.address(self.member_id) => Ok(()),
             Some(_) => Err(peer_refused("the request is addressed to another member")),
-            None => Err(malformed_peer_message("the peer request does not say which member it is for")),
+            None => {
+                Err(malformed_peer_message("the peer request does not say which member it is for"))
+            }
         }
     }
 

@@ -26,7 +26,7 @@ use super::greeting::{DetectedProtocol, detect_protocol};
 use super::http2::ConnectionHandler;
 use super::pending::{PendingConnectionGuard, PendingConnectionLimiter};
 use super::rewind::RewoundStream;
-use super::services::{ServedProtocols, Serve, Services};
+use super::services::{Serve, ServedProtocols, Services};
 use super::stop::ShutdownSignals;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
@@ -191,7 +191,9 @@ pub(super) async fn run<G: Serve, H: Serve>(
             drop(pending_guard);
             refusal::refuse_tls_on_plaintext_port(&mut stream, address).await;
         }
-        (DetectedProtocol::Http1 | DetectedProtocol::Http2, Some(listener_tls)) if !listener.plain => {
+        (DetectedProtocol::Http1 | DetectedProtocol::Http2, Some(listener_tls))
+            if !listener.plain =>
+        {
             drop(pending_guard);
             refusal::refuse_plaintext_on_tls_port(
                 &mut stream,
@@ -313,7 +315,8 @@ impl<S: Connection> SniffedConnection<S> {
                 "connection closed: this port does not serve the client's protocol"
             );
         }
-        if protocol == DetectedProtocol::Http2 && !wait_for_startup_gate(options, &self.stop).await {
+        if protocol == DetectedProtocol::Http2 && !wait_for_startup_gate(options, &self.stop).await
+        {
             return;
         }
         let result = match protocol {

@@ -72,7 +72,11 @@ fn protocol_from_prefix(first_bytes: &[u8]) -> Option<DetectedProtocol> {
     }
     // An HTTP/1 request begins with a method. A lower-case method is invalid, but should still get an error
     // response.
-    Some(if first_bytes[0].is_ascii_alphabetic() { DetectedProtocol::Http1 } else { DetectedProtocol::Unknown })
+    Some(if first_bytes[0].is_ascii_alphabetic() {
+        DetectedProtocol::Http1
+    } else {
+        DetectedProtocol::Unknown
+    })
 }
 
 #[cfg(test)]

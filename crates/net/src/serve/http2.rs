@@ -20,7 +20,9 @@ use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;
 use super::pending::PendingConnectionGuard;
-use super::services::{FastPathCall, FastPathCallFuture, ServedProtocols, ServiceResponseFuture, Serve, Services};
+use super::services::{
+    FastPathCall, FastPathCallFuture, Serve, ServedProtocols, ServiceResponseFuture, Services,
+};
 
 /// Connects one HTTP/2 connection to the listener's services and to the memory budget.
 pub(super) struct ConnectionHandler<G, H> {

@@ -296,7 +296,8 @@ fn set_socket_options(
     options: &Options,
 ) -> io::Result<std::net::TcpStream> {
     stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_INTERVAL).with_interval(TCP_KEEPALIVE_INTERVAL);
+    let keepalive =
+        TcpKeepalive::new().with_time(TCP_KEEPALIVE_INTERVAL).with_interval(TCP_KEEPALIVE_INTERVAL);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
     // A sandbox may lack the socket option that limits unsent data, and the connection works without it.
     if options.budget.is_some()

@@ -145,7 +145,11 @@ impl<G: Serve, H: Serve> Services<G, H> {
     }
 
     /// Passes a request to its service.
-    pub(super) fn serve(&self, protocols: ServedProtocols, request: Request<RequestBody>) -> ServiceResponseFuture<G, H> {
+    pub(super) fn serve(
+        &self,
+        protocols: ServedProtocols,
+        request: Request<RequestBody>,
+    ) -> ServiceResponseFuture<G, H> {
         if protocols.is_grpc(&request) {
             ServiceResponseFuture::Grpc(Box::pin(self.grpc.serve(request)))
         } else {
@@ -168,7 +172,9 @@ impl<G: Serve, H: Serve> Future for ServiceResponseFuture<G, H> {
             ServiceResponseFuture::Grpc(reply) => {
                 ready!(reply.as_mut().poll(context))?.map(GrpcBody::new).map(Either::Left)
             }
-            ServiceResponseFuture::Http(reply) => ready!(reply.as_mut().poll(context))?.map(Either::Right),
+            ServiceResponseFuture::Http(reply) => {
+                ready!(reply.as_mut().poll(context))?.map(Either::Right)
+            }
         }))
     }
 }

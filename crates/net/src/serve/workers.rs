@@ -64,7 +64,11 @@ impl Workers {
             threads.push(thread);
             handles.push(receiver.recv().map_err(io::Error::other)??);
         }
-        Ok(Workers { runtimes: Arc::new(RuntimePool::new(handles, consensus_runtime)), threads, stop })
+        Ok(Workers {
+            runtimes: Arc::new(RuntimePool::new(handles, consensus_runtime)),
+            threads,
+            stop,
+        })
     }
 
     /// Serves connections on an existing runtime, which must outlive the returned `Workers`.

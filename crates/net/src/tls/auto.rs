@@ -39,7 +39,11 @@ const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60);
 /// A new certificate covers the DNS names and IP addresses in `hosts`, and is valid for `years`.
 ///
 /// Fails if `years` is 0, or a file cannot be read or written.
-pub fn load_or_create_self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
+pub fn load_or_create_self_signed(
+    dir: &Path,
+    hosts: &[String],
+    years: u64,
+) -> Result<Options, Error> {
     let years = u32::try_from(years).unwrap_or(u32::MAX);
     if years == 0 {
         return Err(unusable_config_error(
@@ -112,10 +116,13 @@ fn generate_certificate(
     for host in hosts {
         params.subject_alt_names.push(match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(certificate_generation_error)?),
+            Err(_) => {
+                SanType::DnsName(host.as_str().try_into().map_err(certificate_generation_error)?)
+            }
         });
     }
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(certificate_generation_error)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .map_err(certificate_generation_error)?;
     let certificate = params.self_signed(&key).map_err(certificate_generation_error)?;
     warn!(
         "certificate-validity-bound-not-after" = %humantime::format_rfc3339_seconds(end),

@@ -58,7 +58,10 @@ impl TlsFileContents {
     }
 }
 
-fn read_optional_file(path: &Option<PathBuf>, reader: ReadFileFn) -> Result<Option<Vec<u8>>, Error> {
+fn read_optional_file(
+    path: &Option<PathBuf>,
+    reader: ReadFileFn,
+) -> Result<Option<Vec<u8>>, Error> {
     let Some(path) = path else { return Ok(None) };
     match reader(path) {
         Ok(bytes) => Ok(Some(bytes)),

@@ -23,10 +23,12 @@ impl ReloadableTls {
         let chain = material.server_chain.as_ref()?;
         let name = ServerName::try_from(host).ok()?;
         match material.dial_config() {
-            Ok(dial_config) => reverify_server_chain(&dial_config.trust, chain, &name, unix_seconds())
-                .err()
-                .as_ref()
-                .map(explain_certificate_error),
+            Ok(dial_config) => {
+                reverify_server_chain(&dial_config.trust, chain, &name, unix_seconds())
+                    .err()
+                    .as_ref()
+                    .map(explain_certificate_error)
+            }
             Err(why) => Some(why),
         }
     }

@@ -148,7 +148,13 @@ impl ClientVerifier {
     pub(super) fn trusts_issuer_of(&self, chain: &[CertificateDer<'_>], unix_seconds: i64) -> bool {
         chain.split_first().is_some_and(|(leaf, intermediates)| {
             self.roots
-                .verify(leaf, intermediates, Purpose::Server, to_unix_time(unix_seconds), &self.algorithms)
+                .verify(
+                    leaf,
+                    intermediates,
+                    Purpose::Server,
+                    to_unix_time(unix_seconds),
+                    &self.algorithms,
+                )
                 .is_ok()
         })
     }

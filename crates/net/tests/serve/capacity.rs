@@ -110,7 +110,8 @@ async fn beyond_the_limit_clients_wait_for_a_place() {
 fn secure() -> (ListenerTls, tempfile::TempDir) {
     let folder = tempfile::tempdir().expect("tempdir");
     let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
-    let options = tls::load_or_create_self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
+    let options =
+        tls::load_or_create_self_signed(&folder.path().join("fixtures"), &hosts, 1).expect("made");
     let metrics = Arc::new(Metrics::new(DetailLevel::Basic, "0"));
     let secure = ListenerTls {
         port_tls: ReloadableTls::open(Port::Client, options, metrics).expect("opened"),

@@ -155,7 +155,8 @@ async fn a_list_and_a_url_are_authorities() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_calls_are_grpc() {
-    for (protocols, is_taken) in [(ServedProtocols::Both, true), (ServedProtocols::HttpOnly, false)] {
+    for (protocols, is_taken) in [(ServedProtocols::Both, true), (ServedProtocols::HttpOnly, false)]
+    {
         let echo = |_: &PeerInfo, message: Bytes| -> FastPathCallFuture {
             Box::pin(std::future::ready(kvd_http2::FastPathResponse::Message(message)))
         };

@@ -187,8 +187,9 @@ impl Receiver {
         size_hint: u64,
         meta: &SnapshotMeta,
     ) -> Result<Arc<Download>, Status> {
-        let last =
-            meta.last_log_id.ok_or_else(|| malformed_peer_message("the snapshot has no log position"))?;
+        let last = meta
+            .last_log_id
+            .ok_or_else(|| malformed_peer_message("the snapshot has no log position"))?;
         let position = Position {
             index: LogIndex(last.index),
             bytes: PositionEncoder::new(&meta.last_membership).encode(&last),

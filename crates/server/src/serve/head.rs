@@ -10,7 +10,7 @@ use kvd_member::admission::ClientId;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::raft_view::RaftView;
 use kvd_state::auth::{Auth, Credentials, Rule};
-use kvd_telemetry::metrics::{RpcCounters, Metrics};
+use kvd_telemetry::metrics::{Metrics, RpcCounters};
 use kvd_telemetry::traces::Tracer;
 use prometheus::IntCounter;
 use tokio::time::Instant;

@@ -186,7 +186,8 @@ impl Opening {
             .and_then(move |message| {
                 let length = message.len();
                 counters.count_received(length);
-                let decode = move || T::decode(&message[..]).map_err(|error| invalid_protobuf(&error));
+                let decode =
+                    move || T::decode(&message[..]).map_err(|error| invalid_protobuf(&error));
                 async move {
                     if length <= limits::SHORT_REQUEST_BYTES {
                         decode()

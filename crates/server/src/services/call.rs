@@ -137,7 +137,10 @@ impl Call {
     }
 
     /// Starts an audit log entry for one message of a stream. Returns `None` if there is no audit log.
-    pub(crate) fn audit(&self, summary: impl FnOnce() -> RequestSummary) -> Option<Box<PendingRecord>> {
+    pub(crate) fn audit(
+        &self,
+        summary: impl FnOnce() -> RequestSummary,
+    ) -> Option<Box<PendingRecord>> {
         let mut line = PendingRecord::begin(&self.member.audit, self.rpc, &self.peer)?;
         line.set_user(self.caller.as_ref().and_then(Caller::name).cloned());
         line.set_summary(summary());

@@ -15,8 +15,8 @@ use kvd_member::admission::budget::Purpose;
 use kvd_member::cluster::protocol;
 use kvd_member::replica::off_thread::transcode;
 use kvd_mvcc::Table;
-use kvd_telemetry::busiest::LoadTracker;
 use kvd_telemetry::busiest::LoadCounts;
+use kvd_telemetry::busiest::LoadTracker;
 use kvd_viewer::Viewer;
 use serde_json::{Value, json};
 

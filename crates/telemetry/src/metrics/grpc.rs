@@ -283,8 +283,9 @@ struct MethodDescriptor {
 
 /// Returns all public RPCs, with the full name of the service.
 fn public_methods() -> Vec<(String, MethodDescriptor)> {
-    let files =
-        [kvd_api::ETCD_PROTO_DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].into_iter().flat_map(|bytes| {
+    let files = [kvd_api::ETCD_PROTO_DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS]
+        .into_iter()
+        .flat_map(|bytes| {
             FileDescriptorSet::decode(bytes).expect("the descriptors come from this build").files
         });
     let mut methods = Vec::new();

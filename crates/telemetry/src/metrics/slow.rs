@@ -19,7 +19,10 @@ pub struct SlowLog {
 
 impl SlowLog {
     pub(super) fn new(threshold: Duration) -> SlowLog {
-        SlowLog { threshold_nanos: AtomicU64::new(saturating_nanos(threshold)), log_limit: LogLimit::ten_a_second() }
+        SlowLog {
+            threshold_nanos: AtomicU64::new(saturating_nanos(threshold)),
+            log_limit: LogLimit::ten_a_second(),
+        }
     }
 
     /// Sets the threshold above which a duration is slow.

@@ -326,8 +326,9 @@ async fn every_rpc_admits_whom_it_should() -> Result<()> {
     let denied = Some("etcdserver: permission denied");
     let mut failures = Vec::new();
     // AuthDisable comes last.
-    let (last, others): (Vec<_>, Vec<_>) =
-        rpcs(kvd_api::ETCD_PROTO_DESCRIPTORS)?.into_iter().partition(|rpc| rpc.ends_with("AuthDisable"));
+    let (last, others): (Vec<_>, Vec<_>) = rpcs(kvd_api::ETCD_PROTO_DESCRIPTORS)?
+        .into_iter()
+        .partition(|rpc| rpc.ends_with("AuthDisable"));
     for rpc in others.iter().chain(&last) {
         let (may, message) = row(rpc).with_context(|| format!("{rpc} has no row in this test"))?;
         let expected = match may {

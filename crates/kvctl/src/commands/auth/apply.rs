@@ -12,7 +12,9 @@ use kvd_base::amounts::counted;
 use kvd_client::{Client, Code, RateLimit};
 use serde_json::json;
 
-use super::current::{CurrentAuthState, can_log_in, fetch_permissions, ineffective_password_failure};
+use super::current::{
+    CurrentAuthState, can_log_in, fetch_permissions, ineffective_password_failure,
+};
 use super::file;
 use super::model::AuthChange;
 use super::plan::{AuthPlan, AuthPlanner};
@@ -130,13 +132,15 @@ async fn apply_change(
         AuthChange::RevokeRole(user, role) => _ = client.user_revoke_role(user, role).await?,
         AuthChange::DeleteUser(user) => _ = client.user_delete(user).await?,
         AuthChange::SetQuota(quota) => {
-            let client =
-                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_SET_TIMEOUT));
+            let client = client
+                .with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_SET_TIMEOUT));
             let warning = client.quota_set(quota.clone()).await?.warning;
             return Ok(Some(warning).filter(|warning| !warning.is_empty()));
         }
         AuthChange::DeleteQuota(prefix) => _ = client.quota_delete(prefix).await?,
-        AuthChange::SetLimit { limit, previous } => set_rate_limit(client, limit, previous.as_ref()).await?,
+        AuthChange::SetLimit { limit, previous } => {
+            set_rate_limit(client, limit, previous.as_ref()).await?
+        }
         AuthChange::DeleteLimit(limit) => _ = client.rate_limit_delete(limit.clone()).await?,
         AuthChange::Enable => _ = client.auth_enable().await?,
     }
@@ -145,7 +149,11 @@ async fn apply_change(
 
 /// Sets a rate limit, and reverts it if it locks out this kvctl. Only the server knows which address it sees
 /// for kvctl, so a test request is the only way to find out.
-async fn set_rate_limit(client: &Client, limit: &RateLimit, previous: Option<&RateLimit>) -> Outcome {
+async fn set_rate_limit(
+    client: &Client,
+    limit: &RateLimit,
+    previous: Option<&RateLimit>,
+) -> Outcome {
     client.rate_limit_set(limit.clone()).await?;
     // Test with two requests whether the new limit blocks us. A bytes-per-second limit may admit the first
     // request and reject only the second.
@@ -169,7 +177,11 @@ async fn set_rate_limit(client: &Client, limit: &RateLimit, previous: Option<&Ra
 
 /// Verifies each changed password by logging in with it. This is needed because the server accepts a password
 /// change, without effect, for a user who was created with `--no-password`.
-async fn verify_passwords(client: &Client, planner: &AuthPlanner<'_>, changes: &[AuthChange]) -> Outcome {
+async fn verify_passwords(
+    client: &Client,
+    planner: &AuthPlanner<'_>,
+    changes: &[AuthChange],
+) -> Outcome {
     for change in changes {
         if let AuthChange::SetPassword(user, password) = change
             && !planner.will_have_zero_rate_limit(user)

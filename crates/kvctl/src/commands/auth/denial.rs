@@ -26,7 +26,9 @@ pub(crate) async fn explain_denial(globals: &Globals, command: &Command) -> Stri
     };
     let user = match identity {
         Identity::User { name, .. } => name.clone(),
-        Identity::Anonymous if globals.cert.is_some() => client_cert_common_name(globals).unwrap_or_default(),
+        Identity::Anonymous if globals.cert.is_some() => {
+            client_cert_common_name(globals).unwrap_or_default()
+        }
         Identity::Anonymous | Identity::Token(_) => return String::new(),
     };
     if user.is_empty() {

@@ -165,7 +165,8 @@ struct RateLimitEntry {
 
 /// Reads the file at `path`, or standard input for `-`. The error names the file and the entry.
 pub(super) fn read(path: &Path, should_prune: bool) -> Result<DesiredAuthState, Failure> {
-    parse(path, should_prune).map_err(|why| Failure::invalid_input(format!("{}: {why}", path.display())))
+    parse(path, should_prune)
+        .map_err(|why| Failure::invalid_input(format!("{}: {why}", path.display())))
 }
 
 fn parse(path: &Path, should_prune: bool) -> Result<DesiredAuthState, String> {

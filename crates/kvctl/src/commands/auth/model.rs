@@ -69,7 +69,9 @@ impl fmt::Display for AuthChange {
             AuthChange::AddUser(user, _) => write!(f, "add user {user:?}"),
             AuthChange::SetPassword(user, _) => write!(f, "set the password of user {user:?}"),
             AuthChange::GrantRole(user, role) => write!(f, "grant role {role:?} to user {user:?}"),
-            AuthChange::RevokeRole(user, role) => write!(f, "revoke role {role:?} from user {user:?}"),
+            AuthChange::RevokeRole(user, role) => {
+                write!(f, "revoke role {role:?} from user {user:?}")
+            }
             AuthChange::DeleteUser(user) => write!(f, "delete user {user:?}"),
             AuthChange::SetQuota(quota) => {
                 let parts = [

@@ -119,7 +119,8 @@ impl AuthPlanner<'_> {
     async fn check_admin_can_log_in(&self, client: &Client) -> Outcome {
         if self.will_be_administrator(ROOT_NAME) {
             if self.common_name.is_some_and(|name| {
-                (name == ROOT_NAME || self.is_current_user(name)) && self.will_be_administrator(name)
+                (name == ROOT_NAME || self.is_current_user(name))
+                    && self.will_be_administrator(name)
             }) && supports_certificate_login(client).await
             {
                 return Ok(());
@@ -179,7 +180,8 @@ impl AuthPlanner<'_> {
         for (name, roles) in &self.current.users {
             if let Some(user) = self.desired.users.as_ref().and_then(|users| users.get(name)) {
                 let surplus = roles.difference(&user.roles);
-                changes.extend(surplus.map(|role| AuthChange::RevokeRole(name.clone(), role.clone())));
+                changes
+                    .extend(surplus.map(|role| AuthChange::RevokeRole(name.clone(), role.clone())));
             } else if self.is_pruned(&self.desired.users, name) && name != ROOT_NAME {
                 if self.is_current_user(name) {
                     notes
@@ -198,7 +200,9 @@ impl AuthPlanner<'_> {
                         Some(access) if access == old || *access == PermissionType::Readwrite => {
                             None
                         }
-                        Some(access) => Some(AuthChange::Narrow(role.clone(), range.clone(), *access)),
+                        Some(access) => {
+                            Some(AuthChange::Narrow(role.clone(), range.clone(), *access))
+                        }
                     }
                 }));
             } else if self.is_pruned(&self.desired.roles, role) && role != ROOT_NAME {
@@ -246,8 +250,10 @@ impl AuthPlanner<'_> {
             }
             let previous = current.limits.get(key);
             if previous != Some(limit) {
-                changes
-                    .push(AuthChange::SetLimit { limit: limit.clone(), previous: previous.cloned() });
+                changes.push(AuthChange::SetLimit {
+                    limit: limit.clone(),
+                    previous: previous.cloned(),
+                });
             }
         }
         let limits = current.limits.iter().filter(|(key, _)| self.is_pruned(&desired.limits, key));
@@ -262,7 +268,11 @@ impl AuthPlanner<'_> {
             && listed.or(self.current.limits.get(&key)).is_some_and(blocks_all_requests)
     }
 
-    async fn plan_passwords(&self, client: &Client, AuthPlan { changes, notes }: &mut AuthPlan) -> Outcome {
+    async fn plan_passwords(
+        &self,
+        client: &Client,
+        AuthPlan { changes, notes }: &mut AuthPlan,
+    ) -> Outcome {
         let mut users = Vec::from_iter(self.desired.users.iter().flatten());
         users.retain(|(name, _)| self.current.users.contains_key(*name));
         users.sort_by_key(|(name, _)| self.is_current_user(name));

@@ -81,8 +81,8 @@ impl Authority {
         let hint = "Set --dir to the directory that contains the CA's certificate and key.\n";
         let file = file_path(&dir, CA_FILE_STEM, "crt");
         read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
-        let key =
-            read_key(&file_path(&dir, CA_FILE_STEM, "key")).map_err(|failure| failure.with_details(hint))?;
+        let key = read_key(&file_path(&dir, CA_FILE_STEM, "key"))
+            .map_err(|failure| failure.with_details(hint))?;
         let position = CertificateDer::pem_file_iter(&file)
             .map_err(file_error(&file))?
             .position(|der| der.is_ok_and(|der| certificate_matches_key(&der, &key)))

@@ -1,7 +1,7 @@
 //! backup status, backup now, backup verify.
 
 use chrono::Utc;
-use kvd_api::backup::{FailedAction, LastUpload, BackupReport, RevisionSpan};
+use kvd_api::backup::{BackupReport, FailedAction, LastUpload, RevisionSpan};
 use kvd_api::health::{BACKUP_FAILURE_REMEDY, VERIFICATION_OOM_MESSAGE};
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
@@ -129,7 +129,9 @@ fn describe_failure(failure: &FailedAction, now: i64) -> String {
 }
 
 /// Returns a line for each restorable range, and for each gap between them.
-fn describe_restorable_ranges(status: &BackupReport) -> impl Iterator<Item = (&'static str, String)> {
+fn describe_restorable_ranges(
+    status: &BackupReport,
+) -> impl Iterator<Item = (&'static str, String)> {
     let mut spans: Vec<_> = status.ranges.iter().map(|span| ("range", span)).collect();
     spans.extend(status.gaps.iter().map(|span| ("gap", span)));
     spans.sort_by_key(|(_, span)| span.first_revision);
@@ -146,7 +148,8 @@ mod tests {
     use super::*;
 
     fn lines(status: &Value) -> String {
-        let rows = status_rows(&parse_status_report(&status.to_string()).expect("a report"), 1_000_010);
+        let rows =
+            status_rows(&parse_status_report(&status.to_string()).expect("a report"), 1_000_010);
         let lines = rows.iter().map(|(name, value)| format!("{name}: {value}\n"));
         lines.collect()
     }

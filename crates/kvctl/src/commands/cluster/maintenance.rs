@@ -100,7 +100,11 @@ pub(crate) async fn move_leader(
     Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))
 }
 
-fn leader_transfer_confirmation(from: u64, target: u64, header: Option<ResponseHeader>) -> Confirmation {
+fn leader_transfer_confirmation(
+    from: u64,
+    target: u64,
+    header: Option<ResponseHeader>,
+) -> Confirmation {
     let line = format!("Leadership transferred from {from:x} to {target:x}");
     Confirmation::without_fields_format(line, header)
 }

@@ -93,7 +93,10 @@ fn remaining_voter_urls(
     peer_urls: &[String],
 ) -> Result<Vec<String>, Failure> {
     if old.name.is_empty() {
-        return refuse_replacement(format!("member {:x} was never started: start it, or remove it", old.id));
+        return refuse_replacement(format!(
+            "member {:x} was never started: start it, or remove it",
+            old.id
+        ));
     }
     let others = || contacts.iter().filter(|it| it.member.id != old.id);
     let url_holder =

@@ -66,7 +66,10 @@ pub(crate) async fn member_conditions(
 }
 
 /// Returns the conditions that the member reports, or `None` if it reports none.
-async fn fetch_reported_conditions(client: &Client, contact: &MemberContact) -> Option<Vec<Condition>> {
+async fn fetch_reported_conditions(
+    client: &Client,
+    contact: &MemberContact,
+) -> Option<Vec<Condition>> {
     if let Some(inspection) = &contact.inspection {
         return Some(inspection.conditions.clone()).filter(|it| !it.is_empty());
     }

@@ -129,7 +129,9 @@ enum NewestCopy<'a> {
 /// Returns the surviving member or backup that contains every acknowledged write found in any of the others,
 /// or `None` if that is uncertain.
 fn find_newest_copy(survivors: &[SurvivingMember]) -> Option<NewestCopy<'_>> {
-    if survivors.len() > 1 && survivors.iter().any(|it| it.last_log_index() == 0 || it.is_kvd_without_last_index()) {
+    if survivors.len() > 1
+        && survivors.iter().any(|it| it.last_log_index() == 0 || it.is_kvd_without_last_index())
+    {
         return None;
     }
     let best = survivors
@@ -153,9 +155,13 @@ fn find_newest_copy(survivors: &[SurvivingMember]) -> Option<NewestCopy<'_>> {
 
 /// Returns the recovery advice for a quorum loss. Keep the phrase "The newest copy is member", because the
 /// script `recover-quorum.sh` searches for it.
-pub(super) fn quorum_loss_remedy(survivors: &[SurvivingMember], backup_url: Option<&str>) -> String {
+pub(super) fn quorum_loss_remedy(
+    survivors: &[SurvivingMember],
+    backup_url: Option<&str>,
+) -> String {
     let mut copies: Vec<String> = survivors.iter().map(SurvivingMember::describe).collect();
-    copies.extend(BTreeSet::from_iter(survivors.iter().flat_map(SurvivingMember::describe_backups)));
+    copies
+        .extend(BTreeSet::from_iter(survivors.iter().flat_map(SurvivingMember::describe_backups)));
     let has_backup = survivors.iter().any(|it| has_backup(&it.metrics));
     if has_backup && copies.len() == survivors.len() {
         copies.push("the backup's last revision is unknown".to_owned());

@@ -118,8 +118,13 @@ async fn disarm_alarms(
         let is_machine_full = (contact.inspection.iter())
             .flat_map(|inspection| &inspection.conditions)
             .any(|it| matches!(&*it.name, "disk_space" | "memory") && it.state() == State::Bad);
-        if is_machine_full || quota > 0.0 && status.db_size as f64 > QUOTA_NEARLY_FULL_FRACTION * quota {
-            return notify_wrapped(to, &format!("NOSPACE was not disarmed: {name} is still too full"));
+        if is_machine_full
+            || quota > 0.0 && status.db_size as f64 > QUOTA_NEARLY_FULL_FRACTION * quota
+        {
+            return notify_wrapped(
+                to,
+                &format!("NOSPACE was not disarmed: {name} is still too full"),
+            );
         }
     }
     for alarm in alarms {

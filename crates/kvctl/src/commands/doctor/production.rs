@@ -222,7 +222,8 @@ fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> impl Iterator<
         report_affected_members(
             members,
             |it| {
-                it.setting_enabled("peer_mtls") == Some(true) && it.setting_enabled("peer_trusts_clients").is_none()
+                it.setting_enabled("peer_mtls") == Some(true)
+                    && it.setting_enabled("peer_trusts_clients").is_none()
             },
             "cannot check whether the peer port admits client certificates",
             "Upgrade these members to kvd 0.6.0 or later, or check by hand that they have \

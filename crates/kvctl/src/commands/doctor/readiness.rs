@@ -49,7 +49,11 @@ fn should_be_ready(member: &MemberView) -> bool {
 }
 
 /// Returns why the member is not ready, or `None` if it is ready or there is no way to tell.
-async fn find_unready_reason(client: &Client, contact: &MemberContact, commit_index: u64) -> Option<String> {
+async fn find_unready_reason(
+    client: &Client,
+    contact: &MemberContact,
+    commit_index: u64,
+) -> Option<String> {
     if let Some(percent) = contact.inspection.as_ref().and_then(|it| it.received_percent) {
         return Some(format!("it has received {percent} % of a snapshot"));
     }

@@ -155,7 +155,11 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
 
 /// Collects the member IDs that appear in the label `label` of `metric`, across all surviving members.
 /// Samples with the value 0 are skipped.
-fn member_ids_in_metric(survivors: &[SurvivingMember], metric: &str, label: &str) -> BTreeSet<String> {
+fn member_ids_in_metric(
+    survivors: &[SurvivingMember],
+    metric: &str,
+    label: &str,
+) -> BTreeSet<String> {
     survivors
         .iter()
         .flat_map(|it| it.metrics.samples_with_label(metric, label))
@@ -193,7 +197,9 @@ async fn diagnose_startup_or_repair(client: &Client, endpoint: &str) -> Option<F
     }
     let body = String::from_utf8_lossy(&body);
     let reason = escape::line(body.lines().next()?);
-    let steps = if let Some(refusal) = NotServingReason::from_message(&reason).filter(|it| it.is_store_damaged()) {
+    let steps = if let Some(refusal) =
+        NotServingReason::from_message(&reason).filter(|it| it.is_store_damaged())
+    {
         repair_remedy(refusal)
     } else {
         "The member joins automatically when it finds a cluster with a quorum, or enough members to \

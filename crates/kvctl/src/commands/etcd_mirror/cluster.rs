@@ -170,7 +170,9 @@ impl Cluster {
                     fatal_error(cause, remedy)
                 }
             }
-            _ => MirrorError::Fatal(Failure::error(cause).with_details(failure::advice_for_error(error))),
+            _ => MirrorError::Fatal(
+                Failure::error(cause).with_details(failure::advice_for_error(error)),
+            ),
         }
     }
 
@@ -182,10 +184,9 @@ impl Cluster {
     /// Returns a client for a member that has applied all committed writes. Use it for RPCs that are not
     /// linearizable, such as `HashKV`.
     pub(super) async fn up_to_date_member(&self) -> MirrorResult<&Client> {
-        let reads = self
-            .members
-            .iter()
-            .map(|member| async move { read_current_revision(member).await.map(|_| member) }.boxed());
+        let reads = self.members.iter().map(|member| {
+            async move { read_current_revision(member).await.map(|_| member) }.boxed()
+        });
         Ok(select_ok(reads).await.map_cluster_err(self)?.0)
     }
 

@@ -226,5 +226,6 @@ impl ReadOnlyEnforcer<'_> {
 }
 
 fn lease_check_interval(lease_count: usize) -> Duration {
-    READ_ONLY_CHECK_INTERVAL + CHECK_DELAY_PER_LEASE * u32::try_from(lease_count).unwrap_or(u32::MAX)
+    READ_ONLY_CHECK_INTERVAL
+        + CHECK_DELAY_PER_LEASE * u32::try_from(lease_count).unwrap_or(u32::MAX)
 }

@@ -292,11 +292,14 @@ impl Handover<'_> {
         // This alarm records that the switch to etcd is final. From here on, kvd stays read-only unless an
         // operator runs `kvctl alarm disarm`.
         let commit_result = self.raise_alarm(&self.handed_over_alarm).await;
-        commit_result.map_err(|error| Failure::from(error).append_details(STILL_READ_ONLY_ADVICE))?;
+        commit_result
+            .map_err(|error| Failure::from(error).append_details(STILL_READ_ONLY_ADVICE))?;
         // Check that kvd's revision is unchanged. Somebody may have disarmed the alarm that kept kvd
         // read-only while etcd was catching up.
         let revision = with_retries(async || self.kvd.revision().await).await;
-        match revision.map_err(|error| Failure::from(error).append_details(STILL_READ_ONLY_ADVICE))? {
+        match revision
+            .map_err(|error| Failure::from(error).append_details(STILL_READ_ONLY_ADVICE))?
+        {
             revision if revision == comparison.equal_through => {
                 notify(&format!("kvd has been fenced for {} ms.", started.elapsed().as_millis()));
                 Ok(revision)
@@ -326,7 +329,8 @@ impl Handover<'_> {
         // Revoke etcd's copies of the leases that no longer exist in kvd. This cannot be left to `mirror
         // run`, which revokes them with a delay, and stops revoking once etcd has taken over.
         let ended_leases = etcd_leases.difference(&kvd_leases).copied();
-        leases::for_each_lease(ended_leases, |id| leases::try_revoke_keyless_lease(etcd, id)).await?;
+        leases::for_each_lease(ended_leases, |id| leases::try_revoke_keyless_lease(etcd, id))
+            .await?;
         self.check_no_blocking_alarms().await?;
         if self.auth_revision().await? != comparison.auth_revision {
             let reason = "kvd's users or roles have changed since they were compared";

@@ -15,7 +15,7 @@ use kvd_client::{
 use tokio::time::timeout;
 
 use super::cluster::{
-    Cluster, ClusterResultExt as _, MirrorError, MirrorResult, needs_operator_error, fatal_error,
+    Cluster, ClusterResultExt as _, MirrorError, MirrorResult, fatal_error, needs_operator_error,
 };
 
 const RESTORE_REMEDY: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
@@ -147,7 +147,10 @@ impl RevisionFeed {
 }
 
 /// Returns the oldest revision at or after `lower_bound` that has not been compacted.
-pub(super) async fn oldest_readable_revision(cluster: &Cluster, lower_bound: i64) -> MirrorResult<i64> {
+pub(super) async fn oldest_readable_revision(
+    cluster: &Cluster,
+    lower_bound: i64,
+) -> MirrorResult<i64> {
     let options = GetOptions::new().count_only().revision(lower_bound);
     match cluster.client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => {}
@@ -279,7 +282,8 @@ pub(super) async fn check_no_writes_lost(kvd: &Cluster, etcd: &Cluster) -> Mirro
         ));
     }
     let mut hashes_differ = false;
-    if oldest_readable < kvd_revision && oldest_readable == oldest_readable_revision(kvd, 1).await? {
+    if oldest_readable < kvd_revision && oldest_readable == oldest_readable_revision(kvd, 1).await?
+    {
         let (kvd_hash, etcd_hash) =
             tokio::try_join!(fetch_kv_hash(kvd, kvd_revision), fetch_kv_hash(etcd, kvd_revision))?;
         if kvd_hash.hash == etcd_hash.hash {

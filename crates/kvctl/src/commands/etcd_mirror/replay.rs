@@ -14,7 +14,9 @@ use kvd_client::{
     Txn, WireError,
 };
 
-use super::cluster::{Cluster, ClusterResultExt as _, MirrorError, MirrorResult, needs_operator_error};
+use super::cluster::{
+    Cluster, ClusterResultExt as _, MirrorError, MirrorResult, needs_operator_error,
+};
 use super::history::{Revision, divergence_error, etcd_needs_restore_error};
 use super::leases;
 
@@ -103,7 +105,10 @@ fn classify_txn_rejection(
         }
         _ => return Err(error).map_cluster_err(etcd),
     };
-    Err(needs_operator_error(cause, &format!("Restart etcd's members with {required_flag} or more.")))
+    Err(needs_operator_error(
+        cause,
+        &format!("Restart etcd's members with {required_flag} or more."),
+    ))
 }
 
 /// If `revision` deleted its keys because a lease expired or was revoked, returns that lease's ID. Always

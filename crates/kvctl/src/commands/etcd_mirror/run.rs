@@ -26,8 +26,7 @@ const MIRROR_LIMITATIONS_NOTICE: &str = "The mirror copies v3 keys, leases and c
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The shortest and longest pause between retries after an error that only the operator can fix. Each retry
 /// hashes both stores, so within these bounds, pause = last hashing time * [`OPERATOR_WAIT_FACTOR`].
-const OPERATOR_WAIT_RANGE: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(30));
+const OPERATOR_WAIT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 const OPERATOR_WAIT_FACTOR: u32 = 10;
 /// How long a transaction that was in flight when etcd became unreachable is assumed to have been applied.
 /// During this time, etcd counts as one revision ahead of the last revision it confirmed.
@@ -201,10 +200,8 @@ impl Mirror<'_> {
                          leases if etcd allows it.",
                         format_warning(&failure)
                     ));
-                    let pause =
-                        self.verify_duration.unwrap_or_default() * OPERATOR_WAIT_FACTOR;
-                    sleep(pause.clamp(OPERATOR_WAIT_RANGE.0, OPERATOR_WAIT_RANGE.1))
-                        .await;
+                    let pause = self.verify_duration.unwrap_or_default() * OPERATOR_WAIT_FACTOR;
+                    sleep(pause.clamp(OPERATOR_WAIT_RANGE.0, OPERATOR_WAIT_RANGE.1)).await;
                 }
                 Err(MirrorError::Fatal(failure)) => return Err(failure),
             }
@@ -276,7 +273,8 @@ impl Mirror<'_> {
         }
         let (outage_start, etcd_revision_max) =
             *self.outage.get_or_insert((Instant::now(), etcd_revision_max));
-        let oldest_readable = history::oldest_readable_revision(&self.kvd, etcd_revision_max).await.ok()?;
+        let oldest_readable =
+            history::oldest_readable_revision(&self.kvd, etcd_revision_max).await.ok()?;
         let in_flight_count = i64::from(outage_start.elapsed() < IN_FLIGHT_TXN_GRACE_PERIOD);
         (oldest_readable > etcd_revision_max + in_flight_count).then(|| {
             history::etcd_needs_restore_error(format!(
@@ -421,7 +419,8 @@ impl Mirror<'_> {
             let etcd_only_leases = etcd_leases.difference(&kvd_leases);
             self.ended_leases = (kvd_revision, etcd_only_leases.copied().collect());
         }
-        let oldest_readable = history::oldest_readable_revision(kvd, self.compacted_revision).await?;
+        let oldest_readable =
+            history::oldest_readable_revision(kvd, self.compacted_revision).await?;
         if oldest_readable > self.compacted_revision && oldest_readable <= self.revision {
             history::compact(etcd, oldest_readable, false).await?;
             self.compacted_revision = oldest_readable;

@@ -80,7 +80,10 @@ async fn download_snapshot(cluster: &Cluster) -> MirrorResult<Reader> {
     Reader::open(file).map_err(unreadable_snapshot_error)
 }
 
-fn read_auth_settings(file: &Reader, passwords: PasswordComparisonMode) -> MirrorResult<AuthSettings> {
+fn read_auth_settings(
+    file: &Reader,
+    passwords: PasswordComparisonMode,
+) -> MirrorResult<AuthSettings> {
     let mut settings = AuthSettings::new();
     let enabled_value = file.get(b"auth", b"authEnabled").map_err(unreadable_snapshot_error)?;
     let is_enabled = enabled_value.is_some_and(|value| value[..] == [1]);
@@ -89,8 +92,10 @@ fn read_auth_settings(file: &Reader, passwords: PasswordComparisonMode) -> Mirro
     for user in read_bucket_records::<User>(file, b"authUsers")? {
         let name = quote(&user.name);
         if passwords == PasswordComparisonMode::Compare {
-            settings
-                .insert(format!("{PASSWORD_DESCRIPTION_PREFIX} {name}"), vec![user.password.to_vec()]);
+            settings.insert(
+                format!("{PASSWORD_DESCRIPTION_PREFIX} {name}"),
+                vec![user.password.to_vec()],
+            );
         }
         let roles = user.roles.into_iter().map(String::into_bytes);
         settings.insert(format!("user {name}"), roles.collect());

@@ -12,7 +12,7 @@ use kvd_client::{
 
 use super::pages::KeyPager;
 use crate::args::{CopyArgs, Globals};
-use crate::commands::output::{excerpt, trailing_slash_hint, print_key_summary};
+use crate::commands::output::{excerpt, print_key_summary, trailing_slash_hint};
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};

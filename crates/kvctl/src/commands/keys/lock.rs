@@ -204,7 +204,10 @@ async fn wait_forwarding_signals(
 
 /// Waits for the processes that have outlived the command. If kvctl receives another signal, it sends them
 /// SIGTERM, because background processes ignore the SIGINT from Ctrl-C.
-async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut SignalListener) -> io::Result<()> {
+async fn wait_for_descendants(
+    running: &mut ProcessTree,
+    signals: &mut SignalListener,
+) -> io::Result<()> {
     let mut is_reported = false;
     loop {
         tokio::select! {

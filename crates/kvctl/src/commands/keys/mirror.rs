@@ -45,7 +45,8 @@ pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
         ));
     }
-    let mut reports = interval_at(Instant::now() + PROGRESS_REPORT_INTERVAL, PROGRESS_REPORT_INTERVAL);
+    let mut reports =
+        interval_at(Instant::now() + PROGRESS_REPORT_INTERVAL, PROGRESS_REPORT_INTERVAL);
     reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut mirror = Mirror::new(session.client, target, args);
     let mut signals = SignalListener::new()?;

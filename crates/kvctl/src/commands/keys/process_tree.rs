@@ -165,7 +165,9 @@ fn running_processes() -> Vec<(Process, Pid)> {
         return Vec::new();
     }
     let entries = fs::read_dir(procfs).into_iter().flatten().flatten();
-    entries.filter_map(|entry| read_process_and_parent(entry.file_name().to_str()?.parse().ok()?)).collect()
+    entries
+        .filter_map(|entry| read_process_and_parent(entry.file_name().to_str()?.parse().ok()?))
+        .collect()
 }
 
 /// Reads a process and its parent from the file that `proc_pid_stat(5)` describes. Returns `None` if the

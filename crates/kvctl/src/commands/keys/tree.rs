@@ -97,7 +97,10 @@ fn print_overlapping_quotas(
         let name = quota.prefix();
         let overlaps = name.starts_with(prefix) || prefix.starts_with(name);
         if overlaps && folders.iter().all(|folder| folder.name != name) {
-            notify(to, &format!("quota of {}: {}", key_excerpt(name), quota::describe_quota(quota)))?;
+            notify(
+                to,
+                &format!("quota of {}: {}", key_excerpt(name), quota::describe_quota(quota)),
+            )?;
         }
     }
     Ok(())
@@ -178,7 +181,10 @@ fn percent_encode(bytes: &[u8]) -> String {
 }
 
 /// Reads all keys, and counts them in kvctl.
-async fn count_keys_locally(client: &Client, scope: &KeyCountOptions<'_>) -> Result<Folders, Failure> {
+async fn count_keys_locally(
+    client: &Client,
+    scope: &KeyCountOptions<'_>,
+) -> Result<Folders, Failure> {
     let mut pages = KeyPager::new(client, scope.prefix, 0);
     if !scope.with_sizes {
         pages = pages.keys_only();

@@ -66,9 +66,9 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         let ended = display.handle_response(next, &args.command, to).await?;
         if ended {
             let failure = Failure::new(failure::INTERRUPTED, "watch is canceled by the server");
-            return Err(
-                failure.mark_permission_denied_if(wire_error == Some(kvd_client::WireError::PermissionDenied))
-            );
+            return Err(failure.mark_permission_denied_if(
+                wire_error == Some(kvd_client::WireError::PermissionDenied),
+            ));
         }
     }
 }

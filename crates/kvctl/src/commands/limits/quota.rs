@@ -32,8 +32,8 @@ pub(crate) async fn quota(
                 ));
             }
             let client = Session::open(globals, to).await?.client;
-            let client =
-                client.with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_SET_TIMEOUT));
+            let client = client
+                .with_timeout(globals.explicit_command_timeout().unwrap_or(QUOTA_SET_TIMEOUT));
             let usage = client.quota_set(quota).await.map_err(explain_unsupported_limits)?;
             if let Some(warning) = wildcard_warning(usage.prefix()) {
                 notify(to, &format!("warning: {warning}"))?;

@@ -16,7 +16,9 @@ use super::hunks::diff_hunks;
 use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::KeyPager;
-use crate::commands::output::{bytes_to_json, excerpt, fits_in_excerpt, key_excerpt, notify, wants_json};
+use crate::commands::output::{
+    bytes_to_json, excerpt, fits_in_excerpt, key_excerpt, notify, wants_json,
+};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
@@ -228,11 +230,9 @@ impl RevisionDiff {
 /// Reads the value of a key at a revision.
 async fn value_at(client: &Client, key: &Bytes, revision: i64) -> Result<KeyValue, Failure> {
     let response = client.get(key, GetOptions::new().revision(revision)).await?;
-    response
-        .kvs
-        .into_iter()
-        .next()
-        .ok_or_else(|| Failure::error(format!("{} does not exist at revision {revision}", excerpt(key))))
+    response.kvs.into_iter().next().ok_or_else(|| {
+        Failure::error(format!("{} does not exist at revision {revision}", excerpt(key)))
+    })
 }
 
 pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {
@@ -265,7 +265,8 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     };
     for change in &difference.changes {
         if json {
-            let mut line = json!({ "key": bytes_to_json(&change.key), "change": change_kind(change) });
+            let mut line =
+                json!({ "key": bytes_to_json(&change.key), "change": change_kind(change) });
             if with_values {
                 line["before"] = json!(change.before.as_ref().map(|kv| bytes_to_json(&kv.value)));
                 line["after"] = json!(change.after.as_ref().map(|kv| bytes_to_json(&kv.value)));
@@ -387,7 +388,9 @@ pub(crate) fn write_events(
 fn format_hunks(before: &[u8], after: &[u8]) -> Vec<String> {
     diff_hunks(before, after)
         .into_iter()
-        .map(|(old, new)| format!("{} -> {}", colour_diff_text('-', &old), colour_diff_text('+', &new)))
+        .map(|(old, new)| {
+            format!("{} -> {}", colour_diff_text('-', &old), colour_diff_text('+', &new))
+        })
         .collect()
 }
 

@@ -13,7 +13,7 @@ use super::replay::{key_or_prefix_span, read_past_events};
 use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
-    bytes_to_json, excerpt, trailing_slash_hint, key_excerpt, notify, summarize_keys, wants_json,
+    bytes_to_json, excerpt, key_excerpt, notify, summarize_keys, trailing_slash_hint, wants_json,
 };
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
@@ -129,7 +129,8 @@ async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<KeyHis
     let (events, compacted) =
         progress::with_spinner("reading the history", fetch_events(client, key)).await?;
     if events.is_empty() {
-        let failure = no_changes_error(key, compacted).with_details(trailing_slash_hint(client, key).await);
+        let failure =
+            no_changes_error(key, compacted).with_details(trailing_slash_hint(client, key).await);
         return Err(
             failure.append_details(compacted.map_or("", |_| from_backup::FROM_BACKUP_FLAG_HINT))
         );

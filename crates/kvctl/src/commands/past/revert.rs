@@ -66,7 +66,8 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         }
         None => {
             remarks.extend(
-                HistoryPoint::from_argument(&args.to)?.explain_time_argument(&args.to, old_revision),
+                HistoryPoint::from_argument(&args.to)?
+                    .explain_time_argument(&args.to, old_revision),
             );
             (
                 format!("since revision {old_revision}"),

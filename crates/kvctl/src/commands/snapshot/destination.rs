@@ -85,7 +85,9 @@ impl Destination {
             Destination::Device(path) => {
                 (path.as_path(), options.open(path).await.map(Sink::from_stream))
             }
-            Destination::Pipe(path) => (path.as_path(), open_pipe(path).await.map(Sink::from_stream)),
+            Destination::Pipe(path) => {
+                (path.as_path(), open_pipe(path).await.map(Sink::from_stream))
+            }
             Destination::Output => {
                 let output = io::stdout()
                     .as_fd()

@@ -13,7 +13,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 
-use super::cluster::{MemberRow, ClusterOverview};
+use super::cluster::{ClusterOverview, MemberRow};
 
 /// The minimum terminal width for side-by-side tables. Output to a pipe or file also uses this width.
 const WIDE_LAYOUT_COLUMNS: u16 = 120;
@@ -194,7 +194,11 @@ fn call_rates_table(calls: &[(String, f64)]) -> Table<'_> {
     Table::new(rows, widths).header(header_row(["CALL", "/S"]))
 }
 
-fn build_load_table<'r>(name_header: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
+fn build_load_table<'r>(
+    name_header: &'static str,
+    loads: &'r [LoadRow],
+    hidden: &[&str],
+) -> Table<'r> {
     let rows = loads.iter().take(LOAD_TABLE_ROWS_MAX).map(|load| {
         let name = match &load.name[..] {
             "" => "-".to_owned(),

@@ -37,7 +37,8 @@ pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Stream
             break;
         }
         for kv in page {
-            let mut line = json!({ "key": bytes_to_json(&kv.key), "value": bytes_to_json(&kv.value) });
+            let mut line =
+                json!({ "key": bytes_to_json(&kv.key), "value": bytes_to_json(&kv.value) });
             if kv.lease != 0 {
                 let ttl = match leases.get(&kv.lease) {
                     Some(ttl) => *ttl,

@@ -90,7 +90,10 @@ pub(crate) struct RecordReader {
 }
 
 impl RecordReader {
-    pub(crate) fn new(mut input: Box<dyn BufRead>, encoding: Option<ImportEncoding>) -> io::Result<Self> {
+    pub(crate) fn new(
+        mut input: Box<dyn BufRead>,
+        encoding: Option<ImportEncoding>,
+    ) -> io::Result<Self> {
         // These bytes begin a UTF-16 byte order mark, as PowerShell writes it. They never occur in UTF-8.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
@@ -173,7 +176,11 @@ fn reject_ambiguous_batch(batch: &[Record]) -> Result<(), Failure> {
 }
 
 impl InputObject {
-    fn into_records(self, line: usize, encoding: Option<ImportEncoding>) -> Result<Vec<Record>, String> {
+    fn into_records(
+        self,
+        line: usize,
+        encoding: Option<ImportEncoding>,
+    ) -> Result<Vec<Record>, String> {
         let is_empty_range =
             self.header.is_some() && self.count.is_none() && self.deleted.is_none();
         match self.kvs {

@@ -144,7 +144,9 @@ fn refused(status: Status) -> Error {
         Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
         // Use a fixed text. The peer's message includes its own last repair failure, so two damaged members
         // would keep quoting each other.
-        _ if NotServingReason::from_message(status.message()).is_some_and(NotServingReason::is_store_damaged) => {
+        _ if NotServingReason::from_message(status.message())
+            .is_some_and(NotServingReason::is_store_damaged) =>
+        {
             Error::Refused("it is waiting for its own repair".to_owned())
         }
         _ => Error::Peer(Box::new(status)),

@@ -171,8 +171,10 @@ impl Session {
             && let Some(watcher) = self.watchers.get(&id)
         {
             let address = self.call.peer.address;
-            let client = ClientIdentity { user: watcher.held.user(), address: address.map(|it| it.ip()) };
-            let load = LoadCounts { events: events as u64, bytes: bytes(), ..LoadCounts::default() };
+            let client =
+                ClientIdentity { user: watcher.held.user(), address: address.map(|it| it.ip()) };
+            let load =
+                LoadCounts { events: events as u64, bytes: bytes(), ..LoadCounts::default() };
             busiest.add(&client, &watcher.key, load);
         }
     }
