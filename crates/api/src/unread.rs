@@ -6,7 +6,7 @@ use tonic::Status;
 
 /// Memory is reserved for a large request while the client uploads it, as long as the upload makes progress.
 /// Only each completed 1/10 of the request counts as progress, so trickling bytes does not keep the memory.
-pub const UPLOAD_PROGRESS_STEPS: usize = 10;
+pub const REQUEST_UPLOAD_STEPS: usize = 10;
 
 /// The messages of a streaming response. An error ends the stream.
 pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;

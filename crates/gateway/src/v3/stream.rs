@@ -17,7 +17,7 @@ use futures_util::stream::{self, StreamExt};
 use http::{HeaderName, HeaderValue, header};
 use http_body_util::BodyExt;
 use kvd_api::error::unknown;
-use kvd_api::unread::{UPLOAD_PROGRESS_STEPS, attach_guard};
+use kvd_api::unread::{REQUEST_UPLOAD_STEPS, attach_guard};
 use prost_reflect::MessageDescriptor;
 use tokio::time::timeout;
 use tonic::Status;
@@ -149,7 +149,7 @@ impl JsonRequestReader {
         {
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
             self.upload_step = Some((
-                buffered_bytes + expected_bytes / UPLOAD_PROGRESS_STEPS,
+                buffered_bytes + expected_bytes / REQUEST_UPLOAD_STEPS,
                 rpcs.reclaimed(peer, expected_bytes),
             ));
         }

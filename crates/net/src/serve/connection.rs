@@ -124,7 +124,7 @@ impl Options {
 
     /// Returns the guard if this port counts a connection as pending until its first request. Otherwise drops
     /// the guard, which stops counting the connection towards `pending_max`.
-    fn keep_guard_if_pending(
+    fn count_until_first_request(
         &self,
         pending_guard: PendingConnectionGuard,
     ) -> Option<PendingConnectionGuard> {
@@ -208,7 +208,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
                 stream: RewoundStream::new(first_bytes, stream),
                 protocol,
                 peer: PeerInfo::for_new_connection(address),
-                pending_guard: options.keep_guard_if_pending(pending_guard),
+                pending_guard: options.count_until_first_request(pending_guard),
                 stop: stop.child(),
             };
             connection.serve(services, options).await;
@@ -280,7 +280,7 @@ impl PendingTlsHandshake<'_> {
                 tls: true,
                 ..PeerInfo::for_new_connection(address)
             },
-            pending_guard: options.keep_guard_if_pending(pending_guard),
+            pending_guard: options.count_until_first_request(pending_guard),
             stop,
         };
         connection.serve(services, options).await;

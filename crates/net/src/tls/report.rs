@@ -1,5 +1,5 @@
-//! Reports two TLS problems: certificates that make peer connections fail, and a peer port that would accept
-//! client certificates.
+//! Reports two TLS problems: certificates that make peer connections fail, and a peer port that would admit
+//! an application's certificate as that of a member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use kvd_api::call::{GRPC_PREFIX_BYTES, PeerInfo};
 use kvd_api::error::{internal, message_too_long};
-use kvd_api::unread::UPLOAD_PROGRESS_STEPS;
+use kvd_api::unread::REQUEST_UPLOAD_STEPS;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Budget, Purpose, Reservation};
 use kvd_member::admission::reclaim::{ClientResources, Resource};
@@ -147,7 +147,7 @@ impl Reader {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             let end =
-                length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_PROGRESS_STEPS));
+                length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / REQUEST_UPLOAD_STEPS));
             let memory = Resource::Memory((length * COPIES) as u64);
             let reclaimed = Box::pin(self.resources.clone().reclaimed(memory));
             tokio::select! {

@@ -66,7 +66,7 @@ impl AuthPlanner<'_> {
 
     /// Returns true if `--prune` deletes the user, role, quota or limit named `key`. `listed` is the file's
     /// section for that kind: `key` is deleted if the section exists and omits it.
-    fn is_pruned<K: Ord, V>(&self, listed: &Option<BTreeMap<K, V>>, key: &K) -> bool {
+    fn should_prune<K: Ord, V>(&self, listed: &Option<BTreeMap<K, V>>, key: &K) -> bool {
         self.prunes && listed.as_ref().is_some_and(|listed| !listed.contains_key(key))
     }
 
@@ -83,7 +83,7 @@ impl AuthPlanner<'_> {
             for role in user.roles.iter().filter(|role| *role != ROOT_NAME) {
                 let is_listed = self.desired.roles.iter().any(|roles| roles.contains_key(role));
                 let is_kept = self.current.roles.contains_key(role)
-                    && !self.is_pruned(&self.desired.roles, role);
+                    && !self.should_prune(&self.desired.roles, role);
                 if !is_listed && !is_kept {
                     return Err(Failure::invalid_input(format!(
                         "user {name:?} has the undefined role {role:?}: add it to the file's roles"
@@ -182,7 +182,7 @@ impl AuthPlanner<'_> {
                 let surplus = roles.difference(&user.roles);
                 changes
                     .extend(surplus.map(|role| AuthChange::RevokeRole(name.clone(), role.clone())));
-            } else if self.is_pruned(&self.desired.users, name) && name != ROOT_NAME {
+            } else if self.should_prune(&self.desired.users, name) && name != ROOT_NAME {
                 if self.is_current_user(name) {
                     notes
                         .push(format!("user {name:?} is not pruned, because it is your own login"));
@@ -205,7 +205,7 @@ impl AuthPlanner<'_> {
                         }
                     }
                 }));
-            } else if self.is_pruned(&self.desired.roles, role) && role != ROOT_NAME {
+            } else if self.should_prune(&self.desired.roles, role) && role != ROOT_NAME {
                 changes.push(AuthChange::DeleteRole(role.clone()));
             }
         }
@@ -238,7 +238,7 @@ impl AuthPlanner<'_> {
             }
         }
         let prefixes =
-            current.quotas.keys().filter(|prefix| self.is_pruned(&desired.quotas, prefix));
+            current.quotas.keys().filter(|prefix| self.should_prune(&desired.quotas, prefix));
         changes.extend(prefixes.cloned().map(AuthChange::DeleteQuota));
         for (key, limit) in desired.limits.iter().flatten() {
             let user = &limit.user;
@@ -256,7 +256,8 @@ impl AuthPlanner<'_> {
                 });
             }
         }
-        let limits = current.limits.iter().filter(|(key, _)| self.is_pruned(&desired.limits, key));
+        let limits =
+            current.limits.iter().filter(|(key, _)| self.should_prune(&desired.limits, key));
         changes.extend(limits.map(|(_, limit)| AuthChange::DeleteLimit(limit.clone())));
     }
 
@@ -264,7 +265,7 @@ impl AuthPlanner<'_> {
     pub(super) fn will_have_zero_rate_limit(&self, user: &str) -> bool {
         let key = (user.to_owned(), String::new());
         let listed = self.desired.limits.as_ref().and_then(|limits| limits.get(&key));
-        !self.is_pruned(&self.desired.limits, &key)
+        !self.should_prune(&self.desired.limits, &key)
             && listed.or(self.current.limits.get(&key)).is_some_and(blocks_all_requests)
     }
 

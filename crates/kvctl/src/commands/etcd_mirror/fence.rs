@@ -89,8 +89,8 @@ pub(super) async fn keep_kvd_read_only(
 struct ReadOnlyEnforcer<'s> {
     kvd: &'s Cluster,
     etcd: &'s Cluster,
-    /// The expected ID of the kvd cluster. If kvd's addresses have been redirected to etcd, this ID does not
-    /// match, which prevents making etcd read-only by mistake.
+    /// The ID of the kvd cluster. Only a cluster that reports this ID is made read-only, because the operator
+    /// may have pointed kvd's addresses at etcd.
     cluster_id: u64,
     alarm: AlarmMember,
     started_at: Instant,

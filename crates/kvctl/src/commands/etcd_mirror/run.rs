@@ -85,8 +85,9 @@ pub(super) async fn mirror(kvd: &Cluster, etcd: &Cluster) -> Result<(), Failure>
         }
         std::future::pending().await
     };
+    let kvd_id = mirror.identity.cluster_id;
     tokio::select! {
-        failure = fence::keep_kvd_read_only(&mirror.kvd, etcd, mirror.identity.cluster_id, alarm) => Err(failure),
+        failure = fence::keep_kvd_read_only(&mirror.kvd, etcd, kvd_id, alarm) => Err(failure),
         never = recheck => never,
     }
 }
