@@ -8,10 +8,11 @@ mod random;
 mod release;
 mod steps;
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvd_kubernetes::host::{Paused, in_cluster};
+use kvd_kubernetes::host::{Paused, in_cluster, repository};
 use kvd_kubernetes::kube::{run, until};
 use kvd_kubernetes::session;
 
@@ -80,6 +81,16 @@ fn pods_without_claims_lose_nothing() -> Result<()> {
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn two_applications_share_a_release() -> Result<()> {
     in_cluster("two_applications_share_a_release", &[], || session::run("shared"))
+}
+
+#[test]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
+fn the_guide_works_as_printed() -> Result<()> {
+    in_cluster("the_guide_works_as_printed", &[], || {
+        let status = Command::new(repository().join("tests/kubernetes/guide")).status()?;
+        ensure!(status.success(), "the guide failed: {status}");
+        Ok(())
+    })
 }
 
 fn commands() -> Result<()> {
