@@ -6,7 +6,7 @@ use http::{HeaderMap, StatusCode};
 use crate::error::Reason;
 use crate::frame::{self, DEFAULT_PAYLOAD_MAX, HEADER_BYTES, flag, kind};
 use crate::hpack::Encoder;
-use crate::output::Output;
+use crate::output::OutputBuffer;
 
 /// Writes the frames of all streams. The caller is responsible for flow control.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
-use kvd_api::quota::Resource;
+use kvd_api::quota::QuotaResource;
 use kvd_state::apply;
 use kvd_state::config::AutoCompaction;
 use kvd_state::error::Error;
@@ -139,7 +139,7 @@ fn pace(member: &MemberContext) -> Pace {
         .iter()
         .filter(|quota| !quota.is_warn_only())
         .flat_map(|quota| quota.levels())
-        .any(|level| level.resource == Resource::History && level.is_nearly_full());
+        .any(|level| level.resource == QuotaResource::History && level.is_nearly_full());
     if is_nearly_full { Pace::EveryTick } else { Pace::Regular }
 }
 
