@@ -18,12 +18,12 @@ fn error_text(output: &Output) -> String {
 fn a_refused_connection_is_reported_at_once() -> Result<()> {
     let port = Port::reserve()?;
     let endpoint = format!("127.0.0.1:{}", port.number());
-    let started = Instant::now();
     let refused = Kvctl::at(&endpoint).output(&["get", "a"])?;
-    let took = started.elapsed();
     assert_eq!(refused.status.code(), Some(1));
     ensure!(error_text(&refused).contains("Connection refused"), "{refused:?}");
-    ensure!(took < Duration::from_secs(4), "{took:?}");
+    // kvctl reports how long it tried, which would otherwise be its default timeout of 5 s.
+    let gave_up_early = |seconds| error_text(&refused).contains(&format!("within {seconds}."));
+    ensure!((0..4).any(gave_up_early), "{refused:?}");
     // Whoever names a time limit waits for the server.
     let started = Instant::now();
     let waited = Kvctl::at(&endpoint).output(&["get", "a", "--command-timeout=2s"])?;

@@ -459,12 +459,15 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     let (_, after_puts) = keys(other).await?;
     // On a slow machine, the first leases may expire before the last put.
     let first_expiry = wait::closely_until("the first to run out", DEADLINE, || async {
+        // This keeps the last lease for the next leader.
+        keep_alive(other, LEASES).await?;
         let (count, revision) = keys(other).await?;
         ensure!(count < LEASES, "{count} keys");
         Ok(revision)
     })
     .await?;
     ensure!(first_expiry >= after_puts, "the revision went back");
+    ensure!(keep_alive(other, LEASES).await? > 0, "no lease is left for the next leader");
     cluster.members[leader].kill()?;
     let survivor = cluster.leader().await?;
     let at = &cluster.members[survivor];

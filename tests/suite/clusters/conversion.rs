@@ -1,5 +1,6 @@
 //! A store of an earlier version (`KVD_OLDER`) is converted to format 3, although the member is killed.
 
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -7,8 +8,9 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
-use kvd_tests::programs;
 use kvd_tests::wait::DEADLINE;
+use kvd_tests::{programs, shim};
+use rustix::process::Signal;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_OLDER"]
@@ -16,6 +18,7 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
     let released = programs::older()?.join("kvd");
     let mut cluster = Cluster::start_program(Some(&released), 1, &[]).await?;
     let initial_cluster = cluster.initial_cluster().to_owned();
+    let folder = cluster.folder().to_owned();
     let client = Client::builder(cluster.client_urls()).build()?;
     // Format 2 cuts values above 4 KiB into pieces.
     for number in 0..120_usize {
@@ -32,7 +35,15 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
     ensure!(hashkv.arg("hashkv").arg(member.data_dir()).output()?.status.success());
     ensure!(kvd_mvcc::needs_conversion(&member.data_dir().join("member/store"))?);
     let generations = member.data_dir().join("member/store/db");
-    // Each start is killed when it has got to one of these files, or further.
+    let library = shim::compile(&folder, "kill", include_str!("../faults/kill_in_flush.c"))?;
+    member.set_variable("LD_PRELOAD", library.display());
+    member.start(&initial_cluster)?;
+    let status = member.wait_exit(DEADLINE).await?;
+    ensure!(status.signal() == Some(Signal::KILL.as_raw()), "{status}");
+    let store = member.data_dir().join("member/store");
+    ensure!(kvd_mvcc::needs_conversion(&store)?, "the kill came after the conversion");
+    member.set_variable("LD_PRELOAD", "");
+    // Each further start is killed when it has got to one of these files, or further.
     for name in ["2", "2/segments/00000002.seg", "2/segments/00000005.seg"] {
         member.start(&initial_cluster)?;
         let reached = async {

@@ -135,7 +135,8 @@ async fn a_standby_copies_large_deletions_in_little_memory_also_across_kills(
     catch_up(&source, &standby).await?;
     check_growth(&standby, before, "the lease's end")?;
 
-    // The leader is killed while it receives the deletion. The next one first checks the lease's end.
+    // The kill may come before, during or after the copy. If the deletion is not copied yet, the next leader
+    // first checks the lease's end.
     let leader = standby.leader().await?;
     source.delete("things/", DeleteOptions::new().prefix()).await?;
     standby.members[leader].kill()?;

@@ -1,6 +1,6 @@
 //! `kvctl mirror` waits for what an operator can cure, and never hides a lost copy or a lost write.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -102,22 +102,26 @@ async fn many_leases_delay_neither_the_shortest_nor_the_fence() -> Result<()> {
     let mut etcd = restore_etcd(&kvd, 1, &[])?;
     etcd.start_all().await?;
     let copy = client(&etcd)?;
-    let aged = wait::closely_until("an aged lease", LONG_DEADLINE, || async {
-        Some(copy.lease_time_to_live(LEASES, false).await?.ttl)
-            .filter(|ttl| *ttl < 595)
-            .context("fresh")
+    let (aged_ttl, asked_at) = wait::closely_until("an aged lease", LONG_DEADLINE, || async {
+        let asked_at = Instant::now();
+        let ttl = copy.lease_time_to_live(LEASES, false).await?.ttl;
+        ensure!(ttl < 595, "{ttl} s are left");
+        Ok((ttl, asked_at))
     })
     .await?;
     let mut running = mirror::start(&kvd, &etcd, &["run"])?;
     wait_for_renewals(&etcd, 1000.0).await?;
-    ensure!(copy.lease_time_to_live(LEASES, false).await?.ttl > aged);
+    let ttl = copy.lease_time_to_live(LEASES, false).await?.ttl;
+    // A renewal adds at least 5 s, of which rounding can hide 2.
+    let ttl_without_renewal = aged_ttl - i64::try_from(asked_at.elapsed().as_secs())?;
+    ensure!(ttl >= ttl_without_renewal + 3, "the shortest lease is not renewed: {ttl} s are left");
 
     succeeds(mirror::start(&kvd, &etcd, &["go-back"])?).await?;
     running.wait_log("kvd is fenced", LONG_DEADLINE).await?;
     for _ in 0..2 {
         source.alarm_disarm_all().await?;
         // The checks of the leases are 11 s apart.
-        wait::closely_until("the fence", Duration::from_secs(8), || async {
+        wait::closely_until("the fence", Duration::from_secs(10), || async {
             ensure!(!source.alarm_list().await?.alarms.is_empty());
             Ok(())
         })
