@@ -28,12 +28,15 @@ impl Tmpfs {
 
     /// Adds a file that leaves `mebibytes` free.
     pub fn leave_free(&self, mebibytes: u64) -> Result<()> {
-        let file = fs::File::create(self.path.join("other-files"))?;
+        // Truncating the file first would let a member see an empty disk for a moment.
+        let file =
+            fs::File::options().create(true).append(true).open(self.path.join("other-files"))?;
         let file_system = rustix::fs::statvfs(&self.path)?;
-        let free = file_system.f_bavail * file_system.f_frsize;
+        let free = file_system.f_bavail * file_system.f_frsize + file.metadata()?.len();
         ensure!(free > mebibytes << 20, "only {free} bytes are free");
-        let flags = rustix::fs::FallocateFlags::empty();
-        Ok(rustix::fs::fallocate(&file, flags, 0, free - (mebibytes << 20))?)
+        let size = free - (mebibytes << 20);
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size)?;
+        Ok(file.set_len(size)?)
     }
 
     /// Changes the size to `mebibytes`.

@@ -377,8 +377,6 @@ async fn renewals_clear_their_checkpoints_together_and_survive_a_crash_of_all() 
     }
     let entries = leader.status().await?.raft_index - first_index;
     ensure!(entries < LEASES.unsigned_abs() / 2, "the renewals took {entries} log entries");
-    let logs = String::from_iter(cluster.members.iter().map(Member::log));
-    ensure!(logs.contains("each lease gets its full TTL, or the time left"), "{logs}");
 
     cluster.members.iter_mut().try_for_each(Member::kill)?;
     cluster.start_all().await?;
@@ -388,6 +386,19 @@ async fn renewals_clear_their_checkpoints_together_and_survive_a_crash_of_all() 
         ensure!(lease.ttl > 2 * CHECKPOINT, "the renewal was lost: {lease:?}");
     }
     Ok(())
+}
+
+/// It uses one member, because the handovers of a stopping cluster can leave a record of renewals in the log.
+#[tokio::test]
+async fn a_leader_without_a_record_of_renewals_says_so() -> Result<()> {
+    let mut cluster = Cluster::start(1, &[]).await?;
+    let member = &mut cluster.members[0];
+    grant(member, 3600, 1).await?;
+    keep_alive(member, 1).await?;
+    member.put_with_lease("a", "", 1).await?;
+    member.terminate(DEADLINE).await?;
+    cluster.restart(0).await?;
+    cluster.members[0].wait_log("each lease gets its full TTL, or the time left", DEADLINE).await
 }
 
 /// Renews a lease through one member. Returns `None` if there is no answer within a second.

@@ -301,7 +301,7 @@ async fn signals_that_etcd_ignores_do_not_end_a_member() -> Result<()> {
     let peer = Port::reserve()?;
     let mut member = Process::start(kvd(&words(&alone(&client, &peer)))?, folder.path(), "log")?;
     member.wait_log(READY, SHORT_DEADLINE).await?;
-    ensure!(member.log().contains(" elected leader "), "{}", member.log());
+    member.wait_log(" elected leader ", SHORT_DEADLINE).await?;
     for signal in [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::IO, Signal::XFSZ] {
         member.signal(signal)?;
     }

@@ -34,7 +34,7 @@ async fn a_repair_resumes_after_breaks_and_the_process_keeps_its_name() -> Resul
     network.meet(&cluster);
     let member = &cluster.members[0];
     until_repaired(member, 1).await?;
-    ensure!(member.log().contains("resuming the transfer"));
+    member.wait_log("resuming the transfer", DEADLINE).await?;
     let name = fs::read_to_string(format!("/proc/{}/comm", member.pid().context("it runs")?))?;
     assert_eq!(name, "etcd\n");
     Ok(())
