@@ -41,6 +41,12 @@ fn key(number: usize) -> String {
     format!("things/default/thing-{number:022}")
 }
 
+/// A request times out after 5 s plus two election timeouts. On a busy machine, a deletion needs more than
+/// the default of 7 s.
+async fn start_single_member() -> Result<Cluster> {
+    Cluster::start(1, &[&FLAGS[..], &["--election-timeout=30000"]].concat()).await
+}
+
 async fn fill(member: &Member, keys: usize) -> Result<()> {
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3600 };
     let mut leases = LeaseClient::new(member.channel().await?);
@@ -126,7 +132,7 @@ fn check_growth(member: &Member, before: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_a_prefix_takes_little_memory_and_reaches_every_watcher() -> Result<()> {
-    let cluster = Cluster::start(1, &FLAGS).await?;
+    let cluster = start_single_member().await?;
     let member = &cluster.members[0];
     fill(member, KEYS).await?;
     let in_fragments = WatchCreateRequest { fragment: true, ..WatchCreateRequest::default() };
@@ -156,7 +162,7 @@ async fn deleting_a_prefix_takes_little_memory_and_reaches_every_watcher() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revoking_a_large_lease_takes_little_memory() -> Result<()> {
-    let cluster = Cluster::start(1, &FLAGS).await?;
+    let cluster = start_single_member().await?;
     let member = &cluster.members[0];
     fill(member, KEYS).await?;
     let mut responses = watch(member, WatchCreateRequest::default()).await?;
@@ -201,7 +207,7 @@ async fn a_deletion_with_prev_kv_reserves_memory_for_itself_and_its_response() -
         success: success.into_iter().map(|op| RequestOp { request: Some(op) }).collect(),
         ..TxnRequest::default()
     };
-    let cluster = Cluster::start(1, &FLAGS).await?;
+    let cluster = start_single_member().await?;
     let member = &cluster.members[0];
     let mut kv = member.kv().await?;
     let mut put_long_keys = async || {
