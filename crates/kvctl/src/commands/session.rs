@@ -146,8 +146,8 @@ pub(crate) fn client_cert_common_name(globals: &Globals) -> Option<String> {
     Certificate::read(&certificate).ok()?.common_name
 }
 
-/// How long kvctl retries after `connection refused`, unless the user set a time limit. This lets a server
-/// that has just been started open its port.
+/// kvctl retries for this long after `connection refused`, unless the user set a time limit. This gives a
+/// server that has just been started time to open its port.
 const CONNECT_RETRY_TIMEOUT: Duration = Duration::from_millis(750);
 /// A timeout that is effectively infinite.
 const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(24 * 3600);

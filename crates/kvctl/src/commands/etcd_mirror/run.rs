@@ -28,8 +28,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// hashes both stores, so within these bounds, pause = last hashing time * [`OPERATOR_WAIT_FACTOR`].
 const OPERATOR_WAIT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 const OPERATOR_WAIT_FACTOR: u32 = 10;
-/// How long a transaction that was in flight when etcd became unreachable is assumed to have been applied.
-/// During this time, etcd counts as one revision ahead of the last revision it confirmed.
+/// The mirror assumes for this long that etcd has applied a transaction that was in flight when etcd became
+/// unreachable. Meanwhile, etcd counts as one revision ahead of the last revision it confirmed.
 const IN_FLIGHT_TXN_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The interval between checks of leases, compactions and alarms.
 const LEASE_SYNC_INTERVAL: Duration = Duration::from_secs(1);
