@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::body::Body;
-use tonic::codegen::http::{Method, Request, StatusCode};
+use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tower::{Service, ServiceExt};
 
 use crate::client::Client;
@@ -46,13 +46,37 @@ impl Client {
         self.page_as(Method::POST, path, token.as_ref()).await
     }
 
-    /// Sends an empty request for `path` to any endpoint, with this token.
+    /// Returns the ID of the cluster behind `endpoint`. This needs no login, unless the server is etcd or
+    /// has its v2 API turned off.
+    pub async fn cluster_id(&self, endpoint: &str) -> Result<u64> {
+        let client = self.only(endpoint)?;
+        let refusal = match client.any_status().await {
+            Ok(status) => return Ok(status.header.unwrap_or_default().cluster_id),
+            Err(error) if error.is_permission_denied() => error,
+            Err(error) => return Err(error),
+        };
+        let response = client.send_empty(Method::GET, "/v2/auth/enable", None).await?;
+        let header = response.headers().get("x-etcd-cluster-id");
+        header.and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok()).ok_or(refusal)
+    }
+
     async fn page_as(
         &self,
         method: Method,
         path: &str,
         token: Option<&Token>,
     ) -> Result<(StatusCode, Vec<u8>)> {
+        let response = self.send_empty(method, path, token).await?;
+        Ok((response.status(), response.into_body()))
+    }
+
+    /// Sends an empty request for `path` to any endpoint, with this token.
+    async fn send_empty(
+        &self,
+        method: Method,
+        path: &str,
+        token: Option<&Token>,
+    ) -> Result<Response<Vec<u8>>> {
         let deadline = Instant::now() + self.request_timeout();
         let connection = self.balancer().connect(deadline).await?;
         let mut request = Request::builder().method(method).uri(path);
@@ -72,16 +96,17 @@ impl Client {
                 .call(request)
                 .await
                 .map_err(|error| connection.explain_loss(root_cause(&error)))?;
-            let (head, body) = response.into_parts();
+            let (mut head, body) = response.into_parts();
             // A port for gRPC alone takes every request for a call, and refuses it with status 200.
             if head.headers.contains_key("grpc-status") {
-                return Ok((StatusCode::NOT_FOUND, Vec::new()));
+                head.status = StatusCode::NOT_FOUND;
+                return Ok(Response::from_parts(head, Vec::new()));
             }
             let body = Limited::new(body, BYTES_MAX)
                 .collect()
                 .await
                 .map_err(|error| connection.explain_loss(error.to_string()))?;
-            Ok((head.status, body.to_bytes().to_vec()))
+            Ok(Response::from_parts(head, body.to_bytes().to_vec()))
         };
         match timeout_at(deadline, asking).await {
             Ok(response) => response,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::StatusCode;
 use kvd_api::health::QUORUM_LOSS_REMEDY;
 use kvd_base::tasks;
-use kvd_client::{Client, Error};
+use kvd_client::Client;
 use kvd_health::Presence;
 use tokio::task::JoinSet;
 
@@ -37,9 +37,13 @@ pub(crate) async fn check_single_cluster(globals: &Globals) -> Outcome {
         return Ok(()); // the command itself reports the reason
     };
     let mut clusters: BTreeMap<u64, Vec<String>> = BTreeMap::new();
-    for (endpoint, status) in fetch_statuses(&client, endpoints, SLOW_ENDPOINT_GRACE_PERIOD).await {
-        if let Some(header) = status.ok().and_then(|status| status.header) {
-            clusters.entry(header.cluster_id).or_default().push(endpoint);
+    let ids = ask_each(endpoints, SLOW_ENDPOINT_GRACE_PERIOD, |endpoint| {
+        let client = client.clone();
+        async move { client.cluster_id(&endpoint).await }
+    });
+    for (endpoint, id) in ids.await {
+        if let Ok(id) = id {
+            clusters.entry(id).or_default().push(endpoint);
         }
     }
     if clusters.len() < 2 {
@@ -111,7 +115,11 @@ async fn explain_peer_port_mistake(client: &Client, endpoint: &str) -> String {
 
 /// Explains why the cluster did not answer a request.
 async fn explain_timeout(client: &Client, endpoints: Vec<String>) -> String {
-    let responses = fetch_statuses(client, endpoints.clone(), DIAGNOSIS_TIMEOUT).await;
+    let responses = ask_each(endpoints.clone(), DIAGNOSIS_TIMEOUT, |endpoint| {
+        let client = client.clone();
+        async move { client.status(&endpoint).await }
+    })
+    .await;
     let alive = responses.into_iter().find_map(|(endpoint, status)| Some((endpoint, status.ok()?)));
     let Some((endpoint, status)) = alive else {
         let findings = endpoints.iter().map(|endpoint| explain_leaderless_member(client, endpoint));
@@ -172,22 +180,19 @@ async fn explain_leaderless_member(client: &Client, endpoint: &str) -> String {
     )
 }
 
-type StatusResult = Result<kvd_client::pb::StatusResponse, Error>;
-
-/// Requests the status of all endpoints concurrently. Omits those that do not respond within `grace` of the
-/// first.
-async fn fetch_statuses(
-    client: &Client,
+/// Runs `ask` for all endpoints concurrently. Omits those that do not respond within `grace` of the first.
+async fn ask_each<F>(
     endpoints: Vec<String>,
     grace: Duration,
-) -> Vec<(String, StatusResult)> {
+    ask: impl Fn(String) -> F,
+) -> Vec<(String, F::Output)>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
     let mut requests = JoinSet::new();
     for (position, endpoint) in endpoints.into_iter().enumerate() {
-        let client = client.clone();
-        requests.spawn(async move {
-            let response = client.status(&endpoint).await;
-            (position, endpoint, response)
-        });
+        let request = ask(endpoint.clone());
+        requests.spawn(async move { (position, endpoint, request.await) });
     }
     let mut responses = Vec::new();
     responses.extend(requests.join_next().await);

@@ -7,9 +7,10 @@ use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use kvd_api::pb::v3lockpb::LockRequest;
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::DEADLINE;
-use kvd_tests::{http, printed};
+use kvd_tests::{http, printed, wait};
 
 use super::session::{Session, refusal};
 
@@ -131,6 +132,25 @@ async fn the_log_names_the_user_and_the_missing_permission() -> Result<()> {
     refusal(stranger.put("shop/b", "hunter2").await);
     expect_line(member, "invalid auth token", &["key 'shop/b'"]).await?;
     ensure!(!member.log().contains("hunter2"), "{}", member.log());
+    Ok(())
+}
+
+#[tokio::test]
+async fn kvctl_compares_the_clusters_of_its_endpoints_without_a_logged_refusal() -> Result<()> {
+    let cluster = start().await?;
+    let member = &cluster.members[0];
+    let other = Cluster::start(1, &["--initial-cluster-token=other"]).await?;
+    let endpoints = format!("{},{}", member.client_url(), other.members[0].client_url());
+    // kvctl skips an endpoint that answers late, as one may on a busy machine.
+    wait::until("kvctl refuses endpoints of two clusters", DEADLINE, || async {
+        let output = Kvctl::at(&endpoints).output("--user=root:pw get a")?;
+        ensure!(String::from_utf8(output.stderr)?.contains("belong to different clusters"));
+        Ok(())
+    })
+    .await?;
+    refused(member, "shop", "get later")?;
+    expect_line(member, "key 'later'", &[]).await?;
+    ensure!(!member.log().contains("Maintenance/Status"), "{}", member.log());
     Ok(())
 }
 

@@ -33,6 +33,10 @@ struct Missing {
 impl Call {
     /// Logs `refusal` if it is about the credentials or permissions of `caller`. Ignores any other error.
     pub(crate) fn log_refusal(&self, caller: Option<&Caller>, refusal: &Status, needs: Needs<'_>) {
+        // Before it logs in, `kvctl` sends this RPC to each endpoint to compare their cluster IDs.
+        if self.rpc == "/etcdserverpb.Maintenance/Status" {
+            return;
+        }
         let view = self.member.auth.view();
         let is_stranger = caller.is_some_and(|caller| view.user(&caller.user).is_none());
         let Some(error) = auth_error(refusal, is_stranger) else {
