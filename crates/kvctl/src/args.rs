@@ -8,7 +8,7 @@
 //!   their arguments
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
 //! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`
-//! - `surplus`: refuses words that a command would ignore
+//! - `surplus`: refuses words that a command would ignore; `single_dash`: finds long flags that lack a dash
 //! - `help`: usage texts; `equivalents`: hints for other tools' commands; `suggest`: shell completion
 
 mod auth;
@@ -24,6 +24,7 @@ mod kv;
 mod limits;
 mod matches;
 mod parse;
+mod single_dash;
 mod suggest;
 mod surplus;
 mod tools;

@@ -24,14 +24,14 @@ const FOREIGN_COMMAND_HINTS: [(&str, &[&str]); 14] = [
 const FOREIGN_FLAG_HINTS: [(&str, &[&str]); 5] = [
     (
         "--write-out=json, or -w json; also simple, table, fields and protobuf",
-        &["-o", "--output", "--format", "--json", "--out"],
+        &["-o", "-ojson", "-oyaml", "--output", "--format", "--json", "--out"],
     ),
-    ("--prefix", &["-r", "-R", "--recursive", "--recurse", "-recurse"]),
+    ("--prefix", &["-r", "-R", "--recursive", "--recurse"]),
     (
         "--endpoints=HOST:PORT",
         &["-p", "--host", "--port", "--http-addr", "--server", "-s", "--endpoint", "-e"],
     ),
-    ("--keys-only", &["-keys", "--keys"]),
+    ("--keys-only", &["--keys"]),
     ("--rev=REVISION", &["--revision"]),
 ];
 
@@ -57,10 +57,7 @@ pub(super) fn hint_for_snapshot_restore(words: &[OsString]) -> Option<String> {
 /// Returns a hint with the kvctl equivalent of an unknown flag, if there is one.
 pub(super) fn hint_for_foreign_flag(word: &str) -> Option<String> {
     let name = word.split('=').next().unwrap_or(word);
-    // Also look up the first two characters, because a short flag may include its value, as in `-ojson`.
-    let letter = if name.starts_with("--") { None } else { name.get(..2) };
-    let equivalent = find_kvctl_equivalent(&FOREIGN_FLAG_HINTS, name)
-        .or_else(|| find_kvctl_equivalent(&FOREIGN_FLAG_HINTS, letter?))?;
+    let equivalent = find_kvctl_equivalent(&FOREIGN_FLAG_HINTS, name)?;
     Some(format!("Did you mean {equivalent}?\n\n"))
 }
 

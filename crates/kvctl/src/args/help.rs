@@ -138,7 +138,7 @@ fn is_kvctl_only(name: &str) -> bool {
     EVERYDAY_COMMANDS.contains(&name) || name == "replace"
 }
 
-fn flag_takes_value(path: &[&Command], word: &str) -> bool {
+pub(super) fn flag_takes_value(path: &[&Command], word: &str) -> bool {
     let has_no_inline_value = match word.strip_prefix("--") {
         Some(name) => !name.contains('='),
         None => word.chars().count() == 2,
@@ -266,16 +266,6 @@ pub(super) fn suggest_similar_flag(path: &[&Command], flag: &str) -> Option<Stri
         .filter(|(name, distance)| *distance <= 2 && *distance < name.len() / 2)
         .min_by_key(|(_, distance)| *distance)?;
     Some(format!("Did you mean --{name}?\n\n"))
-}
-
-/// Suggests a second dash if the unknown short `flag` is the start of a word such as `-prefix`.
-pub(super) fn hint_for_missing_dash(
-    path: &[&Command],
-    flag: &str,
-    words: &[OsString],
-) -> Option<String> {
-    let word = words.iter().filter_map(|word| word.to_str()).find(|word| word.starts_with(flag))?;
-    suggest_similar_flag(path, &format!("-{word}")).filter(|_| !flag.starts_with("--"))
 }
 
 /// Returns a hint that `--` must precede a value that starts with `-`. Returns `None` unless the command is

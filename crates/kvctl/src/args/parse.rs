@@ -10,7 +10,7 @@ use super::kv::{TxnLine, TxnLineOp, WatchLine};
 use super::matches::{error_context, parse_words, pflag_error_message};
 use super::tree::{CommandLine, command, txn_line_command, watch_line_command};
 use super::{Command, Globals, GoBackArgs, MirrorCommand, ProfileCommand, WatchArgs};
-use super::{equivalents, help, limits, surplus};
+use super::{equivalents, help, limits, single_dash, surplus};
 use crate::failure::Failure;
 use crate::profiles::{self, Profile, Profiles};
 
@@ -33,12 +33,10 @@ pub(crate) fn parse(
     let version = [OsString::from("version")];
     let words = if words == ["--version"] { &version } else { words };
     let words = &limits::rename_user_flag(words, help::move_commands_first(&root, words).1)[..];
+    refuse_misread_flag(&root, words)?;
     let matches = match parse_words(&root, words) {
         Ok(matches) => matches,
-        Err(err) if err.kind() == ErrorKind::DisplayHelp => {
-            return Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, words))));
-        }
-        Err(err) if lacks_subcommand(&err) => {
+        Err(err) if err.kind() == ErrorKind::DisplayHelp || lacks_subcommand(&err) => {
             return Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, words))));
         }
         Err(err) => return Err(usage_failure(&err, &root, words)),
@@ -169,6 +167,26 @@ fn from_matches(matches: &ArgMatches) -> Result<CommandLine, Failure> {
     Ok(line)
 }
 
+fn refuse_misread_flag(root: &clap::Command, words: &[OsString]) -> Result<(), Failure> {
+    let path = help::command_path(root, words);
+    let Some(word) = single_dash::find_misread_flag(&path, words) else {
+        return Ok(());
+    };
+    let name = word.split('=').next().unwrap_or(word);
+    Err(Failure::error(format!("unknown flag: {name}")).with_details(format!(
+        "{}{}\n",
+        hint_for_unknown_flag(&path, word).unwrap_or_default(),
+        help::usage(&path)
+    )))
+}
+
+fn hint_for_unknown_flag(path: &[&clap::Command], word: &str) -> Option<String> {
+    equivalents::hint_for_foreign_flag(word)
+        .or_else(|| help::suggest_similar_flag(path, word))
+        .or_else(|| single_dash::hint_for_missing_dash(path, word))
+        .or_else(|| help::hint_for_dash_value(path, word))
+}
+
 /// Converts a clap error to a failure in etcdctl's format: the message, followed by the command's usage.
 fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failure {
     let path = help::command_path(root, words);
@@ -193,11 +211,10 @@ fn usage_failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) ->
     }
     let hint = match error_context(err, ContextKind::InvalidArg) {
         Some(flag) if err.kind() == ErrorKind::UnknownArgument => {
+            let word = single_dash::typed_word(&path, &flag, words);
+            text = text.replace(&format!(" in {flag}"), &format!(" in {word}"));
             equivalents::hint_for_snapshot_restore(words)
-                .or_else(|| help::hint_for_missing_dash(&path, &flag, words))
-                .or_else(|| equivalents::hint_for_foreign_flag(&flag))
-                .or_else(|| help::suggest_similar_flag(&path, &flag))
-                .or_else(|| help::hint_for_dash_value(&path, &flag))
+                .or_else(|| hint_for_unknown_flag(&path, word))
         }
         _ => None,
     };

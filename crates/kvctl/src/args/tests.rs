@@ -98,6 +98,7 @@ fn nonsense_is_refused_in_pflags_words() {
     for (words, message) in [
         (&["get", "--nosuch"][..], "unknown flag: --nosuch"),
         (&["get", "-x", "a"], "unknown shorthand flag: 'x' in -x"),
+        (&["get", "a", "-prefix"], "unknown shorthand flag: 'p' in -prefix"),
         (&["put", "a", "-5"], "unknown shorthand flag: '5' in -5"),
         (&["get", "a", "--limit"], "flag needs an argument: --limit"),
         (&["get", "a", "-w"], "flag needs an argument: 'w' in -w"),
@@ -183,6 +184,8 @@ fn words_that_a_command_would_ignore_are_refused() {
     for words in [
         &["put", "a"][..],
         &["put", "a", "--", "-5"],
+        &["put", "a", "--", "-hex"],
+        &["get", "a", "--password=-hex"],
         &["get", "a", "b"],
         &["watch", "a", "b", "--", "sh", "-c", "true"],
         &["lock", "a", "--", "sh", "-c", "true"],
@@ -198,6 +201,15 @@ fn mistyped_words_and_a_negative_value_are_understood() {
     for (words, hint) in [
         (&["get", "a", "--perfix"][..], "Did you mean --prefix?\n"),
         (&["get", "a", "-prefix"], "Did you mean --prefix?\n"),
+        (&["get", "a", "-recurse"], "Did you mean --prefix?\n"),
+        (&["get", "a", "-ojson"], "Did you mean --write-out=json"),
+        (&["get", "a", "-hex"], "Did you mean --hex?\n"),
+        (&["get", "a", "-debug"], "Did you mean --debug?\n"),
+        (&["-write-out=json", "get", "a"], "Did you mean --write-out?\n"),
+        (&["watch", "a", "-interactive"], "Did you mean --interactive?\n"),
+        (&["put", "a", "b", "-host=x"], "Did you mean --endpoints=HOST:PORT?\n"),
+        (&["put", "a", "-pre"], "To use it as a value, put -- before it: put KEY -- -pre\n"),
+        (&["put", "a", "-hi"], "To use it as a value, put -- before it: put KEY -- -hi\n"),
         (&["get", "a", "-p", "2379"], "Did you mean --endpoints=HOST:PORT?\n"),
         (&["list"], "\nDid you mean this?\n\tkvctl get --prefix --keys-only PREFIX\n"),
         (&["get", "a", "--endpoint=b:1"], "Did you mean --endpoints=HOST:PORT?\n"),
