@@ -198,6 +198,14 @@ pub(crate) fn method_not_get() -> Response {
     response
 }
 
+/// The 405 response of a route under `/v1` that supports only POST. `/v3` answers 501, as in etcd.
+pub(crate) fn method_not_post() -> Response {
+    let mut response = Error::MethodNotAllowed.into_response();
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
+    response
+}
+
 /// The response of an unhealthy member, with the reason.
 pub(crate) fn unhealthy(reason: &str) -> Response {
     text_response(StatusCode::SERVICE_UNAVAILABLE, reason)

@@ -104,6 +104,7 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (404, "GET a"),
         (404, "DELETE a"),
         (405, "POST a"),
+        (405, "delete a"),
         (400, "GET a?recurse"),
         (400, "GET a%zz"),
         (400, "GET a?key=b"),

@@ -90,6 +90,15 @@ pub(super) fn is_watch(uri: &Uri) -> bool {
     matches!(parameters(uri).and_then(|form| parse_flag(&form, "watch")), Ok(true))
 }
 
+fn wrong_method(method: &Method) -> Problem {
+    let meant = METHODS.split(", ").find(|name| name.eq_ignore_ascii_case(method.as_str()));
+    let message = match meant {
+        Some(name) => format!("HTTP methods are case-sensitive: use {name}"),
+        None => format!("the method must be one of {METHODS}: to store a value, use curl -X PUT"),
+    };
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, message)
+}
+
 impl Query {
     pub(super) fn read(head: &Parts) -> Result<Query> {
         let form = parameters(&head.uri)?;
@@ -100,12 +109,7 @@ impl Query {
             Method::GET | Method::HEAD => Operation::Get,
             Method::PUT => Operation::Put,
             Method::DELETE => Operation::Delete,
-            _ => {
-                let message = format!(
-                    "the method must be one of {METHODS}: to store a value, use curl -X PUT"
-                );
-                return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, message));
-            }
+            _ => return Err(wrong_method(&head.method)),
         };
         if operation == Operation::Get && form.get("separator").is_some() {
             return Err(Problem::invalid("separator requires a prefix: add &prefix"));

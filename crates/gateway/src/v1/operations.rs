@@ -32,7 +32,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::context::V1;
-use crate::error::{self, Error, JSON, Result, TEXT, invalid_argument, uncached, uncached_json};
+use crate::error::{self, JSON, Result, TEXT, invalid_argument, uncached, uncached_json};
 use crate::form::Form;
 use crate::metadata;
 
@@ -216,7 +216,7 @@ async fn serve_post<T: Message + Default>(
     format_body: fn(T) -> String,
 ) -> Response {
     if request.method() != Method::POST {
-        return Error::MethodNotAllowed.into_response();
+        return error::method_not_post();
     }
     let reply = v1.call_operation(&request.into_parts().0, method, message, None).await;
     reply.map(|reply| uncached(JSON, format_body(reply))).into_response()

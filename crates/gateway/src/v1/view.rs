@@ -11,7 +11,7 @@ use prost::Message;
 use serde::Deserialize;
 
 use crate::call;
-use crate::error::{Error, JSON, Result};
+use crate::error::{Error, JSON, Result, method_not_post};
 use crate::v3::Gateway;
 
 const VIEW_RPC: &str = "/kvdpb.Operations/View";
@@ -29,7 +29,7 @@ pub(crate) async fn view(
     request: Request,
 ) -> Result<Response> {
     if request.method() != Method::POST {
-        return Err(Error::MethodNotAllowed);
+        return Ok(method_not_post());
     }
     let (head, transcoder, body) = gateway.open(request);
     let request = ViewRequest {

@@ -198,7 +198,7 @@ async fn a_take_over_is_a_post_of_an_administrator() {
     assert_eq!(code, 200);
     assert_eq!(body, "{\"revision\":10}\n");
     for (method, path, token, refused) in [
-        ("GET", path, Some("good"), 501),
+        ("GET", path, Some("good"), 405),
         ("POST", path, Some("bad"), 401),
         ("POST", "/v1/follow", Some("good"), 405),
         ("GET", "/v1/follow", Some("good"), 200),
