@@ -213,8 +213,11 @@ pub(crate) fn find_member_id(members: &[Member], name_or_id: &str) -> Result<u64
         (Err(why), []) => {
             let names: Vec<String> = members.iter().map(member_name).collect();
             let message = format!("bad member ID arg ({why}), expecting ID in Hex");
-            let details =
+            let mut details =
                 format!("No member has that name. The members are: {}\n", names.join(", "));
+            if members.iter().any(|member| member.name.is_empty()) {
+                details.push_str("A new member has no name until it has started, so use its ID.\n");
+            }
             Err(Failure::bad_args(message).with_details(details))
         }
         _ => Err(Failure::bad_args(format!(
