@@ -30,7 +30,8 @@ set=${STATEFULSET:-etcd}
 
 umask 077
 
-certs() { "$kvctl" certs "$@" --dir="$directory" --days="$days" >/dev/null; }
+# Hides kvctl's advice on where to copy the files, which does not apply on Kubernetes.
+certs() { "$kvctl" certs "$@" --dir="$directory" --days="$days" 2>&1 >/dev/null | sed '/^Copy these/d' >&2; }
 
 # A wildcard needs at least two labels after it, so list the short names of up to seven members.
 members="$set,*.$set.$namespace.svc,*.$set.$namespace.svc.cluster.local"
@@ -60,7 +61,7 @@ data:
 YAML
 done >secrets.yaml
 cat <<TEXT
-$directory/secrets.yaml: apply this file with kubectl apply -f before you apply the tls-script variant
+$directory/secrets.yaml: apply this file with kubectl apply -f before you install kvd
 Also restrict the peer port to members, or any client certificate can read and write all data there:
   Helm:       --set config.peer-cert-allowed-cn=etcd-peer
   Kustomize:  add the component peer-name after tls
