@@ -84,6 +84,18 @@ pub(crate) enum Command {
     Version,
 }
 
+impl Command {
+    /// Returns the member whose data directory the command creates, if it creates one.
+    pub(crate) fn new_member(&mut self) -> Option<&mut NewMember> {
+        match self {
+            Command::Snapshot(SnapshotCommand::Restore(Restore { member, .. }))
+            | Command::Restore(FromBackup { member, to_file: None, .. })
+            | Command::Migrate(Migrate { member, .. }) => Some(member),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct Directories {
     /// The data directory of a stopped member
@@ -178,7 +190,7 @@ pub(crate) struct FromBackup {
     #[arg(long)]
     pub(crate) allow_unencrypted: bool,
     /// Instead of a data directory, write a snapshot file that kvutl or etcdutl can restore
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "config_file")]
     pub(crate) to_file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) member: NewMember,
@@ -232,6 +244,15 @@ pub(crate) struct Migrate {
 /// The member that will use the new data directory.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NewMember {
+    /// The member's config file, which supplies its name, peer URLs, directories and storage engine.
+    /// Requires --initial-cluster and --initial-cluster-token
+    #[arg(long, value_name = "FILE", requires_all = ["initial_cluster", "initial_cluster_token"])]
+    #[arg(conflicts_with_all = ["data_dir", "wal_dir", "name", "storage_engine"])]
+    #[arg(conflicts_with = "initial_advertise_peer_urls")]
+    pub(crate) config_file: Option<PathBuf>,
+    /// True if the config file sets `force-new-cluster`.
+    #[arg(skip)]
+    pub(crate) is_forced: bool,
     /// Path to the output data directory
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,

@@ -1,18 +1,20 @@
 //! One file for each command.
 
 pub(crate) mod check;
+pub(crate) mod config_file;
 pub(crate) mod defrag;
 pub(crate) mod dump;
 pub(crate) mod from_backup;
 pub(crate) mod hashkv;
 pub(crate) mod histories;
 pub(crate) mod migrate;
+pub(crate) mod next_steps;
 pub(crate) mod owner;
 pub(crate) mod restore;
 pub(crate) mod save;
 mod scratch;
 pub(crate) mod status;
-mod store;
+pub(crate) mod store;
 
 use std::io::Write;
 

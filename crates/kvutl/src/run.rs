@@ -7,10 +7,13 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser};
+use kvd_state::datadir::snapshot;
+use rustix::io::Errno;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
 use crate::args::{Cli, Command, DumpCommand, SnapshotCommand};
+use crate::commands::next_steps::NextSteps;
 use crate::failure::{self, Failure, Outcome};
 use crate::progress::{self, Above};
 use crate::{commands, print};
@@ -30,7 +33,7 @@ pub fn run() -> ExitCode {
     {
         *only = "version".into();
     }
-    let cli = match Cli::try_parse_from(move_commands_first(words)) {
+    let mut cli = match Cli::try_parse_from(move_commands_first(words)) {
         Ok(cli) => cli,
         Err(error) => return refused(&error),
     };
@@ -47,9 +50,12 @@ pub fn run() -> ExitCode {
     tracing_subscriber::registry().with(lines).with(filter).init();
     // Not locked, because sled prints from other threads when it meets a truncated file.
     let mut out = BufWriter::new(io::stdout());
-    let done = commands::owner::keep(&cli.command, || execute(&cli, &mut out));
+    let mut advice = Vec::new();
+    let done = prepare_and_execute(&mut cli, &mut out, &mut advice);
     bar.finish_and_clear();
     let outcome = done.and(out.flush().map_err(Failure::from));
+    // Scripts parse standard output. If standard error is gone, there is nobody left to advise.
+    let _ = io::stderr().write_all(&advice);
     match outcome {
         Ok(()) => ExitCode::from(failure::SUCCESS),
         // The reader closed the pipe early, which is no error.
@@ -57,7 +63,8 @@ pub fn run() -> ExitCode {
         Err(failure) => {
             let _ = writeln!(io::stderr(), "Error: {failure}");
             // Some errors keep only the text of the system's error.
-            if failure.to_string().contains(&rustix::io::Errno::MFILE.to_string()) {
+            let cause = kvd_base::os_error::from_text(&failure.to_string());
+            if cause.as_ref().and_then(Errno::from_io_error) == Some(Errno::MFILE) {
                 let _ = writeln!(
                     io::stderr(),
                     "The file descriptor limit of {open_files_limit} is too low: raise it with `ulimit -n`."
@@ -113,6 +120,11 @@ fn refused(error: &clap::Error) -> ExitCode {
         return ExitCode::from(failure::BAD_FEATURE);
     }
     let _ = error.print();
+    if matches!(error.kind(), ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict)
+        && error.to_string().contains("--config-file")
+    {
+        let _ = writeln!(io::stderr(), "{}", commands::config_file::FLAGS_ADVICE);
+    }
     ExitCode::from(if error.use_stderr() { failure::ERROR } else { failure::SUCCESS })
 }
 
@@ -141,6 +153,21 @@ fn only<'a>(files: &'a [PathBuf], command: &str) -> Outcome<&'a Path> {
     }
 }
 
+/// Executes the command. If it creates a data directory, writes the operator's next steps to `advice`.
+fn prepare_and_execute(cli: &mut Cli, out: &mut dyn Write, advice: &mut dyn Write) -> Outcome {
+    let Some(member) = cli.command.new_member() else {
+        return execute(cli, out);
+    };
+    commands::config_file::fill_in(member)?;
+    let member = member.clone();
+    let next_steps = NextSteps::prepare(&member)?;
+    let mut dirs = commands::restore::directories(&member);
+    // A restore refuses any other directory, whose files must keep their owners.
+    dirs.retain(|dir| snapshot::is_empty(dir));
+    commands::owner::keep(&dirs, || execute(cli, out))?;
+    next_steps.print(advice)
+}
+
 fn execute(cli: &Cli, out: &mut dyn Write) -> Outcome {
     let format = cli.write_out;
     match &cli.command {
@@ -161,7 +188,10 @@ fn execute(cli: &Cli, out: &mut dyn Write) -> Outcome {
             let hash = commands::hashkv::hash(filename, *rev, cli.timeout)?;
             print::hashkv(&hash, format, out)
         }
-        Command::Defrag { data_dir } => commands::defrag::run(data_dir, cli.timeout),
+        Command::Defrag { data_dir } => {
+            let dirs = [commands::store::store_dir(data_dir)];
+            commands::owner::keep(&dirs, || commands::defrag::run(data_dir, cli.timeout))
+        }
         Command::Check(dirs) => commands::check::run(&dirs.data_dir, dirs.wal_dir.as_ref(), out),
         Command::Dump(DumpCommand::Wal(dirs)) => {
             commands::dump::wal(&dirs.data_dir, dirs.wal_dir.as_ref(), out)

@@ -5,14 +5,13 @@
 //! A file replaces all flags and variables. As in etcd, unknown keys are ignored, but kvd logs
 //! them.
 //!
-//! etcd reads YAML 1.1, but kvd's YAML library reads 1.2. This module adds what is missing: merge keys
-//! (`<<`), the words for booleans, numbers such as `8_589_934_592` and `010`, and UTF-16.
+//! etcd reads YAML 1.1, but kvd's YAML library reads 1.2. This module and `kvd_config` add what is
+//! missing: merge keys (`<<`), the words for booleans, numbers such as `8_589_934_592` and `010`, and UTF-16.
 //!
 //! Differs from etcd: a name or token that looks like a number stays as it is written, where etcd
 //! takes `1.10` for `1.1`. Numbers and booleans may be quoted, and a duration may be a text (`5s`). A
 //! repeated key is an error, and so are some unknown keys: see `unknown`.
 
-mod plain;
 mod units;
 mod unknown;
 
@@ -38,18 +37,12 @@ const COMMAND_LINE_ONLY: [&str; 6] = [
     "discovery-fallback",
 ];
 
-/// Maximum size of the file, in bytes.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
-
 /// The config file sections that contain TLS settings.
 const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
 
 /// Reads the file at `path` and checks the value of each key.
 pub fn read(path: &Path) -> Result<Assignments> {
-    let text = read_limited(path).and_then(decode).map_err(|error| {
-        invalid_settings(format!("open {}: {error}; check --config-file", path.display()))
-    })?;
-    let mut assignments = parse(path, &text)?;
+    let mut assignments = to_assignments(kvd_config::read(path))?;
     let path = path.to_owned();
     assignments.defer_log(move || {
         info!(
@@ -61,42 +54,8 @@ pub fn read(path: &Path) -> Result<Assignments> {
     Ok(assignments)
 }
 
-/// Reads the file. Fails if it is larger than `FILE_BYTES_MAX`.
-fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = kvd_base::settings_file::load_at_most(path, FILE_BYTES_MAX + 1)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other("the file is larger than 1 MiB"));
-    }
-    Ok(bytes)
-}
-
-/// Decodes the file's bytes as text. Fails if the YAML is nested too deeply.
-fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let text = kvd_base::text_file::decode(bytes)?;
-    kvd_base::text_file::check_depth(&text)?;
-    Ok(text)
-}
-
-/// Reports whether a map in `value` has a merge key.
-fn has_merge_key(value: &Value) -> bool {
-    match value {
-        Value::Mapping(map) => map.contains_key("<<") || map.values().any(has_merge_key),
-        Value::Sequence(items) => items.iter().any(has_merge_key),
-        _ => false,
-    }
-}
-
-fn parse(path: &Path, text: &str) -> Result<Assignments> {
-    let yaml_error = |error: serde_yaml_ng::Error| {
-        let path = path.display();
-        let error = redact_quoted_value(&error.to_string());
-        invalid_settings(format!("error converting YAML to JSON: {path}: {error}"))
-    };
-    let mut document = plain::read(text).map_err(yaml_error)?;
-    // The merged maps may have merge keys themselves.
-    while has_merge_key(&document) {
-        document.apply_merge().map_err(yaml_error)?;
-    }
+fn to_assignments(document: io::Result<Value>) -> Result<Assignments> {
+    let document = document.map_err(|error| invalid_settings(error.to_string()))?;
     let mut assignments = Assignments::default();
     if document.is_null() {
         return Ok(assignments);
@@ -150,16 +109,6 @@ fn entries(document: &Mapping) -> Result<Vec<Entry<'_>>> {
         }
     }
     Ok(entries)
-}
-
-/// Hides the quoted value in a YAML parser error, because the value may be a password.
-fn redact_quoted_value(error: &str) -> String {
-    match (error.find(['"', '`']), error.rfind(", expected")) {
-        (Some(start), Some(end)) if start < end => {
-            format!("{}{HIDDEN}{}", &error[..start], &error[end..])
-        }
-        _ => error.to_owned(),
-    }
 }
 
 /// Returns the flag for a key of a transport-security map.
@@ -253,7 +202,7 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
 
 /// Parses a boolean, including YAML 1.1 spellings such as `yes` and `no`, which YAML 1.2 treats as strings.
 fn parse_yaml_bool(value: &Value) -> Option<bool> {
-    match plain::infer_type(value) {
+    match kvd_config::infer_type(value) {
         Value::Bool(on) => Some(on),
         Value::String(word) => value::yes_or_no(&word),
         _ => None,
@@ -281,7 +230,7 @@ fn scalar_text(value: &Value) -> Option<String> {
 }
 
 fn describe_type(value: &Value) -> &'static str {
-    match plain::infer_type(value) {
+    match kvd_config::infer_type(value) {
         Value::Null => "nothing",
         Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
@@ -317,12 +266,14 @@ fn wrong_type(key: &str, expected: &str, value: &Value) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use kvd_base::text_file::decode;
+
     use kvd_base::secret::Secret;
 
     use super::*;
 
     fn parsed(text: &str) -> Result<Assignments> {
-        parse(Path::new("kvd.yml"), text)
+        to_assignments(kvd_config::parse(Path::new("kvd.yml"), text))
     }
 
     #[test]

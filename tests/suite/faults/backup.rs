@@ -14,6 +14,7 @@ mod keys;
 mod mixed_releases;
 mod moments;
 mod outages;
+mod procedures;
 mod recovery;
 mod refusals;
 mod released;

@@ -8,7 +8,6 @@
 //! - In a larger cluster, the member with the newest log has every acknowledged write, but it does
 //!   not know which entries the other members have.
 
-use std::fs;
 use std::io::Write;
 use std::time::Duration;
 
@@ -25,9 +24,14 @@ use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(args: &Migrate, timeout: Duration, out: &mut dyn Write) -> Outcome {
     let target = data_dir(&args.member);
-    if fs::read_dir(&target).is_ok_and(|mut entries| entries.next().is_some()) {
+    if target.read_dir().is_ok() && !snapshot::is_empty(&target) {
+        let setting = if args.member.config_file.is_some() {
+            "data-dir in the config file"
+        } else {
+            "--data-dir"
+        };
         return Err(Failure::new(format!(
-            "{} is not empty: specify a new directory with --data-dir",
+            "{} is not empty: specify a new directory with {setting}",
             target.display()
         )));
     }

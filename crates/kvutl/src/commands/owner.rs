@@ -5,22 +5,17 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::Context;
+use kvd_state::datadir::snapshot::LOST_AND_FOUND;
 
-use super::{restore, store};
-use crate::args::{Command, SnapshotCommand};
 use crate::failure::Outcome;
 
-/// The folder that a new file system has.
-const LOST_AND_FOUND: &str = "lost+found";
-
-/// Runs `command` by calling `run`, and keeps the owners of the directories that it writes to.
-pub(crate) fn keep(command: &Command, run: impl FnOnce() -> Outcome) -> Outcome {
+/// Calls `run`, and keeps the owners of the directories that it writes to.
+pub(crate) fn keep(dirs: &[PathBuf], run: impl FnOnce() -> Outcome) -> Outcome {
     if !rustix::process::geteuid().is_root() {
         return run();
     }
-    let dirs = written_dirs(command).into_iter();
     let owners = Vec::from_iter(
-        dirs.filter_map(|dir| Some((dir.metadata().ok()?, dir.canonicalize().ok()?))),
+        dirs.iter().filter_map(|dir| Some((dir.metadata().ok()?, dir.canonicalize().ok()?))),
     );
     let outcome = run();
     for (owner, dir) in owners.iter().filter(|(owner, dir)| owner.uid() != 0 && dir.exists()) {
@@ -33,25 +28,6 @@ pub(crate) fn keep(command: &Command, run: impl FnOnce() -> Outcome) -> Outcome 
         })?;
     }
     outcome
-}
-
-fn written_dirs(command: &Command) -> Vec<PathBuf> {
-    let member = match command {
-        Command::Defrag { data_dir } => return vec![store::store_dir(data_dir)],
-        Command::Snapshot(SnapshotCommand::Restore(restore)) => &restore.member,
-        Command::Restore(restore) => &restore.member,
-        Command::Migrate(migrate) => &migrate.member,
-        _ => return Vec::new(),
-    };
-    let dirs = [restore::data_dir(member)].into_iter().chain(member.wal_dir.clone());
-    // A restore refuses any other directory, whose files must keep their owners.
-    dirs.filter(|dir| is_empty(dir)).collect()
-}
-
-fn is_empty(dir: &Path) -> bool {
-    fs::read_dir(dir).is_ok_and(|mut entries| {
-        entries.all(|it| it.is_ok_and(|it| it.file_name() == LOST_AND_FOUND))
-    })
 }
 
 /// Follows no link, because the owner may have placed it.

@@ -70,13 +70,34 @@ pub(crate) fn data_dir(member: &NewMember) -> PathBuf {
     member.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.etcd", member.name)))
 }
 
+/// Returns the data directory, followed by the log's directory if that is separate.
+pub(crate) fn directories(member: &NewMember) -> Vec<PathBuf> {
+    [data_dir(member)].into_iter().chain(member.wal_dir.clone()).collect()
+}
+
+/// Refuses directories that are in use. Without a config file, the rules and messages are etcdutl's.
+fn check_unused(member: &NewMember) -> Outcome {
+    let used_dir = directories(member).into_iter().find(|dir| !snapshot::is_empty(dir));
+    match (&member.config_file, used_dir, &member.wal_dir) {
+        (Some(_), Some(dir), _) => Err(Failure::new(format!(
+            "{dir:?} is not empty or cannot be read: stop the member, move the directory's contents aside, \
+             and run kvutl as its owner or as root"
+        ))),
+        (None, None, Some(dir)) if dir.exists() => {
+            Err(Failure::new(format!("wal-dir {dir:?} exists")))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns the restore of `database` to the data directory of `member`.
 ///
-/// Fails if the member's name, URLs and cluster contradict one another.
+/// Fails if the member's name, URLs and cluster contradict one another, or if a directory is in use.
 pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<snapshot::Restore> {
     let advertised_urls = peer_urls(&member.initial_advertise_peer_urls)?;
     let initial_cluster = cluster(&member.initial_cluster)?;
     verify(&member.name, &advertised_urls, &initial_cluster)?;
+    check_unused(member)?;
     let data_dir = data_dir(member);
     let wal_dir = member.wal_dir.clone().unwrap_or_else(|| data_dir.join("member").join("wal"));
     tracing::info!(
@@ -99,7 +120,7 @@ pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<snapsho
 }
 
 /// Splits a list of URLs and checks each. As in etcd, they are sorted by their text.
-fn peer_urls(text: &str) -> Outcome<Vec<String>> {
+pub(super) fn peer_urls(text: &str) -> Outcome<Vec<String>> {
     let texts: Vec<String> = text.split(',').map(str::to_owned).collect();
     Ok(urls::canonical(&texts)?)
 }

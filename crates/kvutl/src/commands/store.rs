@@ -18,7 +18,7 @@ const LOCK_POLL: Duration = Duration::from_millis(100);
 pub(super) const NO_WAIT: Duration = Duration::from_nanos(1);
 
 /// Returns the directory of the store.
-pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
+pub(crate) fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("member").join("store")
 }
 

@@ -31,7 +31,7 @@ mod member;
 mod restore;
 
 pub use export::Export;
-pub use restore::{Copied, Entries, Import, Restore, Source};
+pub use restore::{Copied, Entries, Import, LOST_AND_FOUND, Restore, Source, is_empty};
 pub(crate) use restore::{SCHEDULED, TIME, check, decode_pair};
 
 /// The buckets of a snapshot file, in sorted order. Those starting with `kvd` are written only if not empty.

@@ -70,7 +70,7 @@ pub struct Restore {
     pub skip_hash_check: bool,
     /// The member's data directory. It must be missing or empty.
     pub data_dir: PathBuf,
-    /// A separate directory for the write-ahead log. It must not exist yet.
+    /// A separate directory for the write-ahead log. It must be missing or empty.
     pub wal_dir: Option<PathBuf>,
     pub name: String,
     /// The peer URLs of the members of the new cluster, by name.
@@ -113,7 +113,7 @@ impl Restore {
     ) -> Result<()> {
         let members = identity::first_members(&self.initial_cluster, &self.token)?;
         let own_identity = identity::of_name(&members, &self.name, &self.token)?;
-        if !is_empty(&self.data_dir)? {
+        if !is_empty(&self.data_dir) {
             return Err(Error::Backup(format!(
                 "data-dir {:?} not empty or could not be read",
                 self.data_dir.display().to_string()
@@ -121,20 +121,23 @@ impl Restore {
         }
         let own_wal = self.data_dir.join("member").join("wal");
         let wal_dir = match &self.wal_dir {
-            Some(dir) if *dir != own_wal && dir.exists() => {
+            Some(dir) if *dir != own_wal && !is_empty(dir) => {
                 let dir = dir.display().to_string();
-                return Err(Error::Backup(format!("wal-dir {dir:?} exists")));
+                return Err(Error::Backup(format!("wal-dir {dir:?} exists and is not empty")));
             }
             Some(dir) => dir,
             None => &own_wal,
         };
         let mut source = open()?;
+        let had_wal_dir = wal_dir.exists();
         let result = self.make(&mut source, wal_dir, &members, own_identity, finish);
         if result.is_err() {
             // Clean up, so that a later start does not use the incomplete data.
             let dirs = [&self.data_dir.join("member"), wal_dir];
             for dir in dirs.into_iter().filter(|dir| dir.exists()) {
-                if let Err(error) = fs::remove_dir_all(dir) {
+                let is_kept = had_wal_dir && dir == wal_dir;
+                let removal = if is_kept { remove_files(dir) } else { fs::remove_dir_all(dir) };
+                if let Err(error) = removal {
                     tracing::error!(%error, dir = %dir.display(), "cannot clean up after the failed restore: \
                         remove this directory");
                 }
@@ -374,10 +377,24 @@ fn member_entry(member: &kvd_raft::Member) -> (Table, Bytes, Bytes) {
     (Table::Members, key, record.encode_to_vec().into())
 }
 
-fn is_empty(dir: &Path) -> Result<bool> {
+/// The folder that a new file system has.
+pub const LOST_AND_FOUND: &str = "lost+found";
+
+/// Returns true if a restore may use `dir`: it is missing, or contains at most [`LOST_AND_FOUND`].
+pub fn is_empty(dir: &Path) -> bool {
     match fs::read_dir(dir) {
-        Ok(mut entries) => Ok(entries.next().is_none()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(true),
-        Err(_) => Ok(false),
+        Ok(mut entries) => entries.all(|it| it.is_ok_and(|it| it.file_name() == LOST_AND_FOUND)),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
     }
+}
+
+/// Removes the files in `dir` but not `dir` itself, which may be a mount point.
+fn remove_files(dir: &Path) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_file() {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
 }

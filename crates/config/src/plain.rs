@@ -11,7 +11,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess,
 use serde_yaml_ng::{Error, Mapping, Value};
 
 /// Parses a YAML document, returning each number and boolean as a string with its original spelling.
-pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
+pub(crate) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
     let shape: Value = serde_yaml_ng::from_str(text).map_err(|error| {
         // serde_yaml_ng's `Value` cannot hold a 128-bit integer.
         let reason = error.to_string();
@@ -25,7 +25,7 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
 }
 
 /// Converts a string that is a YAML number or boolean to that type. Returns any other value unchanged.
-pub(super) fn infer_type(value: &Value) -> Value {
+pub fn infer_type(value: &Value) -> Value {
     let typed_value = value.as_str().map(serde_yaml_ng::from_str);
     match typed_value {
         Some(Ok(typed_value @ (Value::Bool(_) | Value::Number(_)))) => typed_value,

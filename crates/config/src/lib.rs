@@ -1,0 +1,9 @@
+//! Reads a member's config file as a YAML document, so that `kvd` and `kvutl` see the same values.
+//!
+//! This crate handles encodings, merge keys and the spelling of scalars. `kvd-setup` defines the keys.
+
+mod document;
+mod plain;
+
+pub use document::{parse, read, top_level_text};
+pub use plain::infer_type;
