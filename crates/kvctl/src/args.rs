@@ -7,7 +7,7 @@
 //! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `extensions`, `limits`, `certs` and `common`:
 //!   their arguments
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
-//! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`
+//! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`; `profile`: flags from and for a profile
 //! - `surplus`: refuses words that a command would ignore; `single_dash`: finds long flags that lack a dash
 //! - `help`: usage texts; `equivalents`: hints for other tools' commands; `suggest`: shell completion
 
@@ -24,6 +24,7 @@ mod kv;
 mod limits;
 mod matches;
 mod parse;
+mod profile;
 mod single_dash;
 mod suggest;
 mod surplus;
@@ -41,10 +42,11 @@ pub(crate) use cluster::{
     MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs, UpgradeCommand,
 };
 pub(crate) use common::{parse_revision, parse_time_to_live};
-pub(crate) use environment::{Environment, variable_for_flag};
+pub(crate) use environment::{Environment, is_called_as_etcdctl, variable_for_flag};
 pub(crate) use extensions::{
-    BackupSourceArgs, CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs,
-    ImportArgs, ImportEncoding, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
+    ApplyArgs, BackupSourceArgs, CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs,
+    HistoryArgs, ImportArgs, ImportEncoding, KubernetesViewArgs, PlaygroundArgs, ProfileCommand,
+    RevertArgs, TopArgs, TreeArgs,
 };
 pub(crate) use globals::{Globals, SrvDiscovery, TlsFiles};
 pub(crate) use kv::{

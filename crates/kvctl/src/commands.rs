@@ -41,11 +41,12 @@ pub(crate) use completion::run_completion_if_requested;
 use keys::{copy, edit, elect, find, kv, lease, lock, mirror, tree, txn, watch};
 use limits::{limit, quota};
 use session::Session;
-use transfer::{export, import};
+use transfer::{apply, export, import};
 
 /// Runs a command. After some failures, such as a timeout, queries the cluster for the cause and adds it to
 /// the error.
 pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outcome {
+    profile::confirm_override(globals, to)?;
     if !command.allows_mixed_clusters() {
         build_runtime(1)?.block_on(diagnosis::check_single_cluster(globals))?;
     }
@@ -130,6 +131,7 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Find(args) => Box::pin(find::find(globals, args, to)),
         Command::Cp(args) => Box::pin(copy::copy(globals, args, false, to)),
         Command::Mv(args) => Box::pin(copy::copy(globals, args, true, to)),
+        Command::Apply(args) => Box::pin(apply::apply(globals, args, to)),
         Command::Export(args) => Box::pin(export::export(globals, args, to)),
         Command::Import(args) => Box::pin(import::import(globals, args, to)),
         Command::Doctor(args) => Box::pin(doctor::doctor(globals, args, to)),

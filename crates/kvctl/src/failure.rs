@@ -23,6 +23,12 @@ pub(crate) const BAD_FEATURE: u8 = 4;
 pub(crate) const INTERRUPTED: u8 = 5;
 /// Exit code: output could not be written.
 pub(crate) const IO: u8 = 6;
+/// Exit code: `get --fail-if-missing` found no key. etcdctl uses neither this code nor the next two.
+pub(crate) const MISSING: u8 = 7;
+/// Exit code: nothing was written, because a key was not in the expected state.
+pub(crate) const CONDITION_FAILED: u8 = 8;
+/// Exit code: `apply --dry-run --exit-code` found a difference.
+pub(crate) const DIFFERENT: u8 = 9;
 /// Exit code: `lock --no-wait` found the lock held. This is `EX_TEMPFAIL` from `sysexits.h`, which etcdctl
 /// does not use.
 pub(crate) const LOCKED: u8 = 75;

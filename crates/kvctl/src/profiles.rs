@@ -18,6 +18,9 @@ use crate::failure::Failure;
 /// The flags of a profile, as a map from flag name to value.
 pub(crate) type Profile = BTreeMap<String, String>;
 
+/// The flags whose values are paths.
+pub(crate) const PATH_FLAGS: [&str; 3] = ["cacert", "cert", "key"];
+
 /// All profiles of a user.
 #[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
 // Unknown fields are errors, because a misspelled `current` would send commands to the default endpoint.

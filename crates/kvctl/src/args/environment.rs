@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
@@ -69,6 +70,14 @@ impl Environment {
             .cloned()
     }
 
+    /// Returns the name and the value of the variable that sets a global flag.
+    pub(super) fn variable_of(&self, flag: &str) -> Option<(&String, &OsString)> {
+        VARIABLE_PREFIXES
+            .iter()
+            .filter_map(|prefix| self.variables.get_key_value(&variable_for_flag(prefix, flag)))
+            .find(|(_, value)| !value.is_empty())
+    }
+
     /// Returns the flags that the environment adds to the command line, as `--flag=value`.
     pub(super) fn to_flag_args(
         &self,
@@ -91,15 +100,11 @@ impl Environment {
         for arg in root.get_arguments().filter(|arg| arg.is_global_set()) {
             let Some(name) = arg.get_long() else { continue };
             let variables = VARIABLE_PREFIXES.map(|prefix| variable_for_flag(prefix, name));
-            recognized.extend(variables.iter().cloned());
+            recognized.extend(variables);
             if is_on_command_line(matches, arg.get_id().as_str()) {
                 continue;
             }
-            let Some((variable, value)) = variables
-                .iter()
-                .filter_map(|variable| self.variables.get_key_value(variable))
-                .find(|(_, value)| !value.is_empty())
-            else {
+            let Some((variable, value)) = self.variable_of(name) else {
                 continue;
             };
             let mut flag = OsString::from(format!("--{name}="));
@@ -120,6 +125,11 @@ impl Environment {
         }
         Ok(flags)
     }
+}
+
+/// Returns true if the program was started through a link or copy named `etcdctl`.
+pub(crate) fn is_called_as_etcdctl() -> bool {
+    std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcdctl"))
 }
 
 /// Returns a flag's environment variable, such as `KVCTL_WRITE_OUT` for `write-out`.

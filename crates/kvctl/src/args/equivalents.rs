@@ -7,7 +7,7 @@ const FOREIGN_COMMAND_HINTS: [(&str, &[&str]); 14] = [
     ("kvctl get --prefix --keys-only PREFIX", &["ls", "list", "keys", "scan", "dir"]),
     ("kvctl get KEY", &["cat", "read", "show", "mget"]),
     ("kvctl get KEY --write-out=fields", &["describe", "stat"]),
-    ("kvctl put KEY VALUE", &["set", "mk", "create", "write", "apply", "add", "insert"]),
+    ("kvctl put KEY VALUE", &["set", "mk", "create", "write", "add", "insert"]),
     ("kvctl del KEY", &["delete", "rm", "remove", "unset", "unlink", "rmdir"]),
     ("kvctl endpoint status --cluster --write-out=table", &["status", "info", "leader", "stats"]),
     ("kvctl endpoint health --cluster", &["health", "cluster-health", "ping"]),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use kvd_base::escape::shell_word;
 use kvd_viewer::{Schema, Viewer};
 
 use super::common::{PositionalArgs, parse_decimal, parse_revision};
@@ -80,6 +81,23 @@ pub(crate) struct BackupSourceArgs {
     /// Accept unencrypted backup objects even though a key is given
     #[arg(long, requires = "from_backup")]
     pub(crate) allow_unencrypted: bool,
+}
+
+impl BackupSourceArgs {
+    /// Returns these flags for a suggested command, each preceded by a space.
+    pub(crate) fn to_flags(&self) -> String {
+        let key_file = self.backup_key_file.as_ref().map(|path| path.to_string_lossy());
+        [
+            ("from-backup", self.from_backup.as_deref()),
+            ("backup-key-file", key_file.as_deref()),
+            ("backup-history", self.backup_history.as_deref()),
+            ("backup-branch", self.backup_branch.as_deref()),
+            ("allow-unencrypted", self.allow_unencrypted.then_some("true")),
+        ]
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!(" --{name}={}", shell_word(value?))))
+        .collect()
+    }
 }
 
 #[derive(Args, Clone, Debug)]
@@ -224,9 +242,48 @@ pub(crate) struct ImportArgs {
     /// Overwrite keys that have a different value without asking for confirmation
     #[arg(long)]
     pub(crate) overwrite: bool,
-    /// Encoding of keys and values, text or base64, if it cannot be detected from the input
+    /// Encoding of the input if it cannot be detected: text, base64, or base64-values with plain keys
     #[arg(long, value_name = "string", value_parser = parse_encoding)]
     pub(crate) encoding: Option<ImportEncoding>,
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "apply [options] <directory|file>")]
+pub(crate) struct ApplyArgs {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// The folder that contains the keys, such as shop/; a missing final slash is added
+    #[arg(long, value_name = "string")]
+    prefix: Option<OsString>,
+    /// Delete the keys under the prefix that the source lacks, unless they have a lease or a hidden name
+    #[arg(long)]
+    pub(crate) prune: bool,
+    /// Show the plan, but write nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// With --dry-run, exit with code 9 if there is a difference
+    #[arg(long)]
+    pub(crate) exit_code: bool,
+    /// Show values in the plan (default: only on a terminal)
+    #[arg(long)]
+    pub(crate) show_values: bool,
+    /// Encoding of an exported file if it cannot be detected, as for import
+    #[arg(long, value_name = "string", value_parser = parse_encoding)]
+    pub(crate) encoding: Option<ImportEncoding>,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
+
+impl ApplyArgs {
+    /// Returns the prefix. Unless it is empty, it ends with a slash, so that `shop` excludes `shopping/`.
+    pub(crate) fn prefix(&self) -> Vec<u8> {
+        let mut prefix = self.prefix.clone().unwrap_or_default().into_encoded_bytes();
+        if prefix.last().is_some_and(|byte| *byte != b'/') {
+            prefix.push(b'/');
+        }
+        prefix
+    }
 }
 
 /// The encoding of keys and values in JSON strings.
@@ -234,13 +291,16 @@ pub(crate) struct ImportArgs {
 pub(crate) enum ImportEncoding {
     Text,
     Base64,
+    /// Plain keys with base64 values.
+    Base64Values,
 }
 
 fn parse_encoding(name: &str) -> Result<ImportEncoding, String> {
     match name {
         "text" => Ok(ImportEncoding::Text),
         "base64" => Ok(ImportEncoding::Base64),
-        _ => Err("use text or base64".to_owned()),
+        "base64-values" => Ok(ImportEncoding::Base64Values),
+        _ => Err("use text or base64, or base64-values if only the values are encoded".to_owned()),
     }
 }
 

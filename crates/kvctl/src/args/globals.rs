@@ -36,6 +36,9 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "2s",
           value_parser = duration::parse)]
     pub(crate) dial_timeout: Duration,
+    /// True if the user set `--dial-timeout` explicitly.
+    #[arg(skip)]
+    pub(crate) is_dial_timeout_given: bool,
     /// timeout for short running command (excluding dial timeout)
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "5s",
           value_parser = duration::parse)]
@@ -97,9 +100,16 @@ pub(crate) struct Globals {
     /// profile to read global flags from (see `kvctl profile`)
     #[arg(long, global = true, hide = true, value_name = "string")]
     profile: Option<String>,
-    /// The name of the profile in use, whether `--profile` or `kvctl profile use` selected it.
+    /// The name of the profile in use, whether `--profile` or `kvctl profile use` selected it. `None` if the
+    /// command addresses other endpoints than the profile's.
     #[arg(skip)]
     pub(super) used_profile: Option<String>,
+    #[arg(skip)]
+    pub(crate) profile_override: Option<ProfileOverride>,
+    /// The flags with which a suggested command reaches the same cluster, each preceded by a space. They
+    /// include no login.
+    #[arg(skip)]
+    pub(crate) connection_flags: String,
     /// domain name to query for SRV records describing cluster endpoints
     #[arg(short = 'd', long, global = true, hide = true, value_name = "string")]
     discovery_srv: Option<String>,
@@ -187,6 +197,16 @@ impl Globals {
         }
         Ok(tls)
     }
+}
+
+/// A variable that sends the command to other endpoints than those of its profile.
+#[derive(Clone, Debug)]
+pub(crate) struct ProfileOverride {
+    pub(crate) warning: String,
+    /// Where the command goes.
+    pub(crate) addresses: String,
+    /// True if `--profile` or its variable names the profile, and false if `profile use` selected it.
+    pub(crate) is_named: bool,
 }
 
 /// The values of `--discovery-srv` and the flags that belong to it.

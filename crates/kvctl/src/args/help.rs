@@ -29,6 +29,7 @@ const COMMAND_NAME_WIDTH_MIN: usize = 11;
 /// The commands under the help heading "Everyday commands". etcdctl does not have them, so an ambiguous
 /// abbreviation selects an etcdctl command in preference to these.
 const EVERYDAY_COMMANDS: &[&str] = &[
+    "apply",
     "certs",
     "cp",
     "diff",

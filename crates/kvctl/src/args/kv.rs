@@ -68,6 +68,9 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) max_mod_rev: i64,
+    /// Exit with code 7 if no key is found
+    #[arg(long)]
+    pub(crate) fail_if_missing: bool,
     /// Use the RangeStream RPC
     #[arg(long)]
     pub(crate) stream: bool,
@@ -100,6 +103,12 @@ pub(crate) struct PutArgs {
     /// updates the key using its current lease
     #[arg(long)]
     pub(crate) ignore_lease: bool,
+    /// write only if the key does not exist; otherwise exit with code 8
+    #[arg(long)]
+    pub(crate) if_absent: bool,
+    /// write only if the key has this mod revision; otherwise exit with code 8
+    #[arg(long, value_name = "int", value_parser = parse_mod_revision, allow_hyphen_values = true)]
+    pub(crate) if_mod_rev: Option<i64>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -119,6 +128,16 @@ pub(crate) struct DelArgs {
     /// delete range of keys
     #[arg(long)]
     pub(crate) range: bool,
+    /// delete only if the key has this mod revision; otherwise exit with code 8
+    #[arg(long, value_name = "int", value_parser = parse_mod_revision, allow_hyphen_values = true)]
+    pub(crate) if_mod_rev: Option<i64>,
+}
+
+fn parse_mod_revision(text: &str) -> Result<i64, String> {
+    parse_revision(text).map_err(|_| {
+        "expected the mod_revision that `kvctl get KEY -w json` prints, or 0 for a missing key"
+            .to_owned()
+    })
 }
 
 #[derive(Args, Clone, Debug)]
@@ -159,6 +178,9 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
+    /// first print the current values as PUT events, then every later change
+    #[arg(long)]
+    pub(crate) initial: bool,
     /// get the previous key-value pair before the event happens
     #[arg(long = "prev-kv")]
     pub(crate) prev_kv: bool,

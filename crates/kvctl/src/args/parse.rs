@@ -8,11 +8,13 @@ use clap::{ArgMatches, FromArgMatches};
 use super::environment::{Environment, is_on_command_line};
 use super::kv::{TxnLine, TxnLineOp, WatchLine};
 use super::matches::{error_context, parse_words, pflag_error_message};
+use super::profile::{
+    cluster_variable, compare_clusters, connection_flags, profile_flags, profile_from_flags,
+};
 use super::tree::{CommandLine, command, txn_line_command, watch_line_command};
 use super::{Command, Globals, GoBackArgs, MirrorCommand, ProfileCommand, WatchArgs};
 use super::{equivalents, help, limits, single_dash, surplus};
 use crate::failure::Failure;
-use crate::profiles::{self, Profile, Profiles};
 
 /// A successfully parsed command line.
 #[derive(Debug)]
@@ -60,22 +62,20 @@ pub(crate) fn parse(
             if let ProfileCommand::Add(add) = &mut profile {
                 add.flags = profile_from_flags(&root, &matches);
             }
+            if matches!(profile, ProfileCommand::Add(_) | ProfileCommand::Use(_))
+                && let Some(variable) = cluster_variable(environment)
+            {
+                warn(format!(
+                    "Warning: {variable} overrides every profile until you run `unset {variable}`."
+                ));
+            }
             let command = Command::Profile(profile);
             Ok(ParsedCommandLine::Run(Box::new(line.globals), Box::new(command)))
         }
         _ => {
-            let mut all = environment.to_flag_args(&root, &matches, warn)?;
-            all.extend(words.to_vec());
-            let matches =
-                parse_words(&root, &all).map_err(|err| usage_failure(&err, &root, words))?;
-            let mut line = from_matches(&matches)?;
-            let (profile, mut with_profile) = profile_flags(&root, &line.globals, &matches)?;
-            if !with_profile.is_empty() {
-                with_profile.extend(all);
-                let matches = parse_words(&root, &with_profile);
-                line = from_matches(&matches.map_err(|err| usage_failure(&err, &root, words))?)?;
-                line.globals.used_profile = profile;
-            }
+            let mut line = add_variables_and_profile(&root, words, &matches, environment, warn)?;
+            line.globals.connection_flags =
+                connection_flags(&profile_from_flags(&root, &matches), line.globals.profile());
             let mut command = line.command.unwrap_or(command);
             if let Command::Watch(watch) = &mut command {
                 watch.is_separated = words.iter().any(|word| word == "--");
@@ -93,42 +93,30 @@ pub(crate) fn parse(
     }
 }
 
-/// Returns the global flags on the command line, to be saved as a profile.
-fn profile_from_flags(root: &clap::Command, matches: &ArgMatches) -> Profile {
-    root.get_arguments()
-        .filter(|arg| arg.is_global_set())
-        .filter_map(|arg| {
-            let name = arg.get_long()?;
-            let id = arg.get_id().as_str();
-            if name == "profile" || !is_on_command_line(matches, id) {
-                return None;
-            }
-            let values = matches.get_raw(id)?.map(|value| value.to_string_lossy());
-            Some((name.to_owned(), values.collect::<Vec<_>>().join(",")))
-        })
-        .collect()
-}
-
-/// Returns the selected profile's name, and those of its flags that neither the command line nor the
-/// environment overrides.
-pub(super) fn profile_flags(
+/// Parses `words` again, with the flags that the environment and the profile add to `typed_matches`.
+fn add_variables_and_profile(
     root: &clap::Command,
-    globals: &Globals,
-    matches: &ArgMatches,
-) -> Result<(Option<String>, Vec<OsString>), Failure> {
-    let profiles = Profiles::load()?;
-    let Some(profile) = profiles.find(globals.profile())? else {
-        return Ok((None, Vec::new()));
+    words: &[OsString],
+    typed_matches: &ArgMatches,
+    environment: &Environment,
+    warn: &mut dyn FnMut(String),
+) -> Result<CommandLine, Failure> {
+    let mut all = environment.to_flag_args(root, typed_matches, warn)?;
+    all.extend(words.to_vec());
+    let matches = parse_words(root, &all).map_err(|err| usage_failure(&err, root, words))?;
+    let line = from_matches(&matches)?;
+    let (Some(name), mut with_profile) = profile_flags(root, &line.globals, &matches)? else {
+        return Ok(line);
     };
-    let name = globals.profile().or(profiles.current.as_deref());
-    let globals = root.get_arguments().filter(|arg| arg.is_global_set());
-    let flags = globals.filter_map(clap::Arg::get_long);
-    let flags: Vec<&str> = flags.filter(|flag| *flag != "profile").collect();
-    profiles::check_profile_keys(name.unwrap_or_default(), profile, &flags)?;
-    let others =
-        profile.iter().filter(|(name, _)| !is_on_command_line(matches, &name.replace('-', "_")));
-    let flags = others.map(|(name, value)| format!("--{name}={value}").into());
-    Ok((name.map(str::to_owned), flags.collect()))
+    with_profile.extend(all);
+    let matches =
+        parse_words(root, &with_profile).map_err(|err| usage_failure(&err, root, words))?;
+    let mut line = from_matches(&matches)?;
+    if !matches!(line.command, Some(Command::Playground(_))) {
+        let typed_flags = profile_from_flags(root, typed_matches);
+        compare_clusters(root, name, &typed_flags, environment, &mut line.globals)?;
+    }
+    Ok(line)
 }
 
 /// Parses one `put`, `get` or `del` line of the input of `kvctl txn`.
@@ -164,6 +152,7 @@ fn from_matches(matches: &ArgMatches) -> Result<CommandLine, Failure> {
     let mut line =
         CommandLine::from_arg_matches(matches).map_err(|err| Failure::error(err.to_string()))?;
     line.globals.is_command_timeout_given = is_on_command_line(matches, "command_timeout");
+    line.globals.is_dial_timeout_given = is_on_command_line(matches, "dial_timeout");
     Ok(line)
 }
 

@@ -10,7 +10,7 @@ use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCan
 
 use super::environment::Environment;
 use super::matches::parse_words;
-use super::parse::profile_flags;
+use super::profile::profile_flags;
 use super::{Globals, command};
 
 /// Asks the server for the names that start with a prefix. Returns each with a description.
@@ -41,7 +41,7 @@ const FLAG_VALUE_SUGGESTIONS: [(&str, &[&str]); 10] = [
 ];
 const FILE_FLAGS: [&str; 6] = ["cert", "key", "cacert", "dest_cert", "dest_key", "dest_cacert"];
 /// The kind of argument that each command takes, by the command's full name.
-const ARGUMENT_KIND_BY_COMMAND: [(&str, ArgumentKind); 33] = [
+const ARGUMENT_KIND_BY_COMMAND: [(&str, ArgumentKind); 34] = [
     ("get", ArgumentKind::Key),
     ("put", ArgumentKind::Key),
     ("del", ArgumentKind::Key),
@@ -74,6 +74,7 @@ const ARGUMENT_KIND_BY_COMMAND: [(&str, ArgumentKind); 33] = [
     ("tree", ArgumentKind::Key),
     ("export", ArgumentKind::Key),
     ("auth apply", ArgumentKind::File),
+    ("apply", ArgumentKind::File),
     ("import", ArgumentKind::File),
 ];
 

@@ -12,8 +12,8 @@ use super::cluster::{
 };
 use super::common::PositionalArgs;
 use super::extensions::{
-    CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
-    PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
+    ApplyArgs, CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs,
+    ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
 use super::kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LockArgs, PutArgs, TxnArgs, TxnLine,
@@ -153,6 +153,9 @@ pub(crate) enum Command {
     /// Edits a value in your editor
     #[command(long_about = EDIT_LONG_HELP)]
     Edit(EditArgs),
+    /// Makes keys match a directory of files, in one transaction
+    #[command(long_about = APPLY_LONG_HELP)]
+    Apply(ApplyArgs),
     /// Prints keys and values as JSON lines
     #[command(long_about = EXPORT_LONG_HELP)]
     Export(ExportArgs),
@@ -198,6 +201,7 @@ impl Command {
                 | Command::Find(_)
                 | Command::Cp(_)
                 | Command::Mv(_)
+                | Command::Apply(_)
                 | Command::Export(_)
                 | Command::Import(_)
                 | Command::Doctor(_)
@@ -298,12 +302,19 @@ const EDIT_LONG_HELP: &str = "Opens a value in $VISUAL, $EDITOR or vi, and saves
     has changed the key. Asks for confirmation if your edit makes JSON or YAML invalid.\n\n\
     $ kvctl edit app/config\n";
 
+const APPLY_LONG_HELP: &str = "Makes keys match a directory, or a file from `kvctl export`. Each file of the \
+    directory becomes a key, byte for byte. Hidden files and folders are skipped.\n\
+    Shows the changes, asks for confirmation, and writes one revision or nothing.\n\n\
+    $ kvctl apply config/ --prefix=shop/ --prune\n\
+    $ kvctl apply config/ --prefix=shop/ --prune --dry-run --exit-code\n";
+
 const EXPORT_LONG_HELP: &str = "Prints the keys under a prefix as JSON, one per line, with their leases.\n\n\
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";
 
 const IMPORT_LONG_HELP: &str = "Imports the output of `kvctl export`, `etcdctl get -w json` or `consul kv \
     export`, from a file or standard input. Skips keys that already have the same value, and asks \
-    before overwriting other keys. An interrupted import can safely be run again.\n\n\
+    before overwriting other keys. An interrupted import can safely be run again.\n\
+    It writes key by key, which suits bulk copies. To change settings together, use `kvctl apply`.\n\n\
     $ kvctl import app.jsonl\n";
 
 const DOCTOR_LONG_HELP: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \

@@ -4,6 +4,8 @@ pub(crate) mod changes;
 pub(crate) mod from_backup;
 pub(crate) mod history;
 pub(crate) mod hunks;
+mod later_writes;
+pub(crate) mod plan;
 pub(crate) mod replay;
 pub(crate) mod revert;
 pub(crate) mod times;

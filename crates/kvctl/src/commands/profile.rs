@@ -1,11 +1,16 @@
 //! profile add, use, list, remove: names for endpoints and certificates.
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufReader, IsTerminal as _};
 
-use crate::args::ProfileCommand;
+use kvd_base::escape;
+
+use super::output::{ask, confirm};
+use crate::args::{Globals, ProfileCommand};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-use crate::profiles::Profiles;
+use crate::profiles::{PATH_FLAGS, Profile, Profiles};
 
 pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome {
     let mut profiles = Profiles::load()?;
@@ -17,8 +22,15 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
                     --endpoints, --cacert and --user: specify at least one";
                 return Err(Failure::bad_args(message));
             }
-            profiles.profiles.insert(name.clone(), args.flags.clone());
-            profiles.current.get_or_insert(name);
+            profiles.profiles.insert(name.clone(), with_absolute_paths(args.flags.clone())?);
+            if profiles.current.is_none() {
+                profiles.current = Some(name.clone());
+                profiles.save()?;
+                return Ok(writeln!(
+                    to.err,
+                    "Selected the profile {name} for all later commands. To select none, run `kvctl profile use`."
+                )?);
+            }
         }
         ProfileCommand::Use(words) => {
             profiles.current = match &words.words[..] {
@@ -43,6 +55,45 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
         }
     }
     profiles.save()
+}
+
+/// Makes a profile usable from any directory. Links are not resolved, because rotation often replaces them.
+fn with_absolute_paths(mut profile: Profile) -> Result<Profile, Failure> {
+    for (flag, value) in profile.iter_mut().filter(|(flag, _)| PATH_FLAGS.contains(&flag.as_str()))
+    {
+        let path = std::path::absolute(&*value)
+            .map_err(|error| Failure::bad_args(format!("--{flag}={value:?}: {error}")))?;
+        *value = path.to_string_lossy().into_owned();
+    }
+    Ok(profile)
+}
+
+/// Warns if a variable overrides the profile's endpoints. If the user named the profile and is at a terminal,
+/// fails unless they agree to continue.
+pub(super) fn confirm_override(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
+    let Some(conflict) = &globals.profile_override else {
+        return Ok(());
+    };
+    let has_keyboard = io::stdin().is_terminal();
+    let has_screen = io::stderr().is_terminal();
+    if conflict.is_named || has_screen {
+        super::outage::notify(&escape::line(&conflict.warning));
+    }
+    if !conflict.is_named || !(has_keyboard || has_screen) {
+        return Ok(());
+    }
+    let question = format!("Continue with {}?", escape::line(&conflict.addresses));
+    let is_confirmed = match File::options().read(true).write(true).open("/dev/tty") {
+        // One of the streams is redirected, as in `cat value | kvctl put key`.
+        Ok(terminal) if has_keyboard != has_screen => {
+            ask(&question, &mut BufReader::new(&terminal), &mut &terminal)?
+        }
+        _ => !has_keyboard || confirm(&question, to)?,
+    };
+    if !is_confirmed {
+        return Err(Failure::error("nothing was sent; unset the variable, or pass --endpoints"));
+    }
+    Ok(())
 }
 
 fn single_arg(words: &[OsString]) -> Result<String, Failure> {

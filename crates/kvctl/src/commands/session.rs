@@ -11,7 +11,9 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::de::DeserializeOwned;
 
 use super::{discovery, prompt};
-use crate::args::{Globals, MirrorArgs, TlsFiles, command, variable_for_flag};
+use crate::args::{
+    Globals, MirrorArgs, TlsFiles, command, is_called_as_etcdctl, variable_for_flag,
+};
 use crate::failure::Failure;
 use crate::print::{Printer, Streams, printer};
 
@@ -146,8 +148,8 @@ pub(crate) fn client_cert_common_name(globals: &Globals) -> Option<String> {
     Certificate::read(&certificate).ok()?.common_name
 }
 
-/// kvctl retries for this long after `connection refused`, unless the user set a time limit. This gives a
-/// server that has just been started time to open its port.
+/// kvctl retries for this long after `connection refused`, unless the user set a time limit or calls it as
+/// `etcdctl`. This gives a server that has just been started time to open its port.
 const CONNECT_RETRY_TIMEOUT: Duration = Duration::from_millis(750);
 /// A timeout that is effectively infinite.
 const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -198,7 +200,9 @@ pub(crate) fn build_client(
         .connect_timeout(globals.command_timeout.max(globals.dial_timeout))
         .request_timeout(globals.command_timeout)
         .keep_alive(globals.keepalive_time, globals.keepalive_timeout);
-    if globals.explicit_command_timeout().is_none() {
+    let has_time_limit =
+        globals.explicit_command_timeout().is_some() || globals.is_dial_timeout_given;
+    if !has_time_limit && !is_called_as_etcdctl() {
         builder = builder.refused_max(CONNECT_RETRY_TIMEOUT);
     }
     if let Some(bytes) = size_limit_from_flag(globals.max_request_bytes) {

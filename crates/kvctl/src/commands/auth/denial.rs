@@ -145,6 +145,7 @@ fn requested_ranges(command: &Command) -> Vec<KeyRange> {
         Command::Find(args) => (args.words.get(1..), true),
         Command::Revert(args) => (Some(&args.words), true),
         Command::Tree(args) => (Some(&args.words), true),
+        Command::Apply(args) => return vec![KeyRange::prefix(args.prefix())],
         Command::Lock(args) => return lock_key_ranges(&args.words),
         Command::Elect(args) => return lock_key_ranges(&args.words),
         _ => (None, false),

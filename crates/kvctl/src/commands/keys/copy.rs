@@ -92,14 +92,7 @@ async fn read_source_pairs(client: &Client, from: &[u8]) -> Result<(Vec<KeyValue
         return Ok((response.kvs, revision));
     }
     let mut pages = KeyPager::new(client, from, 0);
-    let mut pairs = Vec::new();
-    loop {
-        let page = pages.next().await?;
-        if page.is_empty() {
-            return Ok((pairs, pages.revision));
-        }
-        pairs.extend(page);
-    }
+    Ok((pages.collect(|_| true).await?, pages.revision))
 }
 
 /// Splits the pairs into one batch per transaction.

@@ -13,9 +13,11 @@ use kvd_client::{
 use kvd_viewer::Viewer;
 use prost::Message as _;
 
+use super::conditional;
 use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
+use crate::commands::output::key_excerpt;
 use crate::commands::{Session, bytes, is_serializable, past, progress};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{CONDITION_FAILED, Failure, MISSING, Outcome};
 use crate::print::Streams;
 
 /// Delay between the warning about a range delete and the request, so that the user can press Ctrl-C.
@@ -23,7 +25,7 @@ const RANGE_DELETE_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>) -> Outcome {
     let (key, options) = build_get_request(args)?;
-    let mut request = options.into_request(key);
+    let mut request = options.into_request(&key);
     let mut session = Session::open(globals, to).await?;
     if !args.at.is_empty() && args.rev != 0 {
         return Err(Failure::bad_args("`--at` and `--rev` cannot be set at the same time"));
@@ -59,7 +61,12 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
     if args.pretty {
         render_kubernetes_values(&mut response, &args.view.viewer()?)?;
     }
-    session.printer.get(to, &response)
+    session.printer.get(to, &response)?;
+    let is_missing = if args.count_only { response.count == 0 } else { response.kvs.is_empty() };
+    if args.fail_if_missing && is_missing {
+        return Err(Failure::new(MISSING, format!("no key was found for {}", key_excerpt(&key))));
+    }
+    Ok(())
 }
 
 /// Replaces each value that is a Kubernetes object with its YAML.
@@ -165,15 +172,26 @@ fn span_from_flags(end: Option<&OsString>, prefix: bool, from_key: bool) -> Resu
 
 pub(crate) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>) -> Outcome {
     let (key, value, options) = build_put_request(args, true)?;
+    if args.if_absent && args.if_mod_rev.is_some() {
+        return Err(Failure::bad_args(
+            "`--if-absent` and `--if-mod-rev` cannot be set at the same time, choose one",
+        ));
+    }
+    let mod_revision = if args.if_absent { Some(0) } else { args.if_mod_rev };
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let Some(ttl) = args.ttl else {
-        return session.printer.put(to, &client.put(key, value, options).await?);
+        let response = conditional::put(client, &key, &value, options, mod_revision).await?;
+        return session.printer.put(to, &response);
     };
-    // The lease needs no cleanup if the put fails, because it expires by itself.
     let lease = client.lease_grant(ttl, 0).await?;
-    let response = client.put(key, value, options.lease(lease.id)).await?;
-    session.printer.put(to, &response)
+    let response =
+        conditional::put(client, &key, &value, options.lease(lease.id), mod_revision).await;
+    if response.as_ref().is_err_and(|failure| failure.code == CONDITION_FAILED) {
+        // A script that polls would pile up unused leases. After any other failure, the lease just expires.
+        drop(client.lease_revoke(lease.id).await);
+    }
+    session.printer.put(to, &response?)
 }
 
 /// Turns the arguments of `put` into a request. Reads a missing value from standard input if
@@ -229,9 +247,14 @@ fn missing_value_failure() -> Failure {
 
 pub(crate) async fn del(globals: &Globals, args: &DelArgs, to: &mut Streams<'_>) -> Outcome {
     let (key, options) = build_del_request(args)?;
+    if args.if_mod_rev.is_some() && (args.prefix || args.from_key || args.keys.len() > 1) {
+        return Err(Failure::bad_args(
+            "`--if-mod-rev` applies to one key: for a range, use `kvctl txn`",
+        ));
+    }
     warn_of_range_delete(args, to).await?;
     let session = Session::open(globals, to).await?;
-    let response = session.client.delete(key, options).await?;
+    let response = conditional::delete(&session.client, &key, options, args.if_mod_rev).await?;
     session.printer.del(to, &response)
 }
 

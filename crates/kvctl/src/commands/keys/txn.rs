@@ -86,6 +86,17 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
         Failure::invalid_input(format!("invalid txn request: {text}"))
             .with_details(format!("{why}\n"))
     })?;
+    let has_condition = match &op {
+        TxnLineOp::Put(args) => args.if_absent || args.if_mod_rev.is_some(),
+        TxnLineOp::Get(args) => args.fail_if_missing,
+        TxnLineOp::Del(args) => args.if_mod_rev.is_some(),
+    };
+    if has_condition {
+        return Err(Failure::invalid_input(
+            "--if-absent, --if-mod-rev and --fail-if-missing are not supported in a transaction: use a \
+             comparison, such as mod(\"key\") = \"0\"",
+        ));
+    }
     Ok(match op {
         TxnLineOp::Put(args) if args.ttl.is_some() => {
             return Err(Failure::invalid_input(

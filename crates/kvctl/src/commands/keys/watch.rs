@@ -9,10 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use kvd_base::go::quote::quote;
 use kvd_base::tasks;
 use kvd_client::pb::ResponseHeader;
-use kvd_client::{Error, EventType, WatchOptions, WatchResponse};
+use kvd_client::{Client, Error, Event, EventType, WatchOptions, WatchResponse};
 use kvd_viewer::Viewer;
 use tokio::sync::{OnceCell, mpsc};
 
+use super::pages::KeyPager;
 use super::resuming_watch::ResumingWatch;
 use crate::args::{Globals, WatchArgs, parse_watch_line};
 use crate::commands::child;
@@ -24,6 +25,7 @@ use crate::print::{Streams, WatchOutput};
 
 /// Maximum number of responses that wait to be printed, across all watches.
 const PENDING_RESPONSES_MAX: usize = 16;
+const INITIAL_CONFLICT: &str = "`--initial` cannot be combined with `--rev` or `--interactive`";
 
 pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
     if args.env_key.is_none()
@@ -32,6 +34,9 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         let end = quote(end.as_bytes());
         let message = format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
         return Err(Failure::bad_args(message));
+    }
+    if args.initial && (args.interactive || args.rev != 0) {
+        return Err(Failure::bad_args(INITIAL_CONFLICT));
     }
     if args.interactive {
         return run_interactive(globals, args, to).await;
@@ -50,11 +55,20 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         session: &session,
         by_line: args.diff,
         viewer: args.view.viewer()?,
-        replays: args.rev > 0,
+        replays: args.rev > 0 || args.initial,
         times: OnceCell::new(),
     };
     let client = session.client.with_required_leader();
-    let started = ResumingWatch::begin(&client.watch_stream(), &key, options, args.rev).await;
+    let initial = if args.initial {
+        Some(read_as_events(&session.client, &key, &options).await?)
+    } else {
+        None
+    };
+    let revision = initial.as_ref().map_or(args.rev, |it| it.header.revision + 1);
+    let started = ResumingWatch::begin(&client.watch_stream(), &key, options, revision).await;
+    if let Some(initial) = initial.filter(|it| !it.events.is_empty()) {
+        display.handle_response(Ok(initial), &args.command, to).await?;
+    }
     let mut events = match started {
         Ok(watch) => WatchOrRefusal::On(Box::new(watch)),
         Err(error) if failure::is_refused_login(&error) => return Err(error.into()),
@@ -71,6 +85,21 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
             ));
         }
     }
+}
+
+/// Returns the current pairs in a watch's range as put events. The header has the revision of the read.
+async fn read_as_events(
+    client: &Client,
+    key: &[u8],
+    options: &WatchOptions,
+) -> Result<WatchResponse, Failure> {
+    let request = options.clone().into_request(key);
+    let mut pages = KeyPager::of_range(client, request.key, request.range_end);
+    let pairs = pages.collect(|_| true).await?;
+    Ok(WatchResponse {
+        header: ResponseHeader { revision: pages.revision, ..pages.header },
+        events: pairs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect(),
+    })
 }
 
 /// Returns the key to watch and the watch's options. The key comes from the arguments or from the
@@ -310,6 +339,9 @@ fn parse_interactive_command(line: &[u8], args: &WatchArgs) -> Result<Interactiv
         return Ok(InteractiveCommand::Nothing(refusal));
     }
     let mut watch_args = parse_watch_line(words).map_err(Failure::bad_args)?;
+    if watch_args.initial {
+        return Err(Failure::bad_args(INITIAL_CONFLICT));
+    }
     if watch_args.is_separated && watch_args.command.is_empty() {
         let message = "bad number of arguments (found separator --, but no commands)";
         return Err(Failure::bad_args(message));

@@ -142,7 +142,7 @@ async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<KeyHis
 /// if any. Compacted history is represented by one put event for each key that existed at the compacted
 /// revision.
 async fn fetch_events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>), Failure> {
-    let at = match read_past_events(client, key, 1).await {
+    let at = match read_past_events(client, key, key_or_prefix_span(key), 1).await {
         Err(Error::WatchCanceled { compact_revision: at, .. }) if at > 0 => at,
         replayed => return Ok((replayed?, None)),
     };
@@ -153,7 +153,7 @@ async fn fetch_events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option
         surviving_pairs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect();
     // The `get` has already returned the puts made at the compacted revision. From the replayed events, keep
     // only deletions and later puts.
-    let later = read_past_events(client, key, at).await?.into_iter();
+    let later = read_past_events(client, key, key_or_prefix_span(key), at).await?.into_iter();
     events.extend(later.filter(|event| {
         event.r#type() == EventType::Delete
             || event.kv.as_ref().is_some_and(|kv| kv.mod_revision > at)

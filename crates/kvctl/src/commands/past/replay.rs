@@ -23,14 +23,15 @@ pub(crate) fn key_or_prefix_span(key: &[u8]) -> Span {
     if key.ends_with(b"/") { Span::Prefix } else { Span::Key }
 }
 
-/// Returns the events of a key (or of a prefix that ends in `/`) from the revision `from` up to the current
-/// one.
+/// Returns the events of a key or prefix from the revision `from` up to the current one.
 pub(crate) async fn read_past_events(
     client: &Client,
     key: &[u8],
+    span: Span,
     from: i64,
 ) -> kvd_client::Result<Vec<Event>> {
-    let current = client.get(key, GetOptions::new().keys_only()).await?;
+    let (first_key, _) = span.clone().bounds(key.to_vec().into());
+    let current = client.get(&first_key, GetOptions::new().keys_only()).await?;
     let end = current.header.map_or(0, |header| header.revision);
     if from > end {
         return Ok(Vec::new());
@@ -43,10 +44,10 @@ pub(crate) async fn read_past_events(
         Err(error) => return Err(error),
     };
     let stream = client.watch_stream();
-    let options = WatchOptions::new().span(key_or_prefix_span(key)).revision(from);
+    let options = WatchOptions::new().span(span).revision(from);
     let watch = stream.watch(key, options).await?;
     if is_progress_early {
-        read_until_last_batch(client, key, watch, end).await
+        read_until_last_batch(client, &first_key, watch, end).await
     } else {
         read_until_progress_notify(client, &stream, watch, end).await
     }

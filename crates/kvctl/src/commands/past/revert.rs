@@ -8,16 +8,16 @@
 use std::collections::hash_map::{Entry, HashMap};
 
 use kvd_base::amounts::counted;
-use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
-use kvd_viewer::Viewer;
+use kvd_client::Client;
 
 use super::changes::{Change, changes_in_revision, changes_since_backup, compare_revisions};
 use super::from_backup::{Backup, ClusterConnection};
-use super::hunks::diff_hunks;
+use super::later_writes;
+use super::plan::{LISTED_KEYS_MAX, Plan, PlanStyle, guarded_txn, lease_of, print_list, value_of};
 use super::times::HistoryPoint;
 use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
-use crate::commands::output::{confirm, excerpt, key_excerpt};
+use crate::commands::output::{confirm, key_excerpt};
 use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
@@ -27,19 +27,6 @@ use crate::print::Streams;
 const TXN_KEYS_MAX: usize = 100;
 /// Maximum number of bytes of values in a transaction with several keys.
 const TXN_BYTES_MAX: usize = 512 << 10;
-/// The maximum number of keys listed per action (delete, overwrite, restore, leave out) before the
-/// confirmation prompt.
-const LISTED_KEYS_MAX: usize = 20;
-
-/// The changes to undo, grouped by what the revert does to their keys.
-#[derive(Default)]
-struct RevertPlan {
-    deleted: Vec<Change>,
-    overwritten: Vec<Change>,
-    restored: Vec<Change>,
-    /// The changes that are not undone because the key has or had a lease, each with the reason to print.
-    skipped: Vec<(Change, &'static str)>,
-}
 
 pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Streams<'_>) -> Outcome {
     check_to_and_undo_flags(args)?;
@@ -78,22 +65,36 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     if let Some(backup) = &backup {
         remarks.extend(backup.describe_source_with_warning(client).await);
     }
-    let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
+    let mut warnings = Vec::new();
     if args.only_deleted {
         difference.changes.retain(|change| change.after.is_none());
+        if args.undo.is_none() {
+            let flags = args.backup.to_flags() + &globals.connection_flags;
+            warnings =
+                later_writes::warn(client, backup.as_ref(), &prefix, &difference, &flags, to).await;
+        }
     }
+    let existing = if warnings.is_empty() { "" } else { "that existed then " };
+    remarks.extend(warnings);
+    let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
     if difference.changes.is_empty() {
         let what = if args.only_deleted { "was deleted" } else { "has changed" };
-        return Ok(writeln!(to.err, "{remarks}Nothing {what} {period}.")?);
+        return Ok(writeln!(to.err, "{remarks}Nothing {existing}{what} {period}.")?);
     }
     if args.undo.is_some() {
         let superseded = difference.take_overwritten_changes(client).await?;
-        print_planned_changes(to, "leave out", &superseded, |it| {
+        print_list(to, "leave out", &superseded, LISTED_KEYS_MAX, |it| {
             format!("{}: a later revision has changed it", key_excerpt(&it.key))
         })?;
     }
-    let plan = RevertPlan::new(client, difference.changes, args.with_leases).await?;
-    plan.print(&action, &viewer, to)?;
+    let plan = make_plan(client, difference.changes, args.with_leases).await?;
+    let style = PlanStyle {
+        action: &action,
+        creation: "restore",
+        viewer: Some(&viewer),
+        keys_max: LISTED_KEYS_MAX,
+    };
+    plan.print(&style, to)?;
     write!(to.err, "{remarks}")?;
     confirm_and_revert(client, plan, globals, args.yes, to).await
 }
@@ -114,13 +115,12 @@ fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
 
 async fn confirm_and_revert(
     client: &Client,
-    plan: RevertPlan,
+    plan: Plan,
     globals: &Globals,
     is_confirmed: bool,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let changes: Vec<Change> =
-        [plan.deleted, plan.overwritten, plan.restored].into_iter().flatten().collect();
+    let changes = plan.into_changes();
     let keys = counted(changes.len() as u64, "key");
     let question = globals.prompt_with_profile(&format!("Revert {keys}?"));
     if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
@@ -130,104 +130,33 @@ async fn confirm_and_revert(
     Ok(writeln!(to.out, "reverted {keys}")?)
 }
 
-fn lease_of(kv: &Option<KeyValue>) -> i64 {
-    kv.as_ref().map_or(0, |kv| kv.lease)
-}
-
-fn value_of(kv: &Option<KeyValue>) -> &[u8] {
-    kv.as_ref().map_or(&[], |kv| &kv.value)
-}
-
-impl RevertPlan {
-    async fn new(
-        client: &Client,
-        changes: Vec<Change>,
-        with_leases: bool,
-    ) -> Result<RevertPlan, Failure> {
-        let mut plan = RevertPlan::default();
-        let mut is_alive = HashMap::from([(0, true)]);
-        for change in changes {
-            let old_lease = lease_of(&change.before);
-            let current_lease = lease_of(&change.after);
-            if let Entry::Vacant(unknown) = is_alive.entry(old_lease) {
-                unknown.insert(client.lease_time_to_live(old_lease, false).await?.ttl >= 0);
-            }
-            let reason = match (&change.before, current_lease) {
-                _ if !is_alive[&old_lease] => Some("its lease has expired or was revoked"),
-                (None, _) if current_lease != 0 => {
-                    Some("it is new, and will be deleted when its lease expires")
-                }
-                _ if with_leases || (old_lease, current_lease) == (0, 0) => None,
-                _ => Some("it has a lease; use --with-leases to restore it"),
-            };
-            match (reason, &change.before, &change.after) {
-                (Some(reason), ..) => plan.skipped.push((change, reason)),
-                (_, None, _) => plan.deleted.push(change),
-                (_, _, None) => plan.restored.push(change),
-                _ => plan.overwritten.push(change),
-            }
+async fn make_plan(
+    client: &Client,
+    changes: Vec<Change>,
+    with_leases: bool,
+) -> Result<Plan, Failure> {
+    let mut plan = Plan::default();
+    let mut is_alive = HashMap::from([(0, true)]);
+    for change in changes {
+        let old_lease = lease_of(&change.before);
+        let current_lease = lease_of(&change.after);
+        if let Entry::Vacant(unknown) = is_alive.entry(old_lease) {
+            unknown.insert(client.lease_time_to_live(old_lease, false).await?.ttl >= 0);
         }
-        Ok(plan)
-    }
-
-    /// Prints the plan, starting with the changes that lose data.
-    fn print(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
-        print_planned_changes(to, "delete", &self.deleted, |it| {
-            format!("{} = {}", key_excerpt(&it.key), excerpt(&viewer.title(value_of(&it.after))))
-        })?;
-        print_planned_changes(to, "overwrite", &self.overwritten, |it| {
-            let hunks =
-                diff_hunks(&viewer.text(value_of(&it.after)), &viewer.text(value_of(&it.before)));
-            let arrows: Vec<String> =
-                hunks.iter().map(|(now, then)| format!("{now} -> {then}")).collect();
-            format!("{}: {}{}", key_excerpt(&it.key), arrows.join("; "), describe_lease(it))
-        })?;
-        print_planned_changes(to, "restore", &self.restored, |it| {
-            format!(
-                "{} = {}{}",
-                key_excerpt(&it.key),
-                excerpt(&viewer.title(value_of(&it.before))),
-                describe_lease(it)
-            )
-        })?;
-        print_planned_changes(to, "leave out", &self.skipped, |(it, reason)| {
-            format!("{}: {reason}", key_excerpt(&it.key))
-        })?;
-        let skipped = match self.skipped.len() {
-            0 => String::new(),
-            count => format!(" It skips {} with a lease.", counted(count as u64, "key")),
+        let reason = match (&change.before, current_lease) {
+            _ if !is_alive[&old_lease] => Some("its lease has expired or was revoked"),
+            (None, _) if current_lease != 0 => {
+                Some("it is new, and will be deleted when its lease expires")
+            }
+            _ if with_leases || (old_lease, current_lease) == (0, 0) => None,
+            _ => Some("it has a lease; use --with-leases to restore it"),
         };
-        Ok(writeln!(
-            to.err,
-            "{action} deletes {}, overwrites {} and restores {}.{skipped}",
-            counted(self.deleted.len() as u64, "key"),
-            self.overwritten.len(),
-            self.restored.len()
-        )?)
+        match reason {
+            Some(reason) => plan.skip(&change.key, reason),
+            None => plan.add(change),
+        }
     }
-}
-
-fn describe_lease(change: &Change) -> String {
-    match (lease_of(&change.before), lease_of(&change.after)) {
-        (0, 0) => String::new(),
-        (0, _) => ", without its lease".to_owned(),
-        (lease, _) => format!(", with lease {lease:x}"),
-    }
-}
-
-fn print_planned_changes<T>(
-    to: &mut Streams<'_>,
-    verb: &str,
-    items: &[T],
-    text: impl Fn(&T) -> String,
-) -> Outcome {
-    for item in items.iter().take(LISTED_KEYS_MAX) {
-        writeln!(to.err, "{verb} {}", text(item))?;
-    }
-    if let Some(more @ 1..) = items.len().checked_sub(LISTED_KEYS_MAX) {
-        writeln!(to.err, "… and {verb} {more} more")?;
-    }
-    Ok(())
+    Ok(plan)
 }
 
 /// Undoes all changes, in as few transactions as the limits allow.
@@ -240,15 +169,10 @@ async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
             bytes <= TXN_BYTES_MAX
         });
         let part = &changes[written..written + fitting.count().max(1)];
-        let txn = Txn::new().when(part.iter().map(|change| {
-            let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
-            Compare::mod_revision(&change.key).equal(revision)
-        }));
         let done = format!("{written} of {} keys were written", changes.len());
-        let response =
-            client.txn(txn.and_then(part.iter().map(undo_op))).await.map_err(|error| {
-                Failure::from(error).append_details(&format!("Before that, {done}.\n"))
-            })?;
+        let response = client.txn(guarded_txn(part)).await.map_err(|error| {
+            Failure::from(error).append_details(&format!("Before that, {done}.\n"))
+        })?;
         if !response.succeeded {
             return Err(Failure::error(format!(
                 "another client changed a key; {done}: run the command again"
@@ -257,12 +181,4 @@ async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
         written += part.len();
     }
     Ok(())
-}
-
-/// Returns the operation that undoes a change.
-fn undo_op(change: &Change) -> Op {
-    match &change.before {
-        Some(before) => Op::put(&change.key, &before.value, PutOptions::new().lease(before.lease)),
-        None => Op::delete(&change.key, DeleteOptions::new()),
-    }
 }

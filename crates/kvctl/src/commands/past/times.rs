@@ -4,7 +4,7 @@ use chrono::{DateTime, Local, Utc};
 use kvd_backup::TIME_FORMS;
 use kvd_client::{Client, Error, GetOptions};
 
-use super::replay::read_past_events;
+use super::replay::{key_or_prefix_span, read_past_events};
 use crate::args;
 use crate::failure::Failure;
 
@@ -283,7 +283,7 @@ pub(crate) async fn revision_to_compact(
 async fn oldest_readable_revision(client: &Client, key: &[u8]) -> Option<i64> {
     let first = GetOptions::new().keys_only().revision(EMPTY_STORE_REVISION);
     client.get(key, first).await.err()?;
-    match read_past_events(client, key, EMPTY_STORE_REVISION).await {
+    match read_past_events(client, key, key_or_prefix_span(key), EMPTY_STORE_REVISION).await {
         Err(Error::WatchCanceled { compact_revision, .. }) if compact_revision > 0 => {
             Some(compact_revision)
         }

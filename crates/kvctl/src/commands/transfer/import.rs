@@ -46,6 +46,8 @@ struct ImportCounts {
     unleased: Vec<Vec<u8>>,
     /// Keys that had a non-zero `flags` field in Consul's export, which kvd does not store.
     flagged: Vec<Vec<u8>>,
+    /// Keys that had a TTL but no lease.
+    permanent: Vec<Vec<u8>>,
 }
 
 impl ImportCounts {
@@ -67,7 +69,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let input = RecordReader::new(open_input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let ImportCounts { new, same, conflicts, expired, mut unleased, flagged } =
+    let ImportCounts { new, same, conflicts, expired, mut unleased, flagged, permanent } =
         write_absent_keys(client, input).await?;
     print_key_summary(
         to,
@@ -80,13 +82,18 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
         "had a lease without \"ttl\", and will not expire",
     )?;
     print_key_summary(to, &flagged, "had Consul flags, which kvd does not store")?;
+    print_key_summary(to, &permanent, "had \"ttl\" without \"lease\", and will not expire")?;
     let replaced = conflicts.len();
     if !conflicts.is_empty() {
         let keys = counted(conflicts.len() as u64, "key");
         let examples =
             conflicts.iter().take(3).map(|pair| excerpt(&pair.key)).collect::<Vec<_>>().join(", ");
-        let question =
-            format!("Found {keys} with a different value, such as {examples}. Overwrite?");
+        let question = format!(
+            "import is for bulk copies: it writes key by key, and has already written {}, whatever you \
+             answer. To change settings all at once, use `kvctl apply`.\n\
+             Found {keys} with a different value, such as {examples}. Overwrite?",
+            counted(new, "new key")
+        );
         if !args.overwrite && !confirm(&globals.prompt_with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
             let message = format!(
@@ -139,6 +146,9 @@ async fn write_absent_keys(
             batch.into_iter().partition(|pair| pair.lease != 0 && pair.ttl == Some(0));
         tally.expired.extend(expired.into_iter().map(|pair| pair.key));
         for pair in &batch {
+            if pair.has_dropped_ttl {
+                tally.permanent.push(pair.key.clone());
+            }
             if pair.has_dropped_flags {
                 tally.flagged.push(pair.key.clone());
             }

@@ -23,6 +23,7 @@ use crate::failure::Failure;
 
 /// Approximate size of the records that are parsed and validated together, before any of them is written.
 const PARSE_BATCH_BYTES: usize = 16 << 20;
+const TEXT_REMEDY: &str = "add --encoding=text if it is already decoded";
 
 /// A key-value pair parsed from the input of `import`.
 pub(crate) struct Record {
@@ -37,6 +38,8 @@ pub(crate) struct Record {
     /// True if the key will be imported without its lease, because the input has a hexadecimal lease ID but
     /// no TTL.
     pub(crate) has_dropped_lease: bool,
+    /// True if the input has a TTL but no lease to which it could apply.
+    pub(crate) has_dropped_ttl: bool,
     /// True if Consul stored flags with the key, which kvd cannot represent.
     pub(crate) has_dropped_flags: bool,
     ambiguity: Option<FormatAmbiguity>,
@@ -165,7 +168,8 @@ fn reject_ambiguous_batch(batch: &[Record]) -> Result<(), Failure> {
         None => return Ok(()),
         Some(FormatAmbiguity::Base64) => format!(
             "the key {key} and all others may be base64-encoded: add --encoding=base64 if etcdctl printed \
-             them, or --encoding=text to write them as they are"
+             them, --encoding=base64-values if only the values are encoded, or --encoding=text to write them \
+             as they are"
         ),
         Some(FormatAmbiguity::KeysOnly) => format!(
             "the key {key} and all others have no value: repeat the `get` without --keys-only, or add \
@@ -215,7 +219,7 @@ impl InputObject {
         let consul_flags = self.flags.as_ref().and_then(Value::as_f64);
         let is_consul = consul_flags.is_some() && !is_etcdctl;
         let is_base64 =
-            encoding.map_or(is_etcdctl || is_consul, |encoding| encoding == ImportEncoding::Base64);
+            encoding.map_or(is_etcdctl || is_consul, |encoding| encoding != ImportEncoding::Text);
         let ambiguity = match (&key, &self.value) {
             (_, None) if is_base64 || is_etcdctl => Some(FormatAmbiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),
@@ -235,11 +239,22 @@ impl InputObject {
             Some(Value::String(id)) => u64::from_str_radix(id, 16).ok().map(u64::cast_signed),
             Some(number) => number.as_i64(),
         };
-        let value = self.value.map(|value| value.decode(is_base64));
+        let is_key_base64 =
+            is_base64 && !is_consul && encoding != Some(ImportEncoding::Base64Values);
+        let key = key.decode(is_key_base64).map_err(|text| {
+            let remedy = remedy_for_plain_key(self.value.as_ref());
+            format!("{} is not base64; {remedy}", excerpt(text.as_bytes()))
+        })?;
+        // The message omits the value, which may be a secret.
+        let value =
+            self.value.map(|value| value.decode(is_base64)).transpose().map_err(|_| {
+                format!("the value of {} is not base64; {TEXT_REMEDY}", excerpt(&key))
+            })?;
         Ok(Record {
             line,
-            key: key.decode(is_base64 && !is_consul)?,
-            value: value.transpose()?.unwrap_or_default(),
+            key,
+            value: value.unwrap_or_default(),
+            has_dropped_ttl: lease == Some(0) && self.ttl.is_some_and(|ttl| ttl > 0),
             has_dropped_lease: lease == Some(0)
                 && (self.lease.as_ref()).is_some_and(|id| id.is_string() && id != "0"),
             lease: lease.ok_or_else(|| {
@@ -257,16 +272,28 @@ fn is_base64_encoded_text(text: &str) -> bool {
     matches!(decoded, Some(Ok(text)) if !text.is_empty() && !text.contains(is_special))
 }
 
+/// Returns the advice for a key that should be base64 but is not. Its value may be encoded nevertheless.
+fn remedy_for_plain_key(value: Option<&TextOrBase64>) -> &'static str {
+    match value {
+        Some(TextOrBase64::Plain(text)) if is_base64_encoded_text(text) => {
+            "its value is, so add --encoding=base64-values if only the values are encoded"
+        }
+        Some(TextOrBase64::Plain(text)) if STANDARD.decode(text).is_err() => TEXT_REMEDY,
+        _ => {
+            "add --encoding=base64-values if only the values are encoded, or --encoding=text if nothing is"
+        }
+    }
+}
+
 impl TextOrBase64 {
+    /// Returns the bytes, or else the text that is not valid base64.
     fn decode(self, is_base64: bool) -> Result<Vec<u8>, String> {
-        let (text, remedy) = match self {
-            TextOrBase64::Plain(text) if !is_base64 => return Ok(text.into_bytes()),
-            TextOrBase64::Plain(text) => (text, "; add --encoding=text if it is already decoded"),
-            TextOrBase64::Base64 { base64 } => (base64, ""),
-        };
-        STANDARD
-            .decode(&text)
-            .map_err(|_| format!("{} is not base64{remedy}", excerpt(text.as_bytes())))
+        match self {
+            TextOrBase64::Plain(text) if !is_base64 => Ok(text.into_bytes()),
+            TextOrBase64::Plain(text) | TextOrBase64::Base64 { base64: text } => {
+                STANDARD.decode(&text).map_err(|_| text)
+            }
+        }
     }
 }
 

@@ -1,0 +1,67 @@
+//! Explains that a change does not fit into one transaction.
+//!
+//! The limits are settings of the server that no RPC reports, so only the server's refusal counts.
+
+use kvd_api::error::ErrorKind;
+use kvd_base::amounts::size;
+use kvd_client::{Client, Compare, Error, Txn, WireError};
+
+use crate::failure::{Failure, Outcome, error_kind};
+
+/// The default of the server's `--max-request-bytes`.
+pub(super) const DEFAULT_REQUEST_BYTES_MAX: usize = 1536 << 10;
+const REMEDY: &str = "Alternatively, apply the change in smaller parts, or use `kvctl import` for a bulk copy \
+    that need not be atomic.\n";
+
+/// Fails with the server's limit if a transaction cannot change `count` keys. Writes nothing. `key` is any
+/// key that the user may read.
+pub(super) async fn check_key_count(client: &Client, key: &[u8], count: usize) -> Outcome {
+    if accepts(client, key, count).await? {
+        return Ok(());
+    }
+    let mut limit = 0;
+    let mut too_many = count;
+    while limit + 1 < too_many {
+        let middle = limit.midpoint(too_many);
+        if accepts(client, key, middle).await? {
+            limit = middle;
+        } else {
+            too_many = middle;
+        }
+    }
+    let message = format!(
+        "{count} keys would change, but the limit for one transaction is {limit}: nothing was written"
+    );
+    Err(Failure::error(message)
+        .with_details(format!("Raise --max-txn-ops on every member. {REMEDY}")))
+}
+
+/// Sends `count` comparisons, which have the same limit as writes.
+async fn accepts(client: &Client, key: &[u8], count: usize) -> Result<bool, Error> {
+    match client.txn(Txn::new().when(vec![Compare::version(key).less(0); count])).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.wire() == Some(WireError::TooManyOps) || is_too_large(&error) => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns true if kvctl, the server's transport or the server refused a request because of its size.
+pub(super) fn is_too_large(error: &Error) -> bool {
+    match error {
+        Error::TooLarge { .. } => true,
+        _ if error_kind(error) == ErrorKind::MessageTooLong => true,
+        _ => error.wire() == Some(WireError::RequestIsTooLarge),
+    }
+}
+
+/// Returns the limit and the remedy for a transaction of `bytes`.
+pub(super) fn size_advice(bytes: usize) -> String {
+    format!(
+        "The change needs {} in one transaction, and the default limit is {}. Raise --max-request-bytes on \
+         every member and for kvctl. {REMEDY}",
+        size(bytes as u64),
+        size(DEFAULT_REQUEST_BYTES_MAX as u64)
+    )
+}

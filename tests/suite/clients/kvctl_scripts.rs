@@ -1,0 +1,148 @@
+//! What scripts rely on in `kvctl`: conditions, exit codes, profiles and waiting for a server.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::process::{self, Process};
+use kvd_tests::wait::DEADLINE;
+use kvd_tests::{printed, test_on_kvd_and_etcd};
+
+/// A shell in a cluster's folder, in which `KVCTL_ENDPOINTS` names the first member.
+pub(super) struct Shell(pub(super) Cluster);
+
+impl Shell {
+    pub(super) fn command(&self, script: &str) -> Result<Command> {
+        let mut command = printed::shell(&format!("exec 2>&1; {script}"))?;
+        self.0.members[0].direct_kvctl(&mut command);
+        command.env("XDG_CONFIG_HOME", self.0.folder()).current_dir(self.0.folder());
+        Ok(command)
+    }
+
+    /// Runs a script that must exit with `code` and print `text`. Returns both of its outputs.
+    pub(super) fn expect(&self, script: &str, code: i32, text: &str) -> Result<String> {
+        let output = process::run_with(&mut self.command(script)?, "")?;
+        let all = String::from_utf8(output.stdout)?;
+        ensure!(
+            output.status.code() == Some(code) && all.contains(text),
+            "{script}: {}: {all}",
+            output.status
+        );
+        Ok(all)
+    }
+
+    pub(super) fn run(&self, script: &str) -> Result<String> {
+        self.expect(script, 0, "")
+    }
+
+    pub(super) fn spawn(&self, script: &str, log: &str) -> Result<Process> {
+        Process::start(self.command(script)?, self.0.folder(), log)
+    }
+}
+
+test_on_kvd_and_etcd!(conditions_have_their_own_exit_codes);
+async fn conditions_have_their_own_exit_codes(program: Option<&Path>) -> Result<()> {
+    let mut shell = Shell(Cluster::start_program(program, 1, &[]).await?);
+    for (line, code, text) in [
+        ("get a", 0, ""),
+        ("get a --fail-if-missing", 7, "no key was found for a"),
+        ("put a '' --if-absent -w json", 0, "\"revision\":2"),
+        ("get a --fail-if-missing", 0, "a\n\n"),
+        ("put a 2 --if-absent --ttl=1h", 8, "a already exists"),
+        ("lease list", 0, "found 0 leases"),
+        ("put a 2 --if-mod-rev=1", 8, "not at mod revision 1"),
+        ("put a 2 --if-mod-rev=", 1, "expected the mod_revision"),
+        ("put a 2 --if-mod-rev=2", 0, "OK"),
+        ("del a --if-mod-rev=2", 8, "nothing was changed"),
+        ("del a --prefix --if-mod-rev=3", 128, "one key"),
+        ("txn <<END\n\nput a 3 --if-absent\n\n\nEND", 3, "use a comparison"),
+        ("del a --if-mod-rev=3 --prev-kv", 0, "1\na\n2\n"),
+        ("watch a --initial --rev=2", 128, "cannot be combined"),
+    ] {
+        shell.expect(&format!("kvctl {line}"), code, text)?;
+    }
+    shell.0.members[0].kill()?;
+    shell.expect("kvctl get a --fail-if-missing", 1, "no endpoint could be reached")?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_watch_continues_exactly_after_its_initial_values() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    let member = &shell.0.members[0];
+    member.put("app/a", "old").await?;
+    member.put("app/a", "new").await?;
+    let mut watch = shell.spawn("kvctl watch app/ --prefix --initial", "watch")?;
+    let mut expected = "PUT\napp/a\nnew\n".to_owned();
+    for number in 10_000..20_000 {
+        let has_begun = !watch.log().is_empty();
+        member.put(&format!("app/n{number}"), "1").await?;
+        expected += &format!("PUT\napp/n{number}\n1\n");
+        if has_begun {
+            break;
+        }
+    }
+    watch.wait_log(&expected, DEADLINE).await?;
+    assert_eq!(watch.log(), expected);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_closed_port_is_awaited_on_request_and_as_etcdctl() -> Result<()> {
+    let shell = Shell(Cluster::prepare(1, &[])?);
+    let text = shell.run(
+        "ln -s \"$(command -v kvctl)\" etcdctl; ./etcdctl get a & kvctl get a --dial-timeout=5s & wait",
+    )?;
+    let waits = text.split("reached within ").skip(1).filter_map(|it| it.split_once('s'));
+    let long_waits = waits.filter(|(seconds, _)| seconds.parse().is_ok_and(|it: f64| it > 3.0));
+    ensure!(long_waits.count() == 2, "{text}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs script"]
+async fn a_variable_never_overrides_a_named_profile_silently() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    shell.expect(
+        "kvctl profile add test --endpoints=127.0.0.1:1",
+        0,
+        "Selected the profile test",
+    )?;
+    shell.run("kvctl profile add here --endpoints=${KVCTL_ENDPOINTS#http://},127.0.0.1:1")?;
+    for flags in ["", "--profile=here", "--profile=test --endpoints=$KVCTL_ENDPOINTS"] {
+        assert_eq!(shell.run(&format!("kvctl put a 1 {flags}"))?, "OK\n");
+    }
+    for (answer, line, code, text) in [
+        ("n", "kvctl --profile=test del a", 1, "nothing was sent"),
+        ("n", "echo 2 | KVCTL_PROFILE=test kvctl put a", 1, "nothing was sent"),
+        ("y", "kvctl --profile=test get a", 0, "a\r\n1\r\n"),
+        ("n", "kvctl revert --to=1", 1, "\nRevert 1 key?"),
+        ("n", "kvctl revert --to=1 --profile=here", 1, "\nProfile here: Revert 1 key?"),
+    ] {
+        shell.expect(&format!("echo {answer} | script -qec '{line}' /dev/null"), code, text)?;
+    }
+    shell.expect("kvctl --profile=test del a", 0, "`unset KVCTL_ENDPOINTS`.\n1\n")?;
+    shell.run(
+        "kvctl profile add tls --cacert=ca.crt; grep -F \"$(pwd -P)/ca.crt\" kvd/profiles.json",
+    )?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_advice_of_import_and_revert_restores_the_right_values() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    let import =
+        r#"echo '{"key":"app/pw","value":"b2xk","ttl":9}' | kvctl import --encoding=base64"#;
+    ensure!(!shell.expect(import, 3, "--encoding=base64-values")?.contains("=text"));
+    shell.expect(&format!("{import}-values"), 0, "will not expire: app/pw")?;
+    shell.run("kvctl put app/pw new; kvctl put app/new 1; kvctl put app/lock 1 --ttl=1h; kvctl del --prefix app/")?;
+    let warning = "--undo=6` for 2 keys deleted: app/new, app/pw\n";
+    shell.expect("kvctl revert --to=1 --only-deleted", 0, warning)?;
+    ensure!(!shell.expect("kvctl revert app/ --to=5 --only-deleted", 1, "")?.contains("Warning"));
+    let plan = shell.expect("kvctl revert app --to=2 --only-deleted", 1, warning)?;
+    ensure!(plan.contains("restore app/pw = old\n"), "{plan}");
+    shell.run(&format!("{} --yes", printed::command(&plan, "kvctl revert")?))?;
+    assert_eq!(shell.run("kvctl get --prefix app/")?, "app/new\n1\napp/pw\nnew\n");
+    Ok(())
+}
