@@ -499,7 +499,7 @@ async fn folders_are_counted_by_those_who_may_read_them() -> Result<()> {
     ensure!(all.contains("permission denied"), "{all}");
     for path in ["/v1/folders", "/v1/busiest", "/v1/snapshot"] {
         let page = kvd_tests::http::get(&member.client_address(), path)?;
-        ensure!(page.status == 400 && page.body.contains("user name is empty"), "{page:?}");
+        ensure!(page.status == 401 && page.body.contains("user name is empty"), "{page:?}");
     }
     Ok(())
 }

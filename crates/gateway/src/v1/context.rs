@@ -8,6 +8,7 @@ use kvd_api::error::{WireError, internal};
 use kvd_api::pb::authpb::permission::Type;
 use prost::Message;
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::call::{self, Replies, Rpcs};
 use crate::error::{Error, Result};
@@ -20,6 +21,16 @@ pub(super) struct V1 {
     pub(super) member: Arc<dyn Member>,
     /// True if responses may reveal key names and user names. False on a metrics port.
     pub(super) may_reveal_keys: bool,
+}
+
+/// Gives the error for a missing login the status 401. etcd's gRPC code for it would result in 400.
+pub(super) fn demand_login(error: Error) -> Error {
+    match error {
+        Error::Rpc { message, .. } if message == WireError::UserNameIsEmpty.message() => {
+            Error::Rpc { code: Code::Unauthenticated, message }
+        }
+        other => other,
+    }
 }
 
 impl V1 {
@@ -47,7 +58,7 @@ impl V1 {
         let message = call::single_message(message.encode_to_vec().into());
         let mut error = match call::call(&self.rpcs, rpc, head, message, deadline).await {
             Ok(replies) => return Ok(replies),
-            Err(error) => error,
+            Err(error) => demand_login(error),
         };
         if let Error::Rpc { message, .. } = &mut error
             && *message == WireError::PermissionDenied.message()

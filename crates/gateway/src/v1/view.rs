@@ -10,6 +10,7 @@ use kvd_api::unread::attach_guard;
 use prost::Message;
 use serde::Deserialize;
 
+use super::context::demand_login;
 use crate::call;
 use crate::error::{Error, JSON, Result, method_not_post};
 use crate::v3::Gateway;
@@ -38,7 +39,8 @@ pub(crate) async fn view(
         show_secrets: options.show_secrets,
     };
     let message = call::single_message(request.encode_to_vec().into());
-    let mut replies = call::call(&transcoder.rpcs, VIEW_RPC, &head, message, None).await?;
+    let mut replies =
+        call::call(&transcoder.rpcs, VIEW_RPC, &head, message, None).await.map_err(demand_login)?;
     let reply = replies.next().await?.unwrap_or_default();
     let text = transcoder
         .convert(reply, |reply| {

@@ -100,7 +100,7 @@ async fn members_need_the_permission_for_the_status() {
     for router in [client(Options::default()), monitoring(true)] {
         let ask = |token| send(router.clone(), "GET", "/v1/members", token);
         let (status, _, body) = ask(None).await;
-        assert_eq!(status, 400, "{body}");
+        assert_eq!(status, 401, "{body}");
         assert!(body.contains("user name is empty"), "{body}");
         let (status, _, body) = ask(Some("bad")).await;
         assert_eq!(status, 401, "{body}");

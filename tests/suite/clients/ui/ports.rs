@@ -99,7 +99,7 @@ async fn the_page_can_be_switched_off_and_members_are_told_to_those_who_may_know
         Kvctl::of(member).succeed(&arguments)?;
     }
     let reply = http::get(&client, "/v1/members")?;
-    assert_eq!(reply.status, 400, "{reply:?}");
+    assert_eq!(reply.status, 401, "{reply:?}");
     assert_eq!(reply.json()?["message"], json!("etcdserver: user name is empty"));
     let login = http::post(&client, "/v3/auth/authenticate", r#"{"name":"root","password":"pw"}"#)?
         .json()?;
@@ -127,7 +127,7 @@ async fn a_quorum_loss_is_told_without_a_login() -> Result<()> {
     cluster.spawn(0)?;
     let address = cluster.members[0].client_address();
     wait::until("the refusal", DEADLINE, || async {
-        ensure!(http::get(&address, "/v1/members")?.status == 400);
+        ensure!(http::get(&address, "/v1/members")?.status == 401);
         Ok(())
     })
     .await?;

@@ -58,10 +58,11 @@ async fn only_users_see_names_and_urls_of_members() -> Result<()> {
     let password = "Authorization: Basic cm9vdDpwdw==\r\n";
     for (headers, status) in [
         (password, 200),
+        ("", 401),
         ("Authorization: Basic cm9vdDp4\r\n", 401),
         (&format!("{password}Sec-Fetch-Site: cross-site\r\n"), 403),
     ] {
-        for path in ["/v1/members", "/v1/folders", "/v1/busiest"] {
+        for path in ["/v1/members", "/v1/quotas", "/v1/folders", "/v1/busiest"] {
             let reply = http::request_with(&clients, "GET", path, headers, "")?;
             ensure!(reply.status == status, "{path}: {reply:?}");
         }
