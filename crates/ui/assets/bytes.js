@@ -198,18 +198,29 @@ export function fromHex(text) {
   return bytes;
 }
 
+const DECIMAL_UNITS = ['B', 'kB', 'MB', 'GB', 'TB'];
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
 
-/** Formats a number of bytes with three digits and a unit. */
+/** Formats a number of bytes with three digits and a unit. The unit is decimal if `limit` was evidently set in one, as 200 MB is. */
+export function sizeLike(bytes, limit) {
+  const round = Number(Number(limit).toPrecision(3));
+  return round >= 1000 && round % 100 === 0 && round === Number(limit) ? scale(bytes, 1000, DECIMAL_UNITS) : size(bytes);
+}
+
+/** Formats a number of bytes with three digits and a binary unit. */
 export function size(bytes) {
+  return scale(bytes, 1024, UNITS);
+}
+
+function scale(bytes, base, units) {
   let value = Number(bytes);
   let unit = 0;
-  while (value >= 1000 && unit < UNITS.length - 1) {
-    value /= 1024;
+  while (value >= 1000 && unit < units.length - 1) {
+    value /= base;
     unit += 1;
   }
   const digits = unit === 0 || value >= 100 ? 0 : value >= 10 ? 1 : 2;
-  return `${value.toFixed(digits)} ${UNITS[unit]}`;
+  return `${value.toFixed(digits)} ${units[unit]}`;
 }
 
 /** Converts an ID from the gateway's format (decimal, in a string) to hex, as etcdctl prints it. */

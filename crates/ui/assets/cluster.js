@@ -4,7 +4,7 @@
 import { accessPanels } from './access.js';
 import * as api from './api.js';
 import { busiestPanel } from './busiest.js';
-import { size } from './bytes.js';
+import { size, sizeLike } from './bytes.js';
 import { chartsView } from './charts.js';
 import { answers, checkedView, conditionNames, conditions, downSince, problemsView, quorum, state } from './conditions.js';
 import { button, confirm, count, duration, h, plural, poll, problemBox, table, toast } from './dom.js';
@@ -365,12 +365,12 @@ function health(member) {
 
 function store(member) {
   const quota = member.db_size_quota;
-  const inUse = h('div', { class: 'muted small' }, `${size(member.db_size_in_use)} in use`);
+  const inUse = h('div', { class: 'muted small' }, `${sizeLike(member.db_size_in_use, member.db_size_quota)} in use`);
   if (!(quota > 0)) return [size(member.db_size), inUse];
   const part = member.db_size / quota;
   const label = `${(part * 100).toFixed(part < 0.1 ? 1 : 0)} % of the quota`;
   const bar = h('meter', { min: 0, max: 1, high: 0.8, optimum: 0, value: part, title: label, 'aria-label': label });
-  return [bar, ` ${size(member.db_size)} of ${size(quota)}`, inUse];
+  return [bar, ` ${sizeLike(member.db_size, quota)} of ${sizeLike(quota, quota)}`, inUse];
 }
 
 /** Fills the panel of the continuous backup: its age, what can be restored, and the last verification. */

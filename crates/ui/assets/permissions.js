@@ -51,6 +51,6 @@ export function describe(permission) {
   if (end.length === 0) return { text: `the key ${name}`, prefix: key, key };
   const everything = isOpen(end) && (key.length === 0 || (key.length === 1 && key[0] === 0));
   if (everything) return { text: 'every key', prefix: new Uint8Array(0) };
-  if (equal(prefixRange(key).end, end)) return { text: `${name}*`, prefix: key };
+  if (equal(prefixRange(key).end, end)) return { text: `the prefix ${name}`, prefix: key };
   return { text: `from ${name} ${isOpen(end) ? 'on' : `up to ${escape(end)}`}`, prefix: null };
 }

@@ -7,6 +7,9 @@ import { KIND_NAMES, describe, toPermission } from './permissions.js';
 
 export const title = 'Users';
 
+const PASSWORDLESS =
+  'A user who was created without a password can log in only with a certificate. To give such a user a password, delete the user and add it again.';
+
 export function show(root, _parameters, signal) {
   const view = new UsersView(root, signal);
   view.load();
@@ -59,6 +62,7 @@ class UsersView {
   }
 
   showState(isOn) {
+    this.isOn = isOn;
     const text = isOn
       ? 'Authentication is on: every request requires credentials. '
       : 'Authentication is off: anyone who can reach the cluster has full access. ';
@@ -152,9 +156,12 @@ class UsersView {
 
   newPassword(name) {
     const password = h('input', { name: 'password', type: 'password', required: true, autocomplete: 'new-password' });
-    this.form(`New password for ${name}`, 'Change', [field('Password', password)], () =>
-      api.call('auth/user/changepw', { name, password: password.value }),
-    );
+    const hint = this.isOn ? undefined : `The password cannot be tested while authentication is off. ${PASSWORDLESS}`;
+    this.form(`New password for ${name}`, 'Change', [field('Password', password, hint)], async () => {
+      const login = { name, password: password.value };
+      await api.call('auth/user/changepw', login);
+      if (this.isOn) await verifyPassword(login);
+    });
   }
 
   addRole() {
@@ -198,6 +205,16 @@ class UsersView {
     dialog.content.append(h('form', { onsubmit }, fields, problem.element, actions));
     dialog.content.querySelector('input, select').focus();
     if (await dialog.closed) this.load();
+  }
+}
+
+/** Tries a new password. Like etcd, the member accepts and ignores one for a user who cannot have a password. */
+async function verifyPassword(login) {
+  try {
+    await api.call('auth/authenticate', login);
+  } catch (error) {
+    if (/authentication failed/.test(error.message)) throw new Error(`The password had no effect. ${PASSWORDLESS}`, { cause: error });
+    toast(`The password was sent, but could not be tested. ${api.explain(error)}`, 'error');
   }
 }
 

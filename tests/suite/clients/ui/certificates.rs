@@ -1,7 +1,7 @@
 //! The page of a cluster with mTLS and users, opened as `docs/tls.md` says.
 
 use anyhow::{Context, Result};
-use kvd_tests::browser::Browser;
+use kvd_tests::browser::{Browser, keys};
 use kvd_tests::production::{Production, ROOT_PASSWORD};
 
 use super::users::sign_in;
@@ -16,7 +16,8 @@ async fn the_page_opens_with_the_certificate_of_a_user() -> Result<()> {
     let url = production.cluster.members[0].client_url();
     production.run(
         r#"kvctl put widget '{"apiVersion":"a/v1","kind":"Widget","spec":{"replicas":2}}'
-           head -c 900000 /dev/zero | kvctl put queue/1; kvctl del queue/1"#,
+           head -c 900000 /dev/zero | kvctl put queue/1; kvctl del queue/1
+           kvctl user add robot --no-password"#,
     )?;
 
     let pack = MANUAL.lines().find(|line| line.starts_with("openssl pkcs12"));
@@ -41,7 +42,12 @@ async fn the_page_opens_with_the_certificate_of_a_user() -> Result<()> {
     browser.eval("location.hash = '#/keys?k=widget'")?;
     browser.until_shown("spec:\n  replicas: 2").await?;
     charts_and_runbooks(browser).await?;
-    no_complaints(browser)
+    no_complaints(browser)?;
+    browser.click("nav a", "Users")?;
+    browser.until_shown("robot").await?;
+    browser.click("[aria-label='New password for robot']", "Password…")?;
+    browser.press(&format!("useless{}", keys::ENTER))?;
+    browser.until_shown("The password had no effect").await
 }
 
 async fn charts_and_runbooks(browser: &Browser) -> Result<()> {

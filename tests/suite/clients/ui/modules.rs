@@ -94,7 +94,7 @@ const joined = [...permissions, toPermission({ key: b64('/a0'), range_end: b64('
 const reads = (key, end) => allowsRange(joined, 'read', { key: utf8(key), end: utf8(end) });
 same([reads('/a/', '/a0'), reads('/a/x', '/c'), reads('n', '\0')], [true, true, true], 'ranges inside');
 same([reads('/a', '/a0'), reads('/a/', '/d'), reads('/a/', '\0')], [false, false, false], 'ranges beyond');
-same(permissions.map((one) => describe(one).text), ['/a/*', 'the key k', 'from m on'], 'words');
+same(permissions.map((one) => describe(one).text), ['the prefix /a/', 'the key k', 'from m on'], 'words');
 const times = [[5, 1000], [9, 1600]];
 same(['7', '10m', '700 s'].map((text) => revisionAt(text, times, 1_700_000)), ['7', '8', '8'], 'times');
 const dates = ['0h 10m ago', '1970-01-01 00:20', '1970-01-01T01:20:00+01:00'];

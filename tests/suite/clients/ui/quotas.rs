@@ -22,8 +22,9 @@ async fn a_quota_shows_its_usage_and_its_prefix_as_text() -> Result<()> {
         "--bytes=1MiB",
         "--warn-only",
     ])?;
+    Kvctl::of(member).succeed("quota set shop/ --bytes=200MB")?;
     browser.open(&format!("{}/ui/#/cluster", member.client_url()))?;
-    for text in ["<b>/", "warn only", "6 B of 1.00 MiB", "1 of 1"] {
+    for text in ["<b>/", "warn only", "6 B of 1.00 MiB", "1 of 1", "0 B of 200 MB"] {
         browser.until_shown(text).await?;
     }
     look(browser, "quotas")?;

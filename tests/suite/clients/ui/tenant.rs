@@ -173,13 +173,15 @@ async fn foreign_keys(browser: &Browser) -> Result<()> {
         let name = view.split('?').next();
         let is_open = format!("document.querySelector('main').dataset.view === {}", json!(name));
         browser.until(&is_open).await?;
-        browser.until_shown("none of your roles allows this. shop may read shop/*.").await?;
+        browser
+            .until_shown("none of your roles allows this. shop may read the prefix shop/.")
+            .await?;
     }
     browser.click("button", "New key…")?;
     browser.until("document.activeElement.name === 'key'").await?;
     browser.press(&format!("{}{}", keys::CONTROL, keys::ENTER))?;
     browser.click("dialog button", "Create")?;
-    browser.until_shown("shop may write shop/*.").await?;
+    browser.until_shown("shop may write the prefix shop/.").await?;
     browser.press(&keys::ESCAPE.to_string())?;
     browser.until("!document.querySelector('dialog[open]')").await?;
     Ok(())

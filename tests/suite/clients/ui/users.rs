@@ -83,7 +83,7 @@ async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
     browser.until_shown("alice may read:").await?;
     browser.until("!document.body.innerText.includes('Permission denied')").await?;
     look(browser, "keys-denied")?;
-    browser.click("main a", "/app/*")?;
+    browser.click("main a", "the prefix /app/")?;
     browser.until("document.querySelectorAll('.keylist li').length === 1").await?;
     browser.click(".keylist .name", "name")?;
     browser.until_shown("Read only: alice has no permission to write this key.").await?;
@@ -109,7 +109,7 @@ async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
 async fn who_am_i(browser: &Browser) -> Result<()> {
     browser.click("#user", "alice")?;
     browser.until_shown("readers").await?;
-    browser.until_shown("/app/*").await?;
+    browser.until_shown("the prefix /app/").await?;
     look(browser, "who-am-i")?;
     browser.click("button", "Close")
 }
@@ -148,7 +148,7 @@ async fn root_writes(browser: &Browser) -> Result<()> {
 /// Makes a role with a permission, gives it to a new user, and takes the old one away.
 async fn users_and_roles(browser: &Browser) -> Result<()> {
     browser.click("nav a", "Users")?;
-    browser.until_shown("read /app/*").await?;
+    browser.until_shown("read the prefix /app/").await?;
     look(browser, "users")?;
     let shows =
         |text: &str| format!("document.querySelector('main').innerText.includes({})", json!(text));
@@ -158,7 +158,7 @@ async fn users_and_roles(browser: &Browser) -> Result<()> {
     browser.click("[aria-label='New permission for jobs']", "Permission…")?;
     browser.eval("(document.querySelector('dialog [name=key]').value = '/jobs/', true)")?;
     browser.click("dialog button", "Grant")?;
-    browser.until_shown("read /jobs/*").await?;
+    browser.until_shown("read the prefix /jobs/").await?;
     browser.click("button", "New user…")?;
     browser.press(&format!("bob{}bobpw{}", keys::TAB, keys::ENTER))?;
     browser.until(&format!("!document.querySelector('dialog') && {}", shows("bob"))).await?;
