@@ -51,11 +51,12 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// | 5 | runs of deletions in `CopiedRecord` |
 /// | 6 | simple tokens of the form `SECRET_INDEX` |
 /// | 7 | stored tokens, and the commands `UseTokens` and `ExpireTokens` |
-pub const PROTOCOL_LEVEL: u32 = 7;
+/// | 8 | the promise that a repeated `Lock` or `Campaign` rewrites its key |
+pub const PROTOCOL_LEVEL: u32 = 8;
 
 /// The value that [`PROTOCOL_LEVEL`] had before it was last raised. An upgraded cluster stays at its old
 /// level until the upgrade is finalized, so that it can be rolled back.
-pub const PREVIOUS_PROTOCOL_LEVEL: u32 = 6;
+pub const PREVIOUS_PROTOCOL_LEVEL: u32 = 7;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const ETCD_PROTO_DESCRIPTORS: &[u8] =

@@ -1,4 +1,4 @@
-//! Data directories that earlier releases wrote, in `tests/released/COMMIT/ENGINE-HOW.tar.gz`. The
+//! Data directories that earlier releases wrote, in `tests/released/VERSION-COMMIT/ENGINE-HOW.tar.gz`. The
 //! `.txt` beside each says what its member answered when it was written.
 
 use std::fs;
@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvd_client::Client;
+use kvd_client::{Client, GetOptions, WatchOptions};
 use kvd_tests::http;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
-use kvd_tests::wait::SHORT_DEADLINE;
+use kvd_tests::wait::{self, DEADLINE, SHORT_DEADLINE};
 
 fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
@@ -19,8 +19,8 @@ fn releases() -> PathBuf {
 /// Returns all archives.
 fn archives() -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    for commit in fs::read_dir(releases())? {
-        for file in fs::read_dir(commit?.path())? {
+    for release in fs::read_dir(releases())? {
+        for file in fs::read_dir(release?.path())? {
             let path = file?.path();
             if path.to_string_lossy().ends_with(".tar.gz") {
                 paths.push(path);
@@ -119,7 +119,7 @@ async fn data_of_every_release_opens_whole() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_change_their_form_only_when_the_upgrade_is_finalized() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let mut member = unpack(&releases().join("80a9477/redb-stopped.tar.gz"), folder.path())?;
+    let mut member = unpack(&releases().join("0.5.0-80a9477/redb-stopped.tar.gz"), folder.path())?;
     start(&mut member).await?;
     let client = Client::builder([member.client_url()]).request_timeout(SHORT_DEADLINE).build()?;
     let before = client.authenticate("root", "secret").await?.token;
@@ -129,5 +129,30 @@ async fn tokens_change_their_form_only_when_the_upgrade_is_finalized() -> Result
     for token in [before, after] {
         client.with_token(Some(&token)).set("key", "").await?;
     }
+    Ok(())
+}
+
+/// The data is that of 0.6.0, which stores no tokens.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_from_before_the_finalization_is_stored_after_it() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut member = unpack(&releases().join("0.6.0-fa9f61e/redb-stopped.tar.gz"), folder.path())?;
+    // The lifetime sets how often a member reports the tokens in use.
+    member.add_arguments(&["--auth-token-ttl=30"]);
+    start(&mut member).await?;
+    let client = Client::builder([member.client_url()]).request_timeout(SHORT_DEADLINE).build()?;
+    let root = client.with_token(Some(&client.authenticate("root", "secret").await?.token));
+    let _stream = root.watch("key", WatchOptions::new()).await?;
+    let logins = "etcd_server_apply_duration_seconds_count{op=\"Authenticate\"";
+    let before = member.metric(logins)?;
+    root.finalize_upgrade().await?;
+    wait::until("the token's entry", DEADLINE, || async {
+        ensure!(member.metric(logins)? > before);
+        Ok(())
+    })
+    .await?;
+    member.kill()?;
+    start(&mut member).await?;
+    root.get("key", GetOptions::new()).await?;
     Ok(())
 }

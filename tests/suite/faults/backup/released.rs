@@ -1,5 +1,5 @@
-//! Backups that earlier releases wrote, in `tests/released/COMMIT/backups`. They have 158 revisions, a
-//! compaction at 100, a lease and two users.
+//! Backups that earlier releases wrote, in `tests/released/VERSION-COMMIT/backups`. They have 158 revisions,
+//! a compaction at 100, a lease and two users.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,23 +11,25 @@ use super::{names, open, read, restore};
 
 #[test]
 fn backups_of_every_release_restore() -> Result<()> {
-    for (commit, kind, hash) in [
-        ("6ceb49b", "plain", 3_281_164_877),
-        ("6ceb49b", "encrypted", 214_053_596),
-        ("c068d1a", "plain", 3_164_953_831),
-        ("c068d1a", "encrypted", 294_779_145),
-        ("75f6d79", "plain", 3_103_185_315),
-        ("75f6d79", "encrypted", 1_795_024_842),
-        ("50dc2ab", "plain", 3_932_786_618),
-        ("50dc2ab", "encrypted", 2_708_786_769),
-        ("80a9477", "plain", 3_917_513_515),
-        ("80a9477", "encrypted", 3_888_541_303),
-        ("fa9f61e", "plain", 3_094_870_589),
-        ("fa9f61e", "encrypted", 1_621_692_450),
+    for (release, kind, hash) in [
+        ("0.1.0-6ceb49b", "plain", 3_281_164_877),
+        ("0.1.0-6ceb49b", "encrypted", 214_053_596),
+        ("0.2.0-c068d1a", "plain", 3_164_953_831),
+        ("0.2.0-c068d1a", "encrypted", 294_779_145),
+        ("0.3.0-75f6d79", "plain", 3_103_185_315),
+        ("0.3.0-75f6d79", "encrypted", 1_795_024_842),
+        ("0.4.0-50dc2ab", "plain", 3_932_786_618),
+        ("0.4.0-50dc2ab", "encrypted", 2_708_786_769),
+        ("0.5.0-80a9477", "plain", 3_917_513_515),
+        ("0.5.0-80a9477", "encrypted", 3_888_541_303),
+        ("0.6.0-fa9f61e", "plain", 3_094_870_589),
+        ("0.6.0-fa9f61e", "encrypted", 1_621_692_450),
+        ("0.7.0-2c7d5ff", "plain", 435_084_688),
+        ("0.7.0-2c7d5ff", "encrypted", 1_359_456_914),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join(format!("released/{commit}/backups/{kind}.tar.gz"));
+            .join(format!("released/{release}/backups/{kind}.tar.gz"));
         ensure!(
             Command::new("tar")
                 .arg("-xzf")

@@ -11,13 +11,11 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, AuthUserDeleteRequest, RangeRequest};
-use kvd_api::pb::kvdpb::ReportRequest;
-use kvd_api::pb::kvdpb::operations_client::OperationsClient;
 use kvd_state::auth::simple::SentToken;
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE};
-use kvd_tests::{printed, programs, requests};
+use kvd_tests::{printed, requests};
 use tonic::{Code, Status};
 
 use super::session::{CHEAP, PASSWORD, Session, refusal};
@@ -192,45 +190,4 @@ async fn a_flood_of_logins_logs_nobody_else_out_and_raises_no_alarm() -> Result<
     MaintenanceClient::new(root.channel.clone()).alarm(root.with(alarm)).await?;
     assert_eq!(Session::of(member, "root").await?.get("k").await?, 1);
     Ok(())
-}
-
-async fn restart_with(cluster: &mut Cluster, program: Option<&Path>) -> Result<()> {
-    cluster.members[0].terminate(DEADLINE).await?;
-    cluster.members[0].set_program(program);
-    cluster.restart(0).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn a_token_from_before_the_finalization_is_stored_after_it() -> Result<()> {
-    let old = programs::released()?.join("kvd");
-    // The lifetime sets how often a member reports the tokens in use.
-    let arguments = [CHEAP[0], CHEAP[1], "--auth-token-ttl=30"];
-    let mut cluster = Cluster::start_program(Some(&old), 1, &arguments).await?;
-    restart_with(&mut cluster, None).await?;
-    Session::enable(&cluster.members[0]).await?;
-    restart_with(&mut cluster, Some(&old)).await.context("a rollback after a login")?;
-    restart_with(&mut cluster, None).await?;
-
-    let member = &cluster.members[0];
-    let root = Session::of(member, "root").await?;
-    let _stream = Watcher::open(&root).await?;
-    let logins = "etcd_server_apply_duration_seconds_count{op=\"Authenticate\"";
-    let before = member.metric(logins)?;
-    OperationsClient::new(root.channel.clone())
-        .finalize_upgrade(root.with(ReportRequest::default()))
-        .await?;
-    wait::until("the token's entry", DEADLINE, || async {
-        ensure!(member.metric(logins)? > before);
-        Ok(())
-    })
-    .await?;
-
-    // The last release must not take the stored tokens for damage.
-    ensure!(restart_with(&mut cluster, Some(&old)).await.is_err());
-    ensure!(cluster.members[0].log().contains("uses protocol level"));
-    cluster.members[0].kill()?;
-    cluster.members[0].set_program(None);
-    cluster.restart(0).await?;
-    Ok(read_locally(&root, &cluster.members[0]).await??)
 }
