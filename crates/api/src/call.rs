@@ -75,7 +75,7 @@ pub fn parse_timeout(value: &[u8]) -> Option<Duration> {
     })
 }
 
-/// Waits for `outcome`, but no longer than `deadline`.
+/// Waits for `outcome`, but no longer than `deadline`. After it, none of the call's writes is sent.
 ///
 /// Fails with the call's own error, or with [`deadline_exceeded`](crate::error::deadline_exceeded).
 #[cfg(feature = "server")]
@@ -83,12 +83,21 @@ pub async fn with_deadline<T>(
     deadline: Option<tokio::time::Instant>,
     outcome: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T, tonic::Status> {
-    match deadline {
-        None => outcome.await,
-        Some(deadline) => match tokio::time::timeout_at(deadline, outcome).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(crate::error::deadline_exceeded()),
-        },
+    let Some(deadline) = deadline else {
+        return outcome.await;
+    };
+    let mut interest = crate::interest::Interest::current();
+    interest.deadline = Some(interest.deadline.map_or(deadline, |outer| outer.min(deadline)));
+    match tokio::time::timeout_at(deadline, interest.scope(outcome)).await {
+        // A write can be dropped for its deadline just before the timer fires.
+        Ok(Err(status))
+            if status.code() == tonic::Code::Unavailable
+                && deadline <= tokio::time::Instant::now() =>
+        {
+            Err(crate::error::deadline_exceeded())
+        }
+        Ok(outcome) => outcome,
+        Err(_) => Err(crate::error::deadline_exceeded()),
     }
 }
 

@@ -26,6 +26,8 @@ pub mod follow;
 #[cfg(feature = "server")]
 pub mod hangup;
 pub mod health;
+#[cfg(feature = "server")]
+pub mod interest;
 pub mod member_status;
 pub mod pb;
 pub mod quota;

@@ -358,6 +358,17 @@ impl Client {
             .max_encoding_message_size(self.send_bytes_max)
     }
 
+    /// Waits until the client has a connection to an endpoint. Requests do this by themselves.
+    ///
+    /// Fails with [`Error::NoConnection`] if no endpoint could be reached in time.
+    pub async fn wait_for_connection(&self) -> Result<()> {
+        let balancer = self.balancer();
+        if !balancer.is_connected() {
+            balancer.connect(self.deadline()).await?;
+        }
+        Ok(())
+    }
+
     /// Calls the RPC at `path` under `rule`. It copies the message once more than [`Client::unary`] with a
     /// stub does, but all RPCs share its compiled code.
     pub(crate) async fn call<T: Message + Default + 'static>(

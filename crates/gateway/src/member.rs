@@ -127,6 +127,9 @@ pub trait Member: Send + Sync + 'static {
     /// The leader's member ID, or `None` if there is no leader.
     fn leader(&self) -> Option<MemberId>;
 
+    /// Returns once `leader` is no longer this member's leader.
+    fn leader_lost(&self, leader: MemberId) -> BoxFuture<'_, ()>;
+
     /// Returns true if this member has no vote.
     fn is_learner(&self) -> bool;
 

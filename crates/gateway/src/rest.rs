@@ -183,7 +183,9 @@ async fn execute(
         Operation::Get => read::get(&mut session, &query).await,
         Operation::List => read::list(&mut session, query).await,
         Operation::Watch => watch::watch(session, query).await,
-        Operation::Put => write::put(&mut session, &query, &value).await,
-        Operation::Delete => write::delete(&mut session, &query).await,
+        Operation::Put => {
+            write::put(&mut session, &query, &value).await.map_err(Problem::for_write)
+        }
+        Operation::Delete => write::delete(&mut session, &query).await.map_err(Problem::for_write),
     }
 }

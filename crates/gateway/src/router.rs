@@ -109,7 +109,7 @@ pub fn client_router(
         }
     });
     let router = router
-        .layer(axum::middleware::from_fn(hangup::middleware))
+        .layer(axum::middleware::from_fn_with_state(member.clone(), hangup::middleware))
         .layer(axum::middleware::from_fn_with_state(Arc::new(access), access::middleware))
         .layer(axum::middleware::from_fn(early_refusal::wait_for_body));
     if member.is_audited() {

@@ -95,6 +95,12 @@ impl Member for ServedMember {
         self.member.raft.leader()
     }
 
+    fn leader_lost(&self, leader: MemberId) -> BoxFuture<'_, ()> {
+        let mut status = self.member.raft.subscribe();
+        // An error means that consensus has stopped, which leaves no leader either.
+        Box::pin(async move { drop(status.wait_for(|now| now.leader != Some(leader)).await) })
+    }
+
     fn is_learner(&self) -> bool {
         self.member.raft.is_learner()
     }

@@ -68,7 +68,7 @@ pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Re
 
 /// Like [`propose_step`], but takes the whole command, which can also carry leases.
 pub(crate) async fn propose_follow(migration: &Migration, follow: Follow) -> Result<bool> {
-    let reply = migration.member.propose_as(None, Request::Follow(follow)).await?;
+    let reply = migration.member.propose(Request::Follow(follow)).await?;
     match reply.applied {
         Applied::Followed { accepted } => Ok(accepted),
         other => Err(Error::Internal(format!(

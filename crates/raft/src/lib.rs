@@ -91,7 +91,7 @@ pub use log_store::seed::{StoredPosition, is_seeded, read_entry, read_position, 
 pub use membership::Member;
 pub use membership::change::{Basis, Change};
 pub use node::Node;
-pub use options::{MemberPredicate, OnFailed, Options, ProposeFailure};
+pub use options::{IsAbandoned, MemberPredicate, OnFailed, Options, ProposeFailure};
 #[cfg(feature = "sim")]
 pub use planted::Bug;
 pub use proposal::apply::run_blocking_in_place;

@@ -65,6 +65,8 @@ pub struct Options {
     pub queue_max: usize,
     /// Called with the request IDs of proposals that failed.
     pub on_failed: OnFailed,
+    /// Asked just before a proposal is appended or sent to the leader, also when that is repeated.
+    pub is_abandoned: IsAbandoned,
     /// The last index that the application has made durable. The log is never purged beyond it. Set by the
     /// application.
     pub purgeable_index: Arc<AtomicU64>,
@@ -105,6 +107,10 @@ pub struct Options {
 /// Receives the request IDs of proposals that failed, and the reason. Must not block. An ID may be
 /// reported although its command was applied before, or will be.
 pub type OnFailed = Arc<dyn Fn(&[u64], ProposeFailure) + Send + Sync>;
+
+/// Returns true if nobody wants the proposal with this request ID at this time. It then fails with
+/// [`ProposeFailure::Dropped`]. Must not block.
+pub type IsAbandoned = Arc<dyn Fn(u64, tokio::time::Instant) -> bool + Send + Sync>;
 
 /// Asks the state machine a question about a member. Must not block.
 pub type MemberPredicate = Arc<dyn Fn(MemberId) -> bool + Send + Sync>;

@@ -338,6 +338,10 @@ fn raft_options(
         batch_bytes_max: limits::BATCH_BYTES_MAX,
         inflight_max: limits::INFLIGHT_ENTRIES_MAX,
         queue_max: limits::PROPOSALS_MAX,
+        is_abandoned: {
+            let waiters = Arc::clone(&failing);
+            Arc::new(move |id, now| waiters.is_abandoned(id, now))
+        },
         on_failed: Arc::new(move |ids, failure| failing.fail(ids, failure)),
         purgeable_index: store.purgeable_index(),
         space_is_tight: space.is_tight(),

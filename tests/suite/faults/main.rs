@@ -11,6 +11,7 @@ mod disks;
 mod failover;
 mod firewall;
 mod growth;
+mod impatient;
 mod large_deletes;
 mod logs;
 mod memory;

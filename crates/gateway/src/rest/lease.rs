@@ -7,6 +7,8 @@
 //! Any member can recognise such a lease by its ID, without stored state: the low 24 bits are random, and the
 //! rest is a hash of those bits and the key.
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
@@ -32,7 +34,24 @@ fn derive_lease_id(key: &[u8], seed: i64) -> i64 {
 }
 
 /// Grants a lease for one put of `key`.
+///
+/// A lease that has used up a third of its TTL on the way is replaced, once. The client may have renewed the
+/// key elsewhere meanwhile, and the put would cut that renewal short.
 pub(super) async fn grant(
+    session: &mut Session,
+    key: &[u8],
+    ttl: i64,
+) -> Result<LeaseGrantResponse> {
+    let start = Instant::now();
+    let lease = grant_with_derived_id(session, key, ttl).await?;
+    if start.elapsed() < Duration::from_secs(lease.ttl.unsigned_abs()) / 3 {
+        return Ok(lease);
+    }
+    release(session, lease.id).await;
+    grant_with_derived_id(session, key, ttl).await
+}
+
+async fn grant_with_derived_id(
     session: &mut Session,
     key: &[u8],
     ttl: i64,

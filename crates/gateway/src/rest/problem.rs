@@ -72,6 +72,14 @@ impl Problem {
         self.status.is_client_error() || self.status == StatusCode::INSUFFICIENT_STORAGE
     }
 
+    /// Adds a warning if this is the error of a write whose outcome is unknown.
+    pub(super) fn for_write(mut self) -> Problem {
+        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            self.message.push_str("; a write may have been applied");
+        }
+        self
+    }
+
     /// Returns the body as one line.
     pub(super) fn to_json(&self) -> String {
         format!("{}\n", json!({ "status": self.status.as_u16(), "error": self.message }))
@@ -139,11 +147,10 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
             StatusCode::TOO_MANY_REQUESTS,
             "try again later, or request less data; `kvctl limit list` shows the rate limits",
         ),
-        (Some(NotSupportedForLearner | RequestedLeaseNotFound), _)
-        | (_, Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss | Code::Cancelled) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "try again on this or another member; a write may have been applied",
-        ),
+        (Wire(NotSupportedForLearner | RequestedLeaseNotFound), _)
+        | (_, Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss | Code::Cancelled) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "try again on this or another member")
+        }
         (_, Code::InvalidArgument) => (StatusCode::BAD_REQUEST, "see /openapi.json"),
         (_, code) => (http_status(code), "run `kvctl doctor`"),
     }

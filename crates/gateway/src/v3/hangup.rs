@@ -1,13 +1,15 @@
 //! Cancels blocking requests, such as watches and lock acquisitions, when their client disconnects.
 //!
 //! Every other request is carried out and answered, because the client may have closed only its
-//! half of the connection ([`HangupSignal`]).
+//! half of the connection ([`HangupSignal`]). But if the member also loses its leader, the client has more
+//! likely timed out and retried elsewhere, so a write that is still unsent fails.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -15,9 +17,11 @@ use futures_util::future::BoxFuture;
 use http::Uri;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use kvd_api::hangup::HangupSignal;
+use kvd_api::interest::Interest;
 use tonic::Code;
 
 use crate::error::Error;
+use crate::member::Member;
 use crate::paths::KV_PATH;
 use crate::rest;
 
@@ -39,12 +43,18 @@ fn may_wait(uri: &Uri) -> bool {
 }
 
 /// Passes a request on to `next`, and ends it when the client hangs up.
-pub(crate) async fn middleware(request: Request, next: Next) -> Response {
-    let hung_up = match request.extensions().get::<HangupSignal>() {
-        Some(hung_up) if may_wait(request.uri()) => hung_up,
-        _ => return next.run(request).await,
+pub(crate) async fn middleware(
+    State(member): State<Arc<dyn Member>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(hangup) = request.extensions().get::<HangupSignal>().cloned() else {
+        return next.run(request).await;
     };
-    let mut disconnect: BoxFuture<'static, ()> = Box::pin(hung_up.clone().wait());
+    if !may_wait(request.uri()) {
+        return answer(&*member, hangup, request, next).await;
+    }
+    let mut disconnect: BoxFuture<'static, ()> = Box::pin(hangup.wait());
     tokio::select! {
         response = next.run(request) => {
             response.map(|inner| Body::new(CancellableBody { inner, disconnect }))
@@ -53,6 +63,33 @@ pub(crate) async fn middleware(request: Request, next: Next) -> Response {
             let message = "context canceled".to_owned();
             Error::Rpc { code: Code::Cancelled, message }.into_response()
         }
+    }
+}
+
+/// Answers a request, but withdraws its writes once the client has hung up and the leader is lost.
+async fn answer(
+    member: &dyn Member,
+    hangup: HangupSignal,
+    request: Request,
+    next: Next,
+) -> Response {
+    let leader = member.leader();
+    let mut interest = Interest::default();
+    let guard = interest.guard();
+    let mut response = pin!(interest.scope(next.run(request)));
+    let abandonment = async {
+        hangup.wait().await;
+        if let Some(leader) = leader {
+            member.leader_lost(leader).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = abandonment => {
+            drop(guard);
+            response.await
+        }
+        response = &mut response => response,
     }
 }
 

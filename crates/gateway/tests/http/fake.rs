@@ -130,6 +130,10 @@ impl Member for FakeMember {
         self.says().leader
     }
 
+    fn leader_lost(&self, _: MemberId) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
     fn is_learner(&self) -> bool {
         self.says().is_learner
     }

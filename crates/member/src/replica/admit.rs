@@ -2,6 +2,7 @@
 
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
+use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::go::format_duration;
@@ -12,6 +13,7 @@ use kvd_state::config::AutoCompaction;
 use kvd_state::error::{Error, Result};
 
 use super::context::MemberContext;
+use super::waiters::Requester;
 use crate::admission::ClientId;
 
 impl MemberContext {
@@ -51,12 +53,13 @@ impl MemberContext {
         let window = &self.requests.window;
         let (permit, _round_trip) =
             window.enter(client, bytes, is_heavy, self.config.request_timeout()).await?;
+        let requester = Requester::Client(Interest::current());
         match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
             _ => self
-                .propose_with_permit(caller.clone(), request, Some(permit))
+                .propose_with_permit(requester, caller.clone(), request, Some(permit))
                 .await
                 .map_err(|error| self.explain_quota(caller.as_ref(), error)),
         }

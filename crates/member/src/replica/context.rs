@@ -8,6 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_api::error::{WireError, malformed_peer_message, peer_refused};
+use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::{self, Command, command};
 use kvd_api::pb::kvdpeerpb::LeaseAddress;
@@ -49,7 +50,7 @@ use crate::replica::raft_view::RaftView;
 use crate::replica::status_cache::StatusCache;
 use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
-use crate::replica::waiters::Waiters;
+use crate::replica::waiters::{Requester, Waiters};
 
 /// Gives services and tasks access to the member. All connections share one.
 pub struct MemberContext {
@@ -306,8 +307,8 @@ impl MemberContext {
     /// effect.
     ///
     /// Source: etcd `server/etcdserver/v3_server.go`, `processInternalRaftRequestOnce`.
-    pub async fn propose(&self, request: command::Request) -> Result<Reply> {
-        self.propose_as(None, request).await
+    pub fn propose(&self, request: command::Request) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(self.propose_with_permit(Requester::Member, None, request, None))
     }
 
     /// Like [`MemberContext::propose`], but applies the request with the permissions of `caller`.
@@ -316,13 +317,15 @@ impl MemberContext {
         caller: Option<Caller>,
         request: command::Request,
     ) -> BoxFuture<'_, Result<Reply>> {
-        Box::pin(self.propose_with_permit(caller, request, None))
+        let requester = Requester::Client(Interest::current());
+        Box::pin(self.propose_with_permit(requester, caller, request, None))
     }
 
     /// Like [`MemberContext::propose_as`], but holds `permit` while the request is in flight. Permits limit
     /// how many bytes of writes this member has in flight.
     pub(super) async fn propose_with_permit(
         &self,
+        requester: Requester,
         caller: Option<Caller>,
         request: command::Request,
         permit: Option<Permit>,
@@ -339,7 +342,7 @@ impl MemberContext {
         if row.level > 0 {
             Box::pin(self.require_level(row.name, row.level)).await?;
         }
-        let result = self.replicate(row, caller, request, permit).await;
+        let result = self.replicate(row, requester, caller, request, permit).await;
         // For the metrics, a request that failed when applied counts as a success: it went through the log.
         let ok = !matches!(result, Err(Error::Proposal(_) | Error::Wire(WireError::Timeout)));
         self.requests.durations.observe(row, ok, started.elapsed());
@@ -350,6 +353,7 @@ impl MemberContext {
     async fn replicate(
         &self,
         row: &Row,
+        requester: Requester,
         caller: Option<Caller>,
         request: command::Request,
         permit: Option<Permit>,
@@ -361,7 +365,7 @@ impl MemberContext {
         } else {
             0
         };
-        let (request_id, mut pending_result) = self.requests.waiters.register();
+        let (request_id, mut pending_result) = self.requests.waiters.register(requester);
         let command = encode(request_id, caller, time, request);
         // The size limit applies only to clients' requests. A migration must be able to copy any record that
         // the source cluster accepted, even a larger one.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use kvd_api::interest::Interest;
 use kvd_base::tasks;
 use kvd_mvcc::lanes::{Lane, OfThread, Parcel, ParcelBatch};
 use kvd_raft::ProposeFailure;
@@ -27,7 +28,17 @@ const SHARDS: usize = 16;
 
 type Shard = Mutex<HashMap<u64, Waiter, BuildHasherDefault<IdHasher>>>;
 
+/// The party that wants a proposal.
+pub(crate) enum Requester {
+    /// The member's own proposal is sent even if its task stops waiting.
+    Member,
+    Client(Interest),
+    /// A client that has cancelled its request.
+    Gone,
+}
+
 struct Waiter {
+    requester: Requester,
     sender: oneshot::Sender<Result<Reply>>,
     /// The queue through which the caller's thread receives results in batches, with one wake-up per batch.
     /// `None` if that thread has no such queue.
@@ -84,13 +95,23 @@ impl Default for Waiters {
 
 impl Waiters {
     /// Allocates a request ID and registers a waiter for it. Dropping the [`PendingResult`] ends the wait,
-    /// but the proposal may still be applied.
-    pub(crate) fn register(self: &Arc<Self>) -> (u64, PendingResult<'_>) {
+    /// but a proposal that was sent may still be applied.
+    pub(crate) fn register(self: &Arc<Self>, requester: Requester) -> (u64, PendingResult<'_>) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let lane = Lane::of_this_thread(&LANE);
-        self.shard(id).lock().insert(id, Waiter { sender, lane });
-        (id, PendingResult { id, receiver, done: false, permit: None, waiters: self })
+        self.shard(id).lock().insert(id, Waiter { requester, sender, lane });
+        (
+            id,
+            PendingResult {
+                id,
+                receiver,
+                done: false,
+                permit: None,
+                deadline: None,
+                waiters: self,
+            },
+        )
     }
 
     /// Allocates a unique ID without registering a waiter.
@@ -116,6 +137,16 @@ impl Waiters {
         }
     }
 
+    /// Returns true if the request `id` must not be sent at `now`, because it has timed out or its client has
+    /// left.
+    pub fn is_abandoned(&self, id: u64, now: tokio::time::Instant) -> bool {
+        match self.shard(id).lock().get(&id).map(|waiter| &waiter.requester) {
+            Some(Requester::Member) => false,
+            Some(Requester::Client(interest)) => interest.has_ended(now),
+            Some(Requester::Gone) | None => true,
+        }
+    }
+
     fn shard(&self, id: u64) -> &Shard {
         &self.shards[(id % SHARDS as u64) as usize]
     }
@@ -126,7 +157,7 @@ impl Answers for Waiters {
         let mut heaps = ParcelBatch::default();
         for (id, result) in results.drain(..) {
             let waiter = self.shard(id).lock().remove(&id);
-            if let Some(Waiter { sender, lane }) = waiter {
+            if let Some(Waiter { sender, lane, .. }) = waiter {
                 heaps.add(lane, Delivery(sender, result));
             }
         }
@@ -143,17 +174,20 @@ pub(crate) struct PendingResult<'a> {
     receiver: oneshot::Receiver<Result<Reply>>,
     /// True once the result has arrived, which also removed the waiter from the table.
     done: bool,
-    /// The permit that counts this proposal against the limit on writes in flight, and when it expires.
-    permit: Option<(Permit, Instant)>,
+    /// The permit that counts this proposal against the limit on writes in flight.
+    permit: Option<Permit>,
+    /// When the proposal times out. `None` until it is proposed.
+    deadline: Option<Instant>,
     waiters: &'a Arc<Waiters>,
 }
 
 impl PendingResult<'_> {
-    /// Holds `permit` until the result arrives or `deadline` passes, even if the caller goes away. Otherwise
-    /// a client could flood the log by cancelling its requests.
+    /// Keeps the registration and `permit` until the result arrives or `deadline` passes, even if the caller
+    /// goes away. Otherwise a client could flood the log by cancelling its requests.
     #[inline]
     pub fn keep(&mut self, permit: Option<Permit>, deadline: Instant) {
-        self.permit = permit.map(|permit| (permit, deadline));
+        self.permit = permit;
+        self.deadline = Some(deadline);
     }
 
     /// Waits for the result of applying the request. Fails with [`Error::Proposal`] if the proposal was lost.
@@ -174,14 +208,18 @@ impl Drop for PendingResult<'_> {
         }
         let id = self.id;
         let waiters = Arc::clone(self.waiters);
-        let (Some((permit, deadline)), Ok(runtime)) = (self.permit.take(), Handle::try_current())
-        else {
+        let (Some(deadline), Ok(runtime)) = (self.deadline, Handle::try_current()) else {
             waiters.shard(id).lock().remove(&id);
             return;
         };
+        if let Some(Waiter { requester: client @ Requester::Client(_), .. }) =
+            waiters.shard(id).lock().get_mut(&id)
+        {
+            *client = Requester::Gone;
+        }
+        let permit = self.permit.take();
         let receiver = std::mem::replace(&mut self.receiver, oneshot::channel().1);
         tasks::spawn_on(&runtime, async move {
-            // The caller is gone. Wait only to hold the permit while the proposal is in flight.
             drop(tokio::time::timeout_at(deadline.into(), receiver).await);
             waiters.shard(id).lock().remove(&id);
             drop(permit);
@@ -191,13 +229,15 @@ impl Drop for PendingResult<'_> {
 
 #[cfg(test)]
 mod tests {
+    use kvd_api::call::with_deadline;
+
     use super::*;
 
     #[tokio::test]
     async fn only_the_caller_of_a_lost_proposal_gets_an_error() {
         let waiters = Arc::new(Waiters::default());
-        let (lost, mut waiting) = waiters.register();
-        let (_, other) = waiters.register();
+        let (lost, mut waiting) = waiters.register(Requester::Client(Interest::default()));
+        let (_, other) = waiters.register(Requester::Client(Interest::default()));
         waiters.fail(&[lost, waiters.next_id()], ProposeFailure::LeaderChanged);
         let result = waiting.result().await;
         let is_it = matches!(result, Err(Error::Proposal(ProposeFailure::LeaderChanged)));
@@ -208,12 +248,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_a_client_abandons_its_proposal_by_leaving() {
+        let waiters = Arc::new(Waiters::default());
+        let now = tokio::time::Instant::now();
+        let deadline = now + std::time::Duration::from_secs(3600);
+        let interest = with_deadline(Some(deadline), async { Ok(Interest::current()) }).await;
+        let client = Requester::Client(interest.expect("in time"));
+        for (requester, is_client) in [(Requester::Member, false), (client, true)] {
+            let (id, mut pending_result) = waiters.register(requester);
+            pending_result.keep(None, deadline.into());
+            assert!(!waiters.is_abandoned(id, now));
+            assert_eq!(waiters.is_abandoned(id, deadline), is_client);
+            drop(pending_result);
+            assert_eq!(waiters.is_abandoned(id, now), is_client);
+        }
+    }
+
+    #[tokio::test]
     async fn a_cancelled_proposal_keeps_its_permit_until_its_result() {
         use crate::admission::{ClientId, FairSemaphore};
         let waiters = Arc::new(Waiters::default());
         let semaphore = FairSemaphore::new(1);
         let client = ClientId::default();
-        let (id, mut waiting) = waiters.register();
+        let (id, mut waiting) = waiters.register(Requester::Client(Interest::default()));
         let deadline = Instant::now() + std::time::Duration::from_secs(3600);
         waiting.keep(semaphore.try_acquire(1), deadline);
         drop(waiting);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
+use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{LeaseGrantResponse, ResponseHeader, TxnResponse};
@@ -154,6 +155,11 @@ async fn send_and_record(
     client: Client,
     request: Request,
 ) -> kvd_client::Result<(ResponseHeader, Applied)> {
+    // Connect outside the task, so that the write is not sent if its caller leaves meanwhile.
+    client.wait_for_connection().await?;
+    if Interest::current().has_ended(Instant::now()) {
+        return Err(kvd_client::Error::DeadlineExceeded);
+    }
     let in_flight = local_state.begin_write();
     let send_task = tasks::spawn(async move {
         let request_bytes = request.encoded_len();

@@ -28,7 +28,7 @@ struct ReadAheadStream<S> {
     stream: S,
     /// Bytes that were read before hyper asked for them.
     ahead: BytesMut,
-    /// True if hyper has asked for bytes since it was last polled.
+    /// True if hyper is waiting for bytes. After a read that succeeded, nothing would wake it for a hangup.
     is_hyper_reading: bool,
     /// True once the stream has reached end of file, or the server has forced the connection to close.
     is_eof: bool,
@@ -150,7 +150,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for HangupDetectingStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let input = &mut *self.input.lock();
-        input.is_hyper_reading = true;
         if !input.ahead.is_empty() {
             let count = input.ahead.len().min(buffer.remaining());
             buffer.put_slice(&input.ahead[..count]);
@@ -163,7 +162,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for HangupDetectingStream<S> {
         if !input.reader.will_wake(context.waker()) {
             input.reader = context.waker().clone();
         }
-        Pin::new(&mut input.stream).poll_read(context, buffer)
+        let read = Pin::new(&mut input.stream).poll_read(context, buffer);
+        input.is_hyper_reading = read.is_pending();
+        read
     }
 }
 

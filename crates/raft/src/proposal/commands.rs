@@ -66,6 +66,22 @@ impl Commands {
     pub fn request_ids(&self) -> Vec<u64> {
         self.iter().map(|(request_id, _)| request_id).collect()
     }
+
+    /// Removes the commands whose request IDs `is_removed` selects, and returns those IDs.
+    pub(crate) fn remove(&mut self, is_removed: impl Fn(u64) -> bool) -> Vec<u64> {
+        let ids: Vec<u64> = self.iter().map(|(id, _)| id).filter(|id| is_removed(*id)).collect();
+        if !ids.is_empty() {
+            let mut builder = CommandsBuilder::default();
+            let mut ids_to_skip = ids.iter().peekable();
+            for (id, command) in self.iter() {
+                if ids_to_skip.next_if_eq(&&id).is_none() {
+                    builder.push(id, &command);
+                }
+            }
+            *self = builder.finish();
+        }
+        ids
+    }
 }
 
 impl IntoIterator for &Commands {

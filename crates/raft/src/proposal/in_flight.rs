@@ -10,6 +10,9 @@
 //! The fate stays unknown if a snapshot is installed before the verdict, if the connection breaks but the
 //! leader stays in office, if no successor is elected, or if the leader runs an older version that ignores
 //! the batch's term. Such a batch is never proposed again, because it could then be applied twice.
+//!
+//! Each attempt begins by removing the commands whose callers have left. That is the only safe moment: no
+//! earlier attempt can be applied, and the verdict on this one goes by the first command that remains.
 
 use std::future::pending;
 use std::pin::pin;
@@ -25,7 +28,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::adapter::type_config::{Callback, TypeConfig};
 use crate::context::NodeContext;
+use crate::limits::Purpose;
 use crate::options::ProposeFailure;
+use crate::planted::Bug;
 use crate::proposal::commands::Commands;
 use crate::proposal::verdicts::{Ticket, Verdict};
 use crate::status::Status;
@@ -110,12 +115,14 @@ impl InFlight {
     }
 
     /// Appends the batch to the log of this member, which is the `leader`.
-    pub(crate) async fn append(self, leader: Leader) {
+    pub(crate) async fn append(mut self, leader: Leader) {
         if !self.context.log.has_room() {
             return self.end(leader, Outcome::Refused(REFUSED_PAUSE));
         }
         let context = Arc::clone(&self.context);
-        let commands = self.commands();
+        let Some(commands) = self.wanted_commands() else {
+            return self.done();
+        };
         let ticket = context.verdicts.track(&commands, leader.term);
         let callback = Callback::on_complete(move |result| self.complete(leader, ticket, result));
         let write = context.raft().write(commands).with_leader(leader.term.0);
@@ -149,11 +156,16 @@ impl InFlight {
     }
 
     /// Sends the batch to the `leader`, and waits until its reply or the local log shows the outcome.
-    pub(crate) async fn forward(self, leader: Leader) {
+    pub(crate) async fn forward(mut self, leader: Leader) {
         let context = Arc::clone(&self.context);
-        let commands = self.commands();
         let Some(peer) = context.peer(leader.id) else {
             return self.end(leader, Outcome::Refused(UNREACHABLE_PAUSE));
+        };
+        if !peer.is_open(Purpose::Forward) && !Box::pin(connect(&context, &peer, leader)).await {
+            return self.end(leader, Outcome::Refused(UNREACHABLE_PAUSE));
+        }
+        let Some(commands) = self.wanted_commands() else {
+            return self.done();
         };
         let term = peer.checks_terms().then_some(leader.term);
         let ticket = term.map(|term| context.verdicts.track(&commands, term));
@@ -183,11 +195,18 @@ impl InFlight {
         }
     }
 
-    fn commands(&self) -> Commands {
-        self.batch.as_ref().map(|it| it.commands.clone()).unwrap_or_default()
+    /// Fails the abandoned commands of the batch. Returns the others, or `None` if there are none.
+    fn wanted_commands(&mut self) -> Option<Commands> {
+        let commands = &mut self.batch.as_mut()?.commands;
+        let now = Instant::now();
+        let is_abandoned = &self.context.options.is_abandoned;
+        // An applied command has no caller either, which would hide that bug.
+        let ids = commands.remove(|id| is_abandoned(id, now) && !Bug::OverlookedBatch.is_planted());
+        self.context.proposals_failed(&ids, ProposeFailure::Dropped);
+        commands.first_id().map(|_| commands.clone())
     }
 
-    /// Drops the batch without reporting a failure, because its deadline has passed.
+    /// Drops the batch without reporting a failure, because no caller is waiting for it.
     pub(crate) fn done(mut self) {
         self.batch = None;
     }
@@ -217,6 +236,15 @@ impl Drop for InFlight {
         if let Some(batch) = self.batch.take() {
             self.context.proposals_failed(&batch.commands.request_ids(), ProposeFailure::Stopped);
         }
+    }
+}
+
+/// Opens the connection for proposals, so that a batch does not wait for it where its commands can no longer
+/// be removed. Returns false if that fails or the leader changes.
+async fn connect(context: &NodeContext, peer: &Peer, leader: Leader) -> bool {
+    tokio::select! {
+        result = peer.open(Purpose::Forward) => result.inspect_err(|status| peer.failed(status)).is_ok(),
+        () = deposed(context, leader, Duration::ZERO) => false,
     }
 }
 

@@ -122,6 +122,7 @@ impl TestMember {
             batch_bytes_max: 1 << 20,
             inflight_max: 16,
             queue_max: self.setup.queue_max,
+            is_abandoned: Arc::new(|_, _| false),
             on_failed: Arc::new(move |ids, failure| {
                 failures.lock().extend(ids.iter().map(|id| (*id, failure)));
             }),

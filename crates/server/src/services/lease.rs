@@ -14,7 +14,6 @@ use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 use kvd_api::pb::kvdcommandpb::command;
-use kvd_base::tasks;
 use kvd_member::cluster::lease;
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
@@ -27,7 +26,7 @@ use kvd_telemetry::audit::Auditable;
 use tonic::{Code, Status};
 
 use self::repeats::RenewalMerger;
-use super::call::{Call, Requests};
+use super::call::{Call, Requests, run_to_completion};
 use super::leader_check::{self, LeaderCheck, Replies};
 use super::responses::long::Payload;
 use super::responses::reads;
@@ -49,14 +48,13 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
         return Err(Error::Peer(Box::new(with_code(Code::ResourceExhausted, text))));
     };
     let member = Arc::clone(member);
-    // Use a separate task, because the lease must count against the user's limit even if the client gives up.
-    tasks::spawn(async move {
+    // The lease must count against the user's limit even if the client gives up.
+    run_to_completion(async move {
         let response = propose_grant(call, request).await?;
         member.leases.keep_permit(response.id, permit);
         Ok(response)
     })
-    .await
-    .map_err(|error| Error::Internal(format!("granting the lease did not finish: {error}")))?
+    .await?
 }
 
 async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {

@@ -46,16 +46,28 @@ impl ConnectFailures {
 pub(crate) fn missing(peer: &Peer) -> impl Iterator<Item = Purpose> {
     [Purpose::Append, Purpose::Forward, Purpose::Snapshot]
         .into_iter()
-        .filter(|it| !peer.channel(*it).is_verified() || peer.failures.is_blocked(*it))
+        .filter(|it| !peer.is_open(*it) || peer.failures.is_blocked(*it))
 }
 
-/// Opens one connection by sending a probe on it. The probe has no timeout, because it may wait behind
-/// entries on a slow link. If the peer is silent, HTTP/2 pings close the connection.
+impl Peer {
+    /// Returns true if the connection is open, and the peer has responded on it.
+    pub(crate) fn is_open(&self, purpose: Purpose) -> bool {
+        self.channel(purpose).is_verified()
+    }
+
+    /// Opens one connection by sending a probe on it. The probe has no timeout, because it may wait behind
+    /// entries on a slow link. If the peer is silent, HTTP/2 pings close the connection.
+    pub(crate) async fn open(&self, purpose: Purpose) -> Result<(), tonic::Status> {
+        self.client(purpose).probe(self.request(pb::ProbeRequest::default())).await?;
+        self.channel(purpose).mark_verified();
+        Ok(())
+    }
+}
+
+/// Opens one connection, and records whether it is blocked.
 pub(crate) async fn open(peer: Arc<Peer>, purpose: Purpose) {
-    let request = peer.request(pb::ProbeRequest::default());
-    match peer.client(purpose).probe(request).await {
-        Ok(_) => {
-            peer.channel(purpose).mark_verified();
+    match peer.open(purpose).await {
+        Ok(()) => {
             peer.failures.0.lock().remove(&purpose);
         }
         Err(status) => {
