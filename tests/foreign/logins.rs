@@ -15,7 +15,7 @@
 //! logging in again, so the test also reads each member's counters before it stops the member.
 
 mod balancer;
-mod holders;
+pub mod holders;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,6 +33,10 @@ use crate::go;
 /// The value of `--auth-token-ttl`. An idle token ends after at most one and a half lifetimes.
 const LIFETIME: Duration = Duration::from_secs(10);
 
+/// Downloads jetcd, and writes the file `classpath`.
+pub const INSTALL_JETCD: &str = r#"mvn -q -B -f "$SOURCES/java/pom.xml" exec:exec -Dexec.executable=echo \
+    -Dexec.args=%classpath -Dexec.outputFile="$PWD/classpath""#;
+
 const LIBRARIES: [Library; 6] = [
     Library {
         name: "clientv3",
@@ -42,8 +46,7 @@ const LIBRARIES: [Library; 6] = [
     },
     Library {
         name: "jetcd",
-        install: r#"mvn -q -B -f "$SOURCES/java/pom.xml" exec:exec -Dexec.executable=echo \
-            -Dexec.args=%classpath -Dexec.outputFile="$PWD/classpath""#,
+        install: INSTALL_JETCD,
         run: r#"java -XX:TieredStopAtLevel=1 -cp "$(cat classpath)" "$SOURCES/java/Holder.java""#,
         lock: "app/locks/jetcd/",
     },

@@ -10,3 +10,4 @@ mod go;
 mod libraries;
 mod logins;
 mod mirrors;
+mod retries;

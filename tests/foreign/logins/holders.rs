@@ -80,7 +80,7 @@ impl Holders {
     }
 }
 
-fn shell(line: &str) -> Command {
+pub fn shell(line: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-ec", line]).env("SOURCES", concat!(env!("CARGO_MANIFEST_DIR"), "/foreign"));
     command

@@ -1,6 +1,8 @@
 //! Locks and elections on three members: one holder at a time, in order, and no keys of clients
 //! that are gone.
 
+mod retries;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};

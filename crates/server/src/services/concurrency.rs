@@ -4,3 +4,4 @@ pub(crate) mod election;
 pub(crate) mod lock;
 pub(crate) mod on_behalf;
 pub(crate) mod queue;
+mod waiter;

@@ -171,6 +171,41 @@ async fn a_refused_waiter_does_not_release_the_lock_of_its_repeated_call() -> Re
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_with_an_outdated_jwt_keeps_its_position_unless_it_hangs_up() -> Result<()> {
+    let key = tempfile::NamedTempFile::new()?;
+    std::fs::write(&key, "a secret of at least thirty-two bytes")?;
+    let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.path().display());
+    let cluster = Cluster::start(1, &[CHEAP[0], CHEAP[1], &flag]).await?;
+    let member = &cluster.members[0];
+    let root = Session::enable(member).await?;
+    for id in [1, 2, 3] {
+        grant(&root, id).await?;
+    }
+    let holder = lock(&root, "l", 1).await?;
+    let [stays, hangs_up] = [2, 3].map(|lease| {
+        let root = root.clone();
+        tokio::spawn(async move { lock(&root, "l", lease).await })
+    });
+    kvd_tests::wait::until("the waiting calls", DEADLINE, || async {
+        ensure!(member.metric("etcd_debugging_mvcc_watcher_total")? == 4.0);
+        Ok(())
+    })
+    .await?;
+    root.add_role("outdates-all-tokens").await?;
+    let root = Session::of(member, "root").await?;
+    hangs_up.abort();
+    kvd_tests::wait::until("the cleanup", DEADLINE, || async {
+        ensure!(root.get("l/3").await? == 0);
+        Ok(())
+    })
+    .await?;
+    unlock(&root, holder.key).await?;
+    assert_eq!(refusal(stays.await?), "etcdserver: revision of auth store is old");
+    assert_eq!(root.get("l/2").await?, 1);
+    Ok(())
+}
+
 fn election(session: &Session) -> ElectionClient<Channel> {
     ElectionClient::new(session.channel.clone())
 }

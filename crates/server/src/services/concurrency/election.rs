@@ -10,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream;
 use kvd_api::error::{WireError, internal};
-use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::mvccpb::{self, KeyValue};
 use kvd_api::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -19,12 +18,12 @@ use kvd_api::pb::v3electionpb::{
 use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
 use kvd_state::auth::Held;
 use prost::Message;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::on_behalf::{OnBehalf, pairs_of};
+use super::on_behalf::OnBehalf;
 use super::queue::{self, QueuedKey};
+use super::waiter::Waiter;
 use crate::services::call::Call;
-use crate::services::call::refusals::is_refusal;
 use crate::services::leader_check::{self, LeaderCheck, Replies};
 
 /// Joins the election's queue, and waits until the caller's key is the oldest.
@@ -32,53 +31,12 @@ pub(crate) async fn campaign(
     call: Call,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
-    let caller = &OnBehalf::new(call);
     let CampaignRequest { name, lease, value } = request;
-    let lease = caller.session(lease).await?;
-    let (mut waiting, joined) = queue::enter(caller, &name, lease, value.clone(), None).await?;
-    waiting.begin();
-    let entry = waiting.entry().clone();
-    let has_value =
-        waiting.has_written || pairs_of(&joined, 0)?.pop().is_some_and(|kv| kv.value == value);
-    if !has_value && let Err(error) = proclaim_in(caller, &entry, value).await {
-        waiting.leave().await;
-        return Err(error);
-    }
-    match queue::wait_until_first(caller, &name, &entry).await {
-        Ok(Some(_)) => {
-            waiting.keep();
-        }
-        Ok(None) => {
-            waiting.keep();
-            return Err(WireError::ElectionNotLeader.into());
-        }
-        Err(error) if error.code() == Code::Unavailable || is_refusal(&error) => {
-            waiting.leave().await;
-            return Err(error);
-        }
-        // As in etcd, after any other error the candidate's key stays in the election's queue, so that it can
-        // campaign again.
-        Err(error) => {
-            waiting.keep();
-            return Err(error);
-        }
-    }
-    Ok(CampaignResponse {
-        header: joined.header,
-        leader: Some(LeaderKey { name, key: entry.key, rev: entry.revision, lease }),
-    })
-}
-
-async fn proclaim_in(
-    caller: &OnBehalf,
-    entry: &QueuedKey,
-    value: Bytes,
-) -> Result<Option<ResponseHeader>, Status> {
-    let written = queue::write(caller, entry, value).await?;
-    if !written.succeeded {
-        return Err(WireError::ElectionNotLeader.into());
-    }
-    Ok(written.header)
+    let waiter = Waiter::join(OnBehalf::new(call), name.clone(), lease, Some(value)).await?;
+    let header = Some(waiter.header);
+    let (entry, _) = waiter.wait().await?.ok_or(WireError::ElectionNotLeader)?;
+    let leader = LeaderKey { name, key: entry.key, rev: entry.revision, lease: entry.lease };
+    Ok(CampaignResponse { header, leader: Some(leader) })
 }
 
 /// Changes the leader's value without a new election. Fails if the leader's key is gone.
@@ -95,8 +53,11 @@ pub(crate) async fn proclaim(
         key: leader.key,
         revision: leader.rev,
     };
-    let header = proclaim_in(caller, &entry, request.value).await?;
-    Ok(ProclaimResponse { header })
+    let response = queue::write(caller, &entry, request.value).await?;
+    if !response.succeeded {
+        return Err(WireError::ElectionNotLeader.into());
+    }
+    Ok(ProclaimResponse { header: response.header })
 }
 
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {

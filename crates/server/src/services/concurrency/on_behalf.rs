@@ -44,7 +44,7 @@ impl OnBehalf {
         OnBehalf { call }
     }
 
-    /// Returns a client with root's rights, to undo what the caller did before it lost its own.
+    /// Returns a client with root's rights, to undo what the caller did even if it has lost its own.
     pub(crate) fn as_root(&self) -> OnBehalf {
         let credentials = Credentials::new(None, Some(ROOT_USER.into()));
         OnBehalf { call: Call { credentials, ..self.call.clone() } }

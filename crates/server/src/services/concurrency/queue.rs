@@ -7,12 +7,7 @@
 //! ```
 //!
 //! A key's name contains its lease ID, so a lease has at most one entry in a queue. The key is deleted with
-//! its lease, and also when its caller gives up waiting.
-//!
-//! A caller that has lost its login cannot delete its key, so the member does it. But the client may have
-//! logged in again and repeated the call, which then shares the key and may already hold the lock. While
-//! authentication is on, a repeated call therefore rewrites the key, and the member deletes a key only for
-//! the call that created it, and only if it is unchanged.
+//! its lease, and also when its [waiter](super::waiter) gives up.
 //!
 //! Source: etcd `client/v3/concurrency/key.go`.
 
@@ -25,13 +20,10 @@ use kvd_api::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest, TxnResponse,
 };
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_base::tasks;
 use kvd_mvcc::{Delivery, WatchOptions};
-use tokio::runtime::Handle;
 use tonic::Status;
 
 use super::on_behalf::{OnBehalf, op, pairs_of};
-use crate::services::call::refusals::is_refusal;
 
 /// Returns the range of all keys in the queue `name`.
 pub(crate) fn bounds(name: &[u8]) -> (Bytes, Bytes) {
@@ -74,7 +66,7 @@ pub(crate) fn get(key: &Bytes) -> RangeRequest {
 
 /// Makes a compare that holds if `key` was created at `revision`. 0 means that the key does not
 /// exist.
-fn created_at(key: &Bytes, revision: i64) -> Compare {
+pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -84,64 +76,9 @@ fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Joins the queue of the lock or election `name`: creates the key for `lease`, or finds the existing one. If
-/// `also` is given, that range is read as the second operation of the same transaction.
-///
-/// This runs as a separate task, so that if the caller gives up before the response, the new key is still
-/// deleted.
-///
-/// Fails if the transaction does, for example because the lease does not exist.
-pub(crate) async fn enter(
-    caller: &OnBehalf,
-    name: &[u8],
-    lease: i64,
-    value: Bytes,
-    also: Option<RangeRequest>,
-) -> Result<(QueuedKeyGuard, TxnResponse), Status> {
-    let caller = caller.clone();
-    let key = key(name, lease);
-    tasks::spawn(async move {
-        let takes_over = caller.member().auth.is_enabled();
-        let sets_value = takes_over && !value.is_empty();
-        let response = caller.txn(entering(&key, lease, value, also, takes_over)).await?;
-        let revision = if response.succeeded {
-            response.header.map_or(0, |header| header.revision)
-        } else {
-            pairs_of(&response, 0)?.first().map_or(0, |kv| kv.create_revision)
-        };
-        let guard = QueuedKeyGuard {
-            caller,
-            entry: QueuedKey { key, revision, lease },
-            has_written: response.succeeded || sets_value,
-            has_created: response.succeeded,
-            gives_up: response.succeeded,
-            runtime: Handle::current(),
-        };
-        Ok::<_, Status>((guard, response))
-    })
-    .await
-    .map_err(|error| kvd_api::error::internal(error.to_string()))?
-}
-
-/// Makes the transaction that creates `key`, or else reads it. With `takes_over`, it then rewrites the key.
-fn entering(
-    key: &Bytes,
-    lease: i64,
-    value: Bytes,
-    also: Option<RangeRequest>,
-    takes_over: bool,
-) -> TxnRequest {
-    let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-    // A lock has no value, so it must keep one that its holder has set.
-    let rewrite = PutRequest { ignore_value: put.value.is_empty(), ..put.clone() };
-    let rewrite = takes_over.then_some(op(Op::RequestPut(rewrite)));
-    let also = also.map(|range| op(Op::RequestRange(range)));
-    let read = op(Op::RequestRange(get(key)));
-    TxnRequest {
-        compare: vec![created_at(key, 0)],
-        success: [op(Op::RequestPut(put))].into_iter().chain(also.clone()).collect(),
-        failure: [read].into_iter().chain(also).chain(rewrite).collect(),
-    }
+/// Makes a transaction that runs `then` if `condition` holds.
+pub(super) fn only_if(condition: Compare, then: Op) -> TxnRequest {
+    TxnRequest { compare: vec![condition], success: vec![op(then)], failure: Vec::new() }
 }
 
 /// Sets the value of a queued key, unless the key was deleted or recreated since.
@@ -160,17 +97,12 @@ pub(crate) async fn leave(caller: &OnBehalf, entry: &QueuedKey) -> Result<TxnRes
     if_there(caller, entry, deletion(entry)).await
 }
 
-fn deletion(entry: &QueuedKey) -> Op {
+pub(super) fn deletion(entry: &QueuedKey) -> Op {
     Op::RequestDeleteRange(DeleteRangeRequest { key: entry.key.clone(), ..Default::default() })
 }
 
 async fn if_there(caller: &OnBehalf, entry: &QueuedKey, then: Op) -> Result<TxnResponse, Status> {
-    let txn = TxnRequest {
-        compare: vec![created_at(&entry.key, entry.revision)],
-        success: vec![op(then)],
-        failure: Vec::new(),
-    };
-    caller.txn(txn).await
+    caller.txn(only_if(created_at(&entry.key, entry.revision), then)).await
 }
 
 /// Waits until `entry` is the oldest key in the queue `name`. Returns the header of the read that showed
@@ -237,79 +169,6 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
             Some(_) => return Ok(()),
             None => return Err(WireError::ServerStopped.into()),
         }
-    }
-}
-
-/// Deletes a queued key when dropped, so that a caller that disconnects while waiting leaves the queue.
-pub(crate) struct QueuedKeyGuard {
-    caller: OnBehalf,
-    entry: QueuedKey,
-    /// True if joining the queue has set the key's value.
-    pub(crate) has_written: bool,
-    has_created: bool,
-    /// True if dropping the guard deletes the key. A key that existed before this call is deleted only once
-    /// the caller has started to wait.
-    gives_up: bool,
-    runtime: Handle,
-}
-
-impl QueuedKeyGuard {
-    pub(crate) fn entry(&self) -> &QueuedKey {
-        &self.entry
-    }
-
-    /// Notes that the caller has started to wait for the lock or election. From then on, dropping the guard
-    /// deletes the queued key even if that key existed before the call.
-    pub(crate) fn begin(&mut self) {
-        self.gives_up = true;
-    }
-
-    /// Disarms the guard, so that the key stays in the queue.
-    pub(crate) fn keep(mut self) -> QueuedKey {
-        self.gives_up = false;
-        self.entry.clone()
-    }
-
-    /// Deletes the key and waits for that. A failure is only logged, and the key then expires with its lease.
-    pub(crate) async fn leave(mut self) {
-        self.gives_up = false;
-        give_up(&self.caller, &self.entry, self.has_created).await;
-    }
-}
-
-impl Drop for QueuedKeyGuard {
-    fn drop(&mut self) {
-        if self.gives_up {
-            let caller = self.caller.clone();
-            let entry = self.entry.clone();
-            let has_created = self.has_created;
-            self.runtime.spawn(async move { give_up(&caller, &entry, has_created).await });
-        }
-    }
-}
-
-/// Deletes a waiter's key, which would block the queue. A JWT is also refused for routine reasons, such as
-/// its expiry, so its waiter keeps its position for the repeated call, as in etcd.
-async fn give_up(caller: &OnBehalf, entry: &QueuedKey, has_created: bool) {
-    let result = match leave(caller, entry).await {
-        Err(error) if is_refusal(&error) && has_created && !caller.has_jwt() => {
-            let is_unchanged = Compare {
-                target: CompareTarget::Mod as i32,
-                target_union: Some(TargetUnion::ModRevision(entry.revision)),
-                ..created_at(&entry.key, 0)
-            };
-            let txn = TxnRequest {
-                compare: vec![is_unchanged],
-                success: vec![op(deletion(entry))],
-                failure: Vec::new(),
-            };
-            caller.as_root().txn(txn).await
-        }
-        result => result,
-    };
-    if let Err(error) = result {
-        let lease_id = format!("{:016x}", entry.lease);
-        tracing::debug!(lease_id, %error, "cannot delete a waiter's key; it will expire with its lease");
     }
 }
 

@@ -1,0 +1,241 @@
+//! One call of `Lock` or `Campaign`, from joining the queue until it wins or leaves.
+//!
+//! A call that fails or is cancelled deletes its key, which would otherwise block the queue. But its client
+//! may have repeated the call at any member. The calls then share the key, and one of them may have won.
+//! Three rules keep an abandoned call from deleting a holder's key, however late its cleanup arrives:
+//!
+//! 1. A call that finds its key rewrites it before it can win.
+//! 2. A cleanup deletes the key only if it has the mod revision that its own call wrote.
+//! 3. A call that did not create the key deletes it only if it is not first, because an earlier call may
+//!    have won with it.
+//!
+//! A key that these rules leave behind ends with its lease. So does the key of a call that never learns
+//! whether it has joined.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
+use kvd_base::tasks;
+use kvd_member::cluster::members;
+use kvd_member::limits;
+use kvd_member::replica::context::MemberContext;
+use kvd_mvcc::RangeOptions;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::on_behalf::{OnBehalf, op, pairs_of};
+use super::queue::{self, QueuedKey, created_at, only_if};
+use crate::services::call::refusals::is_refusal;
+use crate::services::call::run_to_completion;
+
+/// The protocol level from which a member follows rule 1 even if authentication is off.
+const REWRITE_PROTOCOL_LEVEL: u32 = 8;
+const CLEANUP_PAUSE_MIN: Duration = Duration::from_millis(100);
+const CLEANUP_PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// A call that has joined a queue. Dropping it leaves the queue.
+pub(super) struct Waiter {
+    caller: OnBehalf,
+    position: Position,
+    /// The header of the transaction in which this call wrote the key.
+    pub(super) header: ResponseHeader,
+    is_first: bool,
+    leaves_on_drop: bool,
+    runtime: Handle,
+}
+
+/// A queued key, as one call wrote it.
+#[derive(Clone)]
+struct Position {
+    name: Bytes,
+    entry: QueuedKey,
+    mod_revision: i64,
+}
+
+impl Waiter {
+    /// Creates the key for `lease` in the queue `name`, or takes over the existing one. Without a `value`, an
+    /// existing key keeps its value.
+    ///
+    /// Fails if the transaction does, for example because the lease does not exist.
+    pub(super) async fn join(
+        caller: OnBehalf,
+        name: Bytes,
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<Waiter, Status> {
+        let lease = caller.session(lease).await?;
+        // If the client leaves meanwhile, the task drops the waiter, which deletes the new key.
+        run_to_completion(Waiter::write_key(caller, name, lease, value)).await?
+    }
+
+    async fn write_key(
+        caller: OnBehalf,
+        name: Bytes,
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<Waiter, Status> {
+        let key = queue::key(&name, lease);
+        loop {
+            let mut response = caller.txn(joining(&name, lease, value.as_ref())).await?;
+            let first = pairs_of(&response, 0)?.pop();
+            let existing = if response.succeeded { None } else { pairs_of(&response, 1)?.pop() };
+            let revision = match &existing {
+                Some(pair) => pair.create_revision,
+                None => response.header.unwrap_or_default().revision,
+            };
+            let entry = QueuedKey { key: key.clone(), revision, lease };
+            // A new value takes a second transaction, as in etcd. An abandoned call never sends that one, so
+            // its late arrival does not undo a proclamation.
+            if let Some((pair, value)) = existing.zip(value.as_ref())
+                && pair.value != value
+            {
+                response = queue::write(&caller, &entry, value.clone()).await?;
+                if !response.succeeded {
+                    continue;
+                }
+            }
+            let header = response.header.unwrap_or_default();
+            return Ok(Waiter {
+                caller,
+                position: Position { name, entry, mod_revision: header.revision },
+                header,
+                is_first: first.is_none_or(|pair| pair.create_revision == revision),
+                leaves_on_drop: true,
+                runtime: Handle::current(),
+            });
+        }
+    }
+
+    /// Waits until the key is first. Returns it with the header of the response that showed this, or `None`
+    /// if the key was deleted. Fails if a read fails or the member stops.
+    pub(super) async fn wait(mut self) -> Result<Option<(QueuedKey, ResponseHeader)>, Status> {
+        let Position { name, entry, .. } = &self.position;
+        let outcome = if self.is_first {
+            Ok(Some(self.header))
+        } else {
+            queue::wait_until_first(&self.caller, name, entry).await
+        };
+        self.leaves_on_drop = false;
+        // A JWT is also refused for routine reasons, such as its expiry, so its waiter keeps its position for
+        // the repeated call, as in etcd.
+        if outcome.as_ref().is_err_and(|error| !(is_refusal(error) && self.caller.has_jwt())) {
+            // Wait, because a stopping member finishes its calls, but not their background tasks.
+            let _closed = self.leave().await;
+        }
+        Ok(outcome?.map(|header| (entry.clone(), header)))
+    }
+
+    /// Starts the cleanup. The returned channel closes after its first attempt.
+    fn leave(&self) -> oneshot::Receiver<()> {
+        let (first_attempt, receiver) = oneshot::channel();
+        let cleanup = self.position.clone().clean_up(self.caller.as_root(), first_attempt);
+        tasks::spawn_on(&self.runtime, cleanup);
+        receiver
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        if self.leaves_on_drop {
+            drop(self.leave());
+        }
+    }
+}
+
+/// Makes the transaction that reads the first key of the queue, and then either creates the key of `lease` or
+/// reads and rewrites it. It may skip the rewrite only if the key's value differs from `value`.
+fn joining(name: &[u8], lease: i64, value: Option<&Bytes>) -> TxnRequest {
+    let key = queue::key(name, lease);
+    let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
+    let create = PutRequest { value: value.cloned().unwrap_or_default(), ..put.clone() };
+    let mut rewrite = Op::RequestPut(PutRequest { ignore_value: true, ..put });
+    // Spare observers a repetition of the old value, unless the comparison would double a large request.
+    if let Some(value) = value.filter(|value| value.len() <= limits::SHORT_REQUEST_BYTES) {
+        let has_value = Compare {
+            target: CompareTarget::Value as i32,
+            target_union: Some(TargetUnion::Value(value.clone())),
+            ..created_at(&key, 0)
+        };
+        rewrite = Op::RequestTxn(only_if(has_value, rewrite));
+    }
+    let first = op(Op::RequestRange(RangeRequest { keys_only: true, ..queue::oldest(name) }));
+    TxnRequest {
+        compare: vec![created_at(&key, 0)],
+        success: vec![first.clone(), op(Op::RequestPut(create))],
+        failure: vec![first, op(Op::RequestRange(queue::get(&key))), op(rewrite)],
+    }
+}
+
+impl Position {
+    /// Deletes the key if the rules allow it. Repeats that until it is answered, the key is gone or the
+    /// member stops. It acts as `root`, because the caller may have lost its login.
+    async fn clean_up(self, root: OnBehalf, first_attempt: oneshot::Sender<()>) {
+        let member = root.member();
+        let is_creator = self.mod_revision == self.entry.revision;
+        let deletion = if is_creator && all_members_rewrite(member).await {
+            queue::deletion(&self.entry)
+        } else {
+            self.deletion_unless_first()
+        };
+        let is_unchanged = Compare {
+            target: CompareTarget::Mod as i32,
+            target_union: Some(TargetUnion::ModRevision(self.mod_revision)),
+            ..created_at(&self.entry.key, 0)
+        };
+        let cleanup = only_if(is_unchanged, deletion);
+        let mut result = root.txn(cleanup.clone()).await;
+        drop(first_attempt);
+        let mut pause = CLEANUP_PAUSE_MIN;
+        while let Err(error) = result {
+            let lease_id = format!("{:016x}", self.entry.lease);
+            tracing::debug!(lease_id, %error, "cannot delete a waiter's key");
+            if !member.request_level(REWRITE_PROTOCOL_LEVEL) || self.is_gone(member) {
+                return;
+            }
+            tokio::select! {
+                () = sleep(pause) => pause = (pause * 2).min(CLEANUP_PAUSE_MAX),
+                () = member.stopped() => return,
+            }
+            result = root.txn(cleanup.clone()).await;
+        }
+    }
+
+    fn deletion_unless_first(&self) -> Op {
+        let (prefix, range_end) = queue::bounds(&self.name);
+        let none_is_older = Compare {
+            result: CompareResult::Greater as i32,
+            range_end,
+            ..created_at(&prefix, self.entry.revision - 1)
+        };
+        Op::RequestTxn(TxnRequest {
+            compare: vec![none_is_older],
+            success: Vec::new(),
+            failure: vec![op(queue::deletion(&self.entry))],
+        })
+    }
+
+    fn is_gone(&self, member: &MemberContext) -> bool {
+        let options = RangeOptions { count_only: true, ..RangeOptions::default() };
+        member.store.range(&self.entry.key, &[], &options).is_ok_and(|range| range.count == 0)
+    }
+}
+
+/// Returns true if every member is known to follow rule 1. Otherwise an unchanged key may have a holder.
+async fn all_members_rewrite(member: &MemberContext) -> bool {
+    // During a migration, the repeated call may have gone to the source cluster.
+    if !member.upstream.is_data_ours() {
+        return false;
+    }
+    member.request_level(REWRITE_PROTOCOL_LEVEL)
+        || member.auth.is_enabled()
+        || members::statuses(member).await.is_ok_and(|statuses| {
+            statuses.iter().all(|status| {
+                status.answer.as_ref().is_ok_and(|it| it.protocol_level >= REWRITE_PROTOCOL_LEVEL)
+            })
+        })
+}
