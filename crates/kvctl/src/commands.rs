@@ -7,7 +7,9 @@ use std::pin::Pin;
 use kvd_api::ETCD_VERSION;
 use tokio::runtime::Runtime;
 
-use crate::args::{AlarmCommand, AutopilotCommand, CheckCommand, Command, Globals, help};
+use crate::args::{
+    AlarmCommand, AutopilotCommand, CheckCommand, Command, Globals, help, is_called_as_etcdctl,
+};
 use crate::failure::{Failure, Outcome};
 use crate::print::{EscapingWriter, Streams};
 
@@ -147,8 +149,16 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
 
 fn print_version(to: &mut Streams<'_>) -> Outcome {
     let (api_version, _) = ETCD_VERSION.rsplit_once('.').unwrap_or((ETCD_VERSION, ""));
-    writeln!(to.out, "kvctl version: {}", env!("CARGO_PKG_VERSION"))?;
-    writeln!(to.out, "API version: {api_version}")?;
+    let own_line = concat!("kvctl version: ", env!("CARGO_PKG_VERSION"));
+    if is_called_as_etcdctl() {
+        // Scripts compare the first line with etcd's versions.
+        writeln!(
+            to.out,
+            "etcdctl version: {ETCD_VERSION}\nAPI version: {api_version}\n{own_line}"
+        )?;
+    } else {
+        writeln!(to.out, "{own_line}\nAPI version: {api_version}")?;
+    }
     Ok(())
 }
 

@@ -64,7 +64,8 @@ fn run(words: &[String], environment: &BTreeMap<String, String>, to: &mut Stream
     let command_line = match args::parse(words, environment)? {
         ParseOutcome::Run(command_line) => command_line,
         ParseOutcome::Version => {
-            write!(to.out, "kvctl version: {ETCD_VERSION}\nAPI version: 2\n")?;
+            let name = if crate::args::is_called_as_etcdctl() { "etcdctl" } else { "kvctl" };
+            write!(to.out, "{name} version: {ETCD_VERSION}\nAPI version: 2\n")?;
             return Ok(());
         }
         ParseOutcome::Help(text) => {

@@ -198,11 +198,18 @@ fn execute(cli: &Cli, out: &mut dyn Write) -> Outcome {
         }
         Command::Dump(DumpCommand::Store { data_dir }) => commands::dump::store(data_dir, out),
         Command::Completion { shell } => commands::completion(*shell, out),
-        Command::Version => {
-            writeln!(out, "kvutl version: {}", env!("CARGO_PKG_VERSION"))?;
-            writeln!(out, "etcdutl version: {}", kvd_api::ETCD_VERSION)?;
-            writeln!(out, "API version: 3.7")?;
-            Ok(())
-        }
+        Command::Version => print_version(out),
     }
+}
+
+fn print_version(out: &mut dyn Write) -> Outcome {
+    let own_line = concat!("kvutl version: ", env!("CARGO_PKG_VERSION"));
+    let etcd_lines = format!("etcdutl version: {}\nAPI version: 3.7", kvd_api::ETCD_VERSION);
+    if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcdutl")) {
+        // Scripts compare the first line with etcd's versions.
+        writeln!(out, "{etcd_lines}\n{own_line}")?;
+    } else {
+        writeln!(out, "{own_line}\n{etcd_lines}")?;
+    }
+    Ok(())
 }

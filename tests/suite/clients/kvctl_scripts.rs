@@ -146,3 +146,20 @@ async fn the_advice_of_import_and_revert_restores_the_right_values() -> Result<(
     assert_eq!(shell.run("kvctl get --prefix app/")?, "app/new\n1\napp/pw\nnew\n");
     Ok(())
 }
+
+#[tokio::test]
+async fn scripts_for_etcd_find_its_version_and_may_quote_endpoints() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    for tool in ["ctl", "utl"] {
+        let text = shell
+            .run(&format!("ln -s \"$(command -v kv{tool})\" etcd{tool}; ./etcd{tool} version"))?;
+        let start =
+            format!("etcd{tool} version: {}\nAPI version: 3.7\nkv{tool} ", kvd_api::ETCD_VERSION);
+        ensure!(text.starts_with(&start), "{text}");
+        ensure!(shell.run(&format!("kv{tool} version"))?.starts_with("kv"));
+    }
+    let url = shell.0.members[0].client_url();
+    shell.run(&format!("kvctl put a 1 --endpoints='\"{url}\",\"{url}\"'"))?;
+    shell.expect(&format!("KVCTL_ENDPOINTS='\"{url}\"' kvctl get a"), 0, "a\n1\n")?;
+    Ok(())
+}

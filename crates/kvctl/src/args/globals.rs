@@ -133,12 +133,13 @@ impl Globals {
         non_empty(&self.profile)
     }
 
-    /// Returns the endpoints. The flag may be repeated or hold a list.
+    /// Returns the endpoints. The flag may be repeated or hold a list. etcdctl reads the list as CSV, so
+    /// double quotes, as a Compose file may leave them, are not part of an endpoint.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.endpoints
             .iter()
             .flat_map(|list| list.split(','))
-            .map(str::trim)
+            .map(|endpoint| endpoint.trim().trim_matches('"'))
             .map(str::to_owned)
             .filter(|endpoint| !endpoint.is_empty())
             .collect()
