@@ -65,6 +65,7 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     };
     match outcome {
         Err(mut failure) => {
+            failure.is_write |= command.is_single_write();
             if matches!(command, Command::Get(_) | Command::Diff(_) | Command::Revert(_)) {
                 failure = past::from_backup::with_backup_hint(failure);
             }

@@ -50,6 +50,10 @@ pub(crate) struct Failure {
     pub(crate) diagnosis: Option<DiagnosisKind>,
     /// True if the command failed because it asked for a time before the oldest uncompacted revision.
     pub(crate) is_before_history: bool,
+    /// True if the failed request may have been executed.
+    pub(crate) is_unanswered: bool,
+    /// True if the failed request was a write.
+    pub(crate) is_write: bool,
 }
 
 /// A kind of failure whose cause kvctl tries to find with further requests.
@@ -74,6 +78,8 @@ impl Failure {
             details: String::new(),
             diagnosis: None,
             is_before_history: false,
+            is_unanswered: false,
+            is_write: false,
         }
     }
 
@@ -96,6 +102,11 @@ impl Failure {
     /// Creates a failure with an exit code and no message.
     pub(crate) fn silent(code: u8) -> Self {
         Self::new(code, "")
+    }
+
+    /// Creates the failure of a write, which warns the user if the write may have been applied.
+    pub(crate) fn of_write(error: Error) -> Self {
+        Failure { is_write: true, ..error.into() }
     }
 
     pub(crate) fn with_details(mut self, details: impl Into<String>) -> Self {
@@ -133,6 +144,7 @@ impl Failure {
         let mut failure = Self::error(format!("{action}: {}", etcdctl_error_text(error)))
             .with_details(advice_for_error(error));
         failure.diagnosis = diagnosis_for_error(error);
+        failure.is_unanswered = is_unanswered(error);
         failure
     }
 
@@ -147,6 +159,9 @@ impl Failure {
             report.insert_str(0, &self.details);
         } else {
             report.push_str(&self.details);
+        }
+        if self.is_write && self.is_unanswered {
+            report.insert_str(0, UNKNOWN_OUTCOME_WARNING);
         }
         escape::json(&report).into_owned()
     }
@@ -178,6 +193,25 @@ pub(crate) fn describe_cause(error: &Error) -> String {
 /// Returns true if the login failed because the user name or password is wrong.
 pub(crate) fn is_refused_login(error: &Error) -> bool {
     matches!(error, Error::Login(_)) && error.wire() == Some(WireError::AuthFailed)
+}
+
+/// Precedes the error of a write that got no answer.
+pub(crate) const UNKNOWN_OUTCOME_WARNING: &str =
+    "Warning: the outcome is unknown. The write may have been applied, or may still be.\n";
+
+/// Like [`Error::is_fate_unknown`], but without the plain refusals that share their gRPC codes with timeouts.
+pub(crate) fn is_unanswered(error: &Error) -> bool {
+    use WireError::{FollowIsMissing, StillCopying, UnhealthyCluster};
+    match error {
+        Error::Etcd { code: Code::Unknown, message } => {
+            ["timed out", "deadline exceeded", "canceled"].iter().any(|it| message.contains(it))
+        }
+        Error::Etcd { message, .. } if NotServingReason::from_message(message).is_some() => false,
+        _ if matches!(error.wire(), Some(FollowIsMissing | StillCopying | UnhealthyCluster)) => {
+            false
+        }
+        _ => error.is_fate_unknown(),
+    }
 }
 
 fn diagnosis_for_error(error: &Error) -> Option<DiagnosisKind> {
@@ -325,6 +359,7 @@ impl From<Error> for Failure {
         let mut failure =
             Failure::new(code, etcdctl_error_text(&error)).with_details(advice_for_error(&error));
         failure.diagnosis = diagnosis_for_error(&error);
+        failure.is_unanswered = is_unanswered(&error);
         failure
     }
 }

@@ -14,6 +14,7 @@ mod kvctl_daily;
 mod kvctl_hints;
 mod kvctl_incidents;
 mod kvctl_lock;
+mod kvctl_outcomes;
 mod kvctl_scripts;
 mod kvctl_shells;
 mod kvctl_text;

@@ -212,6 +212,34 @@ impl Command {
         )
     }
 
+    /// Returns true if the command's main request changes the cluster. Commands with several steps, such as
+    /// `mv`, are not included: they mark the failures of their writes themselves.
+    pub(crate) fn is_single_write(&self) -> bool {
+        match self {
+            Command::Put(_)
+            | Command::Del(_)
+            | Command::Compaction(_)
+            | Command::MoveLeader(_)
+            | Command::Alarm(AlarmCommand::Disarm(_))
+            | Command::Auth(AuthCommand::Enable(_) | AuthCommand::Disable(_))
+            | Command::Backup(BackupCommand::Now(_))
+            | Command::Lease(LeaseCommand::Grant(_) | LeaseCommand::Revoke(_))
+            | Command::Upgrade(UpgradeCommand::Finalize(_)) => true,
+            Command::Downgrade(it) => !matches!(it, DowngradeCommand::Validate(_)),
+            Command::Follow(it) => {
+                !matches!(it, FollowCommand::Status(_) | FollowCommand::Check(_))
+            }
+            Command::Limit(it) => !matches!(it, LimitCommand::List(_)),
+            Command::Member(it) => {
+                !matches!(it, MemberCommand::List(_) | MemberCommand::Replace(_))
+            }
+            Command::Quota(it) => !matches!(it, QuotaCommand::List(_)),
+            Command::Role(it) => !matches!(it, RoleCommand::Get(_) | RoleCommand::List(_)),
+            Command::User(it) => !matches!(it, UserCommand::Get(_) | UserCommand::List(_)),
+            _ => false,
+        }
+    }
+
     /// Returns true if the command allows `--endpoints` to span several clusters. Such a command contacts
     /// each endpoint separately, or contacts no server at all.
     pub(crate) fn allows_mixed_clusters(&self) -> bool {

@@ -205,7 +205,10 @@ impl Client {
             let response = match deadline {
                 Some(deadline) => match tokio::time::timeout_at(deadline, sent).await {
                     Ok(response) => response,
-                    Err(_) => return Err(Error::other("context deadline exceeded")),
+                    Err(_) => {
+                        warn_if_write(request, to);
+                        return Err(Error::other("context deadline exceeded"));
+                    }
                 },
                 None => sent.await,
             };
@@ -220,9 +223,13 @@ impl Client {
                         "client: etcd member {endpoint} returns server error [{}]",
                         response.status.canonical_reason().unwrap_or_default()
                     ),
-                }),
+                })
+                .after_sending(),
                 Err(error) => error,
             };
+            if error.may_be_sent {
+                warn_if_write(request, to);
+            }
             if at_most_once {
                 self.pinned = (position + 1) % self.endpoints.len();
                 return Err(Error::One(error));
@@ -278,6 +285,14 @@ fn endpoints_from_flags(command_line: &CommandLine) -> Vec<String> {
         if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }
     });
     endpoints.collect()
+}
+
+/// Warns that an attempt may have taken effect, even if the next endpoint then refuses the request.
+fn warn_if_write(request: &HttpRequest, to: &mut Streams<'_>) {
+    if request.method != Method::GET {
+        // A failed write to standard error cannot be reported anywhere.
+        let _ = to.err.write_all(crate::failure::UNKNOWN_OUTCOME_WARNING.as_bytes());
+    }
 }
 
 /// Reads `--ca-file`, `--cert-file` and `--key-file`.

@@ -14,15 +14,21 @@ pub(super) struct RequestError {
     pub(super) text: String,
     /// True if the endpoint cannot be reached.
     pub(super) is_connection: bool,
+    /// True if the request may have reached the server.
+    pub(super) may_be_sent: bool,
 }
 
 impl RequestError {
     pub(super) fn other(text: impl Into<String>) -> RequestError {
-        RequestError { text: text.into(), is_connection: false }
+        RequestError { text: text.into(), is_connection: false, may_be_sent: false }
     }
 
     fn connection_failed(text: impl Into<String>) -> RequestError {
-        RequestError { text: text.into(), is_connection: true }
+        RequestError { text: text.into(), is_connection: true, may_be_sent: false }
+    }
+
+    pub(super) fn after_sending(self) -> RequestError {
+        RequestError { may_be_sent: true, ..self }
     }
 }
 
@@ -78,7 +84,8 @@ pub(super) async fn send(
                 Err(_) => {
                     return Err(RequestError::other(format!(
                         "client: endpoint {endpoint} exceeded header timeout"
-                    )));
+                    ))
+                    .after_sending());
                 }
             }
         }
@@ -91,7 +98,7 @@ pub(super) async fn send(
         .into_body()
         .read(usize::MAX)
         .await
-        .map_err(|error| RequestError::connection_failed(error.to_string()))?;
+        .map_err(|error| RequestError::connection_failed(error.to_string()).after_sending())?;
     Ok(HttpResponse { status, index: index.unwrap_or(0), body })
 }
 
@@ -140,7 +147,7 @@ async fn connect_and_send(
         wire_request.body(body).map_err(|error| RequestError::other(error.to_string()))?;
     http1::send(stream, wire_request)
         .await
-        .map_err(|error| RequestError::connection_failed(error.to_string()))
+        .map_err(|error| RequestError::connection_failed(error.to_string()).after_sending())
 }
 
 /// Reports whether the host name is unknown. The system resolver indicates that only in its message.

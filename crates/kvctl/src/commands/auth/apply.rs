@@ -91,6 +91,7 @@ pub(super) async fn run(globals: &Globals, args: &AuthApplyArgs, to: &mut Stream
 
 /// Adds the failed change, and advice on how to continue, to `failure`.
 fn explain_failed_change(change: &AuthChange, mut failure: Failure) -> Failure {
+    failure.is_write = true;
     failure.message = format!("cannot {change}: {}", failure.message);
     failure.append_details(
         "After fixing this, run the command again to apply the remaining changes.\n",

@@ -51,6 +51,9 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
                     .as_ref()
                     .and_then(MemberContact::explain_unreachable)
                     .unwrap_or_else(|| failure::advice_for_endpoint(&err));
+                if failure::is_unanswered(&err) {
+                    writeln!(to.err, "The member may still complete the defragmentation.")?;
+                }
                 to.err.write_all(advice.as_bytes())?;
             }
         }

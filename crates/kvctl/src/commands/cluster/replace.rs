@@ -15,7 +15,7 @@ use super::member::{find_member_id, parse_member_argument, parse_peer_urls};
 use super::roster::{self, MemberContact};
 use crate::args::{Globals, MemberReplaceArgs};
 use crate::commands::{Session, progress};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Outcome, is_unanswered};
 use crate::print::Streams;
 
 /// How long a refused membership change is retried. The cluster accepts one only after its members have been
@@ -46,18 +46,19 @@ pub(crate) async fn replace(
     let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());
     let client = session.new_client(globals, remaining_voter_urls(&contacts, old, &peer_urls)?)?;
     let name = shell_word(&old.name);
-    retry_membership_change(|| client.member_remove(id)).await?;
-    writeln!(to.err, "Removed {name}, which had the ID {id:x}.")?;
     let urls = shell_word(peer_urls.join(","));
+    let learner = if old.is_learner { " --learner" } else { "" };
+    let add_command = format!("`kvctl member add{learner} --peer-urls={urls} -- {name}`");
+    retry_membership_change(|| client.member_remove(id)).await.map_err(|error| {
+        let advice =
+            format!("If `kvctl member list` no longer shows {name}, add it with {add_command}.\n");
+        let advice = if is_unanswered(&error) { &advice } else { "" };
+        Failure::of_write(error).append_details(advice)
+    })?;
+    writeln!(to.err, "Removed {name}, which had the ID {id:x}.")?;
     let added = retry_membership_change(|| client.member_add(peer_urls.clone(), old.is_learner))
         .await
-        .map_err(|error| {
-            let learner = if old.is_learner { " --learner" } else { "" };
-            Failure::with_context(&format!("{name} was removed, but not added again"), &error)
-                .append_details(&format!(
-                    "Add it with `kvctl member add{learner} --peer-urls={urls} -- {name}`.\n"
-                ))
-        })?;
+        .map_err(|error| failed_addition(&name, &add_command, &error))?;
     let new_id = added.member.map_or(0, |member| member.id);
     writeln!(
         to.err,
@@ -82,7 +83,21 @@ pub(crate) async fn replace(
     for (key, value) in settings {
         writeln!(to.err, "{key}: {}", serde_json::Value::from(value))?;
     }
-    disarm_corrupt_alarm(&client, id, to).await
+    disarm_corrupt_alarm(&client, id, to).await.map_err(|failure| {
+        failure.append_details(
+            "The member was replaced, but its alarm may remain: see `kvctl alarm list`.\n",
+        )
+    })
+}
+
+fn failed_addition(name: &str, add_command: &str, error: &Error) -> Failure {
+    let (outcome, advice) = if is_unanswered(error) {
+        ("and may have been added again", "Unless `kvctl member list` shows it as unstarted, add")
+    } else {
+        ("but not added again", "Add")
+    };
+    Failure::with_context(&format!("{name} was removed, {outcome}"), error)
+        .append_details(&format!("{advice} it with {add_command}.\n"))
 }
 
 /// Checks that the cluster keeps its quorum without `old`, and returns the URLs at which the other voters

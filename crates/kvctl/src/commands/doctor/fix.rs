@@ -128,7 +128,7 @@ async fn disarm_alarms(
         }
     }
     for alarm in alarms {
-        client.alarm_disarm(alarm).await?;
+        client.alarm_disarm(alarm).await.map_err(Failure::of_write)?;
     }
     notify_wrapped(to, "disarmed NOSPACE")
 }

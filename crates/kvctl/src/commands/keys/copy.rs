@@ -23,6 +23,7 @@ use crate::print::Streams;
 const BATCH_KEYS_MAX: usize = 126;
 /// A batch is complete once its values total this many bytes.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+const RESUME_ADVICE: &str = "To finish, run it again with --overwrite.\n";
 
 /// Copies or moves keys.
 pub(crate) async fn copy(
@@ -133,7 +134,17 @@ impl CopyJob<'_> {
         let is_single_batch = batches.len() == 1;
         for (number, batch) in batches.iter().enumerate() {
             let txn = self.build_copy_txn(batch, is_single_batch, number == 0);
-            let response = client.txn(txn).await?;
+            let response = client.txn(txn).await.map_err(|error| {
+                let failure = Failure::of_write(error);
+                if is_single_batch || (number == 0 && !failure.is_unanswered) {
+                    return failure;
+                }
+                failure.append_details(&format!(
+                    "The command stopped half-way: {} keys were copied, and no source key was deleted. \
+                     {RESUME_ADVICE}",
+                    describe_progress(batches, number)
+                ))
+            })?;
             for (pair, response) in batch.iter().zip(response.responses) {
                 if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
                     unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
@@ -155,8 +166,15 @@ impl CopyJob<'_> {
         if !self.is_move || is_single_batch {
             return Ok(());
         }
-        for batch in batches {
-            if !client.txn(CopyJob::build_delete_txn(batch)).await?.succeeded {
+        for (number, batch) in batches.iter().enumerate() {
+            let response = client.txn(CopyJob::build_delete_txn(batch)).await.map_err(|error| {
+                Failure::of_write(error).append_details(&format!(
+                    "The command stopped half-way: all keys were copied, and {} source keys were deleted. \
+                     {RESUME_ADVICE}",
+                    describe_progress(batches, number)
+                ))
+            })?;
+            if !response.succeeded {
                 let message = "another client changed a key: all keys were copied, but some \
                     source keys were not deleted";
                 return Err(Failure::error(message));
@@ -200,6 +218,12 @@ impl CopyJob<'_> {
         let deletions = batch.iter().map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
         Txn::new().when(keys_unchanged_conditions(batch)).and_then(deletions)
     }
+}
+
+/// Returns a text such as `at least 126 of 300`, for the keys in the first `confirmed` batches.
+fn describe_progress(batches: &[&[KeyValue]], confirmed: usize) -> String {
+    let sizes = batches.iter().map(|batch| batch.len());
+    format!("at least {} of {}", sizes.clone().take(confirmed).sum::<usize>(), sizes.sum::<usize>())
 }
 
 fn keys_unchanged_conditions(batch: &[KeyValue]) -> Vec<Compare> {

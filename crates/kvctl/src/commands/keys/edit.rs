@@ -96,7 +96,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     if let Some(syntax_error) = format.syntax_error(&new)
         && !confirm(&format!("{syntax_error}. Save it anyway?"), to)?
     {
-        return Err(fail_keeping_draft(file, &syntax_error)?);
+        return Err(keep_draft(file, Failure::error(syntax_error)));
     }
     let old_revision = before.as_ref().map_or(0, |kv| kv.mod_revision);
     let options = match before {
@@ -111,15 +111,11 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let response = client.txn(txn).await;
     match response {
         Ok(response) if response.succeeded => Ok(writeln!(to.out, "OK")?),
-        Ok(_) => Err(fail_keeping_draft(
-            file,
-            "another client changed the key while you were editing it",
-        )?),
-        Err(error) => {
-            let failure = Failure::from(error);
-            let advice = fail_keeping_draft(file, "")?;
-            Err(failure.append_details(&advice.details))
+        Ok(_) => {
+            let message = "another client changed the key while you were editing it";
+            Err(keep_draft(file, Failure::error(message)))
         }
+        Err(error) => Err(keep_draft(file, Failure::of_write(error))),
     }
 }
 
@@ -141,11 +137,17 @@ fn run_editor(file: &NamedTempFile) -> Outcome {
     }
 }
 
-/// Keeps the edited file instead of deleting it, and returns a failure that tells the user its path.
-fn fail_keeping_draft(file: NamedTempFile, why: &str) -> Result<Failure, Failure> {
-    let (_, path) = file.keep().map_err(|error| Failure::from(error.error))?;
-    let details = format!("Nothing was written. Your text is in {}\n", path.display());
-    Ok(Failure::error(why).with_details(details))
+/// Keeps the edited file instead of deleting it, and adds its path to `failure`.
+fn keep_draft(file: NamedTempFile, failure: Failure) -> Failure {
+    let outcome = if failure.is_unanswered {
+        "Check the key with `kvctl get`."
+    } else {
+        "Nothing was written."
+    };
+    failure.append_details(&match file.keep() {
+        Ok((_, path)) => format!("{outcome} Your text is in {}\n", path.display()),
+        Err(error) => format!("{outcome} Your text could not be kept: {error}\n"),
+    })
 }
 
 #[cfg(test)]

@@ -84,7 +84,10 @@ async fn campaign(
     session.printer.get(to, &to_range_response(leader))?;
     to.out.flush()?;
     tokio::select! {
-        _ = signals.next() => Ok(election.resign().await?),
+        _ = signals.next() => {
+            ownership::warn_of_failed_release(election.resign().await);
+            Ok(())
+        }
         () = election.lost() => {
             let details = format!("The leadership was lost: {}.\n", ownership::loss_reason(lease));
             Err(Failure::error("elect: session expired").with_details(details))

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use kvd_client::{Client, Error, GetOptions, Mutex, Session as Lease, SortOrder, SortTarget};
 use rustix::process::Signal;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::ownership;
 use super::process_tree::{self, ProcessTree};
@@ -28,6 +28,8 @@ use crate::print::{Streams, to_range_response};
 
 /// How long to wait for the lock before telling the user who holds it.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// Time for the lease's renewal task to notice an expiry that happened while kvctl was suspended.
+const EXPIRY_NOTICE_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>) -> Outcome {
     let [name, command @ ..] = &args.words[..] else {
@@ -104,7 +106,10 @@ async fn hold_lock(
     }
     print_lock_key(&session.client, mutex, session, to).await?;
     tokio::select! {
-        _ = signals.next() => Ok(mutex.unlock().await?),
+        _ = signals.next() => {
+            ownership::warn_of_failed_release(mutex.unlock().await);
+            Ok(())
+        }
         () = mutex.lost() => {
             let details = format!("The lock was lost: {}.\n", ownership::loss_reason(lease));
             Err(Failure::error("session expired").with_details(details))
@@ -150,9 +155,8 @@ async fn run_under_lock(
     if is_lock_lost(lease, mutex).await {
         return Err(lock_lost_failure(lease));
     }
-    let unlocked = mutex.unlock().await;
-    child::check_exit_status(status, command).map_err(child_error_to_failure)?;
-    Ok(unlocked?)
+    ownership::warn_of_failed_release(mutex.unlock().await);
+    child::check_exit_status(status, command).map_err(child_error_to_failure)
 }
 
 fn spawn_command(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessTree> {
@@ -240,12 +244,19 @@ async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
 }
 
 /// Asks the cluster whether the lock's key is gone. If the cluster does not respond, returns whether the
-/// lease has expired.
+/// lease had expired before the question: a later expiry does not affect the command that has ended.
 async fn is_lock_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
     let key = mutex.key().cloned().unwrap_or_default();
-    match lease.client().get(key, GetOptions::new()).await {
+    let mut request = pin!(lease.client().get(key, GetOptions::new()));
+    let early_response = timeout(EXPIRY_NOTICE_DELAY, &mut request).await;
+    let was_expired = lease.is_expired();
+    let response = match early_response {
+        Ok(response) => response,
+        Err(_) => request.await,
+    };
+    match response {
         Ok(response) => response.kvs.first().map(|kv| kv.create_revision) != mutex.fencing_token(),
-        Err(_) => lease.is_expired(),
+        Err(_) => was_expired,
     }
 }
 

@@ -5,6 +5,9 @@ use std::time::Duration;
 use kvd_client::Session as Lease;
 use tokio::time::timeout;
 
+use crate::commands::outage::notify;
+use crate::failure::describe_cause;
+
 /// Time limit for revoking a lease that has probably expired already, because its renewal failed.
 const LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -14,6 +17,17 @@ pub(super) fn loss_reason(lease: &Lease) -> &'static str {
         "its lease was not renewed in time, or was revoked"
     } else {
         "its key was deleted, or its lease expired or was revoked"
+    }
+}
+
+/// Warns if the release of a lock or leadership has failed. That does not fail the command: its work is done,
+/// and a caller that retried would do it twice.
+pub(super) fn warn_of_failed_release(release: kvd_client::Result<()>) {
+    if let Err(error) = release {
+        notify(&format!(
+            "Warning: the release was not confirmed ({}). Others may have to wait until the lease expires.",
+            describe_cause(&error)
+        ));
     }
 }
 

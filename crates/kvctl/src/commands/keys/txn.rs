@@ -18,6 +18,7 @@ use bytes::Bytes;
 use kvd_base::go::number;
 use kvd_base::go::quote::{quote, unquote_prefix};
 use kvd_client::pb::compare::CompareResult;
+use kvd_client::pb::request_op::Request;
 use kvd_client::{Compare, CompareBuilder, Op, Txn};
 
 use super::kv;
@@ -45,7 +46,14 @@ pub(crate) async fn txn(globals: &Globals, args: &TxnArgs, to: &mut Streams<'_>)
     let failure = read_ops(&mut input, to).await?;
 
     let txn = Txn::new().when(conditions).and_then(success).or_else(failure);
-    let answer = session.client.txn(txn).await?;
+    let request = txn.into_request();
+    let mut ops = request.success.iter().chain(&request.failure);
+    let is_write = ops.any(|op| !matches!(op.request, Some(Request::RequestRange(_))));
+    let answer = session
+        .client
+        .txn(request.into())
+        .await
+        .map_err(|error| Failure { is_write, ..error.into() })?;
     session.printer.txn(to, &answer)
 }
 

@@ -171,7 +171,7 @@ async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
         let part = &changes[written..written + fitting.count().max(1)];
         let done = format!("{written} of {} keys were written", changes.len());
         let response = client.txn(guarded_txn(part)).await.map_err(|error| {
-            Failure::from(error).append_details(&format!("Before that, {done}.\n"))
+            Failure::of_write(error).append_details(&format!("Before that request, {done}.\n"))
         })?;
         if !response.succeeded {
             return Err(Failure::error(format!(

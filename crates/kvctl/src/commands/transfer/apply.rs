@@ -183,9 +183,8 @@ async fn write(client: &Client, changes: &[Change]) -> Result<i64, Failure> {
         )),
         Err(error) if is_too_large(&error) => Err(Failure::with_context("nothing was written", &error)
             .with_details(size_advice(txn_bytes(changes)))),
-        Err(error) if error.is_fate_unknown() => Err(Failure::from(error).append_details(
-            "The outcome is unknown: the change may have been applied, but only as a whole. It is safe to run \
-             the command again.\n",
+        Err(error) if failure::is_unanswered(&error) => Err(Failure::of_write(error).append_details(
+            "The change is applied as a whole or not at all. It is safe to run the command again.\n",
         )),
         Err(error) => Err(error.into()),
     }

@@ -36,6 +36,8 @@ enum WriteOutcome {
 /// The totals of an import, and the keys that the user must be told about.
 #[derive(Default)]
 struct ImportCounts {
+    /// True once a request that may write a key has been started.
+    has_sent_keys: bool,
     new: u64,
     same: u64,
     /// Pairs whose keys already exist with a different value.
@@ -69,8 +71,12 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let input = RecordReader::new(open_input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let ImportCounts { new, same, conflicts, expired, mut unleased, flagged, permanent } =
-        write_absent_keys(client, input).await?;
+    let mut tally = ImportCounts::default();
+    if let Err(failure) = write_absent_keys(client, input, &mut tally).await {
+        return Err(if tally.has_sent_keys { stopped_half_way(failure) } else { failure });
+    }
+    let ImportCounts { new, same, conflicts, expired, mut unleased, flagged, permanent, .. } =
+        tally;
     print_key_summary(
         to,
         &expired,
@@ -104,7 +110,11 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     }
     for pair in conflicts {
         let options = PutOptions::new().lease(pair.lease);
-        let before = client.put(&pair.key, &pair.value, options.prev_kv()).await?.prev_kv;
+        let before = client
+            .put(&pair.key, &pair.value, options.prev_kv())
+            .await
+            .map_err(|error| stopped_half_way(error.into()))?
+            .prev_kv;
         if pair.has_dropped_lease || pair.lease == 0 && before.is_some_and(|kv| kv.lease != 0) {
             unleased.push(pair.key);
         }
@@ -112,6 +122,12 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
     writeln!(to.err, "{new} written, {replaced} replaced, {same} already there")?;
     Ok(())
+}
+
+fn stopped_half_way(failure: Failure) -> Failure {
+    Failure { is_write: true, ..failure }.append_details(
+        "The import stopped half-way, so some keys may have been written. It is safe to run it again.\n",
+    )
 }
 
 /// Opens the file that the arguments specify, or standard input.
@@ -131,16 +147,16 @@ fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
 async fn write_absent_keys(
     client: &Client,
     mut input: RecordReader,
-) -> Result<ImportCounts, Failure> {
+    tally: &mut ImportCounts,
+) -> Outcome {
     let mut leases = HashSet::new();
     let mut seen = HashSet::new();
     let mut running = InFlightWrites::new();
-    let mut tally = ImportCounts::default();
     let bar = progress::key_progress_bar();
     loop {
         let batch = input.next_batch()?;
         if batch.is_empty() {
-            return Ok(tally);
+            return Ok(());
         }
         let (expired, batch): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pair| pair.lease != 0 && pair.ttl == Some(0));
@@ -160,11 +176,12 @@ async fn write_absent_keys(
             // Before writing a key a second time, wait for all requests, so that the writes stay in order.
             let in_flight_max =
                 if seen.insert(pair.key.clone()) { CONCURRENT_WRITES_MAX - 1 } else { 0 };
-            wait_for_writes(&mut running, in_flight_max, &mut tally).await?;
+            wait_for_writes(&mut running, in_flight_max, tally).await?;
+            tally.has_sent_keys = true;
             running.spawn(write_if_absent(client.clone(), pair));
             bar.inc(1);
         }
-        wait_for_writes(&mut running, 0, &mut tally).await?;
+        wait_for_writes(&mut running, 0, tally).await?;
     }
 }
 
@@ -192,6 +209,7 @@ async fn ensure_lease_exists(client: &Client, pair: &Record) -> Outcome {
     let id = pair.lease;
     if let Some(ttl) = pair.ttl {
         return match client.lease_grant(ttl, id).await {
+            Err(error) if error.is_temporary() => Err(error.into()),
             Err(error) if error.wire() != Some(WireError::LeaseAlreadyExists) => {
                 Err(invalid_line_failure(pair.line, error))
             }
