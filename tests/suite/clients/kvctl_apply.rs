@@ -23,7 +23,8 @@ async fn a_tenant_applies_a_config_map_and_takes_it_back(program: Option<&Path>)
           for key in shop/db/password shop/old shop/a/.state shopping/a 'shop/lock --ttl=1h'; do
             kvctl put $key 1
           done >/dev/null
-          { kvctl user add root:pw; kvctl user add shop:pw; kvctl role add shop; kvctl user grant-role shop shop
+          { kvctl user add root:pw; kvctl user add shop:pw; kvctl role add shop
+            kvctl user grant-role shop shop
             kvctl role grant-permission shop readwrite shop/ --prefix; kvctl auth enable; } >/dev/null
           kvctl --user=shop:pw export shop/ >shop.jsonl 2>/dev/null
           kvctl --user=root:pw get --prefix shop",
