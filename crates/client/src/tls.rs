@@ -15,7 +15,6 @@ use std::{fmt, fs, io};
 use kvd_tls::{Roots, ServerTrust, provider};
 use rustls::ClientConfig;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
@@ -266,9 +265,7 @@ fn plain(err: &std::io::Error) -> String {
 
 fn certificates(file: &Pem) -> Result<Vec<CertificateDer<'static>>> {
     let text = read(file)?;
-    let all = CertificateDer::pem_slice_iter(&text)
-        .collect::<std::result::Result<Vec<_>, _>>()
-        .map_err(|err| failed(format!("{file}: {}", kvd_tls::explain_pem(&err))))?;
+    let all = kvd_tls::pem::certificates(&text).map_err(|err| failed(format!("{file}: {err}")))?;
     if all.is_empty() {
         return Err(failed(format!("{file} contains no certificate")));
     }
@@ -277,13 +274,7 @@ fn certificates(file: &Pem) -> Result<Vec<CertificateDer<'static>>> {
 
 fn private_key(file: &Pem) -> Result<PrivateKeyDer<'static>> {
     let text = read(file)?;
-    if kvd_tls::is_encrypted(&text) {
-        return Err(failed(format!(
-            "{file}: the key is encrypted: decrypt it with `openssl pkey -in OLDFILE -out NEWFILE`"
-        )));
-    }
-    PrivateKeyDer::from_pem_slice(&text)
-        .map_err(|err| failed(format!("{file}: {}", kvd_tls::explain_pem(&err))))
+    kvd_tls::pem::private_key(&text).map_err(|err| failed(format!("{file}: {err}")))
 }
 
 #[cfg(test)]

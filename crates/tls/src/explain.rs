@@ -5,7 +5,6 @@
 use std::io;
 use std::sync::Arc;
 
-use rustls::pki_types::pem;
 use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
 
 /// Returns the cause of an error and what to change, for the client of a connection.
@@ -60,30 +59,26 @@ pub fn explain_io(error: io::Error) -> io::Error {
 ///
 /// The text names no flags, because they do not apply to that library's connections.
 pub fn explain_within(error: &(dyn std::error::Error + 'static)) -> Option<String> {
-    if let Some(error) = error.downcast_ref() {
-        let text = explain(error);
-        return Some(match text.split_once(": ") {
-            Some((cause, remedy)) if remedy.contains("--") => cause.to_owned(),
-            _ => text,
-        });
+    let text = explain(find_within(error)?);
+    Some(match text.split_once(": ") {
+        Some((cause, remedy)) if remedy.contains("--") => cause.to_owned(),
+        _ => text,
+    })
+}
+
+/// Returns true if another library's error was caused by a certificate from an unknown CA.
+pub fn is_unknown_ca(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(find_within(error), Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+}
+
+fn find_within<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Error> {
+    if let Some(error) = error.downcast_ref::<Error>() {
+        return Some(error);
     }
     // The source of an `io::Error` is not the error that it wraps, but the source of that.
     match error.downcast_ref().and_then(io::Error::get_ref) {
-        Some(wrapped) => explain_within(wrapped),
-        None => explain_within(error.source()?),
-    }
-}
-
-/// Describes the damage of a PEM file. The error's own text may quote parts of a key.
-pub fn explain_pem(error: &pem::Error) -> &'static str {
-    match error {
-        pem::Error::NoItemsFound => "it contains no PEM section of the expected type",
-        pem::Error::MissingSectionEnd { .. } => "damaged PEM: a section has no END line",
-        pem::Error::IllegalSectionStart { .. } => {
-            "damaged PEM: a section has an invalid BEGIN line"
-        }
-        pem::Error::Base64Decode(_) => "damaged PEM: a section is not base64",
-        _ => "damaged PEM: it cannot be read",
+        Some(wrapped) => find_within(wrapped),
+        None => find_within(error.source()?),
     }
 }
 

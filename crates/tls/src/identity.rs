@@ -28,10 +28,3 @@ pub fn identity(
     let certified = CertifiedKey::new(chain, key);
     Ok(Arc::new(SingleCertAndKey::from(certified)))
 }
-
-/// Returns true if the key in a PEM file is encrypted. Such a key cannot be used, because there is
-/// no way to ask for its password.
-pub fn is_encrypted(pem: &[u8]) -> bool {
-    let marks: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Type: 4,ENCRYPTED"];
-    marks.into_iter().any(|mark| pem.windows(mark.len()).any(|window| window == mark))
-}

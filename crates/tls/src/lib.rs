@@ -6,6 +6,7 @@
 //! certificate, and [`names`] compares the name. [`Certificate`] reads the parts of a certificate
 //! that rules and log lines need. [`identity()`] and [`signature`] also accept certificates that Go
 //! accepts and webpki cannot read. [`explain()`] puts the errors of rustls into words.
+//! [`pem`] reads the files' content.
 //!
 //! Files, their renewal while running, and etcd's rules for admitting clients are in the member
 //! (`net/tls`). The client's options are in `kvd-client`.
@@ -19,6 +20,7 @@ mod explain;
 pub mod fuzzing;
 mod identity;
 pub mod names;
+pub mod pem;
 pub mod provider;
 pub mod signature;
 mod trust;
@@ -27,6 +29,6 @@ pub use certificate::{Certificate, Usable, read_revoked};
 pub use chain::Purpose;
 pub use constraints::may_sign;
 pub use der::has_issued;
-pub use explain::{explain, explain_accept, explain_io, explain_pem, explain_within};
-pub use identity::{identity, is_encrypted};
+pub use explain::{explain, explain_accept, explain_io, explain_within, is_unknown_ca};
+pub use identity::identity;
 pub use trust::{Roots, ServerTrust};

@@ -176,3 +176,31 @@ fn a_renewal_finds_its_ca_among_others_and_keeps_owners_and_links() -> Result<()
         sed '1,/-END/d' ca.crt | openssl x509 -checkend 600000000";
     succeed(folder.path(), lines).map(drop)
 }
+
+#[tokio::test]
+async fn relabelled_and_joined_files_are_renewed_and_used() -> Result<()> {
+    let mut cluster = Cluster::prepare_with_tls(1, &[], (true, false))?;
+    let folder = cluster.folder().to_owned();
+    let lines = r#"
+        kvctl certs user other
+        kvctl certs member m0 127.0.0.1 --dir=.
+        sed -i 's/ PRIVATE/ RSA PRIVATE/' m0.key ca.key
+        sed 's/ CERTIFICATE/ TRUSTED CERTIFICATE/' ca.crt >trusted.pem
+        printf %s "$(cat certs/ca.crt)" | cat - trusted.pem >joined.pem
+        cp joined.pem ca.crt
+        kvctl certs renew ca m0 --dir=.
+        grep -qF "$(sed -n 2p certs/ca.crt)" ca.crt
+        test "$(grep -c 'BEGIN CERTIFICATE' ca.crt)" = 2"#;
+    succeed(&folder, lines)?;
+    for (flag, file) in [("cert", "m0.crt"), ("key", "m0.key"), ("trusted-ca", "joined.pem")] {
+        cluster.members[0]
+            .add_arguments(&[&format!("--{flag}-file={}", folder.join(file).display())]);
+    }
+    cluster.start_all().await?;
+    let url = cluster.members[0].client_url();
+    succeed(
+        &folder,
+        &format!("kvctl --endpoints={url} --cacert=joined.pem --cert=m0.crt --key=m0.key put a 1"),
+    )?;
+    Ok(())
+}

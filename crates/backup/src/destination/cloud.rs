@@ -151,7 +151,7 @@ impl Cloud {
     ) -> Result<T> {
         request.wait(&self.url, catch_panic(response)).await?.map_err(|error| {
             *self.client_slot() = None;
-            request.error(&self.url, with_remedy(&self.url, describe_error(&error)))
+            request.error(&self.url, with_remedy(&self.url, &error))
         })
     }
 }
@@ -268,7 +268,11 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
     };
     let pem =
         kvd_base::text_file::load(path.as_ref()).map_err(|error| to_error(error.to_string()))?;
-    let certificates = Certificate::from_pem_bundle(pem.as_bytes())
+    let certificates = kvd_tls::pem::certificates(pem.as_bytes())
+        .map_err(|error| to_error(error.to_string()))?
+        .iter()
+        .map(|der| Certificate::from_der(der))
+        .collect::<object_store::Result<Vec<_>>>()
         .map_err(|error| to_error(describe_error(&error)))?;
     if certificates.is_empty() {
         return Err(to_error("it has no certificate in PEM format".to_owned()));
@@ -323,8 +327,9 @@ fn find_xml_element(body: &str, name: &str) -> Option<String> {
 
 /// Appends advice if the problem is an unknown CA or missing credentials. A failed request to the instance
 /// metadata service means that credentials are missing, because the library looks there last.
-fn with_remedy(url: &str, problem: String) -> String {
-    if problem.contains("unknown authority") {
+fn with_remedy(url: &str, error: &object_store::Error) -> String {
+    let problem = describe_error(error);
+    if kvd_tls::is_unknown_ca(error) {
         let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };
         return format!("{problem}; set {variable} to the file that contains the server's CA");
     }
@@ -354,9 +359,11 @@ mod tests {
     #[test]
     fn missing_credentials_are_named() {
         let problem = "Error performing PUT http://169.254.169.254/latest/api/token";
-        let text = with_remedy("s3://b", problem.to_owned());
+        let error = object_store::Error::Generic { store: "S3", source: problem.into() };
+        let text = with_remedy("s3://b", &error);
         assert!(text.contains("set AWS_ACCESS_KEY_ID") && text.contains(problem), "{text}");
-        assert_eq!(with_remedy("s3://b", "status 503".to_owned()), "status 503");
+        let error = object_store::Error::Generic { store: "S3", source: "status 503".into() };
+        assert_eq!(with_remedy("s3://b", &error), "Generic S3 error: status 503");
     }
 
     #[test]

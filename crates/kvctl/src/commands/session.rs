@@ -6,8 +6,6 @@ use std::time::Duration;
 use kvd_base::go::format_duration;
 use kvd_client::{Client, TlsOptions};
 use kvd_tls::Certificate;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::de::DeserializeOwned;
 
 use super::{discovery, prompt};
@@ -144,8 +142,8 @@ impl Identity {
 /// Returns the common name of the certificate in `--cert`. Returns `None` if the file is unusable, which
 /// opening the session has already reported.
 pub(crate) fn client_cert_common_name(globals: &Globals) -> Option<String> {
-    let certificate = CertificateDer::from_pem_file(globals.cert.as_ref()?).ok()?;
-    Certificate::read(&certificate).ok()?.common_name
+    let text = std::fs::read(globals.cert.as_ref()?).ok()?;
+    Certificate::read(kvd_tls::pem::certificates(&text).ok()?.first()?).ok()?.common_name
 }
 
 /// kvctl retries for this long after `connection refused`, unless the user set a time limit or calls it as

@@ -15,13 +15,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use kvd_base::clock::unix_time;
+use kvd_state::datadir::directories::explain;
 use kvd_tls::Certificate;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
     KeyUsagePurpose, SanType,
 };
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
 use tracing::{info, warn};
 
@@ -79,14 +78,15 @@ fn is_certificate_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Erro
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|source| Error::Read { path: path.to_owned(), source })
+    fs::read(path)
+        .map_err(|source| Error::Read { path: path.to_owned(), source: explain(path, source) })
 }
 
 /// Returns a certificate's expiry in seconds since 1970, or `None` if the certificate or its key is damaged.
 fn certificate_expiry(cert_path: &Path, cert_pem: &[u8], key_pem: &[u8]) -> Option<u64> {
     let chain = files::parse_certificates(cert_path, cert_pem).ok()?;
     let not_after = Certificate::read(chain.first()?).ok()?.not_after;
-    let key = PrivateKeyDer::from_pem_slice(key_pem).ok()?;
+    let key = kvd_tls::pem::private_key(key_pem).ok()?;
     CertifiedKey::from_der(chain, key, &kvd_tls::provider::shared()).ok()?;
     u64::try_from(not_after).ok()
 }
@@ -144,7 +144,7 @@ fn certificate_generation_error(error: rcgen::Error) -> Error {
 
 fn write_error_mapper(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     let path = path.to_owned();
-    move |source| Error::Write { path, source }
+    move |source| Error::Write { source: explain(&path, source), path }
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {

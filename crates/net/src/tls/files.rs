@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use kvd_base::settings_file;
 use kvd_state::datadir::directories::explain;
-use rustls::pki_types::pem::{Error as PemError, PemObject};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use kvd_tls::pem;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::error::{Error, bad_file_error};
 use super::options::Options;
@@ -107,8 +107,10 @@ pub(super) fn parse_certificates(
     path: &Path,
     pem: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let certificates = read.map_err(|error| damaged_file_error(path, &error))?;
+    let certificates = pem::certificates(pem).map_err(|error| pem_error(path, error))?;
+    if pem::has_trust_attributes(pem) {
+        tracing::warn!(path = %path.display(), reason = %pem::TRUST_ATTRIBUTES, "a certificate is ignored");
+    }
     if certificates.is_empty() {
         let why = "tls: failed to find any PEM data in certificate input";
         return Err(bad_file_error(path, why));
@@ -120,17 +122,10 @@ pub(super) fn parse_certificates(
 ///
 /// Fails if the file is damaged or has no key, or if the key needs a password.
 pub(super) fn parse_private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
-    if kvd_tls::is_encrypted(pem) {
-        let why = "the key is encrypted: decrypt it with `openssl pkey -in OLDFILE -out NEWFILE`";
-        return Err(bad_file_error(path, why));
-    }
-    match PrivateKeyDer::from_pem_slice(pem) {
-        Ok(key) => Ok(key),
-        Err(PemError::NoItemsFound) => {
-            Err(bad_file_error(path, "tls: failed to find any PEM data in key input"))
-        }
-        Err(error) => Err(damaged_file_error(path, &error)),
-    }
+    pem::private_key(pem).map_err(|error| match error {
+        pem::NO_KEY => bad_file_error(path, "tls: failed to find any PEM data in key input"),
+        error => pem_error(path, error),
+    })
 }
 
 /// Returns the revocation lists of a file: one in DER, as etcd requires, or any number in PEM.
@@ -141,19 +136,15 @@ pub(super) fn parse_revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Ve
     if !is_pem {
         return Ok(vec![bytes.to_owned()]);
     }
-    let mut lists = Vec::new();
-    for list in CertificateRevocationListDer::pem_slice_iter(bytes) {
-        let list = list.map_err(|error| damaged_file_error(path, &error))?;
-        lists.push(list.as_ref().to_owned());
-    }
+    let lists = pem::revocation_lists(bytes).map_err(|error| pem_error(path, error))?;
     if lists.is_empty() {
         return Err(bad_revocation_list_error(path, "the file has no revocation list"));
     }
     Ok(lists)
 }
 
-fn damaged_file_error(path: &Path, error: &PemError) -> Error {
-    bad_file_error(path, kvd_tls::explain_pem(error))
+fn pem_error(path: &Path, error: pem::Error) -> Error {
+    bad_file_error(path, error.to_string())
 }
 
 /// Reports a revocation list that cannot be decoded.

@@ -18,13 +18,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_tls::Certificate;
+use kvd_tls::{Certificate, pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, SerialNumber,
 };
-use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::ParsedExtension;
 
 use super::content::TbsCertificate;
@@ -83,9 +82,9 @@ impl Authority {
         read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
         let key = read_key(&file_path(&dir, CA_FILE_STEM, "key"))
             .map_err(|failure| failure.with_details(hint))?;
-        let position = CertificateDer::pem_file_iter(&file)
-            .map_err(file_error(&file))?
-            .position(|der| der.is_ok_and(|der| certificate_matches_key(&der, &key)))
+        let position = read_certificates(&file)?
+            .iter()
+            .position(|der| certificate_matches_key(der, &key))
             .unwrap_or(0);
         let (der, certificate) = read_certificate(&file, position)?;
         Ok(Authority { dir, position, der, certificate, key })
@@ -104,9 +103,7 @@ impl Authority {
     /// Returns false if the name constraints of this CA, or of its issuers in `ca.crt`, forbid a host.
     pub(super) fn may_sign_for_host(&self, host: &str) -> Result<bool, Failure> {
         let file = file_path(&self.dir, CA_FILE_STEM, "crt");
-        let mut others = Vec::from_iter(
-            CertificateDer::pem_file_iter(&file).map_err(file_error(&file))?.flatten(),
-        );
+        let mut others = read_certificates(&file)?;
         let mut der = self.der.clone();
         while kvd_tls::may_sign(&der, host)
             .map_err(|error| kvd_tls::explain(&error))
@@ -175,8 +172,8 @@ impl Authority {
     pub(super) fn renew(&self, name: &str, validity: Duration) -> Outcome {
         let file = file_path(&self.dir, name, "crt");
         let position = if name == CA_FILE_STEM { self.position } else { 0 };
-        let mut content = TbsCertificate::from_der(&read_certificate(&file, position)?.0)
-            .map_err(file_error(&file))?;
+        let (der, _) = read_certificate(&file, position)?;
+        let mut content = TbsCertificate::from_der(&der).map_err(file_error(&file))?;
         let mut parameters = certificate_parameters(name, validity);
         // Keep the start date (`notBefore`) when renewing the CA. After a reload, members check that each
         // open connection was valid at its handshake time, which a later start date would make false.
@@ -198,9 +195,9 @@ impl Authority {
         }
         // Preserve the rest of the file, which may contain a chain or other CAs.
         let text = fs::read_to_string(&file).map_err(file_error(&file))?;
-        let (start, _) = text.match_indices(PEM_BEGIN).nth(position).unwrap_or_default();
-        let (before, rest) = text.split_at(start);
-        let (_, after) = rest.split_once(PEM_END).unwrap_or_default();
+        let (before, after) = split_around(&text, &der)
+            .ok_or("it has changed during the renewal: try again")
+            .map_err(file_error(&file))?;
         let mode = fs::metadata(&file).map_err(file_error(&file))?.permissions().mode();
         write_atomically(
             &file,
@@ -287,20 +284,36 @@ fn file_error<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
     move |error| Failure::error(format!("{}: {error}", file.display()))
 }
 
+/// Returns the text before and after the PEM section that contains `certificate`.
+fn split_around<'t>(text: &'t str, certificate: &CertificateDer<'_>) -> Option<(&'t str, &'t str)> {
+    text.match_indices("-----BEGIN ").find_map(|(start, _)| {
+        let (_, end_line) = text[start..].split_once("-----END ")?;
+        let (_, after) = end_line.split_once("-----")?;
+        let section = &text.as_bytes()[start..text.len() - after.len()];
+        (pem::certificates(section).ok()?.first()?[..] == certificate[..])
+            .then_some((&text[..start], after))
+    })
+}
+
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+    pem::certificates(&fs::read(file).map_err(file_error(file))?).map_err(file_error(file))
+}
+
 fn read_certificate(
     file: &Path,
     position: usize,
 ) -> Result<(CertificateDer<'static>, Certificate), Failure> {
-    let der = CertificateDer::pem_file_iter(file)
-        .and_then(|mut all| all.nth(position).unwrap_or(Err(pem::Error::NoItemsFound)))
+    let der = read_certificates(file)?
+        .into_iter()
+        .nth(position)
+        .ok_or("it contains no certificate")
         .map_err(file_error(file))?;
     let certificate = Certificate::read(&der).map_err(file_error(file))?;
     Ok((der, certificate))
 }
 
 fn read_key(file: &Path) -> Result<KeyPair, Failure> {
-    // Search the file for the key's PEM section, because OpenSSL may write `EC PARAMETERS` before it.
-    let der = PrivateKeyDer::from_pem_file(file)
+    let der = pem::private_key(&fs::read(file).map_err(file_error(file))?)
         .map_err(|error| file_error(file)(format!("no unencrypted key in PEM format: {error}")))?;
     KeyPair::try_from(&der).map_err(file_error(file))
 }
