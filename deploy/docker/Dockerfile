@@ -1,36 +1,35 @@
-# syntax=docker/dockerfile:1
-# Builds static kvd, kvctl and kvutl binaries for the target architecture. From the repository root:
+# Builds kvd, kvctl and kvutl with glibc, for the target architecture. From the repository root:
 #
 #   docker build --file deploy/docker/Dockerfile --tag kvd:local .
 #   docker build --file deploy/docker/Dockerfile --target bare --tag kvd:bare .     # no shell
 #
 # The image runs as user 65532, or as root with `--target kubeadm`. It declares no volumes or ports, so specify
 # them when you run it.
+#
+# Debian's Docker has no buildx, so this file must not use BuildKit's extensions.
 
-FROM docker.io/library/rust:1.90-alpine3.22 AS build
+# The same Debian release as in the stage `bare`, whose glibc the programs use.
+FROM docker.io/library/rust:1.90-trixie AS build
 # cargo-auditable embeds the list of crates in each program, where image scanners find it.
-RUN apk add --no-cache musl-dev=~1.2 gcc=~14 make=~4.4 && \
-    cargo install --locked cargo-auditable@0.7.7
-ARG TARGETARCH
+RUN cargo install --locked cargo-auditable@0.7.7
 WORKDIR /src
 COPY . .
 # /out is the image's file system: the programs, their etcd aliases, and directories that stay writable for an
 # unprivileged user when a volume is mounted on them.
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/src/target,id=kvd-target-$TARGETARCH \
-    cargo auditable build --profile dist --locked --bins && \
+RUN cargo auditable build --profile dist --locked --bins && \
     install -d /out/usr/local/bin && \
     install -d -o 65532 -g 65532 /out/var/lib/kvd && \
     for names in kvd:etcd kvctl:etcdctl kvutl:etcdutl; do \
       program=${names%:*}; \
       install -s "target/dist/$program" /out/usr/local/bin/ && \
         ln -s "$program" "/out/usr/local/bin/${names#*:}" || exit 1; \
-    done
+    done && \
+    rm -r target
 
-FROM docker.io/library/busybox:1.37.0-musl AS shell
+FROM docker.io/library/busybox:1.37.0-glibc AS shell
 
-# Contains only the programs, public CA certificates and a user account.
-FROM gcr.io/distroless/static-debian13:nonroot AS bare
+# Contains only the programs, system libraries, public CA certificates and a user account.
+FROM gcr.io/distroless/cc-debian13:nonroot AS bare
 ARG VERSION=0.7.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="kvd" \
@@ -39,6 +38,8 @@ LABEL org.opencontainers.image.title="kvd" \
       org.opencontainers.image.version="$VERSION" \
       org.opencontainers.image.revision="$REVISION"
 COPY --from=build /out/ /
+# Makes kvd check that its data is on a volume.
+ENV KVD_IN_IMAGE=1
 WORKDIR /var/lib/kvd
 USER 65532:65532
 # The member's own client port. With other ports or with TLS, set KVCTL_ENDPOINTS, KVCTL_CACERT, …

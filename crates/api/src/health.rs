@@ -23,6 +23,11 @@ pub const PEER_TLS_REMEDY: &str = "Correct the peer certificates or the peer TLS
     `kvd --check-config` verifies a member's certificate, and every member needs its peer certificate and \
     CA before any peer URL becomes https. Members reload changed files. Avoid restarts that the fix does \
     not require, because only established connections work.";
+/// The remedy for a member whose stored peer URLs have another scheme than its settings.
+pub const PEER_SCHEME_REMEDY: &str = "Changed settings do not update the stored peer URLs. Restart the \
+    member with its previous peer URLs and peer TLS settings, which loses no data. Only `kvctl member \
+    update` changes a stored URL. If you meant to create a new cluster, give it empty data directories, \
+    or on Kubernetes another namespace.";
 /// The first remedy to suggest after a quorum loss.
 pub const QUORUM_LOSS_REMEDY: &str = "Start the missing members, or repair the network to them: they may \
     still be serving clients on the other side of a partition.";

@@ -80,7 +80,10 @@ pub fn rename(part: &Path, path: &Path, name_sync: NameSync) -> io::Result<()> {
 pub fn sync(dir: &Path) -> io::Result<()> {
     let file = File::open(dir)?;
     timed(dir, || file.sync_all()).map_err(|error| {
-        let file_system = file_system_of(dir).unwrap_or_else(|| "unknown".to_owned());
+        let file_system = match mount_of(dir) {
+            Ok(Some(mount)) => format!("{} at {}", mount.kind, mount.point.display()),
+            _ => "unknown".to_owned(),
+        };
         let text = format!(
             "cannot sync the directory {} (fsync, file system {file_system}): {error}; check the disk, or \
              use a file system that can sync directories, such as ext4 or xfs",
@@ -90,16 +93,32 @@ pub fn sync(dir: &Path) -> io::Result<()> {
     })
 }
 
-/// Returns the type and the mount point of the file system that holds `dir`.
-fn file_system_of(dir: &Path) -> Option<String> {
-    let dir = dir.canonicalize().ok()?;
-    let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
-    let mounts = mounts.lines().filter_map(|line| {
+/// A mounted file system.
+#[derive(Debug)]
+pub struct Mount {
+    /// The directory at which it is mounted.
+    pub point: PathBuf,
+    /// Its type, such as `ext4`.
+    pub kind: String,
+}
+
+/// Returns the file system that holds `path`, or would hold it once it is created. Returns `None` for the
+/// root of a chroot, which is not listed as a mount.
+///
+/// Fails without Linux's `/proc`.
+pub fn mount_of(path: &Path) -> io::Result<Option<Mount>> {
+    let path = std::path::absolute(path)?;
+    let existing = path.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or(path);
+    let table = fs::read_to_string("/proc/self/mounts")?;
+    let mounts = table.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
-        Some((fields.next()?.replace("\\040", " "), fields.next()?))
+        Some(Mount {
+            point: fields.next()?.replace("\\040", " ").into(),
+            kind: fields.next()?.to_owned(),
+        })
     });
     // Of several mounts at one point, this takes the last, which hides the others.
-    let (point, kind) =
-        mounts.filter(|(point, _)| dir.starts_with(point)).max_by_key(|(point, _)| point.len())?;
-    Some(format!("{kind} at {point}"))
+    Ok(mounts
+        .filter(|it| existing.starts_with(&it.point))
+        .max_by_key(|it| it.point.as_os_str().len()))
 }

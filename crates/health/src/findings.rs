@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use kvd_api::alarm::ReportedAlarm;
 use kvd_api::health::{Condition, State};
+use kvd_api::pb::etcdserverpb::AlarmType;
 
 use crate::{ClusterView, differences, flood, links, peer_tls, quorum, quotas};
 
@@ -65,12 +67,7 @@ pub fn judge(view: &ClusterView) -> Judgement {
     let conditions = bad_conditions(view);
     let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) =
         conditions.iter().partition(|it| it.name == "alarms");
-    let tls_failures = merge(&Vec::from_iter(others.extract_if(.., |it| peer_tls::is_failure(it))));
-    // A member that fails a handshake is running, so a disaster recovery could lose its writes.
-    if let Some(outage) = outage.as_mut().filter(|_| !tls_failures.is_empty()) {
-        outage.remedy = format!("Start any stopped members. {}", peer_tls::FIX_TLS_FIRST);
-        outage.runbook = None;
-    }
+    let tls_failures = extract_tls_failures(&mut others, outage.as_mut());
     if outage.is_some() {
         others.retain(|it| it.name != "leader");
     }
@@ -108,12 +105,35 @@ pub fn judge(view: &ClusterView) -> Judgement {
     judgement
 }
 
+/// Turns the conditions about peer TLS into findings, and makes them the remedy of an outage. A member that
+/// fails a handshake is running, so a disaster recovery could lose its writes.
+fn extract_tls_failures(
+    conditions: &mut Vec<&Condition>,
+    outage: Option<&mut Finding>,
+) -> Vec<Finding> {
+    let mut failures =
+        Vec::from_iter(conditions.extract_if(.., |it| peer_tls::is_scheme_mismatch(it)));
+    let remedy =
+        if failures.is_empty() { peer_tls::FIX_TLS_FIRST } else { peer_tls::FIX_SCHEME_FIRST };
+    failures.extend(conditions.extract_if(.., |it| peer_tls::is_failure(it)));
+    if let Some(outage) = outage.filter(|_| !failures.is_empty()) {
+        outage.remedy = format!("Start any stopped members. {remedy}");
+        outage.runbook = None;
+    }
+    merge(&failures)
+}
+
 /// Returns the bad conditions of all members. A member in doubt cannot see whether the cluster is serving, so
-/// its advice to restore or force a cluster is replaced while another member is known to be alive.
+/// its advice to restore or force a cluster is replaced while another member is known to be alive, or while
+/// the settings explain why none can be reached.
 fn bad_conditions(view: &ClusterView) -> Vec<Condition> {
     let all = view.members.iter().flat_map(|it| it.conditions());
     let mut conditions = Vec::from_iter(all.filter(|it| it.state() == State::Bad).cloned());
-    if view.has_quorum || view.reports_leader() || !view.refusals().is_empty() {
+    if view.has_quorum
+        || view.reports_leader()
+        || !view.refusals().is_empty()
+        || conditions.iter().any(peer_tls::is_scheme_mismatch)
+    {
         for doubt in conditions.iter_mut().filter(|it| it.name == "log") {
             doubt.remedy = LET_IT_CATCH_UP.to_owned();
         }
@@ -156,9 +176,9 @@ fn find_unchecked_backup(view: &ClusterView) -> Option<Finding> {
 /// Returns true if the statuses name the alarm NOSPACE and no other. They have alarms in etcd's text format.
 fn is_out_of_space(view: &ClusterView) -> bool {
     let statuses = view.members.iter().filter_map(|it| it.presence.status());
-    let mut errors = statuses.flat_map(|it| &it.errors);
-    errors.clone().any(|it| it.contains("alarm:NOSPACE"))
-        && !errors.any(|it| it.contains("alarm:CORRUPT"))
+    let mut alarms = statuses.flat_map(|it| &it.errors).filter_map(|it| ReportedAlarm::parse(it));
+    alarms.clone().any(|it| it.is(AlarmType::Nospace))
+        && !alarms.any(|it| it.is(AlarmType::Corrupt))
 }
 
 /// Makes one finding of the conditions that have one cause. The first of them gives the remedy.

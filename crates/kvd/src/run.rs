@@ -66,6 +66,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.restore_dry_run {
         return kvd_setup::recovery::dry_run(settings.recovery.as_ref()).map(|()| Exit::Stop);
     }
+    settings.check_volume()?;
     if settings.memory_mlock {
         memory::lock()?;
     }
@@ -203,7 +204,8 @@ impl Run<'_> {
     fn announce_ready(&self, client_listeners: &[ListenerAnnouncement]) {
         self.startup_gate.set_ready();
         client_listeners.iter().for_each(ListenerAnnouncement::log);
-        info!("ready to serve client requests");
+        // Testcontainers for Node waits for this field, which etcd logs too.
+        info!(status = "SERVING", "ready to serve client requests");
         self.print_addresses();
     }
 

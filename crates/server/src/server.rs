@@ -76,6 +76,7 @@ impl Server {
             });
             member.reporters.add(&features.migration);
             member.reporters.add(&features.backup);
+            member.reporters.add(&features.autopilot);
             member.reporters.add(&supervisor);
             let monitor = Monitor::new(Arc::clone(&member));
             member.reporters.add(&monitor);

@@ -56,6 +56,7 @@ pub fn run(settings: &Settings) -> Result<String> {
             format!("cannot write to {}; check --audit-log-path", path.display())
         })?;
     }
+    settings.check_volume()?;
     Listeners::check(settings)?;
     Listeners::warn_if_unbindable(settings);
     Security::check(settings)?;

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::flags::env::{self, Environment};
 use crate::flags::parse::{Assignments, Parsed, command_line};
 use crate::flags::value;
-use crate::settings::{Settings, resolve, root_password, telemetry};
+use crate::settings::{Settings, image, resolve, root_password, telemetry};
 
 /// The action that the command line requests.
 #[derive(Debug)]
@@ -81,6 +81,7 @@ pub fn prepare(
     let mut settings_result = read_result.and_then(|()| {
         let mut settings = resolve(&mut assignments, from_file)?;
         settings.root_password = root_password::read(environment)?;
+        settings.is_in_image = environment.get(image::VARIABLE).is_some_and(|value| value == "1");
         Ok(settings)
     });
     if let Ok(settings) = &mut settings_result

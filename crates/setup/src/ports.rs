@@ -1,5 +1,7 @@
 //! The sockets of a member, and their TLS.
 
+mod peer_scheme;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use kvd_raft::Dialer;
 use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use tracing::info;
 
+use self::peer_scheme::SchemeCheck;
 use crate::auto::find::Finder;
 use crate::peer_certificate;
 use crate::settings::Settings;
@@ -146,6 +149,7 @@ pub struct Security {
     peer: Arc<ReloadableTls>,
     finder: Option<Arc<dyn PeerFinder>>,
     reporter: Arc<TlsHealthReporter>,
+    scheme_check: Arc<SchemeCheck>,
     _certificate_watch: Option<CertificateWatcher>,
 }
 
@@ -178,7 +182,8 @@ impl Security {
         let name = settings.member.name.clone();
         let reporter =
             Arc::new(TlsHealthReporter::new(name, Arc::clone(&client), Arc::clone(&peer)));
-        Ok(Security { client, peer, finder, reporter, _certificate_watch: watch })
+        let scheme_check = SchemeCheck::new(settings);
+        Ok(Security { client, peer, finder, reporter, scheme_check, _certificate_watch: watch })
     }
 
     /// Reads the certificates as [`Security::open`] does, but generates none.
@@ -203,7 +208,8 @@ impl Security {
     }
 
     /// Starts testing TLS connections to the peers, and adds the results to the member's health conditions.
-    pub fn report_to(&self, member: &MemberContext) {
+    pub fn report_to(&self, member: &Arc<MemberContext>) {
+        self.scheme_check.start(member);
         member.reporters.add(&self.reporter);
         self.peer_dialer().spawn_peer_probes();
     }

@@ -6,6 +6,7 @@
 //! - `telemetry` reads the OpenTelemetry environment variables.
 //! - `root_password` reads the root password variables that Bitnami's image uses.
 //! - `bootstrap` validates the settings for a member's first start.
+//! - `image` checks that the data of a container is on a volume.
 
 mod addresses;
 mod auth;
@@ -15,6 +16,7 @@ mod bootstrap;
 mod default_host;
 mod discovery;
 mod follow;
+pub(crate) mod image;
 mod logs;
 mod member;
 mod metrics;

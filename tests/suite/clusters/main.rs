@@ -20,6 +20,7 @@ mod follow_users;
 mod hangs;
 mod hashes;
 mod hosts;
+mod image;
 mod ipv6;
 mod maintenance;
 mod members;

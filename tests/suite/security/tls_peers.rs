@@ -171,3 +171,35 @@ async fn two_rolling_passes_turn_on_peer_tls_without_a_failed_write() -> Result<
     peers.cluster.equal_hashes(DEADLINE).await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_scheme_is_not_taken_for_a_quorum_loss() -> Result<()> {
+    // With authentication on, doctor can read only the metrics.
+    for (had_tls, has_login) in [(false, false), (true, true)] {
+        let mut peers = Peers::prepare(Cluster::prepare_with_tls(3, &[], (false, had_tls))?)?;
+        (0..3).for_each(|index| peers.configure(index));
+        let cluster = &mut peers.cluster;
+        cluster.start_all().await?;
+        if has_login {
+            printed::at(&cluster.members[0], "kvctl user add root:secret && kvctl auth enable")?;
+        }
+        let stored_url = cluster.members[0].peer_url();
+        for member in &mut cluster.members {
+            member.terminate(DEADLINE).await?;
+            member.use_tls(false, !had_tls);
+        }
+        (0..3).try_for_each(|index| cluster.spawn(index))?;
+        let line = cluster.members[0].wait_log_line("another scheme", DEADLINE).await?;
+        ensure!(line.contains(&stored_url), "{line}");
+        wait_for_doctor(&cluster.members[0], |it| {
+            it.contains("another scheme") && !it.contains("force-new-cluster")
+        })
+        .await?;
+        for member in &mut cluster.members {
+            member.kill()?;
+            member.use_tls(false, had_tls);
+        }
+        cluster.start_all().await?;
+    }
+    Ok(())
+}

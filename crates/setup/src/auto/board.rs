@@ -91,8 +91,13 @@ impl Waiting for StatusBoard {
 
     fn reason(&self) -> String {
         let status = &self.published_state.lock().status;
-        let reason =
-            if status.auth_enabled { "see its log for the reason" } else { &status.reason };
+        let reason = if status.auth_enabled {
+            "see its log for the reason"
+        } else if status.desired_error.is_empty() {
+            &status.reason
+        } else {
+            &format!("{} (reading the replica count: {})", status.reason, status.desired_error)
+        };
         format!("this process is not a member yet: {reason}")
     }
 }

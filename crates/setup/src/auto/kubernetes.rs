@@ -13,8 +13,7 @@ use kvd_raft::{Connection, Dialing};
 use kvd_server::features::autopilot::DesiredError::{Refused, Unavailable};
 use kvd_server::features::autopilot::{DesiredError, DesiredSource};
 use kvd_tls::{Roots, ServerTrust};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -25,6 +24,11 @@ use crate::request::Request;
 
 /// Directory with the pod's token, CA and namespace.
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+const UNREACHABLE: &str = "the Kubernetes API is unreachable";
+/// A policy applies to the port behind the Service, which differs between distributions.
+const POLICY_HINT: &str = "a likely cause is a network policy: allow egress to the port that \
+    `kubectl -n default get endpointslice kubernetes` shows";
 
 /// A StatefulSet of the cluster that this process runs in.
 #[derive(Debug)]
@@ -55,7 +59,7 @@ impl StatefulSet {
         let response = request
             .exchange(dial(server.clone(), ca_pem))
             .await
-            .map_err(|why| Unavailable(format!("the Kubernetes API is unreachable: {why}")))?;
+            .map_err(|why| Unavailable(format!("{UNREACHABLE}: {why}")))?;
         match response.status {
             StatusCode::OK => parse_replicas(&response.body).map_err(Refused),
             status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(Refused(format!(
@@ -83,6 +87,10 @@ impl DesiredSource for StatefulSet {
     fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
         Box::pin(self.fetch_replicas())
     }
+
+    fn explain_timeout(&self, symptom: String) -> String {
+        format!("{UNREACHABLE}: {symptom}; {POLICY_HINT}")
+    }
 }
 
 /// Returns the Kubernetes API server's host and port, from the environment variables that are set in every
@@ -107,14 +115,9 @@ async fn read(path: &Path) -> Result<String, DesiredError> {
 fn dial((host, port): (String, u16), ca_pem: String) -> Dialing {
     Box::pin(async move {
         let io_error = std::io::Error::other::<String>;
-        let certificates = CertificateDer::pem_slice_iter(ca_pem.as_bytes())
-            .collect::<Result<_, _>>()
-            .map_err(|error| {
-                io_error(format!(
-                    "cannot load the Kubernetes API's CA certificate: {}",
-                    kvd_tls::explain_pem(&error)
-                ))
-            })?;
+        let certificates = kvd_tls::pem::certificates(ca_pem.as_bytes()).map_err(|error| {
+            io_error(format!("cannot load the Kubernetes API's CA certificate: {error}"))
+        })?;
         let provider = kvd_tls::provider::shared();
         let trust = Roots::new(certificates)
             .and_then(|roots| ServerTrust::new(Arc::new(roots), &provider, |_, _| Ok(())))
@@ -129,7 +132,9 @@ fn dial((host, port): (String, u16), ca_pem: String) -> Dialing {
             .with_no_client_auth();
         let name =
             ServerName::try_from(host.clone()).map_err(|error| io_error(error.to_string()))?;
-        let connection = TcpStream::connect((host.as_str(), port)).await?;
+        let connection = TcpStream::connect((host.as_str(), port))
+            .await
+            .map_err(|error| io_error(format!("{error}; {POLICY_HINT}")))?;
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, connection)
             .await

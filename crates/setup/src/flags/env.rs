@@ -9,13 +9,13 @@ use super::table::{self, Flag, Group, Kind};
 use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, invalid_settings};
 use crate::misspelled;
-use crate::settings::root_password;
+use crate::settings::{image, root_password};
 
 /// The variable prefixes, in increasing order of precedence.
 const PREFIXES: [&str; 2] = ["ETCD", "KVD"];
 
 /// Variables that are commonly set by builds and container images. They cause no warning.
-const SILENTLY_IGNORED: [&str; 2] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA"];
+const SILENTLY_IGNORED: [&str; 3] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA", image::VARIABLE];
 
 /// The variables by name. The map is sorted, so that they are logged in a stable order.
 pub type Environment = BTreeMap<String, String>;

@@ -23,6 +23,7 @@ impl Settings {
             ),
             ("client_mtls", requires_mtls(&client_urls, &self.client_tls)),
             ("peer_mtls", requires_mtls(&self.listen_peer_urls, &self.peer_tls)),
+            ("data_in_container_layer", self.stores_in_container_layer()),
         ] {
             metrics.setting_enabled.with_label_values(&[setting]).set(i64::from(on));
         }

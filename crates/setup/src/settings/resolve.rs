@@ -42,6 +42,8 @@ pub fn resolve(assignments: &mut Assignments, from_file: bool) -> Result<Setting
         restore_dry_run: flags.bool("restore-dry-run"),
         member,
         quota_is_auto: flags.text("quota-backend-bytes") == crate::flags::value::AUTO,
+        data_dir_is_default: flags.text("data-dir").is_empty(),
+        is_in_image: false,
         root_password: None,
         features: member::features(&flags)?,
         memory_mlock: flags.bool("memory-mlock"),
@@ -158,7 +160,7 @@ fn apply_cross_flag_rules(settings: &mut Settings, assignments: &mut Assignments
             );
         });
     }
-    if settings.member.data_dir.as_os_str().is_empty() {
+    if settings.data_dir_is_default {
         let path = PathBuf::from(format!("{name}.etcd"));
         settings.member.data_dir.clone_from(&path);
         assignments.defer_log(move || {

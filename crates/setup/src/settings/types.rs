@@ -23,6 +23,10 @@ pub struct Settings {
     pub member: kvd_server::Config,
     /// `--quota-backend-bytes=auto`. The quota is filled in when the member starts.
     pub quota_is_auto: bool,
+    /// True if `--data-dir` was not given.
+    pub data_dir_is_default: bool,
+    /// True if the process runs in kvd's container image.
+    pub is_in_image: bool,
     /// `ETCD_ROOT_PASSWORD`.
     pub root_password: Option<Secret>,
     /// The backup that a new cluster restores.

@@ -126,6 +126,7 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return error;
     }
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let existing = path.ancestors().find_map(|dir| Some((dir, dir.metadata().ok()?)));
     let Some((existing, metadata)) = existing else {
         return error;
@@ -133,10 +134,16 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
     let user = rustix::process::geteuid();
     let group = rustix::process::getegid();
     let owner = metadata.uid();
+    // The parent of a missing directory may be `/` or `/var/lib`, whose owner must not change.
+    let remedy = match path.try_exists() {
+        Ok(false) => format!("create {} for user {user}", path.display()),
+        _ => "change the owner with chown".to_owned(),
+    };
     let text = format!(
-        "{error}: kvd runs as user {user}, and {} belongs to user {owner}; change the owner with chown, \
-         or in Kubernetes set `fsGroup: {group}` (a volume) or `runAsUser: {owner}` (a hostPath) in the \
-         pod's securityContext",
+        "{error}: kvd runs as user {user}, and {} belongs to user {owner}; {remedy}. In Docker, mount a \
+         volume that belongs to user {user}, or run the container with `--user {owner}` (in Compose, \
+         `user: '{owner}'`). In Kubernetes, set `fsGroup: {group}` (a volume) or `runAsUser: {owner}` (a \
+         hostPath) in the pod's securityContext",
         existing.display()
     );
     io::Error::new(error.kind(), text)
@@ -180,11 +187,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_permission_says_what_to_set_in_kubernetes() {
+    fn a_refused_permission_says_what_to_set_in_docker_and_kubernetes() {
         let refused = || io::Error::from(io::ErrorKind::PermissionDenied);
         let text = explain(Path::new("/not-there/member"), refused()).to_string();
         assert!(text.contains("/ belongs to user 0") && text.contains("`runAsUser: 0`"), "{text}");
-        assert!(text.contains("fsGroup"), "{text}");
+        assert!(text.contains("fsGroup") && text.contains("`--user 0`"), "{text}");
+        assert!(text.contains("create /not-there/member") && !text.contains("chown"), "{text}");
         let full = explain(Path::new("/"), io::Error::from(io::ErrorKind::StorageFull));
         assert!(!full.to_string().contains("user"), "{full}");
     }

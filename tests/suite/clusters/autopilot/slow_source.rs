@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
+use kvd_tests::pki::Authority;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
@@ -71,4 +74,37 @@ async fn nobody_leaves_or_is_removed_while_the_source_is_silent() -> Result<()> 
 
     wanted.set(2);
     set.wait_members(0, &["db-0", "db-1"]).await.map(drop)
+}
+
+/// The API accepts connections and never answers, which times out as dropped packets do.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
+async fn a_blocked_kubernetes_api_is_reported_while_the_member_stays_ready() -> Result<()> {
+    const POD: &str = r#"
+        account=/var/run/secrets/kubernetes.io/serviceaccount
+        mount -t tmpfs pod /var/run; mkdir -p $account
+        echo token >$account/token; echo "$API_CA" >$account/ca.crt
+        exec "$0" "$@""#;
+    let api = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let mut set = Set::new(1, &["--autopilot-bootstrap-expect=1"])?;
+    set.start_all(1).await?;
+    let member = &mut set.members[0];
+    member.terminate(DEADLINE).await?;
+    member.add_arguments(&["--autopilot-statefulset=kvd/db"]);
+    member.run_under(["unshare", "--mount", "sh", "-ec", POD].map(String::from).into());
+    member.set_variable("API_CA", Authority::new("api")?.pem());
+    member.set_variable("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+    member.set_variable("KUBERNETES_SERVICE_PORT", api.local_addr()?.port());
+    set.start_all(1).await?;
+
+    let member = &set.members[0];
+    let line = member.wait_log_line("number of members cannot be read", DEADLINE).await?;
+    ensure!(line.contains("Kubernetes API") && line.contains("network policy"), "{line}");
+    let (code, findings) = Kvctl::patient(member).code_and_text("doctor")?;
+    ensure!(
+        code == Some(1) && findings.contains("replica count from statefulset kvd/db"),
+        "{findings}"
+    );
+    ensure!(http::get(&member.client_address(), "/readyz")?.status == 200);
+    Ok(())
 }

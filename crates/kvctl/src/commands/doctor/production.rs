@@ -175,6 +175,14 @@ fn check_production_settings(
     let findings = [
         report_affected_members(
             members,
+            |it| it.setting_enabled("data_in_container_layer") == Some(true),
+            "the store is in the container's own layer, and is lost when the container is replaced",
+            "First save a snapshot outside the container with `kvctl snapshot save`, because adding a \
+             volume replaces the container. Then mount a volume at the data directory, and restore the \
+             snapshot there. With three or more members, replace one member at a time instead.",
+        ),
+        report_affected_members(
+            members,
             |it| !it.exposes_settings(),
             "the compaction, backup and TLS settings cannot be checked",
             "Only running kvd members newer than 0.3.0 report their settings. Start or upgrade these \

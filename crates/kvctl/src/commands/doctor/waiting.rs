@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use http::StatusCode;
 use kvd_api::error::NotServingReason;
-use kvd_api::health::{PEER_TLS_REMEDY, QUORUM_LOSS_REMEDY, member_replace_command};
+use kvd_api::health::{
+    PEER_SCHEME_REMEDY, PEER_TLS_REMEDY, QUORUM_LOSS_REMEDY, member_replace_command,
+};
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::escape;
 use kvd_base::tasks;
@@ -51,10 +53,20 @@ pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Ve
     findings
 }
 
-/// Reports a problem if the member at `endpoint` has no leader, and either its peers refuse its connections
-/// or its TLS connections to them fail.
+/// Reports a problem if the member at `endpoint` has no leader, and its peer URLs have the wrong scheme,
+/// its peers refuse its connections, or its TLS connections to them fail.
 async fn diagnose_peer_connection_failure(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
+    if metrics.is_started_without_leader() && metrics.is_condition_failing("peer_urls") {
+        return Some(Finding {
+            problem: format!(
+                "the member at {endpoint} has no leader, and its stored peer URL has another scheme than \
+                 its settings: one is http://, and the other https://. Its log shows both URLs"
+            ),
+            remedy: PEER_SCHEME_REMEDY.to_owned(),
+            runbook: Some("docs/runbooks.md#peer_urls".to_owned()),
+        });
+    }
     let failures = metrics
         .samples_with_label(TLS_FAILURES_METRIC, "url")
         .zip(metrics.samples_with_label(TLS_FAILURES_METRIC, "reason"));

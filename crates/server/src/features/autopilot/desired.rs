@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kvd_api::health::Condition;
+use kvd_base::escape;
 use parking_lot::Mutex;
 
 /// Timeout for one periodic read of the desired number of members, such as a StatefulSet's replica count.
@@ -27,6 +29,11 @@ pub trait DesiredSource: Send + Sync + 'static {
 
     /// Reads the desired number of members. The caller applies the timeout.
     fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>>;
+
+    /// Adds the likely cause to the message about a read that has timed out.
+    fn explain_timeout(&self, symptom: String) -> String {
+        symptom
+    }
 }
 
 /// The latest known desired number of members, and whether it is still current.
@@ -79,11 +86,39 @@ impl Desired {
         let Some(source) = &self.source else {
             return Ok(None);
         };
-        let result = tokio::time::timeout(limit, source.read()).await.unwrap_or_else(|_| {
-            Err(DesiredError::Unavailable(format!("no answer within {limit:?}")))
-        });
+        let result = tokio::time::timeout(limit, source.read())
+            .await
+            .unwrap_or_else(|_| Err(self.timeout_error(limit)));
         self.record(&result);
         result.map(Some)
+    }
+
+    pub(super) fn timeout_error(&self, limit: Duration) -> DesiredError {
+        let symptom = format!("no answer within {limit:?}");
+        DesiredError::Unavailable(match &self.source {
+            Some(source) => source.explain_timeout(symptom),
+            None => symptom,
+        })
+    }
+
+    /// Returns the outcome of the last read as a health condition, or `None` if there is no source. Readiness
+    /// must not depend on it, or an outage of the source would take every member out of service.
+    pub(super) fn condition(&self) -> Option<Condition> {
+        let source = self.source.as_ref()?.name();
+        let reading = self.last();
+        Some(match reading.error {
+            Some(error) => Condition::bad(
+                "replica_count",
+                format!(
+                    "autopilot cannot read the desired replica count from {source}: {}",
+                    escape::line(&error)
+                ),
+                "Do not scale down until every member can read it: a stopping member would stay in the \
+                 cluster, which can lose its quorum. `kvctl doctor --all` shows the affected members.",
+            ),
+            None if reading.count.is_some() => Condition::good("replica_count"),
+            None => Condition::unknown("replica_count", format!("waiting for {source}")),
+        })
     }
 
     fn record(&self, result: &Result<u32, DesiredError>) {

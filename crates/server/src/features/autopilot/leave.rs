@@ -107,7 +107,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
 async fn ask_until(desired: &Desired, deadline: Instant) -> Result<Option<u32>, DesiredError> {
     let mut requests = FuturesUnordered::new();
     let mut ticks = interval(ASK_INTERVAL);
-    let mut failure = DesiredError::Unavailable(format!("no answer within {LEAVE_TIMEOUT:?}"));
+    let mut failure = desired.timeout_error(LEAVE_TIMEOUT);
     loop {
         tokio::select! {
             biased;

@@ -1,14 +1,22 @@
 //! Builds autopilot's status report from this member's view of the cluster.
 
+use kvd_api::health::Condition;
 use kvd_autopilot::plan::{self, View};
 use kvd_autopilot::status::{Held, MemberStatus, Next, Phase, Status};
 use kvd_base::ids::MemberId;
+use kvd_member::replica::health::Reporter;
 use kvd_raft::Role;
 use kvd_state::apply;
 
 use super::Autopilot;
 use super::state::{called, millis};
 use super::view::view;
+
+impl Reporter for Autopilot {
+    fn conditions(&self) -> Vec<Condition> {
+        Vec::from_iter(self.desired().condition())
+    }
+}
 
 /// Builds the response to `GET /v1/autopilot`. Replication lag and plans are known only on the leader.
 pub fn report(autopilot: &Autopilot) -> Status {
