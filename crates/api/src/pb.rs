@@ -52,3 +52,6 @@ impl From<etcdserverpb::AlarmRequest> for kvdcommandpb::Alarm {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
