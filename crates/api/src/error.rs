@@ -5,8 +5,13 @@
 //!
 //! Source: etcd `api/v3rpc/rpctypes/error.go` and `server/etcdserver/api/v3rpc/util.go`.
 
+mod kind;
+
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
+
+pub use self::kind::ErrorKind;
+use crate::refusal::PeerRefusal;
 
 macro_rules! wire_errors {
     ($($(#[$doc:meta])* $name:ident => $code:ident, $text:literal;)*) => {
@@ -288,6 +293,18 @@ pub fn answer_exceeds_memory() -> Status {
     Status::resource_exhausted(ANSWER_EXCEEDS_MEMORY_MESSAGE)
 }
 
+/// etcd's text for a password that is given for a user who has none.
+pub const NO_PASSWORD_MESSAGE: &str =
+    "auth: authentication failed, password was given for no password user";
+
+const WATCH_ENDED_PREFIX: &str = "kvd: the watch ended because ";
+
+/// Returns the error for a running watch that has lost its authorization. [`ErrorKind`] classifies it as
+/// `refusal`, but its code is Unavailable, so that clients watch again.
+pub fn watch_ended(cause: &str, refusal: WireError) -> Status {
+    Status::unavailable(format!("{WATCH_ENDED_PREFIX}{cause} ({refusal}): log in and watch again"))
+}
+
 /// Returns an error with the code NotFound.
 pub fn not_found(text: impl Into<String>) -> Status {
     Status::not_found(text)
@@ -319,7 +336,7 @@ const PEER_REMOVED_MESSAGE: &str = "the member has been permanently removed from
 
 /// Returns the error for a peer that was removed from the cluster, and may not know it.
 pub fn peer_removed() -> Status {
-    Status::failed_precondition(PEER_REMOVED_MESSAGE)
+    PeerRefusal::Removed.attach_to(Status::failed_precondition(PEER_REMOVED_MESSAGE))
 }
 
 /// Returns true if `status` is a peer's report that this member was removed from the cluster.

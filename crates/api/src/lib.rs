@@ -14,6 +14,7 @@
 //! This crate has no other logic, and every other crate of the workspace may depend on it.
 
 pub mod access;
+pub mod alarm;
 #[cfg(feature = "serde")]
 pub mod backup;
 #[cfg(feature = "serde")]

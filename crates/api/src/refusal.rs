@@ -2,8 +2,14 @@
 //!
 //! A refusal proves that the refusing member is alive, so tools must not advise treating that member as lost.
 
-/// The reason why a member refuses a peer. Peers of every version recognise the reason by a fragment of the
-/// error message, so those fragments must not change.
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+
+/// The metadata that contains a refusal's [label](PeerRefusal::label).
+const LABEL_HEADER: &str = "kvd-refusal";
+
+/// The reason why a member refuses a peer. Releases up to 0.7.0 and status reports identify the reason only
+/// by a fragment of the error message, so those fragments must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerRefusal {
     /// The two members began with different data, for example because they were restored from different
@@ -29,6 +35,20 @@ impl PeerRefusal {
         PeerRefusal::Removed,
     ];
 
+    /// Adds this reason to `status`, for [`PeerRefusal::of`].
+    pub fn attach_to(self, mut status: Status) -> Status {
+        status.metadata_mut().insert(LABEL_HEADER, MetadataValue::from_static(self.label()));
+        status
+    }
+
+    /// Decodes a peer's error. Returns `None` if it is not a refusal that this release knows.
+    pub fn of(status: &Status) -> Option<PeerRefusal> {
+        match status.metadata().get(LABEL_HEADER) {
+            Some(label) => PeerRefusal::ALL.into_iter().find(|it| label == it.label()),
+            None => PeerRefusal::from_message(status.message()),
+        }
+    }
+
     /// Decodes a peer's error message. Returns `None` if it is not a refusal.
     pub fn from_message(message: &str) -> Option<PeerRefusal> {
         PeerRefusal::ALL.into_iter().find(|it| message.contains(it.identifying_phrase()))
@@ -44,7 +64,7 @@ impl PeerRefusal {
         }
     }
 
-    /// Returns the label in metrics.
+    /// Returns the label in metrics and on the wire.
     pub fn label(self) -> &'static str {
         match self {
             PeerRefusal::OtherOrigin => "other_origin",

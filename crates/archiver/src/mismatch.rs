@@ -111,7 +111,7 @@ impl Uploader {
         let state = self.backup.state();
         let has_unusable_objects = state.full_uploaded > 0
             && status.current_audit(&state).is_some_and(|audit| audit.problem.is_some());
-        if !destination.starts_with("file:") || !has_unusable_objects {
+        if !self.settings.to.is_folder() || !has_unusable_objects {
             return None;
         }
         let mut other_members = members.iter().filter(|it| it.member.id != self.member.member_id.0);

@@ -52,11 +52,20 @@ impl Location {
         if host.is_empty() { Err(url_error(url, "it names no bucket")) } else { Ok(location) }
     }
 
+    /// Returns true for a `file://` destination.
+    pub fn is_folder(&self) -> bool {
+        self.folder().is_some()
+    }
+
+    fn folder(&self) -> Option<&str> {
+        self.0.strip_prefix("file://")
+    }
+
     /// Creates the client for this destination. Sends no request, because the destination may hang.
     ///
     /// Fails with [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub fn open(&self) -> Result<Arc<dyn Objects>> {
-        if let Some(folder) = self.0.strip_prefix("file://") {
+        if let Some(folder) = self.folder() {
             return Ok(Arc::new(Folder::new(folder)));
         }
         let (_, rest) = self.0.split_once("://").unwrap_or_default();

@@ -8,6 +8,7 @@ pub mod escape;
 pub mod go;
 pub mod ids;
 pub mod log_limit;
+pub mod os_error;
 pub mod refusal_log;
 pub mod secret;
 pub mod seed;

@@ -4,9 +4,8 @@
 
 use std::io;
 
-use kvd_api::error::{NotServingReason, WireError};
+use kvd_api::error::{ErrorKind, NotServingReason, WireError};
 use kvd_api::health::no_space_remedy;
-use kvd_api::quota::is_oversized_write;
 use kvd_base::escape;
 use kvd_client::{Attempt, Code, Error};
 
@@ -244,46 +243,44 @@ pub(crate) fn advice_for_error(error: &Error) -> String {
     let (waited, tried) = match error {
         Error::NoConnection { waited, tried } => (waited, tried),
         Error::Login(error) => return advice_for_error(error),
-        Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
-            return "This server runs etcd. Point --endpoints at a kvd member.\n".to_owned();
-        }
-        Error::Etcd { message, .. }
-            if NotServingReason::from_message(message) == Some(NotServingReason::LacksRoom) =>
-        {
-            return "Until this member has enough disk space, point --endpoints at another member.\n"
-                .to_owned();
-        }
-        Error::Etcd { message, .. }
-            if NotServingReason::from_message(message) == Some(NotServingReason::Repairing) =>
-        {
-            return "This member's data is damaged, and it needs a healthy member to repair its data: start \
-                the others, and point --endpoints at one of them.\n"
-                .to_owned();
-        }
-        Error::Etcd { message, .. }
-            if message.starts_with(&format!("{}: ", WireError::NoSpace)) =>
-        {
-            if is_oversized_write(message) {
-                return String::new();
-            }
-            return "A quota is full: see `kvctl quota list`. To get below a --bytes or --keys limit, \
-                delete keys. Only a compaction frees history.\n".to_owned();
-        }
-        _ if error.wire() == Some(WireError::NoSpace) => {
-            return format!("{}\n{NO_SPACE_ADVICE}\n", no_space_remedy());
-        }
-        // The server aborted in the middle of a message. tonic then reports only this decoding error, not the
-        // server's gRPC status.
-        _ if error.to_string().contains("Unexpected EOF decoding") => {
-            return TRUNCATED_RESPONSE_ADVICE.to_owned();
-        }
-        _ => return error.wire().and_then(remedy_for_error).unwrap_or_default().to_owned(),
+        _ => return advice_for_response(error),
     };
     let mut advice = format!("no endpoint could be reached within {:.1}s:\n", waited.as_secs_f64());
     for attempt in tried {
         advice.push_str(&format!("  {}: {}\n", attempt.endpoint, attempt.reason));
     }
     advice + unreachable_advice(tried)
+}
+
+fn advice_for_response(error: &Error) -> String {
+    let advice = match error_kind(error) {
+        ErrorKind::ServerIsEtcd => "This server runs etcd. Point --endpoints at a kvd member.\n",
+        ErrorKind::NotServing(NotServingReason::LacksRoom) => {
+            "Until this member has enough disk space, point --endpoints at another member.\n"
+        }
+        ErrorKind::NotServing(NotServingReason::Repairing) => {
+            "This member's data is damaged, and it needs a healthy member to repair its data: start \
+             the others, and point --endpoints at one of them.\n"
+        }
+        ErrorKind::QuotaFull => {
+            "A quota is full: see `kvctl quota list`. To get below a --bytes or --keys limit, \
+             delete keys. Only a compaction frees history.\n"
+        }
+        ErrorKind::Wire(WireError::NoSpace) => {
+            return format!("{}\n{NO_SPACE_ADVICE}\n", no_space_remedy());
+        }
+        ErrorKind::TruncatedMessage => TRUNCATED_RESPONSE_ADVICE,
+        _ => error.wire().and_then(remedy_for_error).unwrap_or_default(),
+    };
+    advice.to_owned()
+}
+
+/// Classifies the error with which a server answered a call.
+pub(crate) fn error_kind(error: &Error) -> ErrorKind {
+    match error {
+        Error::Etcd { code, message } => ErrorKind::of(*code, message),
+        _ => ErrorKind::Other,
+    }
 }
 
 /// Like [`advice_for_error`], for a command that contacts each endpoint separately. The text refers to one
@@ -310,6 +307,7 @@ fn unreachable_advice(tried: &[Attempt]) -> &'static str {
     if tried.iter().any(|attempt| is_tls_error(&attempt.reason)) { "" } else { UNREACHABLE_ADVICE }
 }
 
+/// Reads the text, because a new field in [`Attempt`] would break the released API of `kvd-client`.
 fn is_tls_error(reason: &str) -> bool {
     reason.contains("TLS") || reason.contains("certificate")
 }

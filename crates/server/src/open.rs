@@ -278,7 +278,8 @@ async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result
 /// because the storage engines provide no error code for it.
 fn store_fault(fault: &kvd_mvcc::Error) -> String {
     let fault = format!("the store failed: {fault}");
-    if fault.contains("No space left on device") {
+    let cause = kvd_base::os_error::from_text(&fault);
+    if cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::StorageFull) {
         return format!(
             "{fault}; nothing acknowledged is lost: free some space and start the member again"
         );

@@ -79,7 +79,7 @@ pub fn run(settings: &Settings) -> Result<String> {
 /// starts without its backup.
 async fn warn_if_backup_is_unreadable(settings: &Settings) {
     let Some(backup) = &settings.features.backup else { return };
-    if !backup.to.to_string().starts_with("file://") {
+    if !backup.to.is_folder() {
         return;
     }
     let cause = match tokio::time::timeout(MOUNT_TIMEOUT, backup.repository.histories()).await {

@@ -55,7 +55,7 @@ pub(crate) fn check_single_member(member_count: usize) -> anyhow::Result<()> {
 /// Checks that the backup to restore can be opened, if it is in a local directory. A bucket is not checked,
 /// because that needs the network.
 pub(crate) async fn check_local_backup(recovery: &Recovery) -> anyhow::Result<()> {
-    if !recovery.from.to_string().starts_with("file://") {
+    if !recovery.from.is_folder() {
         return Ok(());
     }
     let flag = if recovery.owner.is_some() { "--restore-own-backup" } else { "--restore-from" };

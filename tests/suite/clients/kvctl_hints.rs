@@ -147,3 +147,12 @@ fn snapshot_restore_points_to_kvutl() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_command_of_kvd_says_so_if_the_server_is_etcd() -> Result<()> {
+    let etcd = Cluster::start_program(Some(&kvd_tests::programs::etcd()?), 1, &[]).await?;
+    let text = Kvctl::of(&etcd.members[0]).fail("follow status")?;
+    ensure!(text.contains("This server runs etcd."), "{text}");
+    Ok(())
+}

@@ -367,3 +367,23 @@ async fn flags_of_auto_mode_that_do_not_fit_are_refused() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_peer_reports_that_a_waiting_member_has_not_joined() -> Result<()> {
+    let mut set = Set::new(3, &[])?;
+    set.start_all(3).await?;
+    // Without a quorum, the emptied member cannot join.
+    set.members[1].kill()?;
+    set.members[2].kill()?;
+    std::fs::remove_dir_all(set.members[2].data_dir())?;
+    set.start(2)?;
+    wait::until("the report", DEADLINE, || async {
+        let report = http::get(&set.members[0].client_address(), "/v1/members")?.json()?;
+        let members = report["members"].as_array().context("members")?;
+        let problem = "it runs, but has not joined the cluster";
+        let waiting = members.iter().filter(|member| member["problems"][0] == problem);
+        ensure!(waiting.count() == 1, "{report:#}");
+        Ok(())
+    })
+    .await
+}

@@ -590,3 +590,17 @@ async fn a_unix_socket_is_an_endpoint() {
     client.put("a", "1", PutOptions::new()).await.expect("put");
     assert_eq!(requests.load(Ordering::SeqCst), 1);
 }
+
+#[test]
+fn a_call_that_tonic_cannot_queue_was_not_sent() {
+    use kvd_api::pb::etcdserverpb::{PutRequest, kv_client::KvClient};
+
+    let mut runtimes = tokio::runtime::Builder::new_current_thread();
+    let endpoint = tonic::transport::Endpoint::from_static("http://unused.invalid");
+    // The channel's task ends with its runtime, before it has tried to connect.
+    let channel = runtimes.build().expect("runtime").block_on(async { endpoint.connect_lazy() });
+    let mut kv = KvClient::new(channel);
+    let result = runtimes.build().expect("runtime").block_on(kv.put(PutRequest::default()));
+    let status = result.expect_err("the queue is closed");
+    assert!(matches!(super::fate_of(&status), super::Fate::NotSent), "{status}");
+}

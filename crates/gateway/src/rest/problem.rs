@@ -2,7 +2,7 @@
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
-use kvd_api::error::{ANSWER_EXCEEDS_MEMORY_MESSAGE, WireError};
+use kvd_api::error::{ErrorKind, WireError};
 use serde_json::json;
 use tonic::Code;
 
@@ -20,12 +20,17 @@ const TOO_LARGE: (StatusCode, &str) =
 #[derive(Debug)]
 pub(super) struct Problem {
     pub(super) status: StatusCode,
+    kind: ErrorKind,
     message: String,
 }
 
 impl Problem {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Problem {
-        Problem { status, message: message.into() }
+        Problem { status, kind: ErrorKind::Other, message: message.into() }
+    }
+
+    pub(super) fn with_message(self, message: String) -> Problem {
+        Problem { message, ..self }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Problem {
@@ -55,15 +60,15 @@ impl Problem {
     }
 
     pub(super) fn is(&self, error: WireError) -> bool {
-        find_etcd_error(&self.message) == Some(error)
+        self.kind == ErrorKind::Wire(error)
     }
 
     /// Returns true if the token is missing or outdated.
     pub(super) fn is_token_error(&self) -> bool {
         use WireError::{InvalidAuthToken, RevisionOfAuthStoreIsOld, UserNameIsEmpty};
         matches!(
-            find_etcd_error(&self.message),
-            Some(InvalidAuthToken | RevisionOfAuthStoreIsOld | UserNameIsEmpty)
+            self.kind,
+            ErrorKind::Wire(InvalidAuthToken | RevisionOfAuthStoreIsOld | UserNameIsEmpty)
         )
     }
 
@@ -92,58 +97,48 @@ pub(super) fn bad_value(name: &str, value: &[u8], expected: &str) -> Problem {
     Problem::invalid(format!("invalid {name} {value:?}: expected {expected}"))
 }
 
-/// Finds the etcd error whose message occurs first in `text`. Equality would not do, because quota and watch
-/// errors add more text.
-fn find_etcd_error(text: &str) -> Option<WireError> {
-    WireError::ALL
-        .iter()
-        .filter_map(|error| Some((text.find(error.message())?, *error)))
-        .min_by_key(|(position, _)| *position)
-        .map(|(_, error)| error)
-}
-
-fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
+fn status_and_remedy(error: &Error, kind: ErrorKind) -> (StatusCode, &'static str) {
+    use ErrorKind::{QuotaFull, Wire, WriteExceedsQuota};
     use WireError::*;
-    match (find_etcd_error(&error.to_string()), error.code()) {
-        (Some(UserNameIsEmpty), _) => (
+    match (kind, error.code()) {
+        (Wire(UserNameIsEmpty), _) => (
             StatusCode::UNAUTHORIZED,
             "log in with a password (curl -u), a bearer token or a client certificate",
         ),
-        (Some(AuthFailed), _) => (StatusCode::UNAUTHORIZED, "check the user name and password"),
-        (Some(InvalidAuthToken | RevisionOfAuthStoreIsOld), _) => (
+        (Wire(AuthFailed), _) => (StatusCode::UNAUTHORIZED, "check the user name and password"),
+        (Wire(InvalidAuthToken | RevisionOfAuthStoreIsOld), _) => (
             StatusCode::UNAUTHORIZED,
             "get a new token from /v3/auth/authenticate, or send the password (curl -u)",
         ),
-        (Some(PermissionDenied), _) => (
+        (Wire(PermissionDenied), _) => (
             StatusCode::FORBIDDEN,
             "the user needs a role with access to these keys: see `kvctl role grant-permission`",
         ),
-        (Some(FollowsReadOnly), _) => {
+        (Wire(FollowsReadOnly), _) => {
             (StatusCode::FORBIDDEN, "this cluster is a read-only copy: write to the source cluster")
         }
-        (Some(Compacted), _) => {
+        (Wire(Compacted), _) => {
             (StatusCode::GONE, "read the current keys, and resume from their revision")
         }
-        (Some(FutureRevision), _) => {
+        (Wire(FutureRevision), _) => {
             (StatusCode::BAD_REQUEST, "use an earlier revision, or omit it")
         }
-        // The error of a prefix's quota continues with the limit that was reached.
-        (Some(NoSpace), _) if error.to_string() != NoSpace.message() => {
+        (QuotaFull | WriteExceedsQuota, _) => {
             (StatusCode::INSUFFICIENT_STORAGE, "/v1/quotas shows the limits and their usage")
         }
-        (Some(NoSpace), _) => (
+        (Wire(NoSpace), _) => (
             StatusCode::INSUFFICIENT_STORAGE,
             "delete keys and compact, or raise the quota; `kvctl doctor` lists the steps",
         ),
-        (Some(RequestIsTooLarge), _) => TOO_LARGE,
-        (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "use a shorter ttl"),
-        (Some(AnswerTooLong), _) => {
+        (Wire(RequestIsTooLarge), _) => TOO_LARGE,
+        (Wire(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "use a shorter ttl"),
+        (Wire(AnswerTooLong), _) => {
             (StatusCode::BAD_REQUEST, "add ?limit to read the keys in pages")
         }
         _ if matches!(error, Error::BodyTooLarge { .. } | Error::MessageTooLarge { .. }) => {
             TOO_LARGE
         }
-        (Some(TooManyRequests), _) | (_, Code::ResourceExhausted) => (
+        (Wire(TooManyRequests), _) | (_, Code::ResourceExhausted) => (
             StatusCode::TOO_MANY_REQUESTS,
             "try again later, or request less data; `kvctl limit list` shows the rate limits",
         ),
@@ -158,11 +153,15 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Problem {
-        if error.to_string() == ANSWER_EXCEEDS_MEMORY_MESSAGE {
-            return Problem::invalid(ANSWER_EXCEEDS_MEMORY_MESSAGE);
+        let kind = match &error {
+            Error::Rpc { code, message } => ErrorKind::of(*code, message),
+            _ => ErrorKind::Other,
+        };
+        if kind == ErrorKind::AnswerExceedsMemory {
+            return Problem::invalid(error.to_string());
         }
-        let (status, remedy) = status_and_remedy(&error);
-        Problem::new(status, format!("{error}: {remedy}"))
+        let (status, remedy) = status_and_remedy(&error, kind);
+        Problem { status, kind, message: format!("{error}: {remedy}") }
     }
 }
 

@@ -183,6 +183,6 @@ impl Session {
             None if self.member.auth_enabled() && !has_token => UNKNOWN_CERTIFICATE.to_owned(),
             None => return problem,
         };
-        Problem::new(problem.status, format!("{denial}: {explanation}"))
+        problem.with_message(format!("{denial}: {explanation}"))
     }
 }

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::Method;
+use kvd_api::alarm::ReportedAlarm;
 use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{StatusRequest, StatusResponse};
 use kvd_base::ids::MemberId;
@@ -122,30 +123,11 @@ fn describe_members(v1: &V1, statuses: &[PolledMember]) -> Vec<Value> {
         .collect()
 }
 
-/// An alarm in the text format of the errors in `Maintenance.Status`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Alarm<'a> {
-    member: u64,
-    kind: &'a str,
-}
-
-impl Alarm<'_> {
-    /// Parses `memberID:1 alarm:NOSPACE`. The text leaves out a member ID of 0.
-    fn parse(text: &str) -> Option<Alarm<'_>> {
-        let (member, kind) = text.split_once("alarm:")?;
-        let member = match member.trim_end() {
-            "" => 0,
-            text => text.strip_prefix("memberID:")?.parse().ok()?,
-        };
-        Some(Alarm { member, kind })
-    }
-}
-
 /// Lists the alarms that any member reports, each once.
 fn alarms(statuses: &[PolledMember]) -> Vec<Value> {
-    let alarms: BTreeSet<Alarm<'_>> = received_statuses(statuses)
+    let alarms: BTreeSet<ReportedAlarm<'_>> = received_statuses(statuses)
         .flat_map(|status| &status.errors)
-        .filter_map(|text| Alarm::parse(text))
+        .filter_map(|text| ReportedAlarm::parse(text))
         .collect();
     alarms
         .iter()
@@ -172,7 +154,7 @@ fn describe_member(member_status: &PolledMember, commit_index: u64) -> Value {
     let problems: Vec<String> = status
         .errors
         .iter()
-        .filter_map(|text| match Alarm::parse(text) {
+        .filter_map(|text| match ReportedAlarm::parse(text) {
             Some(alarm) => (alarm.member == member.id).then(|| format!("alarm {}", alarm.kind)),
             None => Some(text.clone()),
         })

@@ -198,6 +198,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_failed_lookup_is_recognised() {
+        use std::net::ToSocketAddrs;
+
+        // The resolver rejects an empty label without asking a server.
+        assert!(is_unknown_host(&("a..b", 0).to_socket_addrs().expect_err("an invalid name")));
+        assert!(!is_unknown_host(&std::io::ErrorKind::ConnectionRefused.into()));
+    }
+
+    #[test]
     fn queries_and_paths_are_encoded_as_in_go() {
         let pairs = vec![("value", "a b&c".to_owned()), ("ttl", "5".to_owned())];
         assert_eq!(encode_form(pairs), "ttl=5&value=a+b%26c");

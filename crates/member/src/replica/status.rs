@@ -1,6 +1,7 @@
 //! The status of this member.
 
 use kvd_api::ETCD_VERSION;
+use kvd_api::alarm::ReportedAlarm;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, StatusResponse};
 use kvd_base::ids::MemberId;
@@ -50,8 +51,5 @@ fn alarm_text(alarm: &AlarmMember) -> String {
         Ok(kind) => kind.as_str_name().to_owned(),
         Err(_) => alarm.alarm.to_string(),
     };
-    match alarm.member_id {
-        0 => format!("alarm:{kind}"),
-        id => format!("memberID:{id} alarm:{kind}"),
-    }
+    ReportedAlarm { member: alarm.member_id, kind: &kind }.to_string()
 }

@@ -180,7 +180,7 @@ fn connect_error(status: &Status) -> Option<&io::Error> {
 
 /// Returns the message of the innermost error of a failed call.
 pub(crate) fn innermost(status: &Status) -> String {
-    if let Some(refusal @ PeerRefusal::OtherOrigin) = PeerRefusal::from_message(status.message()) {
+    if let Some(refusal @ PeerRefusal::OtherOrigin) = PeerRefusal::of(status) {
         return refusal.reason().to_owned();
     }
     let mut text = status.message().to_owned();

@@ -3,13 +3,17 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use kvd_api::error::{NotServingReason, peer_unavailable};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{Request, Response, StatusCode};
 use tonic::transport::{Channel, Error, channel::ResponseFuture};
 use tower::Service;
+use tower::util::MapResponse;
 
 use super::client::Peer;
+
+type ResponseMapper = fn(Response<Body>) -> Response<Body>;
 
 /// A gRPC channel to the application's own services on a peer. It adds the cluster, sender and receiver IDs
 /// to each call, and uses the same connection as the requests that are forwarded to the leader.
@@ -35,6 +39,19 @@ impl PeerHandle {
         }
         Ok(self)
     }
+
+    /// Returns a channel that reports HTTP status 404 as [`NotServingReason::NotJoined`], because a peer port
+    /// serves no gRPC until its member has joined. Use it only for a service that every release has.
+    pub fn report_not_joined(self) -> MapResponse<PeerHandle, ResponseMapper> {
+        MapResponse::new(self, replace_not_found as ResponseMapper)
+    }
+}
+
+fn replace_not_found(response: Response<Body>) -> Response<Body> {
+    if response.status() == StatusCode::NOT_FOUND {
+        return peer_unavailable(NotServingReason::NotJoined.message()).into_http();
+    }
+    response
 }
 
 impl Service<Request<Body>> for PeerHandle {

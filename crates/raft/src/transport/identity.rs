@@ -10,6 +10,7 @@
 //! | `kvd-evidence-bin` | what the sender has [seen the receiver store](super::evidence), if anything |
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -48,6 +49,21 @@ pub(crate) enum Refusal {
          empty, so their data differs"
     )]
     OtherOrigin { from: MemberId },
+}
+
+impl Refusal {
+    /// Returns the error for the refused peer.
+    pub(crate) fn to_status(&self) -> tonic::Status {
+        let status = kvd_api::error::peer_refused(self.to_string());
+        let reason = match self {
+            Refusal::Anonymous => return status,
+            Refusal::OtherCluster { .. } => PeerRefusal::OtherCluster,
+            Refusal::OtherMember { .. } => PeerRefusal::OtherMember,
+            Refusal::BelowLevel { .. } => PeerRefusal::BelowLevel,
+            Refusal::OtherOrigin { .. } => PeerRefusal::OtherOrigin,
+        };
+        reason.attach_to(status)
+    }
 }
 
 impl Identity {
@@ -141,17 +157,18 @@ mod tests {
 
     #[test]
     fn callers_can_decode_each_refusal() {
-        use kvd_api::refusal::PeerRefusal;
-
         let from = MemberId(1);
-        let messages = [
-            Refusal::OtherOrigin { from }.to_string(),
-            Refusal::OtherCluster { from, ours: 1, theirs: 2 }.to_string(),
-            Refusal::OtherMember { from, to: from, ours: from }.to_string(),
-            Refusal::BelowLevel { from, ours: 2, theirs: 1 }.to_string(),
-            kvd_api::error::peer_removed().message().to_owned(),
+        let statuses = [
+            Refusal::OtherOrigin { from }.to_status(),
+            Refusal::OtherCluster { from, ours: 1, theirs: 2 }.to_status(),
+            Refusal::OtherMember { from, to: from, ours: from }.to_status(),
+            Refusal::BelowLevel { from, ours: 2, theirs: 1 }.to_status(),
+            kvd_api::error::peer_removed(),
         ];
-        assert_eq!(messages.map(|it| PeerRefusal::from_message(&it)), PeerRefusal::ALL.map(Some));
+        for (status, reason) in statuses.iter().zip(PeerRefusal::ALL) {
+            assert_eq!(PeerRefusal::of(status), Some(reason));
+            assert_eq!(PeerRefusal::from_message(status.message()), Some(reason));
+        }
     }
 
     #[test]

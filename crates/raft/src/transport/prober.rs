@@ -150,7 +150,7 @@ async fn probe(context: &Arc<NodeContext>, peer: &Peer) -> bool {
     let started = Instant::now();
     let outcome = timeout(probe_timeout(context), peer.probe(context.process)).await;
     let refusal = match &outcome {
-        Ok(Err(status)) => PeerRefusal::from_message(status.message()),
+        Ok(Err(status)) => PeerRefusal::of(status),
         _ => None,
     };
     peer.events().peer_probed(peer.id, refusal);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::future::Either;
-use kvd_api::error::{peer_refused, peer_removed};
+use kvd_api::error::peer_removed;
 use kvd_api::health::member_replace_command;
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
@@ -110,7 +110,7 @@ fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
     if let Refusal::OtherOrigin { from } = refusal {
         advise_on_refusal(context, *from, PeerRefusal::OtherOrigin);
     }
-    peer_refused(text)
+    refusal.to_status()
 }
 
 /// Logs what the operator should do if `refusal` shows that only one of this member and `peer` was restored,

@@ -24,7 +24,7 @@ use crate::error::Error;
 use crate::leases::Leases;
 
 /// etcd's error text for a password hash that cannot be decoded.
-const BAD_HASH: &str = "auth: authentication failed, password was given for no password user";
+const BAD_HASH: &str = kvd_api::error::NO_PASSWORD_MESSAGE;
 
 /// Checks the caller's permission while a request is applied, using the users and roles of that moment.
 ///

@@ -104,6 +104,21 @@ async fn members_go_on_with_their_own_files_after_an_outage_of_their_storage() -
     Ok(())
 }
 
+/// sled passes on the code of an I/O error only as text.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_sled_cannot_read_counts_as_damaged() -> Result<()> {
+    let mut cluster = Cluster::start(1, &["--storage-engine=sled"]).await?;
+    let source = include_str!("bad_reads.c").replace("/segments/", "/slabs/");
+    let library = shim::compile_for_reads(cluster.folder(), "bad-reads", &source)?;
+    let outage = cluster.folder().join("outage");
+    fs::write(&outage, "")?;
+    stop_all(&mut cluster).await?;
+    cluster.members[0].set_variable("LD_PRELOAD", library.display());
+    cluster.members[0].set_variable("OUTAGE", outage.display());
+    cluster.spawn(0)?;
+    cluster.members[0].wait_log("corrupt data in sled's files: Input/output error", DEADLINE).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
     let mut cluster = filled(1, &["--scrub-interval=1s"]).await?;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use kvd_api::access::KeyRange;
-use kvd_api::error::WireError;
+use kvd_api::error::{ErrorKind, WireError};
 use kvd_api::pb::authpb;
 use kvd_client::{Client, Code, Error, PermissionType, Quota, RateLimit};
 use prost::Message as _;
@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::file::DesiredAuthState;
 use super::model::{Permissions, rate_limit_key};
 use crate::commands::cluster::metrics::Metrics;
-use crate::failure::Failure;
+use crate::failure::{Failure, error_kind};
 
 /// The users, roles, quotas and rate limits that the cluster currently has.
 #[derive(Default)]
@@ -98,10 +98,7 @@ pub(super) async fn can_log_in(client: &Client, user: &str, password: &str) -> R
     match client.with_token(None).authenticate(user, password).await {
         Ok(_) => Ok(true),
         Err(error) if error.wire() == Some(WireError::AuthFailed) => Ok(false),
-        // etcd has no distinct error code for a login as a user without a password, so match the message.
-        Err(Error::Etcd { message, .. }) if message.starts_with("auth: authentication failed") => {
-            Ok(false)
-        }
+        Err(error) if error_kind(&error) == ErrorKind::NoPassword => Ok(false),
         Err(error) => Err(error),
     }
 }

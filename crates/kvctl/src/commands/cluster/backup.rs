@@ -2,7 +2,8 @@
 
 use chrono::Utc;
 use kvd_api::backup::{BackupReport, FailedAction, LastUpload, RevisionSpan};
-use kvd_api::health::{BACKUP_FAILURE_REMEDY, VERIFICATION_OOM_MESSAGE};
+use kvd_api::error::ErrorKind;
+use kvd_api::health::BACKUP_FAILURE_REMEDY;
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
@@ -37,7 +38,9 @@ pub(crate) async fn backup(
         Error::Etcd { code: Code::Unimplemented, .. } => {
             Failure::error("this member does not support the command: it needs a newer kvd")
         }
-        Error::Etcd { message, .. } if message.contains(VERIFICATION_OOM_MESSAGE) => {
+        Error::Etcd { code, message }
+            if ErrorKind::of(code, &message) == ErrorKind::VerificationExceedsMemory =>
+        {
             Failure::error(message)
         }
         Error::Etcd { code: Code::Internal, message } => {

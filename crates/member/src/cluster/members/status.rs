@@ -102,7 +102,7 @@ async fn reply_of(
         return own_reply(member, request).map_err(|error| error.to_string());
     }
     let peer = member.node.peer(id).ok_or("not known as a peer")?;
-    let mut client = StandingClient::new(peer);
+    let mut client = StandingClient::new(peer.report_not_joined());
     match tokio::time::timeout(limits::MEMBER_STATUS_TIMEOUT, client.tell(request)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(explain(&status)),
@@ -157,10 +157,6 @@ fn unreached_ids(own_id: MemberId, node: &Node) -> Vec<u64> {
 fn explain(status: &Status) -> String {
     if kvd_raft::was_not_sent(status) {
         return "cannot connect".to_owned();
-    }
-    // A 404 means that the member has not joined the cluster: until then, its peer port serves no gRPC.
-    if status.message().contains("404 Not Found") {
-        return kvd_api::error::NotServingReason::NotJoined.message().to_owned();
     }
     status.message().to_owned()
 }

@@ -1,7 +1,7 @@
 //! Decides if a caller may watch a range, and words the refusal as etcd does.
 
 use kvd_api::access::KeyRange;
-use kvd_api::error::{WireError, with_code};
+use kvd_api::error::{WireError, watch_ended, with_code};
 use kvd_api::pb::etcdserverpb::WatchCreateRequest;
 use kvd_base::log_limit::LogLimit;
 use kvd_state::auth::Held;
@@ -76,6 +76,5 @@ pub(super) fn interrupt(call: &Call, held: &Held, range: &KeyRange, refusal: Wir
     if let Err(error) = call.member.upstream.check_users_known() {
         return with_code(Code::FailedPrecondition, error.to_string());
     }
-    let text = format!("kvd: the watch ended because {cause} ({refusal}): log in and watch again");
-    with_code(Code::Unavailable, text)
+    watch_ended(cause, refusal)
 }
