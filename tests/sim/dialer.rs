@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use kvd_base::ids::MemberId;
-use kvd_client::Client;
+use kvd_client::{Builder, Client};
 use kvd_migration::SourceCluster;
 use kvd_raft::{Connection, Dialer, Dialing};
 
@@ -47,10 +47,14 @@ impl SimDialer {
         if places.is_empty() {
             return Ok(None);
         }
+        Ok(Some(SourceCluster::new(self.client(places), None, is_read_only)?))
+    }
+
+    /// Prepares a client of the members at `places`.
+    pub fn client(&self, places: &[Place]) -> Builder {
         let dialer = self.clone();
-        let builder = Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
-            .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS));
-        Ok(Some(SourceCluster::new(builder, None, is_read_only)?))
+        Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
+            .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS))
     }
 }
 

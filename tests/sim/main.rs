@@ -22,6 +22,7 @@
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
 //!      ├ renewals   a run of its own, in which the next leader has missed a lease renewal
 //!      ├ tokens     a run of its own, with logins and the expiry of tokens
+//!      ├ impatient  a run of its own, with locks, and clients that time out and retry
 //!      ├ history    every response to the `callers` and `watchers` equals the state at its revision
 //!      └ leases     neither early nor late
 //! ```
@@ -63,6 +64,7 @@ mod faults;
 mod guards;
 mod hangs;
 mod history;
+mod impatient;
 mod leases;
 mod ledger;
 mod logs;
@@ -83,241 +85,107 @@ mod tokens;
 mod users;
 mod watchers;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use kvd_raft::Bug;
 
-/// Also checks that some seeds replay exactly.
-#[test]
-fn clusters_survive_their_faults() -> Result<()> {
-    seeds::fixed_or_fresh("one_cluster", swarm::SEEDS, swarm::REPLAYED_SEEDS)
+/// Declares tests, each with a runner and its scenarios. Every scenario becomes an ignored test, which the
+/// runner starts by name in a new process. The runner gets that name before its other arguments.
+macro_rules! scenarios {
+    ($(
+        fn $test:ident(): $($runner:ident)::+($($argument:expr),*) {
+            $($name:ident => $play:expr,)+
+        }
+    )*) => {$(
+        #[test]
+        fn $test() -> Result<()> {
+            for name in [$(stringify!($name)),+].as_slice() {
+                $($runner)::+(name, $($argument),*)?;
+            }
+            Ok(())
+        }
+
+        $(
+            #[test]
+            #[ignore = "a scenario, which another test runs under the simulated clock"]
+            fn $name() -> Result<()> {
+                seeds::play($play)
+            }
+        )+
+    )*};
 }
 
-#[test]
-fn no_input_of_the_host_reaches_a_run() -> Result<()> {
-    seeds::twice("host_inputs", &[1])
+scenarios! {
+    fn clusters_survive_their_faults(): seeds::fixed_or_fresh(swarm::SEEDS, swarm::REPLAYED_SEEDS) {
+        one_cluster => swarm::play,
+    }
+    fn no_input_of_the_host_reaches_a_run(): seeds::twice(&[1]) {
+        host_inputs => replay::play_host_inputs,
+    }
+    fn a_leak_of_real_randomness_is_caught(): expect_runs_to_differ(&[1]) {
+        leaked_randomness => replay::play_leak,
+    }
+    fn a_machine_measures_and_sleeps_by_its_own_clock(): seeds::all(1) {
+        drifting_clock => timers::play,
+    }
+    fn a_paused_leader_serves_no_stale_read(): seeds::all(1) {
+        paused_leader => paused::play,
+    }
+    fn a_take_over_loses_nothing(): seeds::all(1) {
+        two_clusters => take_over::play,
+    }
+    fn a_migration_notices_clients_that_stay_and_a_source_that_changes(): seeds::all(1) {
+        changing_source => guards::play,
+    }
+    fn damaged_logs_lose_no_write(): seeds::all(1) {
+        damaged_logs => damage::play,
+    }
+    fn a_record_that_is_damaged_everywhere_is_refused(): seeds::all(1) {
+        damaged_stores => stores::play,
+    }
+    fn a_store_whose_checks_miss_damage_is_caught(): seeds::all(1) {
+        blind_checks => stores::play_with_blind_checks,
+    }
+    fn puts_are_applied_exactly_once(): seeds::all(1) {
+        puts_in_flight => once::play,
+    }
+    fn a_put_that_is_applied_twice_is_caught(): seeds::all(1) {
+        overlooked_batch => async |random| once::play_with(Bug::OverlookedBatch, random).await,
+        overlooked_snapshot => async |random| {
+            once::play_with(Bug::OverlookedSnapshot, random).await
+        },
+    }
+    fn a_hung_disk_is_reported_and_grows_no_other_log(): seeds::all(1) {
+        hung_disks => hangs::play,
+    }
+    fn the_log_is_kept_while_a_snapshot_installs_slowly(): seeds::all(1) {
+        slow_installation => hangs::play_slow_installation,
+    }
+    fn an_endless_log_and_an_overlooked_hang_are_caught(): seeds::all(1) {
+        endless_stream => async |random| hangs::play_with(Bug::EndlessStream, random).await,
+        overlooked_hang => async |random| hangs::play_with(Bug::OverlookedHang, random).await,
+    }
+    fn a_leader_is_replaced_neither_early_nor_late(): seeds::all(1) {
+        failovers => failover::play,
+    }
+    fn a_firewall_leaves_no_follower_without_entries(): seeds::all(1) {
+        blocked_follower => swarm::firewalls::play_blocked_follower,
+    }
+    fn writes_resume_after_a_handover_without_a_successor(): seeds::all(1) {
+        blocked_leader => swarm::firewalls::play_blocked_leader,
+    }
+    fn a_new_leader_learns_of_a_renewal_that_it_missed(): seeds::all(1) {
+        missed_renewal => renewals::play,
+    }
+    fn tokens_last_while_they_are_used_and_no_longer(): seeds::all(1) {
+        token_lifetimes => tokens::play,
+    }
+    fn locks_and_writes_are_safe_with_impatient_clients(): seeds::all(6) {
+        impatient_clients => impatient::play,
+    }
 }
 
-#[test]
-#[ignore = "runs under the simulated clock: see no_input_of_the_host_reaches_a_run"]
-fn host_inputs() -> Result<()> {
-    seeds::play(replay::play_host_inputs)
-}
-
-#[test]
-fn a_leak_of_real_randomness_is_caught() {
-    let error = seeds::twice("leaked_randomness", &[1]).expect_err("the runs differ");
-    assert!(error.to_string().contains(&format!("{} at step", replay::DIFFERENT)), "{error:#}");
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_leak_of_real_randomness_is_caught"]
-fn leaked_randomness() -> Result<()> {
-    seeds::play(replay::play_leak)
-}
-
-#[test]
-fn a_machine_measures_and_sleeps_by_its_own_clock() -> Result<()> {
-    seeds::all("drifting_clock", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_machine_measures_and_sleeps_by_its_own_clock"]
-fn drifting_clock() -> Result<()> {
-    seeds::play(timers::play)
-}
-
-#[test]
-fn a_paused_leader_serves_no_stale_read() -> Result<()> {
-    seeds::all("paused_leader", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_paused_leader_serves_no_stale_read"]
-fn paused_leader() -> Result<()> {
-    seeds::play(paused::play)
-}
-
-#[test]
-fn a_take_over_loses_nothing() -> Result<()> {
-    seeds::all("two_clusters", 1)
-}
-
-#[test]
-fn a_migration_notices_clients_that_stay_and_a_source_that_changes() -> Result<()> {
-    seeds::all("changing_source", 1)
-}
-
-#[test]
-fn damaged_logs_lose_no_write() -> Result<()> {
-    seeds::all("damaged_logs", 1)
-}
-
-#[test]
-fn a_record_that_is_damaged_everywhere_is_refused() -> Result<()> {
-    seeds::all("damaged_stores", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_record_that_is_damaged_everywhere_is_refused"]
-fn damaged_stores() -> Result<()> {
-    seeds::play(stores::play)
-}
-
-#[test]
-fn a_store_whose_checks_miss_damage_is_caught() -> Result<()> {
-    seeds::all("blind_checks", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_store_whose_checks_miss_damage_is_caught"]
-fn blind_checks() -> Result<()> {
-    seeds::play(stores::play_with_blind_checks)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see damaged_logs_lose_no_write"]
-fn damaged_logs() -> Result<()> {
-    seeds::play(damage::play)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see clusters_survive_their_faults"]
-fn one_cluster() -> Result<()> {
-    seeds::play(swarm::play)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_take_over_loses_nothing"]
-fn two_clusters() -> Result<()> {
-    seeds::play(take_over::play)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_migration_notices_clients_that_stay_and_a_source_that_changes"]
-fn changing_source() -> Result<()> {
-    seeds::play(guards::play)
-}
-
-#[test]
-fn puts_are_applied_exactly_once() -> Result<()> {
-    seeds::all("puts_in_flight", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see puts_are_applied_exactly_once"]
-fn puts_in_flight() -> Result<()> {
-    seeds::play(once::play)
-}
-
-#[test]
-fn a_put_that_is_applied_twice_is_caught() -> Result<()> {
-    seeds::all("overlooked_batch", 1)?;
-    seeds::all("overlooked_snapshot", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_put_that_is_applied_twice_is_caught"]
-fn overlooked_batch() -> Result<()> {
-    seeds::play(async |random| once::play_with(Bug::OverlookedBatch, random).await)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_put_that_is_applied_twice_is_caught"]
-fn overlooked_snapshot() -> Result<()> {
-    seeds::play(async |random| once::play_with(Bug::OverlookedSnapshot, random).await)
-}
-
-#[test]
-fn a_hung_disk_is_reported_and_grows_no_other_log() -> Result<()> {
-    seeds::all("hung_disks", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_hung_disk_is_reported_and_grows_no_other_log"]
-fn hung_disks() -> Result<()> {
-    seeds::play(hangs::play)
-}
-
-#[test]
-fn the_log_is_kept_while_a_snapshot_installs_slowly() -> Result<()> {
-    seeds::all("slow_installation", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see the_log_is_kept_while_a_snapshot_installs_slowly"]
-fn slow_installation() -> Result<()> {
-    seeds::play(hangs::play_slow_installation)
-}
-
-#[test]
-fn an_endless_log_and_an_overlooked_hang_are_caught() -> Result<()> {
-    seeds::all("endless_stream", 1)?;
-    seeds::all("overlooked_hang", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see an_endless_log_and_an_overlooked_hang_are_caught"]
-fn endless_stream() -> Result<()> {
-    seeds::play(async |random| hangs::play_with(Bug::EndlessStream, random).await)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see an_endless_log_and_an_overlooked_hang_are_caught"]
-fn overlooked_hang() -> Result<()> {
-    seeds::play(async |random| hangs::play_with(Bug::OverlookedHang, random).await)
-}
-
-#[test]
-fn a_leader_is_replaced_neither_early_nor_late() -> Result<()> {
-    seeds::all("failovers", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_leader_is_replaced_neither_early_nor_late"]
-fn failovers() -> Result<()> {
-    seeds::play(failover::play)
-}
-
-#[test]
-fn a_firewall_leaves_no_follower_without_entries() -> Result<()> {
-    seeds::all("blocked_follower", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_firewall_leaves_no_follower_without_entries"]
-fn blocked_follower() -> Result<()> {
-    seeds::play(swarm::firewalls::play_blocked_follower)
-}
-
-#[test]
-fn writes_resume_after_a_handover_without_a_successor() -> Result<()> {
-    seeds::all("blocked_leader", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see writes_resume_after_a_handover_without_a_successor"]
-fn blocked_leader() -> Result<()> {
-    seeds::play(swarm::firewalls::play_blocked_leader)
-}
-
-#[test]
-fn a_new_leader_learns_of_a_renewal_that_it_missed() -> Result<()> {
-    seeds::all("missed_renewal", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_new_leader_learns_of_a_renewal_that_it_missed"]
-fn missed_renewal() -> Result<()> {
-    seeds::play(renewals::play)
-}
-
-#[test]
-fn tokens_last_while_they_are_used_and_no_longer() -> Result<()> {
-    seeds::all("token_lifetimes", 1)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see tokens_last_while_they_are_used_and_no_longer"]
-fn token_lifetimes() -> Result<()> {
-    seeds::play(tokens::play)
+fn expect_runs_to_differ(scenario: &str, seeds: &[u64]) -> Result<()> {
+    let error = seeds::twice(scenario, seeds).err().context("the runs are equal")?;
+    ensure!(error.to_string().contains(&format!("{} at step", replay::DIFFERENT)), "{error:#}");
+    Ok(())
 }
