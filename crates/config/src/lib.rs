@@ -6,4 +6,4 @@ mod document;
 mod plain;
 
 pub use document::{parse, read, top_level_text};
-pub use plain::infer_type;
+pub use plain::{infer_type, parse_bool, yes_or_no};

@@ -33,6 +33,24 @@ pub fn infer_type(value: &Value) -> Value {
     }
 }
 
+/// Parses a boolean, including YAML 1.1 spellings such as `yes` and `no`, which YAML 1.2 treats as strings.
+pub fn parse_bool(value: &Value) -> Option<bool> {
+    match infer_type(value) {
+        Value::Bool(on) => Some(on),
+        Value::String(word) => yes_or_no(&word),
+        _ => None,
+    }
+}
+
+/// Parses YAML 1.1's extra boolean spellings, such as `yes` and `off`.
+pub fn yes_or_no(word: &str) -> Option<bool> {
+    match word {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false),
+        _ => None,
+    }
+}
+
 /// Deserializes a value with the same structure as the wrapped `Value`, reading numbers and booleans as
 /// strings.
 struct VerbatimSeed<'a>(&'a Value);

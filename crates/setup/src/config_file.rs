@@ -169,7 +169,7 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
     let text = match (flag.kind, value) {
         (_, Value::Null) => return Ok(None),
         (Kind::Bool | Kind::Bare, value) => {
-            parse_yaml_bool(value).ok_or_else(type_error)?.to_string()
+            kvd_config::parse_bool(value).ok_or_else(type_error)?.to_string()
         }
         (Kind::SizeOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
         (Kind::Size | Kind::SizeOrAuto, Value::String(text))
@@ -198,15 +198,6 @@ fn to_flag_text(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>>
     let empty_is_default =
         matches!(flag.kind, Kind::Urls | Kind::List | Kind::Origins | Kind::Choice(_));
     Ok((!(text.is_empty() && empty_is_default)).then_some(text))
-}
-
-/// Parses a boolean, including YAML 1.1 spellings such as `yes` and `no`, which YAML 1.2 treats as strings.
-fn parse_yaml_bool(value: &Value) -> Option<bool> {
-    match kvd_config::infer_type(value) {
-        Value::Bool(on) => Some(on),
-        Value::String(word) => value::yes_or_no(&word),
-        _ => None,
-    }
 }
 
 /// Converts a YAML number to plain decimal text, or returns `None` if it is not a number. Like etcd, it

@@ -14,6 +14,11 @@ use super::kvctl_scripts::Shell;
 
 const APPLY: &str = "kvctl apply config --prefix=shop --prune";
 
+fn undo_in(output: &str) -> Result<String> {
+    let (_, undo) = output.trim().split_once("take it back: ").context("the undo")?;
+    Ok(format!("{undo} --yes"))
+}
+
 test_on_kvd_and_etcd!(a_tenant_applies_a_config_map_and_takes_it_back);
 async fn a_tenant_applies_a_config_map_and_takes_it_back(program: Option<&Path>) -> Result<()> {
     let shell = Shell(Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?);
@@ -45,13 +50,32 @@ async fn a_tenant_applies_a_config_map_and_takes_it_back(program: Option<&Path>)
         "shop/a/.state\n1\nshop/db/password\nsecret\r\n\nshop/empty\n\nshop/lock\n1\nshopping/a\n1\n"
     );
     shell.expect(&format!("{apply} --yes; {apply} --dry-run --exit-code"), 0, "no changes")?;
-    let (_, undo) = text.trim().split_once("take it back: ").context("the undo")?;
-    shell.run(&format!("{undo} --yes --user=shop:pw"))?;
+    shell.run(&format!("{} --user=shop:pw", undo_in(&text)?))?;
     assert_eq!(shell.run(all)?, before);
     shell.run(&format!("{apply} --yes"))?;
     shell.expect("kvctl apply shop.jsonl --yes --user=shop:pw", 0, "revert shop/ --undo=10")?;
     shell.run("kvctl apply shop.jsonl --prefix=shop/ --prune --yes --user=shop:pw")?;
     assert_eq!(shell.run(all)?, before);
+    // The prefix is wider than the tenant's rights.
+    let text = shell.run(
+        "kvctl --user=root:pw role grant-permission shop readwrite apps/shop/ --prefix
+         mkdir -p apps/shop; touch apps/shop/a apps/shop/b; kvctl apply apps --prefix=apps --yes --user=shop:pw",
+    )?;
+    shell.expect(&format!("{} --user=shop:pw", undo_in(&text)?), 0, "reverted 2 keys")?;
+    Ok(())
+}
+
+test_on_kvd_and_etcd!(the_undo_is_one_revision_in_the_same_cluster);
+async fn the_undo_is_one_revision_in_the_same_cluster(program: Option<&Path>) -> Result<()> {
+    let shell = Shell(Cluster::start_program(program, 1, &[]).await?);
+    shell.run("kvctl profile add other --endpoints=unix://$PWD/none; mkdir config; cd config; touch $(seq 128)")?;
+    let text = shell.run(&format!("{APPLY} --yes --profile=other --insecure-discovery=false"))?;
+    ensure!(text.contains("--insecure-discovery=false"), "{text}");
+    shell.expect(&format!("unset KVCTL_ENDPOINTS; {}", undo_in(&text)?), 0, "reverted 128 keys")?;
+    shell.expect(&format!("{APPLY} --yes"), 0, "in revision 4\n")?;
+    // A revert beyond the server's limit is split.
+    shell.expect("kvctl put shop/more 1; kvctl revert --to=1 --yes", 0, "reverted 129 keys")?;
+    assert_eq!(shell.run("kvctl get --prefix shop/")?, "");
     Ok(())
 }
 

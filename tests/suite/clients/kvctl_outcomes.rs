@@ -4,6 +4,8 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::wait::DEADLINE;
 use rustix::process::Signal;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::kvctl_scripts::Shell;
 
@@ -54,4 +56,40 @@ async fn a_move_that_stops_half_way_says_how_to_finish() -> Result<()> {
     shell.expect("kvctl mv old/ new/", 1, "126 of 200 keys were copied")?;
     shell.expect("kvctl quota delete new/; kvctl mv old/ new/ --overwrite", 0, "moved 200 keys")?;
     Ok(())
+}
+
+#[tokio::test]
+async fn a_move_does_not_advise_overwriting_an_unchecked_destination() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    shell
+        .run(r#"seq -f '{"key":"old/%g","value":"v"}' 200 | kvctl import; kvctl put new/1 kept"#)?;
+    let proxy = TcpListener::bind("127.0.0.1:0").await?;
+    let mut command =
+        shell.spawn(&format!("kvctl mv old/ new/ --endpoints={}", proxy.local_addr()?), "mv")?;
+    let member = shell.0.members[0].client_address();
+    tokio::time::timeout(DEADLINE, forward_until(proxy, &member, b"new/")).await??;
+    ensure!(!command.wait_exit(DEADLINE).await?.success());
+    let log = command.log();
+    ensure!(log.contains(UNKNOWN) && !log.contains("--overwrite"), "{log}");
+    Ok(())
+}
+
+/// Forwards one connection to `target`, and closes it when the client sends `text`.
+async fn forward_until(proxy: TcpListener, target: &str, text: &[u8]) -> Result<()> {
+    let (mut client, _) = proxy.accept().await?;
+    let mut server = TcpStream::connect(target).await?;
+    loop {
+        let mut request = Vec::new();
+        let mut response = Vec::new();
+        let count = tokio::select! {
+            count = client.read_buf(&mut request) => count?,
+            count = server.read_buf(&mut response) => count?,
+        };
+        ensure!(count > 0, "the connection ended early");
+        if request.windows(text.len()).any(|it| it == text) {
+            return Ok(());
+        }
+        server.write_all(&request).await?;
+        client.write_all(&response).await?;
+    }
 }

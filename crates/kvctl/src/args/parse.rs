@@ -75,7 +75,7 @@ pub(crate) fn parse(
         _ => {
             let mut line = add_variables_and_profile(&root, words, &matches, environment, warn)?;
             line.globals.connection_flags =
-                connection_flags(&profile_from_flags(&root, &matches), line.globals.profile());
+                connection_flags(profile_from_flags(&root, &matches), environment, &line.globals);
             let mut command = line.command.unwrap_or(command);
             if let Command::Watch(watch) = &mut command {
                 watch.is_separated = words.iter().any(|word| word == "--");

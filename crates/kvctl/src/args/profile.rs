@@ -14,6 +14,8 @@ use crate::profiles::{self, Profile, Profiles};
 
 /// The flags that select a cluster, in order of precedence.
 const CLUSTER_FLAGS: [&str; 3] = ["discovery-srv", "discovery-srv-name", "endpoints"];
+const TLS_SWITCHES: [&str; 3] =
+    ["insecure-discovery", "insecure-skip-tls-verify", "insecure-transport"];
 
 /// Returns the global flags on the command line, to be saved as a profile.
 pub(super) fn profile_from_flags(root: &clap::Command, matches: &ArgMatches) -> Profile {
@@ -92,11 +94,25 @@ pub(super) fn cluster_variable(environment: &Environment) -> Option<&String> {
     CLUSTER_FLAGS.iter().find_map(|flag| Some(environment.variable_of(flag)?.0))
 }
 
-/// Returns the value for [`Globals::connection_flags`].
-pub(super) fn connection_flags(typed_flags: &Profile, profile: Option<&str>) -> String {
-    let names = CLUSTER_FLAGS.into_iter().chain(profiles::PATH_FLAGS);
-    let flags = names.filter_map(|name| Some((name, typed_flags.get(name)?.as_str())));
-    let flags = profile.map(|name| ("profile", name)).into_iter().chain(flags);
+/// Returns the value for [`Globals::connection_flags`], given the global `flags` on the command line.
+pub(super) fn connection_flags(
+    mut flags: Profile,
+    environment: &Environment,
+    globals: &Globals,
+) -> String {
+    // The warning advises unsetting the variable, after which the profile would select another cluster.
+    if globals.profile_override.is_some() {
+        for name in CLUSTER_FLAGS {
+            if let Some((_, value)) = environment.variable_of(name) {
+                flags
+                    .entry(name.to_owned())
+                    .or_insert_with(|| value.to_string_lossy().into_owned());
+            }
+        }
+    }
+    let names = CLUSTER_FLAGS.into_iter().chain(profiles::PATH_FLAGS).chain(TLS_SWITCHES);
+    let flags = names.filter_map(|name| Some((name, flags.get(name)?.as_str())));
+    let flags = globals.profile().map(|name| ("profile", name)).into_iter().chain(flags);
     Vec::from_iter(flags.map(|(name, value)| format!(" --{name}={}", shell_word(value)))).concat()
 }
 

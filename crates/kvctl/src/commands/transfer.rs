@@ -5,4 +5,4 @@ pub(crate) mod export;
 pub(crate) mod import;
 mod records;
 mod source;
-mod txn_limits;
+pub(crate) mod txn_limits;

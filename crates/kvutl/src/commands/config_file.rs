@@ -35,7 +35,7 @@ pub(crate) fn fill_in(member: &mut NewMember) -> Outcome {
     member.data_dir = top_level_text(&document, "data-dir")?.map(PathBuf::from);
     member.wal_dir = top_level_text(&document, "wal-dir")?.map(PathBuf::from);
     member.is_forced = top_level_text(&document, "force-new-cluster")?
-        .is_some_and(|value| !value.eq_ignore_ascii_case("false"));
+        .is_some_and(|value| kvd_config::parse_bool(&value.into()) != Some(false));
     if let Some(engine) = top_level_text(&document, "storage-engine")? {
         member.storage_engine = engine
             .parse()

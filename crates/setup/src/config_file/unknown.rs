@@ -14,7 +14,7 @@ use serde_yaml_ng::Value;
 use strsim::levenshtein;
 use tracing::warn;
 
-use super::{Entry, TLS_SECTIONS, is_file_key, parse_yaml_bool, to_flag_text, transport_flag};
+use super::{Entry, TLS_SECTIONS, is_file_key, to_flag_text, transport_flag};
 use crate::error::{Error, Result, invalid_settings};
 use crate::flags::parse::Assignments;
 use crate::flags::table::{self, Flag, Group, find, strip_separators};
@@ -71,7 +71,7 @@ fn accepts_any_client(assignments: &Assignments) -> bool {
 
 fn has_value(value: &Value) -> bool {
     let is_empty = value.as_str() == Some("") || value.as_sequence().is_some_and(Vec::is_empty);
-    !value.is_null() && parse_yaml_bool(value) != Some(false) && !is_empty
+    !value.is_null() && kvd_config::parse_bool(value) != Some(false) && !is_empty
 }
 
 /// If the unknown `key` looks like a misspelling of a valid key, returns the valid key.

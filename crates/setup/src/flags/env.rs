@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use tracing::{info, warn};
 
 use super::parse::{Assignments, Source};
+use super::secrets;
 use super::table::{self, Flag, Group, Kind};
-use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, invalid_settings};
 use crate::misspelled;
 use crate::settings::{image, root_password};
@@ -128,7 +128,7 @@ fn set(
     text: &str,
 ) -> Result<()> {
     let is_removed_from_etcd = flag.group == Group::Legacy || flag.name == "enable-v2";
-    let text = match value::yes_or_no(text) {
+    let text = match kvd_config::yes_or_no(text) {
         Some(on) if is_removed_from_etcd && flag.kind == Kind::Bool => {
             if on {
                 "true"

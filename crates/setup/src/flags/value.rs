@@ -112,15 +112,6 @@ pub fn bool(text: &str) -> Option<bool> {
     go::parse_bool(text.as_bytes())
 }
 
-/// Parses YAML 1.1's extra boolean spellings, such as `yes` and `off`.
-pub fn yes_or_no(word: &str) -> Option<bool> {
-    match word {
-        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
-        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false),
-        _ => None,
-    }
-}
-
 /// Reads a number as Go's `strconv.ParseInt(text, 0, 64)`.
 pub fn int(text: &str) -> Result<i64, ValueError> {
     let (negative, digits) = match text.as_bytes().first() {

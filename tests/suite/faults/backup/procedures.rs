@@ -74,6 +74,12 @@ impl Machines {
 
     fn localize(&self, index: usize, text: &str) -> String {
         let mut text = text.replace("chown -R kvd:", "chown -R $(id -u)");
+        // A temporary member borrows the last machine's ports.
+        if let Some(member) = self.site.members.last() {
+            text = text
+                .replace("127.0.0.1:12379", &member.client_address())
+                .replace("127.0.0.1:12380", &member.peer_address());
+        }
         for (number, member) in (1..).zip(&self.site.members) {
             text = text
                 .replace(&format!("10.0.0.{number}:2379"), &member.client_address())
@@ -156,6 +162,19 @@ impl Machines {
         self.start_with(2, "initial-cluster-state: existing").await
     }
 
+    /// Recovers a lost member's writes, from its snapshot and then from a copy of its directory.
+    async fn copy_missed_keys(&mut self, index: usize) -> Result<()> {
+        let [restore, copy, start, import] = blocks(RUNBOOKS, "A lost member returns")?;
+        for (log, prepare) in [("restored", restore), ("copied", copy)] {
+            self.run(index, prepare)?;
+            let command = self.shell(index, &format!("exec {start}"))?;
+            let mut temporary = Process::start(command, self.site.folder(), log)?;
+            temporary.wait_log(READY, DEADLINE).await?;
+            self.retry(import).await?;
+        }
+        Ok(())
+    }
+
     /// Checks that every member has the key, knows all members, and refuses a stranger.
     async fn check(&mut self) -> Result<()> {
         for index in 0..self.services.len() {
@@ -176,12 +195,17 @@ impl Machines {
 #[tokio::test]
 async fn a_snapshot_is_restored_after_a_quorum_loss_has_made_the_files_differ() -> Result<()> {
     let mut machines = Machines::start("").await?;
-    machines.lose(1)?;
+    machines.run(0, "systemctl stop kvd")?;
+    machines.retry("kvctl --endpoints=10.0.0.2:2379 put app/missed 1").await?;
+    machines.run(1, "systemctl stop kvd")?;
     machines.lose(2)?;
     let [_, force] = blocks(RUNBOOKS, "Two of three members are lost")?;
     machines.start_with(0, force).await?;
+    machines.retry("kvctl get app/missed --fail-if-missing 2>&1 | grep found").await?;
+    machines.copy_missed_keys(1).await?;
+    machines.retry("kvctl get app/missed --fail-if-missing").await?;
     machines.add_others().await?;
-    machines.start_with(0, "force-new-cluster: false\nforce-bump-revision: 0").await?;
+    machines.start_with(0, "force-new-cluster: no\nforce-bump-revision: 0").await?;
     machines.check().await?;
 
     machines.retry("kvctl snapshot save backup.db").await?;
@@ -193,6 +217,7 @@ async fn a_snapshot_is_restored_after_a_quorum_loss_has_made_the_files_differ() 
     machines.set(2, "wal-dir: /var/lib/wal\nstorage-engine: sled")?;
     let advice = machines.run_on_all(restore)?;
     ensure!(advice.contains(&machines.localize(1, "kvd2 is in /var/lib/kvd.")), "{advice}");
+    ensure!(!advice.contains("force-new-cluster"), "{advice}");
     printed::command(&advice, "kvctl upgrade finalize")?;
     ensure!(advice.contains("`chown -R kvd: ") == rustix::process::geteuid().is_root(), "{advice}");
     machines.run_on_all(start)?;
@@ -234,6 +259,27 @@ async fn the_backup_is_restored_in_both_ways_and_a_member_is_replaced() -> Resul
     machines.start_with(0, &format!("restore-history: {history}")).await?;
     machines.add_others().await?;
     machines.retry(printed::command(BACKUP, "kvctl upgrade finalize")?).await?;
+    machines.check().await
+}
+
+#[tokio::test]
+async fn separate_clusters_become_one() -> Result<()> {
+    let mut machines = Machines::prepare(3)?;
+    let list = CONFIG.lines().find(|it| it.starts_with("initial-cluster:")).context("the list")?;
+    for (index, number) in (1..=3).enumerate() {
+        let alone = format!("initial-cluster: kvd{number}=http://10.0.0.{number}:2380");
+        machines.start_with(index, &alone).await?;
+        machines.run(index, if index == 1 { FILL } else { "kvctl put app/color red" })?;
+        machines.set(index, list)?;
+    }
+    let (_, steps) = RUNBOOKS.split_once("# The members form separate").context("the heading")?;
+    let save = printed::command(steps, "kvctl --endpoints")?;
+    machines.retry(&save.replace("URL", "10.0.0.2:2379").replace("FILE", "backup.db")).await?;
+    let [stop, restore, start, finish] = blocks(BACKUP, SNAPSHOT_RESTORE)?;
+    for step in [stop, restore, start] {
+        machines.run_on_all(step)?;
+    }
+    machines.retry(finish).await?;
     machines.check().await
 }
 

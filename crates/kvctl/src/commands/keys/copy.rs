@@ -139,6 +139,13 @@ impl CopyJob<'_> {
                 if is_single_batch || (number == 0 && !failure.is_unanswered) {
                     return failure;
                 }
+                if number == 0 {
+                    // Only this batch's answer would have shown that the destination was free.
+                    return failure.append_details(
+                        "The command stopped half-way: some keys may have been copied, and no source key was \
+                         deleted. Check the destination's keys before you run it again.\n",
+                    );
+                }
                 failure.append_details(&format!(
                     "The command stopped half-way: {} keys were copied, and no source key was deleted. \
                      {RESUME_ADVICE}",

@@ -19,13 +19,14 @@ use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
 use crate::commands::output::{confirm, key_excerpt};
 use crate::commands::progress;
+use crate::commands::transfer::txn_limits::DEFAULT_REQUEST_BYTES_MAX;
 use crate::commands::{Session, parse_prefix_argument};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Outcome, is_unanswered};
 use crate::print::Streams;
 
-/// Maximum number of keys in a transaction. The usual limit of a server is 128 operations.
+/// Maximum number of keys in each transaction of a split revert. A server usually allows 128.
 const TXN_KEYS_MAX: usize = 100;
-/// Maximum number of bytes of values in a transaction with several keys.
+/// Maximum number of bytes of values in such a transaction, if it has several keys.
 const TXN_BYTES_MAX: usize = 512 << 10;
 
 pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Streams<'_>) -> Outcome {
@@ -159,20 +160,26 @@ async fn make_plan(
     Ok(plan)
 }
 
-/// Undoes all changes, in as few transactions as the limits allow.
+/// Undoes all changes, in one transaction if the server accepts it, so that watchers see no half of an undone
+/// `apply`.
 async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
+    let mut is_whole = changes.iter().map(size_in_txn).sum::<usize>() <= DEFAULT_REQUEST_BYTES_MAX;
     let mut written = 0;
     while written < changes.len() {
-        let mut bytes = 0;
-        let fitting = changes[written..].iter().take(TXN_KEYS_MAX).take_while(|change| {
-            bytes += 2 * change.key.len() + value_of(&change.before).len();
-            bytes <= TXN_BYTES_MAX
-        });
-        let part = &changes[written..written + fitting.count().max(1)];
+        let part = if is_whole { changes } else { first_part(&changes[written..]) };
         let done = format!("{written} of {} keys were written", changes.len());
-        let response = client.txn(guarded_txn(part)).await.map_err(|error| {
-            Failure::of_write(error).append_details(&format!("Before that request, {done}.\n"))
-        })?;
+        let response = match client.txn(guarded_txn(part)).await {
+            Ok(response) => response,
+            // The server, a quota and a proxy each refuse a large request in their own way.
+            Err(error) if !is_unanswered(&error) && first_part(part).len() < part.len() => {
+                is_whole = false;
+                continue;
+            }
+            Err(error) => {
+                let details = format!("Before that request, {done}.\n");
+                return Err(Failure::of_write(error).append_details(&details));
+            }
+        };
         if !response.succeeded {
             return Err(Failure::error(format!(
                 "another client changed a key; {done}: run the command again"
@@ -181,4 +188,18 @@ async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
         written += part.len();
     }
     Ok(())
+}
+
+/// Returns the changes for the next transaction of a split revert. `changes` must not be empty.
+fn first_part(changes: &[Change]) -> &[Change] {
+    let mut bytes = 0;
+    let fitting = changes.iter().take(TXN_KEYS_MAX).take_while(|change| {
+        bytes += size_in_txn(change);
+        bytes <= TXN_BYTES_MAX
+    });
+    &changes[..fitting.count().max(1)]
+}
+
+fn size_in_txn(change: &Change) -> usize {
+    2 * change.key.len() + value_of(&change.before).len()
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kvd_base::amounts::counted;
-use kvd_client::{Client, KeyValue};
+use kvd_client::{Client, GetOptions, KeyValue, WireError};
 use prost::Message as _;
 use serde_json::json;
 
@@ -49,8 +49,8 @@ pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<
             summary = format!("dry run: {keys} would change");
         } else {
             let client = confirm_and_connect(&session, globals, args.yes, &keys, to)?;
+            let scope = undo_scope(&client, &prefix, &changes).await?;
             let new_revision = write(&client, &changes).await?;
-            let scope = if prefix.is_empty() { common_prefix(&changes) } else { &prefix };
             let undo = undo_command(scope, new_revision, &globals.connection_flags);
             summary = format!("changed {keys} in revision {new_revision}\nTo take it back: {undo}");
             revision = Some(new_revision);
@@ -194,7 +194,25 @@ fn txn_bytes(changes: &[Change]) -> usize {
     guarded_txn(changes).into_request().encoded_len()
 }
 
-/// Returns the longest prefix of all changed keys. A tenant could not revert without a prefix.
+/// Returns the prefix for `revert`, which reads all of it. A tenant may have only a part of `prefix`.
+async fn undo_scope<'k>(
+    client: &Client,
+    prefix: &'k [u8],
+    changes: &'k [Change],
+) -> Result<&'k [u8], Failure> {
+    if prefix.is_empty() {
+        return Ok(common_prefix(changes));
+    }
+    match client.get(prefix, GetOptions::new().prefix().keys_only().limit(1)).await {
+        Ok(_) => Ok(prefix),
+        Err(error) if error.wire() == Some(WireError::PermissionDenied) => {
+            Ok(common_prefix(changes))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the longest prefix of all changed keys.
 fn common_prefix(changes: &[Change]) -> &[u8] {
     let keys = changes.iter().map(|change| &change.key[..]);
     keys.reduce(|prefix, key| &prefix[..prefix.iter().zip(key).take_while(|(a, b)| a == b).count()])

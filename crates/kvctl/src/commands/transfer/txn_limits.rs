@@ -9,7 +9,7 @@ use kvd_client::{Client, Compare, Error, Txn, WireError};
 use crate::failure::{Failure, Outcome, error_kind};
 
 /// The default of the server's `--max-request-bytes`.
-pub(super) const DEFAULT_REQUEST_BYTES_MAX: usize = 1536 << 10;
+pub(crate) const DEFAULT_REQUEST_BYTES_MAX: usize = 1536 << 10;
 const REMEDY: &str = "Alternatively, apply the change in smaller parts, or use `kvctl import` for a bulk copy \
     that need not be atomic.\n";
 
