@@ -49,7 +49,7 @@ pub async fn play_host_inputs(_: StdRng) -> Result<String> {
     ensure!(SystemTime::now().duration_since(file.modified()?)?.as_secs() == 0, "{file:?}");
     let space = DiskSpace::of(&folder)?;
     ensure!(space.size == Some(2 * space.free), "{space:?}");
-    ensure!(kvd_telemetry::metrics::cached_anonymous_memory() == 0, "it sees its real memory");
+    ensure!(kvd_telemetry::metrics::cached_anonymous_memory().is_none(), "it sees its real memory");
     let inputs = (
         folder.canonicalize()?,
         [ClockId::ThreadCPUTime, ClockId::ProcessCPUTime].map(clock_gettime),

@@ -4,6 +4,7 @@
 
 use std::io;
 
+use kvd_member::resources::{runtime_builder, start_spare_threads};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
@@ -21,9 +22,7 @@ pub(crate) struct Threads {
 impl Threads {
     /// Starts the threads. `run_guard` is released when the last thread has exited.
     pub(crate) fn start(run_guard: OwnedMutexGuard<()>) -> io::Result<Threads> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("backup")
+        let runtime = runtime_builder("backup", 1)
             .on_thread_start(move || {
                 // Every thread holds this closure, so the lock is released only when the last thread exits.
                 let _run_guard = &run_guard;
@@ -31,8 +30,8 @@ impl Threads {
                     tracing::debug!(%error, "cannot lower the priority of the backup threads");
                 }
             })
-            .enable_all()
             .build()?;
+        start_spare_threads(runtime.handle());
         Ok(Threads { runtime: Some(runtime), stop: CancellationToken::new() })
     }
 

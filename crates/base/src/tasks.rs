@@ -4,6 +4,7 @@
 //! functions box the work and its result, so that code is compiled once, here.
 
 use std::any::Any;
+use std::cell::RefCell;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,6 +13,10 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 
 type Output = Box<dyn Any + Send>;
+
+thread_local! {
+    static BLOCKING_RUNTIME: RefCell<Option<Handle>> = const { RefCell::new(None) };
+}
 
 /// The result of a task. The task goes on if this is dropped.
 pub struct Task<T> {
@@ -72,9 +77,19 @@ fn spawn_boxed(
     runtime.spawn(future)
 }
 
+/// Makes [`spawn_blocking`] on the calling thread use the threads of `runtime`, so that many runtimes can
+/// share one pool.
+pub fn send_blocking_work_to(runtime: Handle) {
+    BLOCKING_RUNTIME.set(Some(runtime));
+}
+
+fn blocking_runtime() -> Handle {
+    BLOCKING_RUNTIME.with_borrow(Clone::clone).unwrap_or_else(Handle::current)
+}
+
 /// Runs `work` on a thread that may block.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
-    spawn_blocking_on(&Handle::current(), work)
+    spawn_blocking_on(&blocking_runtime(), work)
 }
 
 /// Runs `work` on a thread of `runtime` that may block.

@@ -9,6 +9,7 @@ use kvd_base::urls::texts;
 use kvd_gateway::V2;
 use kvd_member::cluster::damage::repair;
 use kvd_member::limits as member_limits;
+use kvd_member::resources;
 use kvd_net::opening::StartupGate;
 use kvd_net::serve::announcement::ListenerAnnouncement;
 use kvd_net::serve::{
@@ -35,12 +36,6 @@ use crate::member::ServedMember;
 use crate::notify::{Activity, Notifier};
 use crate::signals::Signals;
 
-/// Number of CPU cores for each thread of consensus. It also applies entries and serves peers, so a
-/// message hardly ever wakes another thread. It serves clients, too, while it has time. Long work
-/// leaves the thread ([`kvd_raft::run_blocking_in_place`]).
-const CORES_PER_THREAD: usize = 8;
-/// Maximum number of threads of consensus.
-const CONSENSUS_THREADS_MAX: usize = 2;
 /// Silence after which a peer is pinged, and the time for its response. On a slow network the response
 /// waits behind megabytes of a snapshot.
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
@@ -70,7 +65,8 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.memory_mlock {
         memory::lock()?;
     }
-    let connections = limits::client_connection_permits()?;
+    let plan = start::plan_resources(settings)?;
+    let connections = limits::client_connection_permits(&plan);
     let listeners = Listeners::bind(settings)?;
     let _directory_lock = lock::acquire(&settings.member.data_dir)?;
     let monitoring = &settings.monitoring;
@@ -80,15 +76,11 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     metrics.slow_apply.set_threshold(monitoring.slow_apply);
     settings.export(&metrics);
     let security = Security::open(settings, &metrics)?;
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     kvd_raft::ticks::begin();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(cpus.div_ceil(CORES_PER_THREAD).min(CONSENSUS_THREADS_MAX))
-        .thread_name("consensus")
-        .enable_all()
+    let runtime = resources::runtime_builder("consensus", plan.consensus_threads)
         .build()
         .context("starting threads")?;
-    let workers = Workers::start(settings.worker_threads, Some(runtime.handle().clone()));
+    let workers = Workers::start(plan.client_threads, Some(runtime.handle().clone()));
     let workers = workers.context("starting threads")?;
     let peer_workers = Workers::from_runtime(runtime.handle().clone());
     let outcome = runtime.block_on(
@@ -169,6 +161,7 @@ impl Run<'_> {
             )?);
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
+        resources::reserve_threads();
         let early = tokio::select! {
             () = self.startup_gate.wait_for_startup(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),

@@ -4,6 +4,7 @@
 //! cluster     members, leases, compaction, corruption, space, the protocol level
 //! replica     admission of commands, proposals, the read barrier, health conditions
 //! admission   fair queues, the memory budget, reclaiming resources from slow clients
+//! resources   the plan for threads and file descriptors, and the thread pools
 //! limits      sizes and timeouts
 //! ```
 //!
@@ -20,3 +21,4 @@ pub mod admission;
 pub mod cluster;
 pub mod limits;
 pub mod replica;
+pub mod resources;

@@ -48,6 +48,8 @@ pub const MEMORY_WAIT: Duration = Duration::from_secs(30);
 pub const MEMORY_PERCENT: u64 = 80;
 /// Most hashes of the store that are computed at once.
 pub const HASHES_AT_ONCE: u64 = 2;
+/// Most requests that occupy a thread while they wait for a flush or a compaction. Others queue behind them.
+pub(crate) const STORE_WAITS_AT_ONCE: usize = 8;
 /// How often a request is retried because users or roles changed while it ran.
 pub const AUTH_RETRIES_MAX: u8 = 64;
 /// How often the leader checks for expired leases. etcd: 500 ms.

@@ -87,6 +87,8 @@ pub struct Options {
     pub engine: EngineKind,
     /// Maximum size of the value cache, in bytes.
     pub cache_bytes: usize,
+    /// How many threads use the value cache at once.
+    pub reader_threads: usize,
     /// Maximum size of the engine's own page cache, in bytes.
     pub engine_cache_bytes: usize,
     /// The minimum size, in bytes, at which a segment file is full. The size grows with the store.
@@ -125,6 +127,7 @@ impl Default for Options {
         Options {
             engine: EngineKind::default(),
             cache_bytes: 16 << 20,
+            reader_threads: 2,
             engine_cache_bytes: 4 << 20,
             segment_bytes_min: 4 << 20,
             flush_interval: Duration::from_secs(1),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use kvd_base::urls::{Members, texts};
+use kvd_member::resources::{FIXED_DESCRIPTORS, Machine, Plan};
 use kvd_server::features::autopilot;
 use kvd_server::{Config, Ending, Server};
 use kvd_state::config::Join;
@@ -215,12 +216,36 @@ pub fn wait_for_early_exclusion<'a>(
     })
 }
 
-/// Returns the member's configuration, completed with its URLs, dialer, memory limits and quota.
-pub fn config(settings: &Settings, security: &Security) -> Config {
-    let memory_limit = match settings.member.memory_limit {
+fn memory_limit(settings: &Settings) -> u64 {
+    match settings.member.memory_limit {
         0 => memory::default_limit(),
         limit => limit,
+    }
+}
+
+/// Raises the file descriptor limit as far as possible, and adopts the resource plan for this machine.
+///
+/// Fails if that limit leaves nothing for clients.
+pub fn plan_resources(settings: &Settings) -> anyhow::Result<Plan> {
+    let machine = Machine {
+        cpus: std::thread::available_parallelism().map_or(1, usize::from),
+        memory_limit: memory_limit(settings).min(memory::available()),
+        descriptor_limit: kvd_os::raise_open_files_limit(),
     };
+    let Some(plan) = Plan::new(machine, settings.worker_threads) else {
+        anyhow::bail!(
+            "file descriptor limit of {} is too low: more than {FIXED_DESCRIPTORS} are needed; \
+             raise it (ulimit -n, LimitNOFILE)",
+            machine.descriptor_limit
+        );
+    };
+    plan.adopt(machine);
+    Ok(plan)
+}
+
+/// Returns the member's configuration, completed with its URLs, dialer, memory limits and quota.
+pub fn config(settings: &Settings, security: &Security) -> Config {
+    let memory_limit = memory_limit(settings);
     let mut config = Config {
         peer_urls: texts(&settings.advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
@@ -231,6 +256,7 @@ pub fn config(settings: &Settings, security: &Security) -> Config {
         store: kvd_mvcc::Options {
             unflushed_bytes_max: memory::write_back_bytes(memory_limit),
             watch_bytes: memory::watch_bytes(memory_limit),
+            reader_threads: Plan::current().client_threads,
             ..settings.member.store.clone()
         },
         ..settings.member.clone()

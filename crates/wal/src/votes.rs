@@ -325,7 +325,7 @@ impl VoteFiles {
     pub(crate) fn write(
         &mut self,
         record: VoteRecord,
-    ) -> Result<impl FnOnce() -> Result<()> + Send + use<>> {
+    ) -> Result<impl FnOnce() -> Result<()> + Clone + Send + use<>> {
         let mut bytes = self.encode(record);
         for file_index in 0..self.files.len() {
             let (path, file) = self.open_file(file_index);

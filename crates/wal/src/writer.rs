@@ -305,12 +305,11 @@ impl Writer {
         if !has_records {
             return sync_copy();
         }
-        let sync_thread = std::thread::Builder::new().name("wal-vote".into()).spawn(sync_copy);
-        let dir = &self.context.options.dir;
-        let sync_thread =
-            sync_thread.map_err(|error| Error::io("start a thread for", dir, error))?;
+        let thread = std::thread::Builder::new().name("wal-vote".into()).spawn(sync_copy.clone());
         let write_result = self.write_and_sync(encoded_frame);
-        write_result.and(sync_thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        // The thread only saves time. An election must also succeed at a limit on threads.
+        let Ok(thread) = thread else { return write_result.and_then(|()| sync_copy()) };
+        write_result.and(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// Encodes `batch` as one frame. The returned entry offsets are relative to the start of the frame.

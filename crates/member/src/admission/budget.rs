@@ -101,8 +101,10 @@ pub struct Budget {
     /// Tracks the memory and old revisions that streams hold, so that they can be taken back from slow
     /// clients.
     pub reclaimer: Reclaimer,
-    /// Returns the process's resident memory in bytes.
-    resident: fn() -> u64,
+    /// Returns the process's resident memory in bytes, if the system reports it.
+    resident: fn() -> Option<u64>,
+    /// The member's own estimate of its size without reservations, in bytes, for when `resident` has none.
+    estimate: AtomicU64,
     state: Mutex<MemoryUse>,
     freed: Notify,
     /// How many [`Buffers`] exist: index 0 counts those for short calls, and index 1 those for long calls.
@@ -148,12 +150,13 @@ enum Charge {
 impl Budget {
     /// Creates a budget of `limit` bytes on a machine with `available` bytes. `resident` measures the
     /// process.
-    pub(crate) fn new(limit: u64, available: u64, resident: fn() -> u64) -> Arc<Budget> {
+    pub(crate) fn new(limit: u64, available: u64, resident: fn() -> Option<u64>) -> Arc<Budget> {
         Arc::new(Budget {
             limit,
             available,
             reclaimer: Reclaimer::default(),
             resident,
+            estimate: AtomicU64::new(0),
             state: Mutex::default(),
             freed: Notify::new(),
             holders: Default::default(),
@@ -226,9 +229,10 @@ impl Budget {
         kind: Purpose,
         bytes: u64,
     ) -> Option<Reservation> {
-        let resident = (self.resident)();
+        let measurement = (self.resident)();
+        let resident = measurement.unwrap_or_else(|| self.estimate.load(Ordering::Relaxed));
         let mut state = self.state.lock();
-        if state.reserved == 0 || resident < state.idle {
+        if measurement.is_none() || state.reserved == 0 || resident < state.idle {
             state.idle = resident;
         }
         // A connection's first reservation may leave less memory free for others than its later ones. Watch
@@ -293,8 +297,27 @@ impl Budget {
         self.state.lock().reserved
     }
 
+    pub(crate) fn set_estimate(&self, bytes: u64) {
+        self.estimate.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the size of the process as the system reports it, or else by the member's own accounting.
+    pub(crate) fn process_bytes(&self) -> u64 {
+        (self.resident)().unwrap_or_else(|| self.accounted_bytes())
+    }
+
+    fn accounted_bytes(&self) -> u64 {
+        self.estimate.load(Ordering::Relaxed) + self.reserved()
+    }
+
+    /// Returns true if the process is within its limit while connections buffer `bytes`.
+    fn has_room_for_buffers(&self, bytes: u64) -> bool {
+        // A measurement includes the buffers already.
+        (self.resident)().unwrap_or_else(|| self.accounted_bytes() + bytes) <= self.limit
+    }
+
     pub fn is_exceeded(&self) -> bool {
-        (self.resident)() > self.limit
+        self.process_bytes() > self.limit
     }
 
     /// Returns true if memory was short at the last periodic check. Cheap enough to call for every request.
@@ -313,7 +336,7 @@ impl Budget {
         state.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         let wanted: u64 = state.lacking.drain().map(|(_, bytes)| bytes).sum();
         drop(state);
-        let lacking = wanted + (self.resident)().saturating_sub(self.limit);
+        let lacking = wanted + self.process_bytes().saturating_sub(self.limit);
         self.was_short.store(lacking > 0, Ordering::Relaxed);
         self.reclaimer.reclaim_memory(lacking);
     }
@@ -341,7 +364,8 @@ impl Buffers {
     /// `--memory-limit`. Above it, all connections get equal shares of a small fixed allowance.
     pub fn may_hold(&self, bytes: u64) -> bool {
         let holders = self.budget.holders[self.kind].load(Ordering::Relaxed);
-        bytes * holders <= self.budget.overdraft() || !self.budget.is_exceeded()
+        let total = bytes * holders;
+        total <= self.budget.overdraft() || self.budget.has_room_for_buffers(total)
     }
 }
 
@@ -396,7 +420,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn answers_wait_for_memory_and_are_refused_in_the_end() {
-        let budget = Budget::new(1000, 1000, || 300);
+        let budget = Budget::new(1000, 1000, || Some(300));
         let reserve = |client, bytes| budget.reserve(ClientId::of(client, 0), Purpose::List, bytes);
         let first = reserve(1, 400).await.expect("memory is free");
         let second = reserve(2, 300).await.expect("memory is free");
@@ -414,7 +438,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_response_is_reclaimed_only_for_a_reservation_that_then_fits() {
-        let budget = Budget::new(1000, 1000, || 0);
+        let budget = Budget::new(1000, 1000, || Some(0));
         let reservation = budget.try_reserve(ClientId::default(), Purpose::List, 900);
         let piece = reservation.expect("memory is free").attach(vec![0; 9]);
         let resources = budget.reclaimer.for_client(&Default::default());
@@ -429,7 +453,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_list_that_can_fit_waits_for_memory() {
-        let budget = Budget::new(80 << 20, 100 << 20, || 30 << 20);
+        let budget = Budget::new(80 << 20, 100 << 20, || Some(30 << 20));
         for (held, wanted, reserve_eventually, text) in [
             (0, 101, Duration::ZERO, "add a limit"),
             (0, 71, RELEASE_WAIT, "add a limit"),
@@ -447,7 +471,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_member_has_memory_for_a_response_but_not_for_its_deletion_too() {
-        let budget = Budget::new(160 << 20, 200 << 20, || 157 << 20);
+        let budget = Budget::new(160 << 20, 200 << 20, || Some(157 << 20));
         let client = ClientId::default();
         for (pairs, fits) in [(213_500, false), (20_000, true)] {
             let size = RangeSize { pairs, key_bytes: 244 * pairs, bytes: 280 * pairs };
@@ -460,14 +484,14 @@ mod tests {
 
     #[test]
     fn a_single_list_gets_no_more_than_the_machine_has() {
-        let budget = Budget::new(500, 1000, || 900);
+        let budget = Budget::new(500, 1000, || Some(900));
         assert!(budget.try_reserve(ClientId::default(), Purpose::List, 100).is_some());
         assert!(budget.try_reserve(ClientId::default(), Purpose::List, 101).is_none());
     }
 
     #[test]
     fn a_client_leaves_memory_for_others_however_many_connections_it_has() {
-        let budget = Budget::new(10_000, 10_000, || 0);
+        let budget = Budget::new(10_000, 10_000, || Some(0));
         let mut held = take_all(&budget, ClientId::of(1, 0), Purpose::List);
         assert_eq!(held.len(), 500);
         for connection in 1..1_000 {
@@ -478,8 +502,23 @@ mod tests {
 
     #[test]
     fn above_the_limit_a_connection_gets_one_reservation_at_a_time() {
-        let budget = Budget::new(1000, 3000, || 2000);
+        let budget = Budget::new(1000, 3000, || Some(2000));
         let count = |kind| take_all(&budget, ClientId::default(), kind).len();
         assert_eq!([Purpose::Request, Purpose::Key, Purpose::List].map(count), [1, 1, 1]);
+    }
+
+    #[test]
+    fn an_unmeasured_process_counts_its_estimate_reservations_and_buffers() {
+        let budget = Budget::new(200 << 20, 200 << 20, || None);
+        let client = ClientId::default();
+        let _request = budget.force(client, Purpose::Request, 50 << 20);
+        budget.set_estimate(100 << 20);
+        assert!(budget.try_reserve(client, Purpose::List, 60 << 20).is_none());
+        assert!(budget.try_reserve(client, Purpose::List, 40 << 20).is_some());
+        let buffers = Buffers::new(&budget, true);
+        assert!(buffers.may_hold(40 << 20) && !buffers.may_hold(60 << 20));
+        assert!(!budget.is_exceeded());
+        budget.set_estimate(160 << 20);
+        assert!(budget.is_exceeded());
     }
 }

@@ -26,7 +26,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvd_base::tasks;
 use kvd_state::auth::password::{BYTES_MAX, COST, hash};
 use kvd_state::error::{Error, Result};
 use parking_lot::Mutex;
@@ -37,6 +36,7 @@ use tokio::sync::oneshot;
 use super::ClientId;
 use super::queue::FairQueue;
 use super::refusal::Overload;
+use crate::resources::pool;
 
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// How many password checks of one connection may be queued before further ones are refused.
@@ -150,7 +150,7 @@ impl Passwords {
             );
         }
         let scheduler = Scheduler {
-            idle_cpus: std::thread::available_parallelism().map_or(1, usize::from),
+            idle_cpus: pool::PASSWORDS.threads_max(),
             queue: FairQueue::new(),
             cache: VerdictCache {
                 accepted: Cache::new(ACCEPTED_MAX),
@@ -227,7 +227,7 @@ impl Passwords {
         };
         if let Some(job) = next_job {
             let scheduler = Arc::clone(&self.scheduler);
-            tasks::spawn_blocking(move || run_jobs(&scheduler, job));
+            pool::PASSWORDS.spawn(Box::new(move || run_jobs(&scheduler, job)));
         }
         receiver.await.map_err(|_| Error::Internal("hashing the password did not finish".into()))
     }

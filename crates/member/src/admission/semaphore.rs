@@ -29,10 +29,6 @@ impl FairSemaphore {
         })))
     }
 
-    pub(crate) fn for_each_cpu() -> Arc<FairSemaphore> {
-        FairSemaphore::new(std::thread::available_parallelism().map_or(1, usize::from) as u64)
-    }
-
     /// Returns a permit if capacity is free. This cannot overtake a waiter: while capacity is free, nobody
     /// waits.
     pub(crate) fn try_acquire(self: &Arc<Self>, weight: u64) -> Option<Permit> {

@@ -47,11 +47,18 @@ const INDEX_PAUSE: u32 = 20;
 /// How long the process must stay near `--memory-limit` before a health condition says so. A large
 /// response may use all of it for a moment.
 const PRESSURE_REPORT_DELAY: Duration = Duration::from_secs(10);
+/// A memory limit this high means that there is none, because the size of the machine is unknown.
+const UNLIMITED_MEMORY: u64 = u64::MAX / 2;
 
 /// Checks free disk space and the key index's memory use every `INTERVAL`, and raises or disarms NOSPACE.
 /// Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
+        if cached_anonymous_memory().is_none() {
+            tracing::info!(
+                "the system does not report the memory of this process, so the member estimates it"
+            );
+        }
         let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
         let mut monitor = Monitor { cgroups: Cgroups::of_this_process(), ..Monitor::default() };
         loop {
@@ -126,14 +133,16 @@ impl Monitor {
     }
 
     /// Raises NOSPACE if the index exceeds its memory limit. Measuring the index visits every key, so that is
-    /// skipped while the whole process is below the limit.
+    /// skipped while the whole process is known to be below the limit.
     async fn check_index(&mut self, member: &MemberContext) -> Result<()> {
+        if member.config.memory_limit >= UNLIMITED_MEMORY {
+            return Ok(());
+        }
         let bytes_max = member.config.index_bytes_max();
-        let process_bytes = cached_anonymous_memory();
         // A follower counts memory for its leases that it has not allocated.
-        let upper_bound = process_bytes + lease_bytes(&member.store);
-        if has_margin(upper_bound, bytes_max) {
-            self.index_bytes = upper_bound;
+        let upper_bound = cached_anonymous_memory().map(|bytes| bytes + lease_bytes(&member.store));
+        if let Some(bytes) = upper_bound.filter(|bytes| has_margin(*bytes, bytes_max)) {
+            self.index_bytes = bytes;
         } else if self.index_due.is_none_or(|due| Instant::now() >= due) {
             let is_behind = member.can_be_spared() && member.store.is_compacting();
             let bytes = self.measure_index(member, bytes_max).await?;
@@ -148,13 +157,14 @@ impl Monitor {
             }
             self.index_bytes = bytes;
         }
-        *member.requests.memory.lock() = (self.footprint, self.pressures(member, process_bytes));
+        *member.requests.memory.lock() = (self.footprint, self.pressures(member));
         let is_full = self.index_bytes > bytes_max;
         member.requests.index_is_full.store(is_full, Ordering::Relaxed);
         if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
-    fn pressures(&mut self, member: &MemberContext, process_bytes: u64) -> Vec<Pressure> {
+    fn pressures(&mut self, member: &MemberContext) -> Vec<Pressure> {
+        let process_bytes = member.budget.process_bytes();
         let pressure = self.process_pressure(member.config.memory_limit, process_bytes);
         self.process_tight_since =
             pressure.map(|_| self.process_tight_since.unwrap_or_else(Instant::now));
@@ -193,6 +203,9 @@ impl Monitor {
         self.footprint =
             off_thread(store, move |store| Ok(Footprint::measure(store, &leases))).await?;
         self.index_due = Some(Instant::now() + started.elapsed() * INDEX_PAUSE);
+        // Caches and unflushed writes are taken to fill half of the memory that stored data may not use.
+        let cache_bytes = (member.config.memory_limit - bytes_max) / 2;
+        member.budget.set_estimate(self.footprint.total_bytes() + cache_bytes);
         let bytes = self.footprint.counted_bytes(member.config.memory_limit);
         if is_compacted && store.current_revision() == compacted {
             let excess = bytes.saturating_sub(bytes_max / 100 * EXCUSED_PERCENT);

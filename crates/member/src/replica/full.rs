@@ -30,7 +30,7 @@ use kvd_state::error::Result;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
-use super::off_thread::off_thread;
+use super::off_thread::wait_for_store;
 use crate::admission::refusal::Overload;
 use crate::limits;
 
@@ -144,7 +144,7 @@ impl MemberContext {
         }
         if is_full() {
             // Records that a compaction has removed count against the quota until the next flush.
-            off_thread(&self.store, |store| Ok(store.flush()?)).await?;
+            wait_for_store(&self.store, |store| Ok(store.flush()?)).await?;
         }
         Ok(is_full())
     }

@@ -7,8 +7,9 @@ use kvd_state::error::{Error, Result};
 use prost::Message;
 
 use super::context::MemberContext;
-use super::off_thread::off_thread;
+use super::off_thread::read_from_disk;
 use super::upstream::Freshness;
+use crate::admission::ClientId;
 use crate::limits;
 
 impl MemberContext {
@@ -21,7 +22,9 @@ impl MemberContext {
         let short = RangeOptions { bytes_max: limits::SHORT_RESPONSE_BYTES, ..options };
         let range = match cached_only(|| self.store.range(&key, &[], &short)) {
             Err(kvd_mvcc::Error::NotCached | kvd_mvcc::Error::TooLong) => {
-                off_thread(&self.store, move |store| Ok(store.range(&key, &[], &options)?)).await?
+                let store = self.store.clone();
+                read_from_disk(ClientId::default(), move || Ok(store.range(&key, &[], &options)?))
+                    .await?
             }
             range => range?,
         };

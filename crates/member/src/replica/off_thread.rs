@@ -9,41 +9,24 @@ use std::sync::{Arc, LazyLock};
 use kvd_base::tasks::{self, Task};
 use kvd_mvcc::Store;
 use kvd_state::error::{Error, Result};
-use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinError;
 
 use super::context::MemberContext;
 use crate::admission::{ClientId, FairSemaphore};
 use crate::limits;
-
-/// Unix nice value of the threads for long reads. It gives them a third of the CPU time of a normal thread.
-const NICENESS: i32 = 5;
+use crate::resources::pool::{self, Pool};
 
 /// Bytes added to each job's size in the fair queue, to account for its fixed overhead.
 const JOB_COST: u64 = 64 * 1024;
 
-/// Allows one long read per CPU. More would only take CPU time from short requests.
-static LONG_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
+static LONG_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| permits(&pool::LONG_READS));
+static CODEC_JOBS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| permits(&pool::CODEC_JOBS));
+static DISK_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| permits(&pool::DISK_READS));
 
-/// Allows one job per CPU that decodes or compresses a large message, or signs a token.
-static CODEC_JOBS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
-
-/// Limits concurrent short reads that miss the page cache, so that WAL syncs do not queue behind many of
-/// them.
-static DISK_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| FairSemaphore::new(32));
-
-/// A runtime that exists only for its pool of low-priority blocking threads.
-static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
-    let threads = tokio::runtime::Builder::new_current_thread()
-        .thread_name("long-reads")
-        .on_thread_start(|| {
-            if let Err(error) = kvd_os::set_thread_niceness(NICENESS) {
-                tracing::debug!(%error, "cannot lower the CPU priority of the threads for long reads");
-            }
-        })
-        .build();
-    threads.expect("a runtime without drivers asks the system for nothing")
-});
+/// Returns one permit for each thread of `pool`, so that jobs wait in a fair queue instead of the pool's.
+fn permits(pool: &Pool) -> Arc<FairSemaphore> {
+    FairSemaphore::new(pool.threads_max() as u64)
+}
 
 /// Aborts a task when dropped, so that a job that is still queued never runs once its caller has gone away.
 struct AbortOnDrop<T>(Task<T>);
@@ -61,7 +44,7 @@ pub async fn run_long_read<T: Send + 'static>(
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&LONG_READS, THREADS.handle().clone(), client, bytes, read).await
+    queue(&LONG_READS, &pool::LONG_READS, client, bytes, read).await
 }
 
 /// Like [`run_long_read`], for decoding, compressing or signing. Its own queue never waits for the disk.
@@ -70,7 +53,7 @@ pub async fn transcode<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&CODEC_JOBS, THREADS.handle().clone(), client, bytes, work).await
+    queue(&CODEC_JOBS, &pool::CODEC_JOBS, client, bytes, work).await
 }
 
 /// Runs a short read that has [missed the page cache](kvd_mvcc::cached_only) on a thread that may block.
@@ -78,12 +61,12 @@ pub async fn read_from_disk<T: Send + 'static>(
     client: ClientId,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&DISK_READS, Handle::current(), client, 0, read).await
+    queue(&DISK_READS, &pool::DISK_READS, client, 0, read).await
 }
 
 async fn queue<T: Send + 'static>(
     semaphore: &Arc<FairSemaphore>,
-    threads: Handle,
+    threads: &'static Arc<Pool>,
     client: ClientId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
@@ -94,13 +77,14 @@ async fn queue<T: Send + 'static>(
     let mut task = AbortOnDrop(tasks::spawn(async move {
         let permit = semaphore.acquire(client, 1, JOB_COST + bytes).await;
         // The work continues if the caller gives up, so the closure holds the permit.
-        tasks::spawn_blocking_on(&threads, move || {
-            let _permit = permit;
-            read()
-        })
-        .await
+        threads
+            .run(move || {
+                let _permit = permit;
+                read()
+            })
+            .await
     }));
-    (&mut task.0).await.flatten().map_err(unfinished)?
+    (&mut task.0).await.map_err(unfinished)?
 }
 
 /// Runs a read of unknown size with [`run_long_read`].
@@ -131,10 +115,19 @@ pub async fn blocking_in_turn<T: Send + 'static>(
     semaphore: &Arc<FairSemaphore>,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(semaphore, Handle::current(), ClientId::default(), 0, work).await
+    queue(semaphore, &pool::MAINTENANCE, ClientId::default(), 0, work).await
 }
 
-/// Runs `read` on a thread that may block.
+/// Runs `wait`, in which a request waits for a flush or a compaction.
+pub async fn wait_for_store(
+    store: &Store,
+    wait: impl FnOnce(&Store) -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let store = store.clone();
+    pool::STORE_WAITS.run(move || wait(&store)).await
+}
+
+/// Runs `read` on a thread that may block. Each call may start a thread, so it does not suit requests.
 pub async fn off_thread<T: Send + 'static>(
     store: &Store,
     read: impl FnOnce(&Store) -> Result<T> + Send + 'static,
@@ -179,8 +172,6 @@ mod tests {
         }
     }
 
-    /// This counts jobs, not threads. A job releases its permit just before its thread becomes idle, so tokio
-    /// sometimes starts a spare thread, which exits after ten idle seconds.
     #[tokio::test]
     async fn scans_beyond_the_limit_wait_without_a_thread() {
         const SCANS: usize = 40;

@@ -21,7 +21,7 @@ use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::thread::{self, available_parallelism};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -42,8 +42,8 @@ const RECYCLE_MIN: u64 = 32 << 20;
 const RECYCLE_MAX: u64 = 512 << 20;
 /// Bytes of memory that sled needs for an entry besides its key and value.
 const PAIR_OVERHEAD: usize = 64;
-/// Maximum number of sled handles that are kept for concurrent reads.
-const READERS_MAX: usize = 8;
+/// Number of sled handles for concurrent reads. Clients read segments, so a few are enough on any machine.
+const READERS: usize = 2;
 /// A fast zstd level, which finds matches but does not compress literals. Level 1 needs twice the CPU time.
 const ZSTD_LEVEL: i32 = -5;
 /// How long to wait for sled's file lock. After the last handle is dropped, sled's threads hold the lock for
@@ -135,10 +135,9 @@ impl Sled {
 
     fn open_handles(&self) -> Result<Handles> {
         self.add_missing_log().map_err(|source| Error::io(self.dir.join(METADATA), source))?;
-        let readers = available_parallelism().map_or(1, usize::from).min(READERS_MAX);
         let config = ::sled::Config::new()
             .path(&self.dir)
-            .cache_capacity_bytes(self.cache_bytes / readers)
+            .cache_capacity_bytes(self.cache_bytes / READERS)
             .flush_every_ms(Some(NEVER_MS))
             .zstd_compression_level(ZSTD_LEVEL);
         let db = self.guarded("open", || {
@@ -151,7 +150,7 @@ impl Sled {
                 thread::sleep(UNLOCK_POLL);
             }
         })?;
-        let readers = (0..readers).map(|_| Mutex::new(db.clone())).collect();
+        let readers = (0..READERS).map(|_| Mutex::new(db.clone())).collect();
         Ok(Handles { writer: Mutex::new(db), readers, next: AtomicUsize::new(0) })
     }
 
@@ -335,11 +334,12 @@ fn numbered(name: &str, kind: &str) -> Option<u64> {
 }
 
 /// Converts an error of sled. Its messages begin with a trail of source lines, which is removed.
-/// They contain "corrupt" if one of sled's own checksums does not match.
+/// sled keeps the kind of an operating system error, but its code only as text.
 fn failed(action: &'static str, error: &io::Error) -> Error {
     let message = error.to_string();
     let text = message.rsplit(" -> ").next().unwrap_or(&message);
-    if text.contains("corrupt") || is_damage(error, matches!(action, "open" | "read" | "scan")) {
+    let os_error = kvd_base::os_error::from_text(text);
+    if is_damage(os_error.as_ref().unwrap_or(error), matches!(action, "open" | "read" | "scan")) {
         return Error::corrupt("sled's files", format!("{text} (during {action})"));
     }
     Error::Engine { action, message: format!("sled: {text}") }

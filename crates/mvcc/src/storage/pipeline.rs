@@ -24,6 +24,10 @@ use crate::storage::tail::Tail;
 const CACHE_OVERHEAD: usize = 96;
 /// Size of a typical value. The cache uses it to estimate its number of entries.
 const USUAL_VALUE: usize = 400;
+/// The cache is split into shards, so that threads rarely wait for each other. It cannot hold a value that is
+/// larger than a shard, which limits their number.
+const CACHE_SHARDS_PER_THREAD: usize = 4;
+const CACHE_SHARDS_MAX: usize = 64;
 
 type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight, FixedState>;
 
@@ -147,13 +151,22 @@ impl Weighter<Revision, Bytes> for Weight {
     }
 }
 
+fn new_cache(options: &Options) -> Cache {
+    let sizes = quick_cache::OptionsBuilder::new()
+        .estimated_items_capacity(options.cache_bytes / USUAL_VALUE)
+        .weight_capacity(options.cache_bytes as u64)
+        .shards((options.reader_threads * CACHE_SHARDS_PER_THREAD).min(CACHE_SHARDS_MAX))
+        .build()
+        .expect("both capacities are set");
+    Cache::with_options(sizes, Weight, FixedState::default(), DefaultLifecycle::default())
+}
+
 impl WriteBack {
     pub(crate) fn new(
         directory: Directory,
         generation: Generation,
         options: Options,
     ) -> Result<Self> {
-        let cache_bytes = options.cache_bytes;
         let write_back = WriteBack {
             engine_bytes: AtomicU64::new(0),
             entry_bytes: AtomicU64::new(0),
@@ -168,13 +181,7 @@ impl WriteBack {
             directory: Mutex::new(Some(directory)),
             segments: RwLock::new(generation.segments.clone()),
             tail: RwLock::new(Tail::after(&generation.committed.clone().unwrap_or_default())),
-            cache: Cache::with(
-                cache_bytes / USUAL_VALUE,
-                cache_bytes as u64,
-                Weight,
-                FixedState::default(),
-                DefaultLifecycle::default(),
-            ),
+            cache: new_cache(&options),
             replaced: Mutex::default(),
             generation: Mutex::new(generation),
             control: Mutex::new(Control::default()),

@@ -1,12 +1,10 @@
-//! Derives the connection limits from the process's file descriptor limit.
+//! The connection limits of each port.
 
 use std::sync::Arc;
 
-use thiserror::Error;
+use kvd_member::resources::{PEER_CONNECTIONS_MAX, Plan};
 use tokio::sync::Semaphore;
 
-/// Maximum number of peer connections. They do not count towards the limit for clients.
-const PEER_CONNECTIONS_MAX: usize = 64;
 /// Default limit on a port's pending connections, which have sent no data or are in a TLS handshake. A newer
 /// one evicts the oldest. The client port may allow [more](pending_client_connections_max).
 pub const PENDING_CONNECTIONS_MAX: usize = 1024;
@@ -22,40 +20,14 @@ pub const PENDING_METRICS_CONNECTIONS_MAX: usize = 24;
 /// The client port allows `memory limit / this value` connections that are silent or in a TLS handshake. They
 /// need a limit because anyone can start a handshake, and each can hold 80 KiB.
 const MEMORY_BYTES_PER_PENDING_CONNECTION: u64 = 512 << 10;
-/// File descriptors that are not available for client connections: one per peer connection, plus 150 for
-/// logs, store files and metrics connections (like etcd's `reservedInternalFDNum`).
-const RESERVED_DESCRIPTORS: u64 = 150 + PEER_CONNECTIONS_MAX as u64;
-/// Maximum number of file descriptors that are set aside for the store's segment files. Up to this limit, the
-/// store gets 1/8 of the descriptors that are not reserved.
-const SEGMENT_DESCRIPTORS_MAX: u64 = 16_384;
-
-/// The error for a file descriptor limit that leaves none for clients.
-#[derive(Debug, Error)]
-#[error(
-    "file descriptor limit of {limit} is too low: more than {RESERVED_DESCRIPTORS} are needed; \
-     raise it (ulimit -n, LimitNOFILE)"
-)]
-pub struct DescriptorLimitTooLow {
-    limit: u64,
-}
 
 /// One permit for each connection that may be open.
 pub type ConnectionPermits = Arc<Semaphore>;
 
-/// Raises the soft file descriptor limit as far as possible, and returns a permit for each client connection
-/// that it allows.
-///
-/// Fails if the limit leaves nothing for connections.
-pub fn client_connection_permits() -> Result<ConnectionPermits, DescriptorLimitTooLow> {
-    let limit = kvd_os::raise_open_files_limit();
-    let available = limit
-        .checked_sub(RESERVED_DESCRIPTORS)
-        .filter(|available| *available > 0)
-        .ok_or(DescriptorLimitTooLow { limit })?;
-    let permits = usize::try_from(available - (available / 8).min(SEGMENT_DESCRIPTORS_MAX))
-        .unwrap_or(usize::MAX)
-        .min(Semaphore::MAX_PERMITS);
-    Ok(Arc::new(Semaphore::new(permits)))
+/// Returns a permit for each client connection that `plan` allows.
+pub fn client_connection_permits(plan: &Plan) -> ConnectionPermits {
+    let permits = usize::try_from(plan.client_connections).unwrap_or(usize::MAX);
+    Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)))
 }
 
 /// Returns how many client connections may be silent or in a TLS handshake at once. The limit is generous

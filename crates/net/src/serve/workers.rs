@@ -1,4 +1,4 @@
-//! The threads that serve connections: one worker per core, each with a separate runtime, and the consensus
+//! The threads that serve connections: several workers, each with a separate runtime, and the consensus
 //! (Raft) thread while it has spare time.
 //!
 //! A put that arrives on a worker wakes several threads in turn before it is answered, which costs more than
@@ -35,23 +35,23 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts `count` threads, or one for each core that the process may use. While the load is low,
-    /// connections run on `consensus_runtime`, the runtime of Raft, instead.
+    /// Starts `count` threads, which must be at least one. While the load is low, connections run on
+    /// `consensus_runtime`, the runtime of Raft, instead. That runtime also takes their blocking work.
     ///
     /// Fails if a thread or a runtime cannot be created.
-    pub fn start(count: Option<usize>, consensus_runtime: Option<Handle>) -> io::Result<Workers> {
-        let count = match count {
-            Some(count) => count.clamp(1, 1024),
-            None => std::thread::available_parallelism().map_or(1, usize::from),
-        };
+    pub fn start(count: usize, consensus_runtime: Option<Handle>) -> io::Result<Workers> {
         let stop = CancellationToken::new();
         let mut threads = Vec::new();
         let mut handles = Vec::new();
         for index in 0..count {
             let stop = stop.clone();
+            let consensus_runtime = consensus_runtime.clone();
             let (sender, receiver) = sync_channel(1);
             let thread =
                 std::thread::Builder::new().name(format!("clients-{index}")).spawn(move || {
+                    if let Some(runtime) = consensus_runtime {
+                        kvd_base::tasks::send_blocking_work_to(runtime);
+                    }
                     let runtime = Builder::new_current_thread().enable_all().build();
                     let handle = runtime.as_ref().map(|runtime| runtime.handle().clone());
                     let sent = sender.send(

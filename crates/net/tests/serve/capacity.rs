@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvd_net::serve::{ListenerTls, Options, Workers, limits, start};
+use kvd_net::serve::{ListenerTls, Options, Workers, start};
 use kvd_net::tls::{self, Port, ReloadableTls};
 use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use tokio::sync::Semaphore;
@@ -46,7 +46,7 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
         .enable_all()
         .build()
         .expect("a runtime");
-    let workers = Workers::start(Some(1), Some(consensus.handle().clone()));
+    let workers = Workers::start(1, Some(consensus.handle().clone()));
     let workers = workers.expect("workers");
     let limit = Arc::new(Semaphore::new(10));
     let listeners = vec![listen("http://127.0.0.1:0")];
@@ -215,11 +215,4 @@ async fn random_bytes_on_a_tls_port_harm_nobody() {
     let answer = blocking(move || get_once(address, "/hello")).await;
     assert!(answer.starts_with("HTTP/1.0 400"), "{answer}");
     until("all are closed", || serving.open_connection_count() == 0).await;
-}
-
-#[test]
-fn the_descriptor_limit_bounds_connections() {
-    assert!(
-        limits::client_connection_permits().expect("enough for a test").available_permits() > 0
-    );
 }

@@ -70,7 +70,7 @@ fn listen(url: &str) -> Listener {
 }
 
 fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (ServerHandle, Workers) {
-    let workers = Workers::start(Some(2), None).expect("workers");
+    let workers = Workers::start(2, None).expect("workers");
     let limit = Arc::new(Semaphore::new(permits));
     let serving =
         start(vec![listen(url)], &services(gate), options, &workers, &limit).expect("start");

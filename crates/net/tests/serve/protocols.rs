@@ -165,7 +165,7 @@ async fn short_calls_are_grpc() {
             ..services(&Gate::default())
         };
         let options = Options { protocols, ..Options::default() };
-        let workers = Workers::start(Some(1), None).expect("workers");
+        let workers = Workers::start(1, None).expect("workers");
         let limit = Arc::new(Semaphore::new(10));
         let listeners = vec![listen("http://127.0.0.1:0")];
         let serving = start(listeners, &services, options, &workers, &limit).expect("start");

@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 }
 
 async fn ask_resolver(host: String) -> io::Result<Vec<SocketAddr>> {
-    Ok(tokio::net::lookup_host((host.as_str(), 0)).await.map_err(mark_if_temporary)?.collect())
+    let addresses = tasks::spawn_blocking(move || (host, 0).to_socket_addrs()).await?;
+    Ok(addresses.map_err(mark_if_temporary)?.collect())
 }
 
 /// Marks a temporary DNS failure (`EAI_AGAIN`) as `TimedOut`. It is recognised by the error texts of glibc

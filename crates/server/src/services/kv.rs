@@ -24,7 +24,7 @@ use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
 use kvd_member::admission::budget::Reservation;
 use kvd_member::limits;
-use kvd_member::replica::off_thread::{off_thread, read_from_disk, read_off_thread};
+use kvd_member::replica::off_thread::{read_from_disk, read_off_thread, wait_for_store};
 use kvd_member::replica::upstream::Freshness;
 use kvd_mvcc::{RangeOptions, Store, cached_only};
 use kvd_state::apply::{self, Applied, Deferred, Workload, commands, v2};
@@ -342,7 +342,7 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
     };
     if physical && let Some(revision) = compacted {
         let reclaimer = member.budget.reclaimer.clone();
-        off_thread(&member.store, move |store| {
+        wait_for_store(&member.store, move |store| {
             // Wait for the compaction to finish, unless a slow reader blocks it. As in etcd, such a reader
             // does not delay the response.
             store.wait_compacted_unless(revision, || !reclaimer.blocking(revision).is_empty());

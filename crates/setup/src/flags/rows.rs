@@ -381,7 +381,7 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "follow-read-only", Bool, "false", Works,
         "Refuse writes while this cluster follows another one, instead of forwarding them."),
     row(Own, "worker-threads", Uint, "0", Works,
-        "Number of threads that serve connections (0 means one per core)."),
+        "Number of threads that serve connections (0 means one per core, as memory allows)."),
     row(Own, "auto-disarm-nospace", Bool, "true", Works,
         "Automatically clear this member's NOSPACE alarm once there is enough space again."),
     row(Own, "auto-finalize-upgrade-after", Duration, "24h", Works,

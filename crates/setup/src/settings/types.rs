@@ -84,7 +84,7 @@ pub struct Settings {
     pub self_signed_years: u64,
     /// `--tls-recheck-interval`.
     pub tls_recheck_interval: Duration,
-    /// `--worker-threads`; `None` means one for each core.
+    /// `--worker-threads`; `None` leaves the number to the resource plan.
     pub worker_threads: Option<usize>,
     /// `--feature-gates`.
     pub feature_gates: FeatureGates,

@@ -70,7 +70,9 @@ fn cpu_seconds(stat: &str) -> f64 {
 }
 
 /// Returns the process's resident anonymous memory in bytes. The value is cached for a few milliseconds.
-pub fn cached_anonymous_memory() -> u64 {
+///
+/// Returns `None` if the system does not report it, as in gVisor, where `VmRSS` is far too high to use.
+pub fn cached_anonymous_memory() -> Option<u64> {
     const CACHE_TTL: Duration = Duration::from_millis(5);
     thread_local! {
         static READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
@@ -78,7 +80,7 @@ pub fn cached_anonymous_memory() -> u64 {
     let reading = READING.get().filter(|(at, _)| at.elapsed() < CACHE_TTL);
     let (at, bytes) = reading.unwrap_or_else(|| (Instant::now(), read_anonymous_memory()));
     READING.set(Some((at, bytes)));
-    bytes
+    (bytes > 0).then_some(bytes)
 }
 
 fn read_anonymous_memory() -> u64 {

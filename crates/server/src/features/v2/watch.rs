@@ -7,8 +7,9 @@ use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event};
 use kvd_api::pb::mvccpb;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_member::admission::ClientId;
 use kvd_member::replica::context::MemberContext;
-use kvd_member::replica::off_thread::off_thread;
+use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{Delivery, RangeOptions, Store, WatchOptions, WatchStream};
 use kvd_state::apply::v2::{self, History};
 use kvd_state::auth::{Caller, Held, ROOT_USER};
@@ -71,7 +72,11 @@ pub(super) async fn start(
     let kept = match since {
         0 => VecDeque::new(),
         since if since > current => VecDeque::new(),
-        since => match off_thread(&member.store, move |store| kept(store, current, since)).await? {
+        since => match read_off_thread(&member.store, ClientId::default(), move |store| {
+            kept(store, current, since)
+        })
+        .await?
+        {
             History::Kept(events) => events.into_iter().map(|(_, key)| key).collect(),
             History::Cleared(oldest) => {
                 let cause =
@@ -112,15 +117,16 @@ impl Watch {
             let keys = std::mem::take(&mut self.kept);
             let params = self.params.clone();
             let at = self.at;
-            let (event, rest) = match off_thread(&self.member.store, move |store| {
-                next_kept(store, &params, at, keys)
-            })
-            .await
-            {
-                // The client was so slow that its next events are gone.
-                Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => return Ok(None),
-                next => next?,
-            };
+            let (event, rest) =
+                match read_off_thread(&self.member.store, ClientId::default(), move |store| {
+                    next_kept(store, &params, at, keys)
+                })
+                .await
+                {
+                    // The client was so slow that its next events are gone.
+                    Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => return Ok(None),
+                    next => next?,
+                };
             self.kept = rest;
             if event.is_some() {
                 return Ok(event);
