@@ -82,6 +82,7 @@ impl Process {
                 .env("KVD_TRACE_LOCK", &tracing.lock)
                 .env("KVD_TRACE_SYNC_MICROS", SYNC_MICROS);
         }
+        kvd_tests::cpus::imitate(&mut command, None)?;
         let child = command.spawn().context("starting kvd")?;
         let mut process = Process { child, client: ports.client.number(), log: log.to_owned() };
         process.wait_ready().await?;

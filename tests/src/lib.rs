@@ -9,6 +9,7 @@
 //! - [`requests`]: requests that many suites send.
 //! - [`relay`]: a slow or partly broken network between members.
 //! - [`shim`]: C libraries that are preloaded into a program.
+//! - [`cpus`]: shows a member another number of CPUs.
 //! - [`tmpfs`]: a small disk to fill.
 //! - [`damage`]: what bad disks do to files.
 //! - [`hosts`]: hosts with names and addresses of their own on this machine.
@@ -29,6 +30,7 @@
 pub mod browser;
 pub mod cgroup;
 pub mod cluster;
+pub mod cpus;
 pub mod damage;
 mod freshness;
 pub mod history;

@@ -17,6 +17,7 @@ use kvd_api::pb::etcdserverpb::{
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::cpus;
 use crate::freshness;
 use crate::http;
 use crate::kvctl::Kvctl;
@@ -98,6 +99,7 @@ pub struct Member {
     arguments: Vec<String>,
     variables: Vec<(String, String)>,
     under: Vec<String>,
+    cpus: Option<usize>,
     /// `None` for the `kvd` of this build.
     program: Option<PathBuf>,
     client_scheme: &'static str,
@@ -122,6 +124,7 @@ impl Member {
             arguments: Vec::new(),
             variables: Vec::new(),
             under: Vec::new(),
+            cpus: None,
             program: None,
             client_scheme: "http",
             peer_scheme: "http",
@@ -216,6 +219,11 @@ impl Member {
         self.under = words;
     }
 
+    /// Shows the member `count` CPUs at later starts, whatever the machine has and `TEST_CPUS` says.
+    pub fn set_cpus(&mut self, count: usize) {
+        self.cpus = Some(count);
+    }
+
     /// Runs etcd or another version of `kvd` at later starts, or for `None` that of this build.
     pub fn set_program(&mut self, program: Option<&Path>) {
         self.program = program.map(Path::to_owned);
@@ -249,17 +257,19 @@ impl Member {
         let mut words = self.under.iter().map(Into::into).collect::<Vec<_>>();
         let program = self.program.clone().map_or_else(|| binary("kvd"), Ok)?;
         words.push(program.into_os_string());
-        let child = Command::new(&words[0])
+        let mut command = Command::new(&words[0]);
+        command
             .args(&words[1..])
             .args(self.command_line(initial_cluster))
             .env_remove("KVD_BIN")
             .envs(self.variables.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .context("starting kvd")?;
-        self.child = Some(child);
+            .stderr(log);
+        if self.program.is_none() {
+            cpus::imitate(&mut command, self.cpus)?;
+        }
+        self.child = Some(command.spawn().context("starting kvd")?);
         Ok(())
     }
 

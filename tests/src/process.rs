@@ -95,6 +95,7 @@ impl Drop for Process {
 pub fn kvd(arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary("kvd")?);
     command.env_remove("KVD_BIN").args(arguments);
+    crate::cpus::imitate(&mut command, None)?;
     Ok(command)
 }
 

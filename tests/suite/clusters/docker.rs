@@ -42,6 +42,7 @@ fn services(name: &str) -> Result<BTreeMap<String, Settings>> {
 /// Starts a container's member on a host. Its data lies in the folder `volume`.
 fn run(hosts: &Hosts, ip: Ipv4Addr, settings: &Settings, volume: &str) -> Result<Process> {
     let mut command = hosts.command(ip, &binary("kvd")?);
+    kvd_tests::cpus::imitate(&mut command, None)?;
     let data = hosts.folder.path().join(volume);
     command.envs(settings).env("KVD_DATA_DIR", data).env_remove("KVD_BIN");
     Process::start(command, hosts.folder.path(), &format!("{ip}.log"))

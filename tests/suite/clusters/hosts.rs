@@ -61,6 +61,7 @@ impl Members {
     fn run(&self, place: usize, ip: Ipv4Addr) -> Result<Process> {
         let name = NAMES[place];
         let mut command = self.hosts.command(ip, &binary("kvd")?);
+        kvd_tests::cpus::imitate(&mut command, None)?;
         command
             .args(["--name", name, "--data-dir", name])
             .args(["--discovery-srv", DOMAIN, "--discovery-srv-name", "one"])

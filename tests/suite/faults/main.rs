@@ -18,6 +18,7 @@ mod memory;
 mod paused;
 mod peers;
 mod phases;
+mod resources;
 mod snapshots;
 mod stalled_watchers;
 mod successors;

@@ -71,6 +71,7 @@ async fn start_on_one_cpu() -> Result<(Cluster, Duration)> {
     let mut cluster = Cluster::prepare(1, &["--enable-v2", "--bcrypt-cost=11"])?;
     let cpu = rustix::thread::sched_getcpu().to_string();
     cluster.members[0].run_under(vec!["taskset".into(), "-c".into(), cpu]);
+    cluster.members[0].set_cpus(1);
     cluster.start_all().await?;
     let member = &cluster.members[0];
     Session::enable(member).await?;
