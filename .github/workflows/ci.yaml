@@ -48,7 +48,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo quick-test --locked
 
-  musl:
+  source-image:
     # A release does not contain this image, so it does not wait for it.
     if: github.workflow == 'ci'
     strategy:

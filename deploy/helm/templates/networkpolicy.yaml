@@ -76,6 +76,9 @@ spec:
     - ports:
         - port: 443
         - port: 6443
+        # The API's ports on minikube and MicroK8s. A policy sees these, not the Service's 443.
+        - port: 8443
+        - port: 16443
     {{- if ne ($values.backupPort | default 443 | int) 443 }}
     - ports:
         - port: {{ $values.backupPort }}

@@ -81,6 +81,9 @@ spec:
     - ports:
         - port: 443
         - port: 6443
+        # The API's ports on minikube and MicroK8s. A policy sees these, not the Service's 443.
+        - port: 8443
+        - port: 16443
     # The clouds' token endpoints, such as those of GKE Workload Identity and EKS Pod Identity. Remove this rule
     # unless the backup uses the pods' identity.
     - ports:
