@@ -275,12 +275,37 @@ async fn a_client_that_has_hung_up_writes_only_while_there_is_a_leader() -> Resu
     wait_for_proposals(follower, writes.len()).await?;
     let local_read = r#"{"key":"Yw==","serializable":true}"#;
     ensure!(succeeds(half_close(follower, "POST /v3/kv/range", local_read)?)?);
+    // This read outlasts the time that the member allows for a handover.
+    let deadline = "Grpc-Timeout: 1S\r\n";
+    let read = http::request_with(
+        &follower.client_address(),
+        "POST",
+        "/v3/kv/range",
+        deadline,
+        writes[2].1,
+    )?;
+    ensure!(read.status == 504, "{read:?}");
     leader.signal(Signal::CONT)?;
     for (stream, (target, _)) in streams.into_iter().zip(writes) {
         ensure!(!succeeds(stream?)?, "{target} was sent after its client had left");
     }
     cluster.leader().await?;
     assert_eq!(follower.put("mark", "").await?, revision + 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_write_that_times_out_warns_that_it_may_be_applied() -> Result<()> {
+    let mut cluster = Cluster::start(2, &[]).await?;
+    cluster.members[1].kill()?;
+    let address = cluster.members[0].client_address();
+    let requests = ["GET", "PUT", "DELETE"]
+        .map(|method| (method, send(&address, &format!("{method} /v1/kv/a HTTP/1.0\r\n\r\n"))));
+    for (method, stream) in requests {
+        let response = std::io::read_to_string(stream?)?;
+        ensure!(response.contains(r#""status":503"#), "{response}");
+        assert_eq!(response.contains("may have been applied"), method != "GET", "{response}");
+    }
     Ok(())
 }
 

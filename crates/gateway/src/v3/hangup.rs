@@ -7,6 +7,7 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -18,12 +19,17 @@ use http::Uri;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use kvd_api::hangup::HangupSignal;
 use kvd_api::interest::Interest;
+use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
 use crate::error::Error;
 use crate::member::Member;
 use crate::paths::KV_PATH;
 use crate::rest;
+
+/// A request younger than this is not withdrawn, so that a half-closed connection works through a handover of
+/// leadership. Clients seldom time out sooner.
+const HANDOVER_GRACE: Duration = Duration::from_millis(250);
 
 /// RPCs that wait for an event or for a lock, below `/v3/` and `/v3beta/`.
 const BLOCKING_RPCS: [&str; 5] =
@@ -73,12 +79,17 @@ async fn answer(
     request: Request,
     next: Next,
 ) -> Response {
-    let leader = member.leader();
+    let grace_end = Instant::now() + HANDOVER_GRACE;
+    let mut leader = member.leader();
     let mut interest = Interest::default();
     let guard = interest.guard();
     let mut response = pin!(interest.scope(next.run(request)));
     let abandonment = async {
         hangup.wait().await;
+        if Instant::now() < grace_end {
+            sleep_until(grace_end).await;
+            leader = member.leader();
+        }
         if let Some(leader) = leader {
             member.leader_lost(leader).await;
         }

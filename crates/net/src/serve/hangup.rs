@@ -41,13 +41,15 @@ impl<S: AsyncRead + Unpin> ReadAheadStream<S> {
     ///
     /// Fails if the connection is broken.
     fn has_just_hung_up(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        if self.is_hyper_reading || self.is_eof || !self.ahead.is_empty() {
+        if self.is_hyper_reading || self.is_eof {
             return Ok(false);
         }
         let mut buffer = [0; READ_AHEAD_BYTES_MAX];
-        let mut read_buffer = ReadBuf::new(&mut buffer);
-        if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, &mut read_buffer) {
-            read?;
+        while !self.is_eof && self.ahead.len() < READ_AHEAD_BYTES_MAX {
+            let mut read_buffer = ReadBuf::new(&mut buffer[self.ahead.len()..]);
+            if Pin::new(&mut self.stream).poll_read(context, &mut read_buffer)?.is_pending() {
+                break;
+            }
             self.ahead.extend_from_slice(read_buffer.filled());
             self.is_eof = read_buffer.filled().is_empty();
         }

@@ -91,9 +91,10 @@ async fn a_repeated_lock_keeps_the_value_and_a_repeated_campaign_sets_it() -> Re
         assert_eq!((&pair.value[..], pair.version), (value.as_bytes(), version));
     }
     let large = CampaignRequest { value: vec![1; 1 << 20].into(), ..campaign_request(1, "") };
-    for _ in 0..2 {
+    for version in [5, 6] {
         ElectionClient::new(member.channel().await?).campaign(large.clone()).await?;
-        ensure!(read(member, "e/1").await?.value == large.value);
+        let pair = read(member, "e/1").await?;
+        ensure!(pair.value == large.value && pair.version == version);
     }
     Ok(())
 }

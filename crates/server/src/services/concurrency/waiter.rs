@@ -92,7 +92,7 @@ impl Waiter {
             // A new value takes a second transaction, as in etcd. An abandoned call never sends that one, so
             // its late arrival does not undo a proclamation.
             if let Some((pair, value)) = existing.zip(value.as_ref())
-                && pair.value != value
+                && (pair.value != value || is_large(value))
             {
                 response = queue::write(&caller, &entry, value.clone()).await?;
                 if !response.succeeded {
@@ -148,27 +148,36 @@ impl Drop for Waiter {
 }
 
 /// Makes the transaction that reads the first key of the queue, and then either creates the key of `lease` or
-/// reads and rewrites it. It may skip the rewrite only if the key's value differs from `value`.
+/// reads and rewrites it. It skips the rewrite if `value` is large, or differs from the key's value.
 fn joining(name: &[u8], lease: i64, value: Option<&Bytes>) -> TxnRequest {
     let key = queue::key(name, lease);
     let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
     let create = PutRequest { value: value.cloned().unwrap_or_default(), ..put.clone() };
-    let mut rewrite = Op::RequestPut(PutRequest { ignore_value: true, ..put });
-    // Spare observers a repetition of the old value, unless the comparison would double a large request.
-    if let Some(value) = value.filter(|value| value.len() <= limits::SHORT_REQUEST_BYTES) {
-        let has_value = Compare {
-            target: CompareTarget::Value as i32,
-            target_union: Some(TargetUnion::Value(value.clone())),
-            ..created_at(&key, 0)
-        };
-        rewrite = Op::RequestTxn(only_if(has_value, rewrite));
-    }
+    let rewrite = Op::RequestPut(PutRequest { ignore_value: true, ..put });
+    let rewrite = match value {
+        None => Some(rewrite),
+        Some(value) if is_large(value) => None,
+        Some(value) => {
+            let has_value = Compare {
+                target: CompareTarget::Value as i32,
+                target_union: Some(TargetUnion::Value(value.clone())),
+                ..created_at(&key, 0)
+            };
+            Some(Op::RequestTxn(only_if(has_value, rewrite)))
+        }
+    };
+    let read = op(Op::RequestRange(queue::get(&key)));
     let first = op(Op::RequestRange(RangeRequest { keys_only: true, ..queue::oldest(name) }));
     TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![first.clone(), op(Op::RequestPut(create))],
-        failure: vec![first, op(Op::RequestRange(queue::get(&key))), op(rewrite)],
+        failure: [first, read].into_iter().chain(rewrite.map(op)).collect(),
     }
+}
+
+/// Returns true if `value` must not appear twice in a request, which could then exceed the size limit.
+fn is_large(value: &Bytes) -> bool {
+    value.len() > limits::SHORT_REQUEST_BYTES
 }
 
 impl Position {
@@ -176,19 +185,7 @@ impl Position {
     /// member stops. It acts as `root`, because the caller may have lost its login.
     async fn clean_up(self, root: OnBehalf, first_attempt: oneshot::Sender<()>) {
         let member = root.member();
-        let is_creator = self.mod_revision == self.entry.revision;
-        let deletion = if is_creator && all_members_rewrite(member).await {
-            queue::deletion(&self.entry)
-        } else {
-            self.deletion_unless_first()
-        };
-        let is_unchanged = Compare {
-            target: CompareTarget::Mod as i32,
-            target_union: Some(TargetUnion::ModRevision(self.mod_revision)),
-            ..created_at(&self.entry.key, 0)
-        };
-        let cleanup = only_if(is_unchanged, deletion);
-        let mut result = root.txn(cleanup.clone()).await;
+        let mut result = self.delete(&root).await;
         drop(first_attempt);
         let mut pause = CLEANUP_PAUSE_MIN;
         while let Err(error) = result {
@@ -201,8 +198,31 @@ impl Position {
                 () = sleep(pause) => pause = (pause * 2).min(CLEANUP_PAUSE_MAX),
                 () = member.stopped() => return,
             }
-            result = root.txn(cleanup.clone()).await;
+            result = self.delete(&root).await;
         }
+    }
+
+    async fn delete(&self, root: &OnBehalf) -> Result<(), Status> {
+        let member = root.member();
+        let is_unchanged = Compare {
+            target: CompareTarget::Mod as i32,
+            target_union: Some(TargetUnion::ModRevision(self.mod_revision)),
+            ..created_at(&self.entry.key, 0)
+        };
+        // Even its creator must spare a first key if the repeated call may have gone to a server that ignores
+        // rule 1: the source of a migration, or an older member.
+        let may_delete_first =
+            self.mod_revision == self.entry.revision && member.upstream.is_data_ours();
+        let all_rewrite = member.request_level(REWRITE_PROTOCOL_LEVEL) || member.auth.is_enabled();
+        if !(may_delete_first && all_rewrite) {
+            // This comes before asking the members, because the key could become first meanwhile.
+            root.txn(only_if(is_unchanged.clone(), self.deletion_unless_first())).await?;
+            if !may_delete_first || self.is_gone(member) || !are_all_upgraded(member).await {
+                return Ok(());
+            }
+        }
+        root.txn(only_if(is_unchanged, queue::deletion(&self.entry))).await?;
+        Ok(())
     }
 
     fn deletion_unless_first(&self) -> Op {
@@ -225,17 +245,11 @@ impl Position {
     }
 }
 
-/// Returns true if every member is known to follow rule 1. Otherwise an unchanged key may have a holder.
-async fn all_members_rewrite(member: &MemberContext) -> bool {
-    // During a migration, the repeated call may have gone to the source cluster.
-    if !member.upstream.is_data_ours() {
-        return false;
-    }
-    member.request_level(REWRITE_PROTOCOL_LEVEL)
-        || member.auth.is_enabled()
-        || members::statuses(member).await.is_ok_and(|statuses| {
-            statuses.iter().all(|status| {
-                status.answer.as_ref().is_ok_and(|it| it.protocol_level >= REWRITE_PROTOCOL_LEVEL)
-            })
+/// Returns true if every member answers that it follows rule 1.
+async fn are_all_upgraded(member: &MemberContext) -> bool {
+    members::statuses(member).await.is_ok_and(|statuses| {
+        statuses.iter().all(|status| {
+            status.answer.as_ref().is_ok_and(|it| it.protocol_level >= REWRITE_PROTOCOL_LEVEL)
         })
+    })
 }
