@@ -11,7 +11,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
+.PHONY: build programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -51,6 +51,10 @@ package:
 # With the tests that need more than Rust, if this machine has it.
 test:
 	$(TEST_ENV) $(CARGO) test --workspace $(RUNNER) --no-fail-fast $(TEST_ARGS)
+
+# The same tests, with members that see 1 or 64 CPUs.
+test-cpus-1 test-cpus-64: test-cpus-%:
+	TEST_CPUS=$* $(MAKE) test TEST_ENV=
 
 # The unit tests and a few tests of the programs, unoptimised.
 quick-test:
@@ -196,11 +200,12 @@ hogs:
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
 
 # Grows each thing that a member keeps in memory, and fails if a member is killed for it. Requires root.
-# make growth ROWS="keys leases" MIB=512 runs only some rows, with more memory.
+# make growth ROWS="keys leases" MIB=512 runs only some rows, with more memory. The members see 64 CPUs.
 growth:
 	$(CARGO) build --release -p kvd
 	$(CARGO) build --workspace --bin kvctl --test faults
 	KVD_BIN="$(BUILD_DIR)/release/kvd" KVD_GROWTH_ROWS="$(ROWS)" $(if $(MIB),KVD_GROWTH_MIB=$(MIB)) \
+		TEST_CPUS=$(or $(TEST_CPUS),64) \
 		$(CARGO) test --workspace --test faults -- --nocapture --ignored growth::nothing_that_grows
 
 # The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
@@ -260,8 +265,8 @@ try-packages:
 
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
-NIGHTLY ?= test sim parity damage fuzz model quick-test older oldest-rust try-packages growth planted aarch64 portable \
-	machine
+NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model quick-test older oldest-rust try-packages \
+	growth planted aarch64 portable machine
 # Only `test` gets these counts, because they would take too long under emulation.
 NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3
 nightly:

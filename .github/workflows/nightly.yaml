@@ -31,6 +31,20 @@ jobs:
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
       - run: make nightly NIGHTLY="test sim parity damage fuzz model" ETCD="$RUNNER_TEMP/etcd"
 
+  cpus:
+    strategy:
+      fail-fast: false
+      matrix:
+        count: [1, 64]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: make nightly NIGHTLY=test-cpus-${{ matrix.count }}
+
   growth:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
