@@ -10,8 +10,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvd_base::tasks;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
+use tonic::Status;
+
+use crate::error::internal;
 
 tokio::task_local! {
     static CURRENT: Interest;
@@ -50,17 +54,22 @@ impl Interest {
 /// Ends an [`Interest`] when dropped.
 pub struct InterestGuard(Option<Arc<AtomicBool>>);
 
-impl InterestGuard {
-    /// Drops the guard without ending the interest.
-    pub fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
 impl Drop for InterestGuard {
     fn drop(&mut self) {
         if let Some(is_withdrawn) = &self.0 {
             is_withdrawn.store(true, Ordering::Relaxed);
         }
     }
+}
+
+/// Runs a part of a request that must learn the outcome of its writes even if the client leaves. A write that
+/// is unsent at that moment fails. Returns an error if `work` panics or the member shuts down.
+pub async fn run_to_completion<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Status> {
+    let mut interest = Interest::current();
+    let mut guard = interest.guard();
+    let output = tasks::spawn(interest.scope(work)).await;
+    guard.0.take();
+    output.map_err(|error| internal(format!("the request did not finish: {error}")))
 }

@@ -188,10 +188,6 @@ impl Balancer {
             || self.slots.iter().all(|slot| slot.state().rejected)
     }
 
-    pub(crate) fn is_connected(&self) -> bool {
-        self.slots.iter().any(|slot| slot.connection().is_some())
-    }
-
     /// Returns a connection, dialling until `deadline` or the connect timeout if there is none.
     ///
     /// Fails with [`Error::NoConnection`] if no endpoint could be reached.

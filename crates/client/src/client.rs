@@ -30,7 +30,7 @@ use crate::error::{Error, Result, root_cause};
 use crate::login::{Authenticator, Credentials, Token};
 use crate::namespace::Namespace;
 use crate::observed::{Observer, RequestReport};
-use crate::retry::{self, Refusals, Rule};
+use crate::retry::{self, Refusals, Rule, SendCondition};
 use crate::shared::Shared;
 #[cfg(feature = "tls")]
 use crate::tls::TlsOptions;
@@ -214,6 +214,7 @@ impl Builder {
             options: Arc::new(self),
             request_timeout: None,
             authenticator: None,
+            send_condition: None,
             send_bytes_max,
             receive_bytes_max,
         })
@@ -229,6 +230,7 @@ pub struct Client {
     request_timeout: Option<Duration>,
     /// Replaces the user that the clones share.
     authenticator: Option<Arc<Authenticator>>,
+    send_condition: Option<SendCondition>,
     require_leader: bool,
     send_bytes_max: usize,
     receive_bytes_max: usize,
@@ -283,6 +285,17 @@ impl Client {
     pub fn with_token(&self, token: Option<&str>) -> Self {
         let credentials = token.map(|token| Credentials::Token(token.to_owned()));
         Client { authenticator: Some(Arc::new(Authenticator::new(credentials))), ..self.clone() }
+    }
+
+    /// Returns this client with a condition that it checks before each attempt at a unary request. If that is
+    /// false, the request fails as if its deadline had passed. Unlike dropping the request, this still
+    /// reports the outcome of an attempt that was sent. `is_wanted` must not block.
+    #[must_use = "this returns a new client and leaves the original unchanged"]
+    pub fn with_send_condition(
+        &self,
+        is_wanted: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Client { send_condition: Some(SendCondition(Arc::new(is_wanted))), ..self.clone() }
     }
 
     pub(crate) fn authenticator(&self) -> Arc<Authenticator> {
@@ -358,17 +371,6 @@ impl Client {
             .max_encoding_message_size(self.send_bytes_max)
     }
 
-    /// Waits until the client has a connection to an endpoint. Requests do this by themselves.
-    ///
-    /// Fails with [`Error::NoConnection`] if no endpoint could be reached in time.
-    pub async fn wait_for_connection(&self) -> Result<()> {
-        let balancer = self.balancer();
-        if !balancer.is_connected() {
-            balancer.connect(self.deadline()).await?;
-        }
-        Ok(())
-    }
-
     /// Calls the RPC at `path` under `rule`. It copies the message once more than [`Client::unary`] with a
     /// stub does, but all RPCs share its compiled code.
     pub(crate) async fn call<T: Message + Default + 'static>(
@@ -430,6 +432,9 @@ impl Client {
         }
         let deadline = self.deadline();
         retry::run(&self.balancer(), rule, size, deadline, |channel| {
+            if self.send_condition.as_ref().is_some_and(|SendCondition(is_wanted)| !is_wanted()) {
+                return Box::pin(async { Err(kvd_api::error::deadline_exceeded()) });
+            }
             call.attempt(channel, self.head(deadline, token))
         })
         .await

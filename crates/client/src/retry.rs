@@ -19,6 +19,8 @@
 //! Source: etcd `client/v3/retry.go`, `retry_interceptor.go`.
 
 use std::error::Error as _;
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -45,6 +47,16 @@ pub enum Rule {
     Repeatable,
     /// Repeats a write only if the first attempt certainly never left.
     AtMostOnce,
+}
+
+/// Returns false if no further attempt may be sent.
+#[derive(Clone)]
+pub(crate) struct SendCondition(pub(crate) Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl fmt::Debug for SendCondition {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str("SendCondition")
+    }
 }
 
 /// The fate of a request that failed.

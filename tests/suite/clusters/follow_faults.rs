@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
-use kvd_client::{Client, PutOptions, Session};
+use kvd_client::{Client, GetOptions, PutOptions, Session};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::ports::Port;
@@ -235,5 +235,31 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions(
     stop.store(true, Ordering::Relaxed);
     check_watch(watching, from, revision(&new).await?).await?;
     cluster.equal_hashes(DEADLINE).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_times_out_while_the_source_is_unreachable_is_not_sent_later() -> Result<()> {
+    let source = Cluster::start(1, &[]).await?;
+    let gate = Gate::to(&source).await?;
+    let cluster = follow(&gate.urls(), &[]).await?;
+    let member = &cluster.members[(cluster.leader().await? + 1) % 3];
+    wait::until("a forwarded put", DEADLINE, || member.put("before", "")).await?;
+    gate.is_open.send_replace(false);
+    let impatient =
+        Client::builder([member.client_url()]).request_timeout(Duration::from_secs(1)).build()?;
+    // This put may still meet the old connection.
+    wait::until("a failed put", DEADLINE, || async {
+        ensure!(impatient.set("before", "").await.is_err());
+        Ok(())
+    })
+    .await?;
+    ensure!(impatient.set("late", "").await.is_err());
+    member.status().await?;
+    gate.is_open.send_replace(true);
+    wait::until("a forwarded put", DEADLINE, || member.put("after", "")).await?;
+    // The cutover waits for the forwarded writes that are in flight.
+    Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?;
+    ensure!(client(&cluster)?.get("late", GetOptions::new()).await?.kvs.is_empty());
     Ok(())
 }

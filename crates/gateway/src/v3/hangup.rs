@@ -15,7 +15,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::Uri;
+use http::{Uri, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use kvd_api::hangup::HangupSignal;
 use kvd_api::interest::Interest;
@@ -67,7 +67,7 @@ pub(crate) async fn middleware(
         }
         () = &mut disconnect => {
             let message = "context canceled".to_owned();
-            Error::Rpc { code: Code::Cancelled, message }.into_response()
+            last_on_connection(Error::Rpc { code: Code::Cancelled, message })
         }
     }
 }
@@ -98,10 +98,16 @@ async fn answer(
         biased;
         () = abandonment => {
             drop(guard);
-            response.await
+            let response = response.await;
+            if response.status().is_server_error() { last_on_connection(response) } else { response }
         }
         response = &mut response => response,
     }
+}
+
+/// Closes the connection after `response`, so that no pipelined request of a client that has left is run.
+fn last_on_connection(response: impl IntoResponse) -> Response {
+    ([(header::CONNECTION, "close")], response).into_response()
 }
 
 /// A body that ends when `disconnect` completes.

@@ -311,7 +311,8 @@ impl MemberContext {
         Box::pin(self.propose_with_permit(Requester::Member, None, request, None))
     }
 
-    /// Like [`MemberContext::propose`], but applies the request with the permissions of `caller`.
+    /// Like [`MemberContext::propose`], but for a client: the request is applied with the permissions of
+    /// `caller`, and is not sent after the client has left.
     pub fn propose_as(
         &self,
         caller: Option<Caller>,

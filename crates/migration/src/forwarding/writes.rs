@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
-use kvd_api::interest::Interest;
+use kvd_api::interest::{Interest, run_to_completion};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{LeaseGrantResponse, ResponseHeader, TxnResponse};
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-use kvd_base::tasks;
 use kvd_client::{Client, Txn};
 use kvd_state::apply::commands::{self, Scope};
 use kvd_state::apply::{Applied, Reply, key_prefix};
@@ -155,13 +154,10 @@ async fn send_and_record(
     client: Client,
     request: Request,
 ) -> kvd_client::Result<(ResponseHeader, Applied)> {
-    // Connect outside the task, so that the write is not sent if its caller leaves meanwhile.
-    client.wait_for_connection().await?;
-    if Interest::current().has_ended(Instant::now()) {
-        return Err(kvd_client::Error::DeadlineExceeded);
-    }
     let in_flight = local_state.begin_write();
-    let send_task = tasks::spawn(async move {
+    let send_task = run_to_completion(async move {
+        let interest = Interest::current();
+        let client = client.with_send_condition(move || !interest.has_ended(Instant::now()));
         let request_bytes = request.encoded_len();
         let key = first_put_key(&request);
         let (header, applied) = send(client, request).await?;

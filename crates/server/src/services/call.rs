@@ -12,8 +12,6 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
-use kvd_api::interest::Interest;
-use kvd_base::tasks;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_member::admission::reclaim::ClientResources;
@@ -23,7 +21,7 @@ use kvd_state::rate_limits::Sender;
 use kvd_telemetry::audit::{PendingRecord, RequestSummary};
 use tonic::Status;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::features::Features;
 
 /// An admitted call: who sent it, and the member that serves it. Every service function receives one.
@@ -158,18 +156,6 @@ impl Call {
         self.retries_left -= 1;
         true
     }
-}
-
-/// Runs a part of a call that must learn the outcome of its writes even if the client leaves. A write that is
-/// unsent at that moment fails. Returns an error if `work` panics or the member shuts down.
-pub(crate) async fn run_to_completion<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> Result<T> {
-    let mut interest = Interest::current();
-    let guard = interest.guard();
-    let output = tasks::spawn(interest.scope(work)).await;
-    guard.disarm();
-    output.map_err(|error| Error::Internal(format!("the request did not finish: {error}")))
 }
 
 pub type Requests<T> = BoxStream<'static, Result<T, Status>>;

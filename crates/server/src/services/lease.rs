@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt};
 use kvd_api::error::{WireError, with_code};
+use kvd_api::interest::run_to_completion;
 use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -26,7 +27,7 @@ use kvd_telemetry::audit::Auditable;
 use tonic::{Code, Status};
 
 use self::repeats::RenewalMerger;
-use super::call::{Call, Requests, run_to_completion};
+use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
 use super::responses::long::Payload;
 use super::responses::reads;
@@ -54,7 +55,8 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
         member.leases.keep_permit(response.id, permit);
         Ok(response)
     })
-    .await?
+    .await
+    .map_err(|status| Error::Peer(Box::new(status)))?
 }
 
 async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {

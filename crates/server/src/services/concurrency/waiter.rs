@@ -9,17 +9,19 @@
 //! 3. A call that did not create the key deletes it only if it is not first, because an earlier call may
 //!    have won with it.
 //!
+//! Rule 3 also binds the key's creator if a repeated call may have gone to a server that ignores rule 1.
+//!
 //! A key that these rules leave behind ends with its lease. So does the key of a call that never learns
 //! whether it has joined.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvd_api::interest::run_to_completion;
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
 use kvd_base::tasks;
-use kvd_member::cluster::members;
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::RangeOptions;
@@ -31,7 +33,6 @@ use tonic::Status;
 use super::on_behalf::{OnBehalf, op, pairs_of};
 use super::queue::{self, QueuedKey, created_at, only_if};
 use crate::services::call::refusals::is_refusal;
-use crate::services::call::run_to_completion;
 
 /// The protocol level from which a member follows rule 1 even if authentication is off.
 const REWRITE_PROTOCOL_LEVEL: u32 = 8;
@@ -55,6 +56,8 @@ struct Position {
     name: Bytes,
     entry: QueuedKey,
     mod_revision: i64,
+    /// True if the call created the key at a time when every repeated call would rewrite it.
+    may_delete_first: bool,
 }
 
 impl Waiter {
@@ -80,6 +83,7 @@ impl Waiter {
         value: Option<Bytes>,
     ) -> Result<Waiter, Status> {
         let key = queue::key(&name, lease);
+        let is_rewrite_certain = all_servers_rewrite(caller.member());
         loop {
             let mut response = caller.txn(joining(&name, lease, value.as_ref())).await?;
             let first = pairs_of(&response, 0)?.pop();
@@ -102,7 +106,12 @@ impl Waiter {
             let header = response.header.unwrap_or_default();
             return Ok(Waiter {
                 caller,
-                position: Position { name, entry, mod_revision: header.revision },
+                position: Position {
+                    name,
+                    entry,
+                    mod_revision: header.revision,
+                    may_delete_first: is_rewrite_certain && header.revision == revision,
+                },
                 header,
                 is_first: first.is_none_or(|pair| pair.create_revision == revision),
                 leaves_on_drop: true,
@@ -203,25 +212,17 @@ impl Position {
     }
 
     async fn delete(&self, root: &OnBehalf) -> Result<(), Status> {
-        let member = root.member();
         let is_unchanged = Compare {
             target: CompareTarget::Mod as i32,
             target_union: Some(TargetUnion::ModRevision(self.mod_revision)),
             ..created_at(&self.entry.key, 0)
         };
-        // Even its creator must spare a first key if the repeated call may have gone to a server that ignores
-        // rule 1: the source of a migration, or an older member.
-        let may_delete_first =
-            self.mod_revision == self.entry.revision && member.upstream.is_data_ours();
-        let all_rewrite = member.request_level(REWRITE_PROTOCOL_LEVEL) || member.auth.is_enabled();
-        if !(may_delete_first && all_rewrite) {
-            // This comes before asking the members, because the key could become first meanwhile.
-            root.txn(only_if(is_unchanged.clone(), self.deletion_unless_first())).await?;
-            if !may_delete_first || self.is_gone(member) || !are_all_upgraded(member).await {
-                return Ok(());
-            }
-        }
-        root.txn(only_if(is_unchanged, queue::deletion(&self.entry))).await?;
+        let deletion = if self.may_delete_first && all_servers_rewrite(root.member()) {
+            queue::deletion(&self.entry)
+        } else {
+            self.deletion_unless_first()
+        };
+        root.txn(only_if(is_unchanged, deletion)).await?;
         Ok(())
     }
 
@@ -245,11 +246,9 @@ impl Position {
     }
 }
 
-/// Returns true if every member answers that it follows rule 1.
-async fn are_all_upgraded(member: &MemberContext) -> bool {
-    members::statuses(member).await.is_ok_and(|statuses| {
-        statuses.iter().all(|status| {
-            status.answer.as_ref().is_ok_and(|it| it.protocol_level >= REWRITE_PROTOCOL_LEVEL)
-        })
-    })
+/// Returns false if a call could reach a server that ignores rule 1: the source of a migration, or an older
+/// member.
+fn all_servers_rewrite(member: &MemberContext) -> bool {
+    member.upstream.is_data_ours()
+        && (member.request_level(REWRITE_PROTOCOL_LEVEL) || member.auth.is_enabled())
 }
