@@ -21,6 +21,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use rustix::io::Errno;
 
 use crate::error::{Error, Result};
 use crate::options::EngineKind;
@@ -201,8 +202,7 @@ pub(crate) fn key_after(key: &[u8]) -> Vec<u8> {
 /// a failed write says nothing about the stored data.
 pub fn is_damage(error: &io::Error, is_read: bool) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
-    // sled keeps only the text of the OS error. 5 is `EIO`.
-    let is_unreadable = is_read && error.to_string().contains("(os error 5)");
+    let is_unreadable = is_read && Errno::from_io_error(error) == Some(Errno::IO);
     is_unreadable || matches!(error.kind(), InvalidData | InvalidInput | NotFound | UnexpectedEof)
 }
 
