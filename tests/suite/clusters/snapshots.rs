@@ -295,7 +295,7 @@ async fn load(member: &Member, keys: u64, value_bytes: usize) -> Result<()> {
 /// Reports the memory and time that a large store costs on both sides. `KVD_KEYS` and
 /// `KVD_VALUE_BYTES` set its size. `KVD_BIN` and `KVCTL_BIN` name the binaries of a release build.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes and gigabytes: run it with --ignored"]
+#[ignore = "takes minutes and gigabytes: make slow-clusters"]
 async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     let keys = env_number("KVD_KEYS").unwrap_or(1_000_000);
     let value_bytes = env_number("KVD_VALUE_BYTES").unwrap_or(256);

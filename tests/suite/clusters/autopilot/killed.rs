@@ -71,7 +71,7 @@ async fn members_killed_while_they_leave_are_gone_and_come_back() -> Result<()> 
 }
 
 #[tokio::test]
-#[ignore = "takes half a minute, so only its first round runs by default: run it with --ignored"]
+#[ignore = "takes half a minute, so only its first round runs by default: make slow-clusters"]
 async fn members_killed_at_each_step_of_leaving_are_gone_and_come_back() -> Result<()> {
     killed_while_leaving(&LEAVING).await
 }
