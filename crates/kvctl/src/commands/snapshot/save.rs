@@ -10,9 +10,9 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use aws_lc_rs::digest;
 use kvd_bbolt::{HASH_BYTES, has_hash};
 use kvd_client::{Client, Snapshot};
-use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 use super::Session;
@@ -84,7 +84,7 @@ async fn fetch_snapshot(client: &Client, destination: &Destination) -> Result<St
 /// Writes the snapshot and checks the hash at its end.
 async fn write_and_verify(mut snapshot: Snapshot, mut sink: Sink) -> Outcome {
     let bar = progress::byte_progress_bar(snapshot.size());
-    let mut hasher = Sha256::new();
+    let mut hasher = digest::Context::new(&digest::SHA256);
     // The stream ends with its own SHA-256, which must not be hashed. `tail` holds back the last `HASH_BYTES`
     // bytes received.
     let mut tail: Vec<u8> = Vec::new();
@@ -105,9 +105,9 @@ async fn write_and_verify(mut snapshot: Snapshot, mut sink: Sink) -> Outcome {
         let message = format!("sha256 checksum not found [bytes: {bytes}]");
         return Err(interrupted_failure(message));
     }
-    let hash = hasher.finalize();
-    if hash[..] != tail[..] {
-        let mismatch = kvd_bbolt::Error::hash(&tail, &hash);
+    let hash = hasher.finish();
+    if hash.as_ref() != tail {
+        let mismatch = kvd_bbolt::Error::hash(&tail, hash.as_ref());
         return Err(interrupted_failure(mismatch.to_string()));
     }
     sink.finish()

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
+use aws_lc_rs::digest;
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_bbolt::{Planner, Writer};
 use kvd_mvcc::{Content, Rows, Table, Tables};
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::{BUCKETS, member};
 use crate::apply::{STORAGE_VERSION, is_partial_copy};
@@ -35,7 +35,7 @@ pub struct Export {
     /// `None` once the last page has been written.
     writer: Option<Writer>,
     /// The running hash of the file. `None` once it has been emitted as the last chunk.
-    hash: Option<Sha256>,
+    hash: Option<digest::Context>,
     database_bytes: u64,
 }
 
@@ -96,7 +96,7 @@ impl Export {
             content,
             buckets,
             writer: Some(writer),
-            hash: Some(Sha256::new()),
+            hash: Some(digest::Context::new(&digest::SHA256)),
             database_bytes: layout.bytes(),
         })
     }
@@ -112,7 +112,7 @@ impl Export {
     /// Fails if the store cannot be read, in which case the chunks so far must be discarded.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let Some(pages) = self.next_pages()? else {
-            return Ok(self.hash.take().map(|hash| Bytes::copy_from_slice(&hash.finalize())));
+            return Ok(self.hash.take().map(|hash| Bytes::copy_from_slice(hash.finish().as_ref())));
         };
         if let Some(hash) = &mut self.hash {
             hash.update(&pages);
