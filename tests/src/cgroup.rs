@@ -1,4 +1,4 @@
-//! Limits the memory of a member, including its page cache, as a container does.
+//! Limits the memory of a member, including its page cache, or its CPU time, as a container does.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,20 +11,33 @@ use anyhow::{Context, Result};
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// A memory cgroup of version 1 or 2, which is removed on drop.
+/// A cgroup of version 1 or 2, which is removed on drop.
 pub struct Cgroup(PathBuf);
 
 impl Cgroup {
-    /// Creates a cgroup without swap.
-    pub fn create(memory_mib: u64) -> Result<Cgroup> {
+    fn new(controller: &str) -> Result<Cgroup> {
         static CREATED: AtomicU64 = AtomicU64::new(0);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
         let memberships = fs::read_to_string("/proc/self/cgroup")?;
-        let parent = find_parent(&memberships, Path::new(CGROUP_ROOT))
-            .context("no cgroup offers the memory controller")?;
+        let parent = find_parent(&memberships, Path::new(CGROUP_ROOT), controller)
+            .with_context(|| format!("no cgroup offers the {controller} controller"))?;
         let path = parent.join(format!("kvd-test-{}-{number}", std::process::id()));
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        let cgroup = Cgroup(path);
+        Ok(Cgroup(path))
+    }
+
+    /// Limits a running process to a percentage of one core. The process must exit before the drop.
+    pub fn throttle(process: u32, percent: u32) -> Result<Cgroup> {
+        let cgroup = Cgroup::new("cpu")?;
+        let quota = if cgroup.0.join("cpu.max").exists() { "cpu.max" } else { "cpu.cfs_quota_us" };
+        fs::write(cgroup.0.join(quota), (u64::from(percent) * 1000).to_string()).context(quota)?;
+        fs::write(cgroup.0.join("cgroup.procs"), process.to_string())?;
+        Ok(cgroup)
+    }
+
+    /// Creates a memory cgroup without swap.
+    pub fn create(memory_mib: u64) -> Result<Cgroup> {
+        let cgroup = Cgroup::new("memory")?;
         let [limit, swap] = if cgroup.0.join("memory.max").exists() {
             ["memory.max", "memory.swap.max"]
         } else {
@@ -84,19 +97,21 @@ impl Drop for Cgroup {
     }
 }
 
-/// Returns the nearest cgroup above this process whose children can have a memory limit, if there is one.
+/// Returns the nearest cgroup above this process whose children can use `controller`, if there is one.
 /// `memberships` is the text of `/proc/self/cgroup`.
-fn find_parent(memberships: &str, root: &Path) -> Option<PathBuf> {
-    if let Some((_, group)) = memberships.lines().find_map(|it| it.split_once(":memory:/")) {
+fn find_parent(memberships: &str, root: &Path, controller: &str) -> Option<PathBuf> {
+    let is_listed = |names: &str| names.split([':', ',', ' ', '\n']).any(|name| name == controller);
+    let mut groups = memberships.lines().filter_map(|line| line.split_once(":/"));
+    if let Some((_, group)) = groups.find(|(names, _)| is_listed(names)) {
         // A container may see the host's path, of which only the top is mounted.
         return Path::new(group)
             .ancestors()
-            .map(|it| root.join("memory").join(it))
+            .map(|it| root.join(controller).join(it))
             .find(|it| it.is_dir());
     }
     // In version 2, a cgroup that contains processes cannot pass the controller on.
     let group = memberships.lines().find_map(|it| it.strip_prefix("0::/"))?;
     Path::new(group).ancestors().map(|it| root.join(it)).find(|it| {
-        fs::read_to_string(it.join("cgroup.subtree_control")).is_ok_and(|it| it.contains("memory"))
+        fs::read_to_string(it.join("cgroup.subtree_control")).is_ok_and(|it| is_listed(&it))
     })
 }

@@ -63,7 +63,8 @@ impl Workload {
     }
 }
 
-fn key(number: usize) -> Bytes {
+/// Returns one of the keys that [`fill`] writes.
+pub fn key(number: usize) -> Bytes {
     Bytes::from(format!("key/{number:08}"))
 }
 
@@ -112,7 +113,8 @@ pub async fn touch(cluster: &Cluster, reads: usize) -> Result<()> {
     Ok(())
 }
 
-fn put(number: usize, value: Bytes) -> PutRequest {
+/// Returns a put to such a key.
+pub fn put(number: usize, value: Bytes) -> PutRequest {
     PutRequest { key: key(number), value, ..PutRequest::default() }
 }
 

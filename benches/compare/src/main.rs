@@ -3,7 +3,7 @@
 //!
 //! The main figure is server CPU time per operation, summed over the members. Unlike throughput, it
 //! hardly changes when the generator and the servers share cores. `make compare ETCD=path` runs
-//! everything; `--help` lists the options to run less.
+//! everything but `surge`; `--help` lists the options to run less.
 
 mod cloud;
 mod control_plane;
@@ -26,6 +26,7 @@ mod report;
 mod scale;
 mod secure;
 mod servers;
+mod surge;
 mod usage;
 mod watch;
 
@@ -48,7 +49,8 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 24] = [
+/// The last one needs root, so it runs only on request.
+const WORKLOADS: [&str; 25] = [
     "put",
     "range",
     "range1000",
@@ -73,6 +75,7 @@ const WORKLOADS: [&str; 24] = [
     "neighbours",
     "nodes",
     "scale",
+    "surge",
 ];
 
 /// Compares kvd with etcd on this machine.
@@ -110,7 +113,8 @@ struct Arguments {
     #[arg(long)]
     cloud: bool,
     /// Workloads to run, comma-separated.
-    #[arg(long, value_delimiter = ',', value_parser = WORKLOADS, default_values = WORKLOADS)]
+    #[arg(long, value_delimiter = ',', value_parser = WORKLOADS)]
+    #[arg(default_values = &WORKLOADS[..WORKLOADS.len() - 1])]
     workloads: Vec<String>,
     /// Authentication of the clients, comma-separated: each workload is run with each. `cn` also
     /// turns on TLS.
@@ -142,6 +146,8 @@ struct Arguments {
     scenario: nodes::Scenario,
     #[command(flatten, next_help_heading = "Options of the workload `fleet`")]
     fleet: fleet::Scenario,
+    #[command(flatten, next_help_heading = "Options of the workload `surge`")]
+    surge: surge::SurgeOptions,
 }
 
 #[derive(Debug, Subcommand)]
@@ -230,7 +236,7 @@ fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
         "nodes" if has_users => Some("without users; --tls is mTLS"),
         // The tables of these workloads have no column for security, and a restart logs users out.
         "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
-        | "scale" | "leases"
+        | "scale" | "leases" | "surge"
             if has_users || start.security.tls() =>
         {
             Some("without TLS and users")
@@ -295,6 +301,7 @@ async fn one_workload(
         "http" => peaks(arguments, start, &Case::HTTP, report).await?,
         "failover" => failovers(arguments, start, report).await?,
         "fleet" => fleets(arguments, start, report).await?,
+        "surge" => surges(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
         "steady" => fan_outs(arguments, start, &[STEADY], report).await?,
         "keepalive" => keep_alives(arguments, start, report).await?,
@@ -329,6 +336,14 @@ async fn peaks(
                 report.peaks.push(peak);
             }
         }
+    }
+    Ok(())
+}
+
+async fn surges(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    let length = Duration::from_secs(arguments.seconds);
+    for _ in 0..arguments.rounds {
+        arguments.surge.run(&kinds(arguments, false), start, length, &mut report.surges).await?;
     }
     Ok(())
 }

@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Streaming;
 
+use crate::disk_speed;
 use crate::kubernetes::{open_watch, replace};
 use crate::limits::Limits;
 use crate::relist::{Lister, Relist};
@@ -125,6 +126,8 @@ pub struct NodeLoad {
     write_p50_ms: f64,
     write_p99_ms: f64,
     event_p99_ms: f64,
+    /// A bare sync loop on the same disk, during the load.
+    sync_p99_ms: f64,
     /// Peak resident memory of one member, including the fill. `None` if a member has exited.
     peak_mib: Option<u64>,
     /// The generator's CPU time while it writes. One core is 100.
@@ -342,6 +345,7 @@ async fn populate(
     for resource in &resources[..2] {
         resource.fill(updates).await?;
     }
+    disk_speed::settle(cluster.folder()).await?;
     Ok(resources)
 }
 
@@ -405,6 +409,7 @@ pub async fn measure(
         .map(|(responses, count)| receive(responses, count, begin, length))
         .collect();
     let lists = JoinSet::from_iter(lister.map(|it| it.run(begin + length, begin + length + GRACE)));
+    let syncs = tokio::spawn(disk_speed::probe(cluster.folder().into(), length));
     let playing = with_cpu_usage(leader, join_all(resources.map(|it| it.play(begin, length))));
     let (outcome, downtime) = tokio::join!(playing, restart(&mut cluster, length, scenario));
     let (timings, usage) = outcome?;
@@ -431,6 +436,7 @@ pub async fn measure(
         write_p50_ms: percentile_ms(&mut writes, 50),
         write_p99_ms: percentile_ms(&mut writes, 99),
         event_p99_ms: percentile_ms(&mut events, 99),
+        sync_p99_ms: syncs.await??,
         peak_mib: cluster.peak_memory().ok().map(|bytes| bytes >> 20),
         generator_cpu_percent: 100.0 * usage.generator_seconds / usage.elapsed.as_secs_f64(),
         generator_lag_p99_ms: percentile_ms(&mut lags, 99),
@@ -447,19 +453,21 @@ pub fn markdown(loads: &[NodeLoad]) -> String {
     let mut text = format!(
         "\n{} pods, {} other keys, a compaction every {} s\n\n\
          | nodes | server | CPU us/write | write p50 ms | write p99 ms | event p99 ms \
+         | bare sync p99 ms \
          | peak MiB | generator % of a core | generator lag p99 ms | errors | carried |\n\
-         |---|---|---|---|---|---|---|---|---|---|---|\n",
+         |---|---|---|---|---|---|---|---|---|---|---|---|\n",
         scenario.pods, scenario.other_keys, scenario.compact_every
     );
     for load in loads {
         text.push_str(&format!(
-            "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {} | {:.0} | {:.1} | {} | {} |\n",
+            "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {:.1} | {} | {:.0} | {:.1} | {} | {} |\n",
             load.nodes,
             load.server,
             load.cpu_us,
             load.write_p50_ms,
             load.write_p99_ms,
             load.event_p99_ms,
+            load.sync_p99_ms,
             load.peak_mib.map_or(String::new(), |mib| mib.to_string()),
             load.generator_cpu_percent,
             load.generator_lag_p99_ms,

@@ -19,6 +19,7 @@ use crate::neighbours::{self, Neighbour};
 use crate::nodes::{self, NodeLoad};
 use crate::peak::{self, Peak};
 use crate::scale::Step;
+use crate::surge::{self, Surge};
 use crate::usage::Measured;
 
 /// One measurement.
@@ -75,6 +76,8 @@ pub struct Report {
     pub peaks: Vec<Peak>,
     /// The costs of maintaining large stores.
     pub scale: Vec<Step>,
+    /// The timely answers under overload.
+    pub surges: Vec<Surge>,
 }
 
 /// Returns the median, or 0 if there are no values.
@@ -126,6 +129,7 @@ impl Report {
             nodes: Vec::new(),
             peaks: Vec::new(),
             scale: Vec::new(),
+            surges: Vec::new(),
         })
     }
 
@@ -216,6 +220,7 @@ impl Report {
         text.push_str(&neighbours::markdown(&self.neighbours));
         text.push_str(&nodes::markdown(&self.nodes));
         text.push_str(&peak::markdown(&self.peaks));
+        text.push_str(&surge::markdown(&self.surges));
         text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
         text.extend(self.take_overs.iter().map(|take_over| format!("\n{take_over}\n")));
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
