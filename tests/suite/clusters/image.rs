@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
+use kvd_tests::printed;
 use kvd_tests::wait::DEADLINE;
 
 /// Runs the program `$0` in `$ROOT`, with `$VOLUMES` mounted.
@@ -88,6 +89,23 @@ async fn data_on_a_volume_or_on_a_host_is_accepted() -> Result<()> {
     for mut cluster in [container("/var/lib/etcd /var/lib/kvd")?, with_data_dir, host] {
         let findings = start_and_examine(&mut cluster).await?;
         ensure!(!findings.contains(FINDING), "{findings}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_denied_volume_gets_advice_that_works() -> Result<()> {
+    // Without its capabilities, root is bound by permissions too.
+    const SCRIPT: &str = r#"
+        mkdir -p closed/member empty; chmod 0 closed; chmod 500 empty; trap 'chmod 700 closed' EXIT
+        limited=; [ "$(id -u)" != 0 ] || limited='setpriv --inh-caps=-all --bounding-set=-all'
+        ! $limited kvutl migrate --from=closed --data-dir=new 2>&1
+        ! $limited kvd --check-config --data-dir=empty 2>&1
+        ! $limited kvd --check-config --data-dir=empty/data 2>&1"#;
+    let folder = tempfile::tempdir()?;
+    let text = printed::succeed(printed::shell(SCRIPT)?.current_dir(folder.path()))?;
+    for advice in ["cannot read closed: Permission denied", "`chown -R`", "/empty/data for user"] {
+        ensure!(text.contains(advice), "no {advice} in {text}");
     }
     Ok(())
 }

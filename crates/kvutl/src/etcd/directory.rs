@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -93,11 +94,19 @@ impl Directory {
 
 /// Returns the directory `member` in the data directory `dir`.
 ///
-/// Fails if `dir` is not a data directory of etcd.
+/// Fails if `dir` is not a data directory of etcd, or if this user may not read it.
 fn member_dir(dir: &Path) -> Outcome<PathBuf> {
     let member = dir.join("member");
     let path = dir.display();
-    let problem = if !dir.exists() {
+    let database = member.join("snap").join("db");
+    let problem = if let Err(error) = database.metadata()
+        && error.kind() == ErrorKind::PermissionDenied
+    {
+        format!(
+            "cannot read {path}: {error}; run kvutl as the directory's owner or as root (in Docker, with \
+             `--user 0`)"
+        )
+    } else if !dir.exists() {
         format!("{path} does not exist: specify etcd's data directory with --from")
     } else if member.join("store").exists() || member.join("identity").exists() {
         format!("{path} is a kvd data directory, not an etcd one: kvd can use it without migration")
@@ -108,7 +117,7 @@ fn member_dir(dir: &Path) -> Outcome<PathBuf> {
             "{path} is not an etcd data directory, because it has no subdirectory \"member\": specify \
              the directory that etcd uses as --data-dir"
         )
-    } else if !member.join("snap").join("db").exists() {
+    } else if !database.exists() {
         format!("{path} has no database (member/snap/db): specify a directory that etcd has used")
     } else {
         return Ok(member);

@@ -47,6 +47,9 @@ pub fn check(config: &Config) -> Result<()> {
         refuse_etcd_data(config)?;
     }
     let at = |dir: &Path, source| Error::Io { path: dir.to_owned(), source: explain(dir, source) };
+    if !config.data_dir.exists() {
+        check_writable(&config.data_dir).map_err(|source| at(&config.data_dir, source))?;
+    }
     check_access(&config.data_dir).map_err(|source| at(&config.data_dir, source))?;
     for dir in [config.member_dir(), config.member_dir().join("store"), config.wal_path()] {
         check_writable(&dir).map_err(|source| at(&dir, source))?;
@@ -137,7 +140,7 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
     // The parent of a missing directory may be `/` or `/var/lib`, whose owner must not change.
     let remedy = match path.try_exists() {
         Ok(false) => format!("create {} for user {user}", path.display()),
-        _ => "change the owner with chown".to_owned(),
+        _ => "change the owner with chown (`chown -R` for a directory with data)".to_owned(),
     };
     let text = format!(
         "{error}: kvd runs as user {user}, and {} belongs to user {owner}; {remedy}. In Docker, mount a \
