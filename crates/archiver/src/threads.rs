@@ -26,6 +26,7 @@ impl Threads {
             .on_thread_start(move || {
                 // Every thread holds this closure, so the lock is released only when the last thread exits.
                 let _run_guard = &run_guard;
+                kvd_backup::allow_folder_io_on_runtime();
                 if let Err(error) = kvd_os::set_thread_niceness(NICENESS) {
                     tracing::debug!(%error, "cannot lower the priority of the backup threads");
                 }

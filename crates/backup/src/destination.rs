@@ -5,4 +5,5 @@ pub(crate) mod folder;
 mod listing;
 pub(crate) mod objects;
 pub(crate) mod profile;
+pub(crate) mod threads;
 mod timeout;

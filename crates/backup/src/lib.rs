@@ -82,6 +82,7 @@ pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
 pub use dates::{TIME_FORMS, read_time, time};
 pub use destination::objects::{ListedObject, Objects};
+pub use destination::threads::allow_folder_io_on_runtime;
 pub use error::{Error, Result};
 pub use fork::Fork;
 pub use key::{KeyId, Keyring};

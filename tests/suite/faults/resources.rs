@@ -133,6 +133,27 @@ async fn members_that_cannot_start_threads_elect_a_leader_and_serve() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_cannot_start_threads_backs_up_to_a_folder() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let library = shim::compile(cluster.folder(), "limit", include_str!("thread_limit.c"))?;
+    let limit_file = cluster.folder().join("limit");
+    let destination = cluster.folder().join("backup");
+    fs::create_dir(&destination)?;
+    let flag = format!("--backup-to=file://{}", destination.display());
+    cluster.members[0].add_arguments(&[flag.as_str()]);
+    cluster.members[0].set_variable("LD_PRELOAD", library.display());
+    cluster.members[0].set_variable("THREAD_LIMIT", limit_file.display());
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    member.wait_log("verified the backup", SHORT_DEADLINE).await?;
+
+    fs::write(&limit_file, "")?;
+    member.put("key", "value").await?;
+    printed::at(member, "kvctl backup now && kvctl backup verify")?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_memory_statistics_the_member_counts_its_own_data() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &["--memory-limit=2000000"])?;
     let library = shim::compile(cluster.folder(), "status", include_str!("process_status.c"))?;

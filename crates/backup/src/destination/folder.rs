@@ -25,6 +25,7 @@ use percent_encoding::percent_decode_str;
 use tokio::sync::oneshot;
 
 use crate::destination::objects::{ListedObject, Objects, UNFINISHED_SUFFIX};
+use crate::destination::threads;
 use crate::destination::timeout::{Progress, Request};
 use crate::error::{Error, Result};
 
@@ -73,9 +74,9 @@ impl Folder {
             }
             let url_path = self.url_path.clone();
             let (sender, receiver) = oneshot::channel();
-            std::thread::Builder::new()
-                .name("backup-folder".to_owned())
-                .spawn(move || sender.send(work(&folder_path(&url_path), &progress)).is_ok())?;
+            threads::spawn(Box::new(move || {
+                let _gone = sender.send(work(&folder_path(&url_path), &progress));
+            }))?;
             receiver.await.map_err(|_| io::Error::other("its thread has panicked"))?
         };
         async move {
