@@ -34,7 +34,7 @@ use super::on_behalf::{OnBehalf, op, pairs_of};
 use super::queue::{self, QueuedKey, created_at, only_if};
 use crate::services::call::refusals::is_refusal;
 
-/// The protocol level from which a member follows rule 1 even if authentication is off.
+/// The protocol level from which a member follows rule 1.
 const REWRITE_PROTOCOL_LEVEL: u32 = 8;
 const CLEANUP_PAUSE_MIN: Duration = Duration::from_millis(100);
 const CLEANUP_PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -104,14 +104,13 @@ impl Waiter {
                 }
             }
             let header = response.header.unwrap_or_default();
+            // Check again, because a member that lagged has learned of a migration by now.
+            let may_delete_first = header.revision == revision
+                && is_rewrite_certain
+                && all_servers_rewrite(caller.member());
             return Ok(Waiter {
                 caller,
-                position: Position {
-                    name,
-                    entry,
-                    mod_revision: header.revision,
-                    may_delete_first: is_rewrite_certain && header.revision == revision,
-                },
+                position: Position { name, entry, mod_revision: header.revision, may_delete_first },
                 header,
                 is_first: first.is_none_or(|pair| pair.create_revision == revision),
                 leaves_on_drop: true,
@@ -249,6 +248,5 @@ impl Position {
 /// Returns false if a call could reach a server that ignores rule 1: the source of a migration, or an older
 /// member.
 fn all_servers_rewrite(member: &MemberContext) -> bool {
-    member.upstream.is_data_ours()
-        && (member.request_level(REWRITE_PROTOCOL_LEVEL) || member.auth.is_enabled())
+    member.upstream.is_data_ours() && member.request_level(REWRITE_PROTOCOL_LEVEL)
 }
