@@ -14,7 +14,7 @@ use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::{
     HashKvRequest, HashKvResponse, PutRequest, StatusRequest, StatusResponse,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cpus;
@@ -322,11 +322,21 @@ impl Member {
         }
     }
 
+    fn running_pid(&self) -> Result<Pid> {
+        let number = self.pid().with_context(|| format!("{} does not run", self.name))?;
+        Pid::from_raw(i32::try_from(number)?).context("a process ID is not zero")
+    }
+
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let number = self.pid().with_context(|| format!("{} does not run", self.name))?;
-        let pid = Pid::from_raw(i32::try_from(number)?).context("a process ID is not zero")?;
-        kill_process(pid, signal)?;
+        Ok(kill_process(self.running_pid()?, signal)?)
+    }
+
+    /// Sends SIGSTOP, and waits until every thread has stopped. On a busy machine, that is not immediate.
+    pub fn pause(&self) -> Result<()> {
+        self.signal(Signal::STOP)?;
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.running_pid()?), options)?;
         Ok(())
     }
 

@@ -208,8 +208,9 @@ async fn commands_of_runbooks(member: &Member) -> Result<()> {
     let lines: BTreeSet<&str> = parts.filter_map(|it| it.strip_prefix("kvctl ")).collect();
     ensure!(lines.len() > 10, "{lines:?}");
     // These have tests of their own.
-    let is_tested =
-        |line: &str| line.starts_with("doctor") || ["top", "follow status"].contains(&line);
+    let is_tested = |line: &str| {
+        line.starts_with("doctor") || ["top", "follow status", "member update"].contains(&line)
+    };
     let grant = succeed(member, "lease grant 3600")?;
     let lease = grant.split(' ').nth(1).context("a lease ID")?;
     for line in lines.into_iter().filter(|line| !is_tested(line)) {
@@ -407,7 +408,8 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
 }
 
 async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
-    let [doctor, first, second] = runbook("Two of three members are lost")?;
+    // The last two commands recover the writes of a lost member: see `faults/backup/procedures.rs`.
+    let [doctor, first, second, _, _] = runbook("Two of three members are lost")?;
     // No upload can be ahead of the leader.
     cluster.move_leader(0).await?;
     cluster.members[1].kill()?;

@@ -192,7 +192,7 @@ async fn retried_http_requests_lose_and_double_nothing() -> Result<()> {
     let follower = client.spawn(HttpClient::follow);
     for offset in [0, 1] {
         let victim = &cluster.members[(cluster.leader().await? + offset) % 3];
-        victim.signal(Signal::STOP)?;
+        victim.pause()?;
         client.wait_for_updates().await?;
         victim.signal(Signal::CONT)?;
         client.wait_for_updates().await?;
@@ -239,6 +239,14 @@ fn succeeds(mut stream: TcpStream) -> Result<bool> {
     Ok(response.split(' ').nth(1).context("a status")?.starts_with('2'))
 }
 
+fn let_a_read_time_out(member: &Member) -> Result<()> {
+    let address = member.client_address();
+    let deadline = "Grpc-Timeout: 700m\r\n";
+    let read = http::request_with(&address, "POST", "/v3/kv/range", deadline, r#"{"key":"YQ=="}"#)?;
+    ensure!(read.status == 504, "{read:?}");
+    Ok(())
+}
+
 async fn wait_for_proposals(member: &Member, count: usize) -> Result<()> {
     wait::until("the proposals", DEADLINE, || async {
         ensure!(member.metric("etcd_server_proposals_pending")? >= count as f64);
@@ -263,7 +271,7 @@ async fn a_client_that_has_hung_up_writes_only_while_there_is_a_leader() -> Resu
         ensure!(succeeds(half_close(follower, target, body)?)?, "{target}");
     }
     let revision = follower.put("mark", "").await?;
-    leader.signal(Signal::STOP)?;
+    leader.pause()?;
     wait::until("a member without a leader", DEADLINE, || async {
         ensure!(follower.status().await?.leader == 0);
         Ok(())
@@ -275,16 +283,8 @@ async fn a_client_that_has_hung_up_writes_only_while_there_is_a_leader() -> Resu
     wait_for_proposals(follower, writes.len()).await?;
     let local_read = r#"{"key":"Yw==","serializable":true}"#;
     ensure!(succeeds(half_close(follower, "POST /v3/kv/range", local_read)?)?);
-    // This read outlasts the time that the member allows for a handover.
-    let deadline = "Grpc-Timeout: 1S\r\n";
-    let read = http::request_with(
-        &follower.client_address(),
-        "POST",
-        "/v3/kv/range",
-        deadline,
-        writes[2].1,
-    )?;
-    ensure!(read.status == 504, "{read:?}");
+    // This outlasts the time that the member allows for a handover.
+    let_a_read_time_out(follower)?;
     leader.signal(Signal::CONT)?;
     for (stream, (target, _)) in streams.into_iter().zip(writes) {
         ensure!(!succeeds(stream?)?, "{target} was sent after its client had left");
@@ -319,13 +319,13 @@ async fn a_put_with_a_ttl_does_not_use_a_lease_that_aged_while_its_member_was_pa
     let follower = &cluster.members[(index + 1) % 3];
     let client = Client::builder([leader.client_url()]).build()?;
     follower.put("session", "").await?;
-    leader.signal(Signal::STOP)?;
+    leader.pause()?;
     let request = "PUT /v1/kv/session?ttl=12s HTTP/1.0\r\nContent-Length: 0\r\n\r\n";
     let put = send(&follower.client_address(), request)?;
     wait_for_proposals(follower, 1).await?;
-    // One more round trip lets the follower forward the grant.
-    follower.status().await?;
-    follower.signal(Signal::STOP)?;
+    // Meanwhile, the follower forwards the grant.
+    let_a_read_time_out(follower)?;
+    follower.pause()?;
     leader.signal(Signal::CONT)?;
     let old_lease = wait::until("an aged lease", DEADLINE, || async {
         let id = client.leases().await?.leases.first().context("a lease")?.id;

@@ -7,7 +7,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::pb::v3electionpb::CampaignRequest;
 use kvd_api::pb::v3electionpb::election_client::ElectionClient;
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
-use kvd_tests::cluster::Cluster;
+use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE};
@@ -126,7 +126,7 @@ async fn without_space_a_holder_keeps_its_key_and_a_waiter_can_leave() -> Result
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
 async fn a_late_cleanup_spares_a_lock_that_the_last_release_has_granted() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &[])?;
+    let mut cluster = Cluster::prepare(3, &[LONG_ELECTION_TIMEOUT])?;
     cluster.members[0].set_program(Some(&programs::released()?.join("kvd")));
     cluster.start_all().await?;
     cluster.move_leader(0).await?;
@@ -137,7 +137,7 @@ async fn a_late_cleanup_spares_a_lock_that_the_last_release_has_granted() -> Res
     wait_keys(old, "l/", 1).await?;
 
     let first = start_waiting(new, 2).await?;
-    new.signal(Signal::STOP)?;
+    new.pause()?;
     first.abort();
     unlock(old, "l/1".into()).await?;
     let token = acquire(old, 2).await?;
