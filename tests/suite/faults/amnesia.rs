@@ -373,7 +373,8 @@ async fn the_token_that_kvutl_suggests_keeps_an_old_joiner_out_of_a_restored_clu
 
     let log = restore(&cluster, 0, "test")?;
     ensure!(log.contains(WARNING), "{log}");
-    let (_, token) = log.rsplit_once("--initial-cluster-token=").context("a token")?;
+    let (_, rest) = log.rsplit_once("--initial-cluster-token=").context("a token")?;
+    let token = rest.lines().next().context("a token")?;
     for index in 0..2 {
         let log = restore(&cluster, index, token.trim())?;
         ensure!(!log.contains(WARNING), "{log}");
