@@ -294,6 +294,16 @@ impl Node {
         self.parts.context.peers.disk_hangs(id)
     }
 
+    /// Returns true if every other member supported protocol level `level` when it last responded. Unlike the
+    /// cluster's level, this does not rule out a rollback.
+    pub fn all_peers_support(&self, level: u32) -> bool {
+        let context = &self.parts.context;
+        let status = context.status.borrow().clone();
+        let ids = status.voters.iter().chain(&status.learners);
+        ids.filter(|id| **id != context.options.member_id)
+            .all(|id| context.peer(*id).and_then(|it| it.report()?.protocol_level) >= Some(level))
+    }
+
     /// Returns true if a peer responds to probes, but one of the other connections to it cannot be opened.
     pub fn has_blocked_connection(&self, id: MemberId) -> bool {
         self.parts.context.peer(id).is_some_and(|it| it.failures.is_any_blocked())

@@ -248,5 +248,7 @@ impl Position {
 /// Returns false if a call could reach a server that ignores rule 1: the source of a migration, or an older
 /// member.
 fn all_servers_rewrite(member: &MemberContext) -> bool {
-    member.upstream.is_data_ours() && member.request_level(REWRITE_PROTOCOL_LEVEL)
+    member.upstream.is_data_ours()
+        && (member.request_level(REWRITE_PROTOCOL_LEVEL)
+            || member.node.all_peers_support(REWRITE_PROTOCOL_LEVEL))
 }
