@@ -34,7 +34,7 @@ const CLIENT_DESCRIPTORS_MIN: u64 = 16;
 
 static CURRENT: OnceLock<Plan> = OnceLock::new();
 
-/// What the process may use.
+/// The resources that the process may use.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine {
     pub cpus: usize,
@@ -43,7 +43,7 @@ pub struct Machine {
     pub descriptor_limit: u64,
 }
 
-/// How many threads, concurrent jobs and connections a member has.
+/// The limits on a member's threads, concurrent jobs and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
     pub consensus_threads: usize,

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use super::Plan;
 use crate::limits;
 
-/// How long a thread waits for a job before it exits.
+/// The time that a thread waits for a job before it exits.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Unix nice value of low-priority threads. It gives them a third of the CPU time of a normal thread.
 const NICENESS: i32 = 5;
@@ -63,7 +63,7 @@ struct PoolState {
     /// Callers limit its length, for example with a semaphore.
     jobs: VecDeque<Job>,
     threads: usize,
-    /// What each idle thread waits on. The thread that worked last is at the end.
+    /// The condition variable of each idle thread. The thread that worked last is at the end.
     idle: Vec<Arc<Condvar>>,
     has_warned: bool,
 }

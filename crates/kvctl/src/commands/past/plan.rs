@@ -26,7 +26,7 @@ pub(crate) struct Plan {
     skipped: Vec<(Vec<u8>, &'static str)>,
 }
 
-/// How a command presents its plan.
+/// The way in which a command presents its plan.
 pub(crate) struct PlanStyle<'s> {
     /// The subject of the summary, such as `Undoing revision 7`.
     pub(crate) action: &'s str,

@@ -1,6 +1,6 @@
 //! Reads the keys for `apply`, from a directory or an exported file.
 //!
-//! Whatever cannot be read is an error, because `--prune` would otherwise delete its key.
+//! An unreadable file is an error, because `--prune` would otherwise delete its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
