@@ -313,6 +313,7 @@ impl Run<'_> {
                 &self.connections,
                 server.member().config.memory_limit,
             ),
+            queues_handshakes: true,
             startup_gate: takes_grpc.then(|| Arc::clone(&self.startup_gate)),
             ..self.options(server, protocols, self.security.for_clients())
         };

@@ -5,6 +5,7 @@
 //!
 //! | Gate | Mechanism | Called by |
 //! |---|---|---|
+//! | a CPU for a TLS handshake | [`handshakes`] | `net/tls/handshake.rs` |
 //! | memory for a stream and its buffers | [`budget`] | `http2/session/shedding.rs` |
 //! | memory for a long request | [`budget`] | `server/serve/incoming.rs` |
 //! | the client's rate limit | [`rate_limiter`] | `server/serve/rate_limits.rs` |
@@ -23,6 +24,7 @@
 
 pub mod budget;
 mod client;
+pub mod handshakes;
 pub mod passwords;
 mod queue;
 pub mod rate_limiter;

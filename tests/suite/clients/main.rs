@@ -23,6 +23,7 @@ mod lease;
 mod lock;
 mod parity;
 mod services;
+mod tls_surge;
 mod ui;
 mod v2;
 mod v2_client;

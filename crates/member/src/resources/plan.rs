@@ -49,7 +49,7 @@ pub struct Plan {
     pub consensus_threads: usize,
     pub client_threads: usize,
     pub long_reads: usize,
-    /// Jobs that decode or compress a large message, or sign a token.
+    /// Jobs that decode or compress a large message, or sign a token. TLS handshakes get as many threads.
     pub codec_jobs: usize,
     pub password_hashes: usize,
     /// Short reads that have missed the page cache.

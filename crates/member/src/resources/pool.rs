@@ -32,6 +32,8 @@ pub(crate) static LONG_READS: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::start_with_low_priority(Plan::current().long_reads));
 pub(crate) static CODEC_JOBS: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::start_with_low_priority(Plan::current().codec_jobs));
+pub(crate) static HANDSHAKES: LazyLock<Arc<Pool>> =
+    LazyLock::new(|| Pool::new("handshakes", Plan::current().codec_jobs, Some(NICENESS)));
 pub(crate) static DISK_READS: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::new("disk-reads", Plan::current().disk_reads, None));
 pub(crate) static PASSWORDS: LazyLock<Arc<Pool>> =
@@ -44,12 +46,14 @@ pub(crate) static STORE_WAITS: LazyLock<Arc<Pool>> =
 
 /// Gives each pool its first thread.
 pub(super) fn start_all() {
-    for pool in [&LONG_READS, &CODEC_JOBS, &DISK_READS, &PASSWORDS, &MAINTENANCE, &STORE_WAITS] {
+    for pool in
+        [&LONG_READS, &CODEC_JOBS, &HANDSHAKES, &DISK_READS, &PASSWORDS, &MAINTENANCE, &STORE_WAITS]
+    {
         pool.start();
     }
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct Pool {
     name: &'static str,

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
@@ -30,7 +31,7 @@ use super::services::{Serve, ServedProtocols, Services};
 use super::stop::ShutdownSignals;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
-use crate::tls::{CloseSignals, HandshakeOptions, ReloadableTls};
+use crate::tls::{CloseSignals, Handshake, HandshakeOptions, ReloadableTls};
 
 /// The receive window of an HTTP/2 connection, in bytes. Nothing is allocated for it. It is large so that a
 /// few slow streams, each with a 1 MiB window, cannot block the others.
@@ -72,6 +73,8 @@ pub struct Options {
     pub first_bytes_timeout: Duration,
     /// Time limit for a TLS handshake.
     pub handshake_timeout: Duration,
+    /// True if a surge of TLS handshakes is queued, so that open connections are served first.
+    pub queues_handshakes: bool,
     /// Maximum number of connections in a handshake or without any data.
     pub pending_max: usize,
     /// True if a connection counts towards `pending_max` until its first request, and not only until its
@@ -142,6 +145,7 @@ impl Default for Options {
             keepalive_timeout: Duration::from_secs(20),
             first_bytes_timeout: FIRST_REQUEST_TIMEOUT,
             handshake_timeout: Duration::from_secs(10),
+            queues_handshakes: false,
             pending_max: limits::PENDING_CONNECTIONS_MAX,
             pending_until_request: false,
             reserved: None,
@@ -162,6 +166,8 @@ pub(super) struct ListenerContext {
     /// True if the listener has a URL with TLS.
     pub(super) tls: bool,
     pub(super) pending: Arc<PendingConnectionLimiter>,
+    /// Counts the unfinished TLS handshakes, if the port queues them.
+    pub(super) handshakes: Option<AtomicUsize>,
 }
 
 /// Serves the connection from `address` until either side ends it.
@@ -184,7 +190,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
         (DetectedProtocol::Tls, Some(listener_tls)) => {
             // Boxed, so that the futures of plaintext connections need no space for the TLS state.
             let stream: Box<dyn Connection> = Box::new(RewoundStream::new(first_bytes, stream));
-            let handshake = PendingTlsHandshake { listener_tls, options, address, pending_guard };
+            let handshake = PendingTlsHandshake { listener_tls, listener, address, pending_guard };
             Box::pin(handshake.run(stream, services, stop)).await;
         }
         (DetectedProtocol::Tls, None) => {
@@ -219,7 +225,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
 /// The inputs of a TLS handshake.
 struct PendingTlsHandshake<'a> {
     listener_tls: &'a ListenerTls,
-    options: &'a Options,
+    listener: &'a ListenerContext,
     address: Option<SocketAddr>,
     pending_guard: PendingConnectionGuard,
 }
@@ -232,7 +238,8 @@ impl PendingTlsHandshake<'_> {
         services: Services<G, H>,
         stop: &ShutdownSignals,
     ) {
-        let PendingTlsHandshake { listener_tls, options, address, pending_guard } = self;
+        let PendingTlsHandshake { listener_tls, listener, address, pending_guard } = self;
+        let options = &listener.options;
         let port_tls = &listener_tls.port_tls;
         let ShutdownSignals { drain, cut } = stop.child();
         let closing = CloseSignals { drain, cut };
@@ -241,24 +248,26 @@ impl PendingTlsHandshake<'_> {
             check_san: listener_tls.check_client_san,
             prefers_http1: options.must_delay_http2(),
         };
-        let handshake = port_tls.accept(stream, client, closing);
+        let handshake = Handshake::begin(listener.handshakes.as_ref(), options.handshake_timeout);
         let outcome = tokio::select! {
-            outcome = tokio::time::timeout(options.handshake_timeout, handshake) => outcome,
+            biased;
+            outcome = port_tls.accept(stream, client, &handshake, closing) => outcome,
+            () = handshake.wait_for_timeout() => {
+                let error = "the TLS handshake was not finished in time";
+                return refusal::log_slow_handshake(address, port_tls, error);
+            }
             () = stop.drain.cancelled() => return,
             () = pending_guard.wait_for_eviction() => {
                 let error = "too many TLS handshakes in progress: closed the oldest";
                 return refusal::log_slow_handshake(address, port_tls, error);
             }
         };
+        drop(handshake);
         let mut accepted = match outcome {
-            Ok(Ok(accepted)) => accepted,
-            Ok(Err(rejected)) => {
+            Ok(accepted) => accepted,
+            Err(rejected) => {
                 drop(pending_guard);
                 return refusal::refuse_failed_handshake(rejected, address, port_tls).await;
-            }
-            Err(_) => {
-                let error = "the TLS handshake was not finished in time";
-                return refusal::log_slow_handshake(address, port_tls, error);
             }
         };
         let stop = ShutdownSignals {

@@ -115,6 +115,7 @@ pub fn start<G: Serve, H: Serve>(
             plain: listener.accepts_plaintext(),
             tls: listener.accepts_tls(),
             pending: Arc::clone(&pending),
+            handshakes: options.queues_handshakes.then(Default::default),
         };
         let acceptor = Acceptor {
             socket: ListeningSocket::register(listener.bound)?,

@@ -11,6 +11,7 @@ use rustls::server::Acceptor;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::handshake::Handshake;
 use super::live::ReloadableTls;
 use super::registry::{CloseSignals, OpenConnection, Registration, RemoteEnd};
 use super::san;
@@ -70,7 +71,10 @@ pub struct RejectedConnection {
 }
 
 impl RejectedConnection {
-    fn new(error: &io::Error, stream: Option<Box<dyn Connection>>) -> Box<RejectedConnection> {
+    pub(super) fn new(
+        error: &io::Error,
+        stream: Option<Box<dyn Connection>>,
+    ) -> Box<RejectedConnection> {
         let has_ended = matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof
@@ -120,6 +124,7 @@ impl ReloadableTls {
         &self,
         stream: Box<dyn Connection>,
         client: HandshakeOptions,
+        handshake: &Handshake<'_>,
         closing: CloseSignals,
     ) -> Result<AcceptedConnection, Box<RejectedConnection>> {
         let generation = self.generation();
@@ -137,14 +142,11 @@ impl ReloadableTls {
             Err(error) => return Err(RejectedConnection::new(&error, acceptor.take_io())),
         };
         let server_name = start.client_hello().server_name().unwrap_or("").to_owned();
-        let stream = match start.into_stream(config).into_fallible().await {
-            Ok(stream) => stream,
-            Err((error, stream)) => {
-                let mut rejected = RejectedConnection::new(&error, Some(stream));
-                rejected.server_name = server_name;
-                return Err(rejected);
-            }
-        };
+        let outcome = Box::pin(handshake.finish(start, config, client.from)).await;
+        let stream = outcome.map_err(|mut rejected| {
+            rejected.server_name.clone_from(&server_name);
+            rejected
+        })?;
         let Some(certificates) = stream.get_ref().1.peer_certificates() else {
             return Ok(AcceptedConnection {
                 stream,
