@@ -14,6 +14,7 @@
 //! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
 //! | a permit to write | [`FairSemaphore`], sized by `window` | `replica/admit.rs` |
 //! | the quota of a prefix | `state/apply/quotas` | the applier |
+//! | a turn to begin a large list | [`ListTurn`] | `server/services/responses/layout.rs` |
 //! | a permit for each piece of a long read | [`FairSemaphore`] | `replica/off_thread.rs` |
 //! | reclaiming from a slow client | [`reclaim`] | every stream that waits for its client |
 //!
@@ -31,7 +32,9 @@ pub mod rate_limiter;
 pub mod reclaim;
 pub mod refusal;
 mod semaphore;
+mod turns;
 pub(crate) mod window;
 
 pub use client::ClientId;
 pub use semaphore::{FairSemaphore, Permit};
+pub use turns::ListTurn;

@@ -20,6 +20,7 @@ mod kvctl_shells;
 mod kvctl_text;
 mod kvctl_undo;
 mod lease;
+mod lists;
 mod lock;
 mod parity;
 mod services;

@@ -37,6 +37,15 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
+/// Starts `work` in its own task, which is aborted if the returned future is dropped. Work that takes a
+/// permit needs this: a call is not polled while its client does not read, so it would block other calls.
+pub fn start<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let mut task = AbortOnDrop(tasks::spawn(work));
+    async move { (&mut task.0).await.map_err(unfinished)? }
+}
+
 /// Runs one piece of a long read on a low-priority thread, queued fairly between clients. `bytes` estimates
 /// how much it reads. `read` must not wait for anything but the disk.
 pub async fn run_long_read<T: Send + 'static>(
@@ -72,9 +81,7 @@ async fn queue<T: Send + 'static>(
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let semaphore = Arc::clone(semaphore);
-    // Use a separate task, because the caller is not polled while its client does not read. It would be
-    // granted a permit and never use it, blocking other reads.
-    let mut task = AbortOnDrop(tasks::spawn(async move {
+    start(async move {
         let permit = semaphore.acquire(client, 1, JOB_COST + bytes).await;
         // The work continues if the caller gives up, so the closure holds the permit.
         threads
@@ -83,8 +90,8 @@ async fn queue<T: Send + 'static>(
                 read()
             })
             .await
-    }));
-    (&mut task.0).await.map_err(unfinished)?
+    })
+    .await
 }
 
 /// Runs a read of unknown size with [`run_long_read`].

@@ -35,7 +35,7 @@ use prost::Message;
 
 use super::call::Call;
 use super::leader_check::Replies;
-use super::responses::layout::Layout;
+use super::responses::layout::{Layout, begin_list};
 use super::responses::long::Payload;
 use super::responses::reads;
 use super::responses::reads::Effect;
@@ -136,14 +136,14 @@ async fn long_range(
             return Ok(Payload::Whole(response, reservation));
         }
     }
+    let arrival = tokio::time::Instant::now();
     let reservation = reads::reserve_long(call, reads, None).await?;
-    let client = call.client();
     let context = Arc::clone(member);
-    let layout = read_off_thread(&member.store, client, move |store| {
+    let pieces = begin_list(call, arrival, reservation, move |store| {
         Layout::of_range(store, &request, |at| context.header(at))
     })
     .await?;
-    Ok(Payload::Long(layout.pieces(call, reservation)?))
+    Ok(Payload::Long(pieces))
 }
 
 pub(crate) async fn range_stream(

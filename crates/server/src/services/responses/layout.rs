@@ -13,16 +13,21 @@ use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
+use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{DeleteRangeResponse, RangeRequest, ResponseHeader, TxnResponse};
 use kvd_api::wire::RangeResponse;
 use kvd_member::admission::budget::Reservation;
+use kvd_member::admission::reclaim::Reclaimable;
+use kvd_member::admission::{ClientId, ListTurn};
 use kvd_member::limits;
-use kvd_member::replica::off_thread::run_long_read;
+use kvd_member::replica::off_thread::{self, read_off_thread, run_long_read};
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
+use tokio::time::Instant;
 
 use super::long::{Pieces, begin_field, cuts, explain_reclaimed, field_length};
 use crate::error::Result;
@@ -261,28 +266,75 @@ impl Layout {
         }
     }
 
-    /// Turns the layout into a stream whose pieces are read and encoded on the threads for long reads. Fails
-    /// if the response is too long for gRPC.
-    pub(crate) fn pieces(self, call: &Call, reservation: Option<Reservation>) -> Result<Pieces> {
+    /// Turns the layout into a stream whose pieces are read and encoded on the threads for long reads. With a
+    /// `turn`, the first pieces are read at once. Fails if the response is too long for gRPC.
+    pub(crate) fn pieces(
+        self,
+        call: &Call,
+        reservation: Option<Reservation>,
+        turn: Option<Arc<ListTurn>>,
+    ) -> Result<Pieces> {
         let client = call.client();
         let history = Arc::new(call.resources().history(self.holds));
-        let pieces = stream::iter(self.parts).map(move |(part, length)| {
-            let history = Arc::clone(&history);
-            async move {
-                match part {
-                    Part::Encoded(encoded) => Ok(encoded.into()),
-                    part => explain_reclaimed(
-                        &history,
-                        run_long_read(client, length as u64, move || part.encode(length)).await,
-                    ),
-                }
+        let mut parts = self.parts.into_iter();
+        let mut first_pieces = Vec::new();
+        if let Some(turn) = turn {
+            // The first part is the header.
+            for (part, length) in parts.by_ref().take(1 + AHEAD) {
+                let turn = Arc::clone(&turn);
+                let piece = part.read(length, turn.client, Arc::clone(&history));
+                first_pieces.push(off_thread::start(piece.inspect(|_| drop(turn))).boxed());
             }
-        });
+        }
+        let rest = parts
+            .map(move |(part, length)| part.read(length, client, Arc::clone(&history)).boxed());
+        let pieces = stream::iter(first_pieces.into_iter().chain(rest));
         Pieces::new(self.length as u64, pieces.buffered(AHEAD), reservation)
     }
 }
 
+/// Lays out the response to a read that has waited since `arrival`, and returns its pieces. A large one
+/// first waits for its [turn](ListTurn).
+pub(crate) async fn begin_list(
+    call: &Call,
+    arrival: Instant,
+    reservation: Option<Reservation>,
+    lay_out: impl FnOnce(&Store) -> Result<Layout> + Send + 'static,
+) -> Result<Pieces> {
+    // Leave out the memory for JSON, which says nothing about the size of the read.
+    let copies = 1 + u64::from(call.peer.gateway) * limits::JSON_RESPONSE_FACTOR;
+    let bytes = reservation.as_ref().map_or(0, Reservation::bytes) / copies;
+    if bytes <= limits::INLINE_RANGE_BYTES as u64 {
+        let layout = read_off_thread(&call.member.store, call.client(), lay_out).await?;
+        return layout.pieces(call, reservation, None);
+    }
+    let call = call.clone();
+    let interest = Interest::current();
+    off_thread::start(async move {
+        let cost = bytes.min((AHEAD * limits::PIECE_BYTES) as u64);
+        let turn = ListTurn::wait(call.client(), cost, interest, arrival).await;
+        let layout = read_off_thread(&call.member.store, turn.client, lay_out).await?;
+        layout.pieces(&call, reservation, Some(Arc::new(turn)))
+    })
+    .await
+}
+
 impl Part {
+    async fn read(
+        self,
+        length: usize,
+        client: ClientId,
+        history: Arc<Reclaimable<Vec<Hold>>>,
+    ) -> Result<Bytes> {
+        match self {
+            Part::Encoded(encoded) => Ok(encoded.into()),
+            part => explain_reclaimed(
+                &history,
+                run_long_read(client, length as u64, move || part.encode(length)).await,
+            ),
+        }
+    }
+
     /// Encodes this part into `length` bytes, copying each pair only once.
     fn encode(self, length: usize) -> Result<Bytes> {
         let mut message = Vec::with_capacity(length);

@@ -13,9 +13,9 @@ use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{RangeOptions, RangeSize, Store};
 use kvd_state::apply::{self, Deferred, Workload};
 use prost::Message;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::layout::{AHEAD, Layout};
+use super::layout::{AHEAD, Layout, begin_list};
 use super::long::Payload;
 use crate::error::{Error, Result};
 use crate::services::call::Call;
@@ -219,6 +219,7 @@ pub(crate) async fn complete<M>(
 ) -> Result<Payload<M>> {
     let store = &call.member.store;
     let client = call.client();
+    let arrival = Instant::now();
     let (needs, reads) = read_off_thread(store, client, move |_| {
         let mut needs = Needs::default();
         for Deferred { request, pin, .. } in &reads {
@@ -238,6 +239,11 @@ pub(crate) async fn complete<M>(
             Effect::Committed => Some(reserve_committed(call, needs, bytes).await?),
         };
     }
-    let layout = read_off_thread(store, client, move |_| lay_out(reads)).await?;
-    Ok(Payload::Long(layout.pieces(call, reservation)?))
+    Ok(Payload::Long(match effect {
+        Effect::None => begin_list(call, arrival, reservation, move |_| lay_out(reads)).await?,
+        Effect::Committed => {
+            let layout = read_off_thread(store, client, move |_| lay_out(reads)).await?;
+            layout.pieces(call, reservation, None)?
+        }
+    }))
 }
