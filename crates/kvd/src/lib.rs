@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod calls;
+mod drain;
 pub mod logging;
 pub mod member;
 mod notify;

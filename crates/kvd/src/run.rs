@@ -31,10 +31,10 @@ use kvd_telemetry::traces::Tracer;
 use tracing::{info, warn};
 
 use crate::calls::{self, ThroughGateway};
-use crate::logging;
 use crate::member::ServedMember;
 use crate::notify::{Activity, Notifier};
 use crate::signals::Signals;
+use crate::{drain, logging};
 
 /// Silence after which a peer is pinged, and the time for its response. On a slow network the response
 /// waits behind megabytes of a snapshot.
@@ -170,11 +170,11 @@ impl Run<'_> {
             never = self.notifier.track(server.member(), &self.startup_gate) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
-                return outcome(None, stop(server, clients, peers, Shutdown::Minimal).await);
+                return outcome(None, stop(server, clients, peers, Shutdown::Minimal, signals).await);
             }
         };
         if early.is_some() {
-            return outcome(early, stop(server, clients, peers, Shutdown::Minimal).await);
+            return outcome(early, stop(server, clients, peers, Shutdown::Minimal, signals).await);
         }
         self.announce_ready(&client_listeners);
 
@@ -191,7 +191,7 @@ impl Run<'_> {
             None => Shutdown::Graceful,
             Some(_) => Shutdown::Minimal,
         };
-        outcome(ending, stop(server, clients, peers, shutdown).await)
+        outcome(ending, stop(server, clients, peers, shutdown, signals).await)
     }
 
     fn announce_ready(&self, client_listeners: &[ListenerAnnouncement]) {
@@ -386,19 +386,29 @@ enum Shutdown {
 }
 
 /// Stops without losing a request. In this order it refuses new clients, hands over leadership,
-/// finishes open requests, stops consensus and the store, and closes the peer port.
+/// drains the connections, stops consensus and the store, and closes the peer port.
 async fn stop(
     server: Server,
     mut clients: Vec<ServerHandle>,
     peers: ServerHandle,
     shutdown: Shutdown,
+    signals: &mut Signals,
 ) -> anyhow::Result<()> {
     for serving in &mut clients {
         serving.stop_accepting().await;
     }
-    server.end_watches();
-    let has_led = server.member().raft.is_leader();
+    let is_gentle = shutdown == Shutdown::Graceful && drain::can_move_clients(server.member());
+    if !is_gentle {
+        drain_all(&server, &clients);
+    }
+    let mut has_led = server.member().raft.is_leader();
     server.hand_over().await;
+    if is_gentle && drain::move_clients(&server, &clients, signals).await {
+        // Meanwhile, clients have used their tokens, and this member may have become the leader.
+        has_led |= server.member().raft.is_leader();
+        server.hand_over().await;
+    }
+    drain_all(&server, &clients);
     for serving in clients {
         let cut = serving.stop(member_limits::DRAIN_DEADLINE).await;
         if cut > 0 {
@@ -423,6 +433,11 @@ async fn stop(
     stopped?;
     info!("the member has stopped");
     Ok(())
+}
+
+fn drain_all(server: &Server, ports: &[ServerHandle]) {
+    ports.iter().for_each(ServerHandle::drain);
+    server.end_streams();
 }
 
 /// Converts the reason why the member stopped to the process's result. As in etcd, a removed member exits

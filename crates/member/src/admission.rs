@@ -25,6 +25,7 @@
 
 pub mod budget;
 mod client;
+pub mod draining;
 pub mod handshakes;
 pub mod passwords;
 mod queue;

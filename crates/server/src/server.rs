@@ -208,10 +208,9 @@ impl Server {
         ending
     }
 
-    /// Closes open-ended streams, and transfers leadership if this member leads and there is another voter.
+    /// Transfers leadership if this member leads and there is another voter.
     /// Pending requests continue, and are forwarded to the new leader.
     pub async fn hand_over(&self) {
-        self.member.end_streams();
         let status = self.member.status();
         let takes_part = status.running && status.outdated.is_none();
         if status.role != Role::Leader || status.voters.len() < 2 || !takes_part {
@@ -239,8 +238,9 @@ impl Server {
         }
     }
 
-    /// Closes all watch streams, which would otherwise keep their connections open. Other requests continue.
-    pub fn end_watches(&self) {
+    /// Closes open-ended streams, which would otherwise keep their connections open. Other requests continue.
+    pub fn end_streams(&self) {
+        self.member.end_streams();
         self.member.store.stop_watches();
     }
 

@@ -75,7 +75,7 @@ const HOGS: [Hog; 11] = [
     Hog::Connections,
 ];
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
@@ -86,7 +86,12 @@ fn grpc_calls(rpc: &str, message: &impl Message, missing: usize) -> Vec<u8> {
     some_grpc_calls(STREAMS, rpc, message, missing)
 }
 
-fn some_grpc_calls(streams: u32, rpc: &str, message: &impl Message, missing: usize) -> Vec<u8> {
+pub(super) fn some_grpc_calls(
+    streams: u32,
+    rpc: &str,
+    message: &impl Message,
+    missing: usize,
+) -> Vec<u8> {
     let path = format!("/etcdserverpb.{rpc}");
     let headers = [
         (":method", "POST"),

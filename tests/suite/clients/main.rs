@@ -6,6 +6,7 @@ mod bad_input;
 mod bounds;
 mod bulk;
 mod client;
+mod drain;
 mod hogs;
 mod http;
 mod kvctl;

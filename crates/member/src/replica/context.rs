@@ -34,6 +34,7 @@ use prost::Message;
 use tokio::sync::watch;
 
 use crate::admission::budget::Budget;
+use crate::admission::draining;
 use crate::admission::passwords::Passwords;
 use crate::admission::rate_limiter::RateLimiter;
 use crate::admission::refusal::Overload;
@@ -472,11 +473,15 @@ impl MemberContext {
         self.requests.stopping.send_replace(true);
     }
 
-    /// Waits until shutdown requires open-ended streams to close.
+    /// Waits until shutdown requires open-ended streams to close, on this connection or on all.
     pub async fn stopped(&self) {
         let mut stopping = self.requests.stopping.subscribe();
-        // This cannot fail, because `self` keeps the channel's sender alive.
-        drop(stopping.wait_for(|stopping| *stopping).await);
+        tokio::select! {
+            biased;
+            // This cannot fail, because `self` keeps the channel's sender alive.
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+            () = draining::wait() => {}
+        }
     }
 
     #[inline]

@@ -470,8 +470,9 @@ where
 {
     tokio::select! {
         biased;
-        result = connection.as_mut() => return result.map_err(Into::into),
+        // GOAWAY must precede the end of the streams, or the client would reopen them on this connection.
         () = drained => shut_down(connection.as_mut()),
+        result = connection.as_mut() => return result.map_err(Into::into),
         () = no_request => {
             debug!("connection closed: it sent no request for too long");
             return Ok(());

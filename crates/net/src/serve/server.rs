@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use kvd_member::admission::draining;
 use kvd_raft::Connection;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, UnixListener};
@@ -22,7 +23,7 @@ use super::limits::ConnectionPermits;
 use super::listener::{BoundSocket, Listener, SocketFile};
 use super::pending::PendingConnectionLimiter;
 use super::services::{GrpcService, Serve, Services};
-use super::stop::ShutdownSignals;
+use super::stop::{DrainGroups, ShutdownSignals};
 use super::workers::{RuntimePool, Workers};
 
 /// Pause after a failed accept, so that the thread does not spin while file descriptors are exhausted.
@@ -40,6 +41,7 @@ pub struct ServerHandle {
     accepting: CancellationToken,
     acceptors: Vec<JoinHandle<()>>,
     stop: ShutdownSignals,
+    groups: Arc<DrainGroups>,
     connections: TaskTracker,
     addresses: Vec<SocketAddr>,
 }
@@ -65,11 +67,21 @@ impl ServerHandle {
         }
     }
 
+    /// Drains the connections a few at a time, evenly over `period`. Does not wait for them to close.
+    pub async fn drain_over(&self, period: Duration) {
+        self.groups.drain_over(period).await;
+    }
+
+    /// Drains all connections at once. Does not wait for them to close.
+    pub fn drain(&self) {
+        self.stop.drain.cancel();
+    }
+
     /// Closes the listeners, and lets the connections finish their requests. Forcibly closes those that are
     /// still open after `grace`, and returns their number.
     pub async fn stop(mut self, grace: Duration) -> usize {
         self.stop_accepting().await;
-        self.stop.drain.cancel();
+        self.drain();
         self.connections.close();
         if timeout(grace, self.connections.wait()).await.is_ok() {
             return 0;
@@ -101,6 +113,7 @@ pub fn start<G: Serve, H: Serve>(
 ) -> io::Result<ServerHandle> {
     let accepting = CancellationToken::new();
     let stop = ShutdownSignals::default();
+    let groups = Arc::new(DrainGroups::new(&stop));
     let connections = TaskTracker::new();
     let options = Arc::new(options);
     let pending = PendingConnectionLimiter::new(options.pending_max);
@@ -125,14 +138,14 @@ pub fn start<G: Serve, H: Serve>(
             dispatcher: ConnectionDispatcher {
                 services: services.clone(),
                 context: Arc::new(context),
-                stop: stop.clone(),
+                groups: Arc::clone(&groups),
                 connections: connections.clone(),
                 runtimes: Arc::clone(&runtimes),
             },
         };
         acceptors.push(tokio::spawn(acceptor.run()));
     }
-    Ok(ServerHandle { accepting, acceptors, stop, connections, addresses })
+    Ok(ServerHandle { accepting, acceptors, stop, groups, connections, addresses })
 }
 
 /// Calls [`start`] for the client port. This wrapper is not generic, so the connection code is compiled once,
@@ -203,7 +216,7 @@ impl ListeningSocket {
 struct ConnectionDispatcher<G, H> {
     services: Services<G, H>,
     context: Arc<ListenerContext>,
-    stop: ShutdownSignals,
+    groups: Arc<DrainGroups>,
     connections: TaskTracker,
     runtimes: Arc<RuntimePool>,
 }
@@ -259,7 +272,8 @@ impl<G: Serve, H: Serve> Acceptor<G, H> {
 impl<G: Serve, H: Serve> ConnectionDispatcher<G, H> {
     /// Serves a connection on one of the threads.
     fn dispatch(&self, accepted: AcceptedSocket, permit: OwnedSemaphorePermit) {
-        let stop = self.stop.child();
+        let stop = self.groups.join();
+        let drain = stop.drain.clone();
         let services = self.services.clone();
         let context = Arc::clone(&self.context);
         let serve = async move {
@@ -284,7 +298,8 @@ impl<G: Serve, H: Serve> ConnectionDispatcher<G, H> {
             }
             drop(permit);
         };
-        self.runtimes.spawn_connection(self.connections.track_future(serve));
+        self.runtimes
+            .spawn_connection(self.connections.track_future(draining::scope(drain, serve)));
     }
 }
 

@@ -22,6 +22,6 @@ mod view;
 pub use admission::{identity, join};
 pub use desired::{Desired, DesiredError, DesiredReading, DesiredSource};
 pub(crate) use leader::run;
-pub use leave::leave;
+pub use leave::{is_surplus, leave};
 pub use report::report;
 pub use state::{Autopilot, Settings};

@@ -34,6 +34,7 @@ use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
+use kvd_member::admission::draining;
 use kvd_member::admission::reclaim::Reclaimable;
 use kvd_member::limits;
 use kvd_member::replica::upstream::Freshness;
@@ -119,6 +120,7 @@ enum Input {
     /// The members' data differs, and no majority decides.
     Tie,
     AuthChanged,
+    Draining,
 }
 
 /// Work that must be awaited, and so cannot run inside a poll. [`Session::finish`] does it.
@@ -154,6 +156,7 @@ impl Session {
         control.push(ticks.boxed());
         let ties = wrappers::WatchStream::from_changes(member.tie.is_on.subscribe());
         control.push(ties.map(|_| Input::Tie).boxed());
+        control.push(stream::once(draining::wait()).map(|()| Input::Draining).boxed());
         if let Some(leader) = LeaderCheck::wanted(&call) {
             let lost = leader.lost().map(|()| Input::LeaderLost);
             control.push(stream::once(lost).boxed());
@@ -195,7 +198,7 @@ impl Session {
                     self.check_deliverable()?;
                     self.delivery(delivery)
                 }
-                Input::Delivery(None) => {
+                Input::Delivery(None) | Input::Draining => {
                     return Poll::Ready(Err(WireError::ServerStopped.into()));
                 }
                 Input::Request(Ok(request)) => Some(Work::Request(request)),

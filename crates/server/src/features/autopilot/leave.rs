@@ -34,6 +34,20 @@ pub fn leave(autopilot: &Autopilot) -> BoxFuture<'_, bool> {
     Box::pin(leave_if_unwanted(autopilot))
 }
 
+/// Returns true if [`leave`] would remove this member at the moment. Returns false if the desired number of
+/// members cannot be read, which `leave` reports.
+pub fn is_surplus(autopilot: &Autopilot) -> BoxFuture<'_, bool> {
+    Box::pin(async move {
+        if !autopilot.settings().enabled {
+            return false;
+        }
+        let first = autopilot.settings().policy.first_ordinal;
+        let name = &autopilot.member.config.name;
+        let desired = ask_until(autopilot.desired(), Instant::now() + LEAVE_TIMEOUT).await;
+        matches!(desired, Ok(Some(desired)) if goes_for_good(autopilot, name, desired, first))
+    })
+}
+
 async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     let member = &autopilot.member;
     if !autopilot.settings().enabled {
