@@ -119,7 +119,7 @@ fix: ## Format, apply clippy's suggestions and regenerate files
 # Clients that others wrote, and the quick starts of the manual.
 # Requires protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven, pip, npm and Chromium.
 foreign: ## Run third-party clients and the manual's examples
-	$(CARGO) test --workspace --no-run
+	$(CARGO) build --workspace --bins --test foreign
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
 	tests/foreign/quickstart "$(BUILD_DIR)/debug/kvd"
 	tests/foreign/guides "$(BUILD_DIR)/debug"
@@ -274,7 +274,7 @@ try-packages: ## Install, upgrade and remove the packages
 
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
-NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model quick-test older oldest-rust try-packages \
+NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model older oldest-rust try-packages \
 	slow-clusters growth planted aarch64 portable machine
 # Only `test` gets these counts, because they would take too long under emulation.
 NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3

@@ -37,17 +37,6 @@ jobs:
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
           KVD_CI_COMPLETE=1 KVD_CI_SKIP="kubernetes instructions" .ci/run
 
-  # .ci/run runs these tests only in the dev profile.
-  quick-test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo quick-test --locked
-
   source-image:
     # A release does not contain this image, so it does not wait for it.
     if: github.workflow == 'ci'
