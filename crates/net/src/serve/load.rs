@@ -1,7 +1,8 @@
 //! Decides whether the load is low enough for the consensus (Raft) thread to serve client connections too.
 //!
 //! The load becomes high when that thread is busy most of the time, or is never idle because other processes
-//! compete for its CPU. It becomes low again when the whole process uses clearly less than one core.
+//! compete for its CPU. It becomes low again when the whole process uses clearly less than one core,
+//! and no worker is overworked either. Under a small CPU limit, only the second condition shows an overload.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -72,7 +73,7 @@ impl CpuLoadMonitor {
     }
 
     /// Measures the calling thread's CPU usage, and marks the load as high if the thread is overworked. The
-    /// caller must be on the consensus (Raft) thread, which runs `runtime`.
+    /// thread must belong to `runtime`.
     pub(super) fn sample_thread_usage(&self, runtime: &Handle, at: Instant) {
         let before = SAMPLE_START.get();
         if before.is_some_and(|before| at - before.at < THREAD_SAMPLE_INTERVAL) {
@@ -89,6 +90,13 @@ impl CpuLoadMonitor {
         if before.is_some_and(|before| is_thread_saturated(before, now)) {
             self.take_process_cpu_time();
             self.is_low.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Keeps a high load from becoming low while the calling worker thread is overworked.
+    pub(super) fn sample_worker_usage(&self) {
+        if !self.is_low.load(Ordering::Relaxed) {
+            self.sample_thread_usage(&Handle::current(), Instant::now());
         }
     }
 

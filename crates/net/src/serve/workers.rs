@@ -201,6 +201,8 @@ impl Future for MigratingConnection {
             self.runtimes
                 .load
                 .sample_thread_usage(consensus_runtime, *poll_began.insert(Instant::now()));
+        } else {
+            self.runtimes.load.sample_worker_usage();
         }
         let thread_kind = self.runtimes.choose_thread(self.thread_kind);
         if thread_kind != self.thread_kind
