@@ -24,7 +24,8 @@ tokio::task_local! {
 /// The conditions under which a request's writes may be sent. The default always allows it.
 #[derive(Clone, Default)]
 pub struct Interest {
-    pub(crate) deadline: Option<Instant>,
+    /// When the client stops waiting, if it has said so.
+    pub deadline: Option<Instant>,
     is_withdrawn: Option<Arc<AtomicBool>>,
 }
 

@@ -35,6 +35,7 @@ pub mod refusal;
 mod semaphore;
 mod turns;
 pub(crate) mod window;
+mod write_order;
 
 pub use client::ClientId;
 pub use semaphore::{FairSemaphore, Permit};

@@ -23,7 +23,7 @@ pub mod v2;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -90,6 +90,8 @@ pub struct Metrics {
     /// revisions were too large, or 0. Automatic compaction speeds up until this revision is compacted. The
     /// value is not exported as a metric.
     pub history_full_at: AtomicI64,
+    /// The duration of the log's last sync. The value is not exported as a metric.
+    pub last_sync_millis: AtomicU64,
 }
 
 /// Lets callers reach the counters, gauges and histograms of [`MetricTable`] as fields of `Metrics`.
@@ -167,6 +169,7 @@ impl Metrics {
             v2: v2::Statistics::default(),
             slow_request,
             slow_apply: SlowLog::new(SLOW_APPLY_THRESHOLD),
+            last_sync_millis: AtomicU64::new(0),
             history_full_at: AtomicI64::new(0),
         }
     }

@@ -8,7 +8,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
-use kvd_tests::wait::DEADLINE;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -63,11 +63,19 @@ async fn stop(member: &mut Member, count: usize, signals: &[Signal]) -> Result<D
 async fn many_clients_are_moved_gradually_if_the_others_have_a_quorum() -> Result<()> {
     let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
+    let other = (leader + 1) % 3;
+    let lost_peers = |member: &Member| member.log().matches("cannot reach a member").count();
+    let lost_before = lost_peers(&cluster.members[other]);
     let elapsed = stop(&mut cluster.members[leader], 200, &[Signal::TERM]).await?;
     ensure!(elapsed > Duration::from_millis(500), "all watches ended within {elapsed:?}");
     ensure!(cluster.members[leader].log().contains(GRADUALLY));
 
-    let next = &mut cluster.members[(leader + 1) % 3];
+    let next = &mut cluster.members[other];
+    wait::until("the stop has been noticed", DEADLINE, || async {
+        ensure!(lost_peers(next) > lost_before);
+        Ok(())
+    })
+    .await?;
     stop(next, 200, &[Signal::TERM]).await?;
     ensure!(!next.log().contains(GRADUALLY));
     Ok(())

@@ -1,9 +1,14 @@
 //! A weighted semaphore that serves waiting clients fairly. Without contention, a permit costs two locks.
+//!
+//! In a surge, the oldest request is always about to expire, so serving it first would waste all the work.
+//! A request that is [late](is_late) therefore returns to the end of its connection's queue. If that queue
+//! is short, it is soon served after all.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::ClientId;
 use super::queue::FairQueue;
@@ -16,8 +21,49 @@ struct SemaphoreState {
     capacity: u64,
     /// Total weight of the outstanding permits.
     used: u64,
-    /// For each waiter, the weight that it needs and the channel that receives its permit.
-    queue: FairQueue<(u64, oneshot::Sender<Permit>)>,
+    queue: FairQueue<Waiter>,
+    /// The latest deadline of any waiter that has been passed.
+    reordered_until: Option<Instant>,
+}
+
+struct Waiter {
+    client: ClientId,
+    weight: u64,
+    cost: u64,
+    queued_at: Instant,
+    deadline: Option<Instant>,
+    sender: oneshot::Sender<Permit>,
+}
+
+/// Returns true if a request has spent over half of its time in the queue.
+pub(super) fn is_late(queued_at: Instant, deadline: Option<Instant>, now: Instant) -> bool {
+    deadline.is_some_and(|deadline| now - queued_at > deadline.saturating_duration_since(now))
+}
+
+impl SemaphoreState {
+    /// Removes the next waiter that is not late. Those that are late or have left cost their client nothing.
+    fn next_waiter(&mut self) -> Option<Waiter> {
+        if self.queue.is_empty() {
+            return None;
+        }
+        let now = Instant::now();
+        let mut late = Vec::new();
+        let next = self.queue.pop_unsettled(|waiter| {
+            if waiter.sender.is_closed() {
+                return None;
+            }
+            if is_late(waiter.queued_at, waiter.deadline, now) {
+                late.push(waiter);
+                return None;
+            }
+            Some(waiter)
+        });
+        for waiter in late {
+            self.reordered_until = self.reordered_until.max(waiter.deadline);
+            self.queue.push(waiter.client, waiter.cost, Waiter { queued_at: now, ..waiter });
+        }
+        next.or_else(|| self.queue.pop())
+    }
 }
 
 impl FairSemaphore {
@@ -26,6 +72,7 @@ impl FairSemaphore {
             capacity,
             used: 0,
             queue: FairQueue::new(),
+            reordered_until: None,
         })))
     }
 
@@ -36,11 +83,28 @@ impl FairSemaphore {
         (state.used < state.capacity).then(|| self.begin(&mut state, weight))
     }
 
+    /// Returns a permit at once, even if no capacity is free.
+    pub(super) fn force(self: &Arc<Self>, weight: u64) -> Permit {
+        self.begin(&mut self.0.lock(), weight)
+    }
+
     /// Waits for a permit that occupies `weight` of the capacity. `cost` is the request's size for fair
     /// queuing: waiting clients are served so that each gets the same total cost over time.
     pub async fn acquire(self: &Arc<Self>, client: ClientId, weight: u64, cost: u64) -> Permit {
+        self.acquire_with_deadline(client, weight, cost, None).await
+    }
+
+    /// Like [`FairSemaphore::acquire`], but lets newer requests pass if this one is late for its `deadline`.
+    pub(super) async fn acquire_with_deadline(
+        self: &Arc<Self>,
+        client: ClientId,
+        weight: u64,
+        cost: u64,
+        deadline: Option<Instant>,
+    ) -> Permit {
         let (sender, receiver) = oneshot::channel();
-        self.update(|state| state.queue.push(client, cost, (weight, sender)));
+        let waiter = Waiter { client, weight, cost, queued_at: Instant::now(), deadline, sender };
+        self.update(|state| state.queue.push(client, cost, waiter));
         receiver.await.expect("the queue lives as long as `self`")
     }
 
@@ -48,6 +112,11 @@ impl FairSemaphore {
     #[cfg(test)]
     pub(crate) fn waiting(&self, client: ClientId) -> usize {
         self.0.lock().queue.length(client)
+    }
+
+    /// Returns true if a request that was passed may be unfinished at `now`.
+    pub(super) fn is_reordered(&self, now: Instant) -> bool {
+        self.0.lock().reordered_until > Some(now)
     }
 
     pub(super) fn has_waiters(&self) -> bool {
@@ -70,9 +139,9 @@ impl FairSemaphore {
         let mut state = self.0.lock();
         change(&mut state);
         while state.used < state.capacity
-            && let Some((weight, waiter)) = state.queue.pop()
+            && let Some(Waiter { weight, sender, .. }) = state.next_waiter()
         {
-            if let Err(mut unused) = waiter.send(self.begin(&mut state, weight)) {
+            if let Err(mut unused) = sender.send(self.begin(&mut state, weight)) {
                 // The waiter has given up. Detach the permit, because dropping it would take the lock again.
                 unused.semaphore = None;
                 state.used -= weight;
@@ -114,8 +183,9 @@ mod tests {
             assert!(poll!(waiter).is_pending());
         }
         drop((backlog.remove(0), first));
+        backlog.remove(0).now_or_never().expect("it gets the turn of the waiter that left");
         let permit = newcomer.now_or_never().expect("it is next");
-        assert_eq!(semaphore.waiting(noisy), 8);
+        assert_eq!(semaphore.waiting(noisy), 7);
         drop((permit, backlog));
         assert!(semaphore.try_acquire(1).is_some());
     }

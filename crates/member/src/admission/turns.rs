@@ -1,76 +1,64 @@
 //! Lets only a few large lists begin at a time, so that those that have begun finish.
 //!
 //! A list is read in several steps. If all waiting lists took turns for each step, they would advance
-//! equally, and in a surge all would miss their deadlines. A list therefore waits here once, fairly between
-//! clients, for a turn that covers its first pieces.
+//! equally, and in a surge all would miss their deadlines. A list therefore waits here only once. Its pieces
+//! take their turns without waiting, which holds back the lists that have not begun.
+//!
+//! A client gets less than half of the member's turns, so its surge does not hold back another client's list.
 
+use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-use kvd_api::interest::Interest;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{ClientId, FairSemaphore, Permit};
 use crate::resources::Plan;
 
+static MEMBER_TURNS: LazyLock<Arc<FairSemaphore>> =
+    LazyLock::new(|| FairSemaphore::new(2 * turns_per_client() + 1));
+static CLIENT_TURNS: LazyLock<Mutex<HashMap<ClientId, Arc<FairSemaphore>>>> =
+    LazyLock::new(Mutex::default);
+
 /// One more than the threads for long reads, so that they do not idle between two turns.
-static TURNS: LazyLock<Arc<FairSemaphore>> =
-    LazyLock::new(|| FairSemaphore::new(Plan::current().long_reads as u64 + 1));
+fn turns_per_client() -> u64 {
+    Plan::current().long_reads as u64 + 1
+}
 
-/// A list is late once it has waited this many times as long as its deadline leaves it.
-const LATE_FACTOR: u32 = 3;
+fn turns_of(client: ClientId) -> Arc<FairSemaphore> {
+    let mut clients = CLIENT_TURNS.lock();
+    if clients.len() == clients.capacity() {
+        clients.retain(|_, turns| Arc::strong_count(turns) > 1);
+    }
+    Arc::clone(
+        clients.entry(client.whole()).or_insert_with(|| FairSemaphore::new(turns_per_client())),
+    )
+}
 
-/// The right to read the beginning of a list. Its holder must never wait for the client.
+/// The right to run one step of a list. Its holder must never wait for the client.
 pub struct ListTurn {
-    /// The ID under which the steps are queued. They must not wait behind their client's other reads, because
-    /// other clients wait for the turn.
-    pub client: ClientId,
-    _permit: Permit,
+    _client_permit: Permit,
+    _member_permit: Option<Permit>,
 }
 
 impl ListTurn {
-    /// Waits for a turn, and charges `client` for `bytes`. The list has been waiting since `arrival`.
-    pub async fn wait(
-        client: ClientId,
-        bytes: u64,
-        interest: Interest,
-        arrival: Instant,
-    ) -> ListTurn {
-        let mut permit = TURNS.acquire(client, 1, bytes).await;
-        // In a surge, the oldest list is always about to expire, so it lets the other waiting lists pass. It
-        // does so only once, and therefore cannot starve.
-        if interest.has_ended(Instant::now() + arrival.elapsed() / LATE_FACTOR) {
-            drop(permit);
-            permit = TURNS.acquire(client, 1, bytes).await;
-        }
-        ListTurn { client: ClientId { client: !client.client, connection: 0 }, _permit: permit }
+    /// Waits for the turn to begin a list, and charges `client` for `bytes`.
+    pub async fn begin(client: ClientId, bytes: u64, deadline: Option<Instant>) -> ListTurn {
+        let permit = turns_of(client).acquire_with_deadline(client, 1, bytes, deadline).await;
+        let member_permit = MEMBER_TURNS.acquire_with_deadline(client, 1, bytes, deadline).await;
+        ListTurn { _client_permit: permit, _member_permit: Some(member_permit) }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
+    /// Takes a turn for a piece of a list that has begun.
+    pub fn resume(client: ClientId) -> ListTurn {
+        let permit = turns_of(client).force(1);
+        let member_permit = (permit.ahead < turns_per_client()).then(|| MEMBER_TURNS.force(1));
+        ListTurn { _client_permit: permit, _member_permit: member_permit }
+    }
 
-    use futures_util::{FutureExt, poll};
-    use kvd_api::call::with_deadline;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_late_list_lets_the_others_pass_once() {
-        let mut running = Vec::from_iter(std::iter::from_fn(|| TURNS.try_acquire(1)));
-        let [mut late, mut timely, mut newcomer] = [10, 20, 20].map(|seconds| {
-            let arrival = Instant::now();
-            let turn = async move {
-                Ok(ListTurn::wait(ClientId::default(), 1, Interest::current(), arrival).await)
-            };
-            with_deadline(Some(arrival + Duration::from_secs(seconds)), turn).boxed()
-        });
-        assert!(poll!(&mut late).is_pending() && poll!(&mut timely).is_pending());
-        tokio::time::advance(Duration::from_secs(8)).await;
-        running.pop();
-        assert!(poll!(&mut late).is_pending() && poll!(&mut newcomer).is_pending());
-        for list in [timely, late, newcomer] {
-            assert!(matches!(list.now_or_never(), Some(Ok(_))));
-        }
+    /// Returns the ID under which a step with a turn waits for a thread. Other lists are waiting for that
+    /// turn, so the step must not queue behind its client's other reads.
+    pub fn queue_id(client: ClientId) -> ClientId {
+        ClientId { client: !client.client, connection: 0 }
     }
 }

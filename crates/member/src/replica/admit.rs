@@ -1,5 +1,8 @@
 //! Admits client commands: checks permissions, the quota and alarms, as the command table prescribes.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
 use kvd_api::interest::Interest;
@@ -15,6 +18,7 @@ use kvd_state::error::{Error, Result};
 use super::context::MemberContext;
 use super::waiters::Requester;
 use crate::admission::ClientId;
+use crate::admission::window::Write;
 
 impl MemberContext {
     /// Checks a client's command, queues it fairly among clients, and executes it through the Raft log.
@@ -50,19 +54,32 @@ impl MemberContext {
         }
         self.check_reachable()?;
         let (bytes, is_heavy) = self.weigh(&request);
+        let interest = Interest::current();
+        let write =
+            Write { client, request: &request, bytes, is_heavy, deadline: interest.deadline };
         let window = &self.requests.window;
         let (permit, _round_trip) =
-            window.enter(client, bytes, is_heavy, self.config.request_timeout()).await?;
-        let requester = Requester::Client(Interest::current());
+            window.enter(write, self.config.request_timeout(), self.normal_latency()).await?;
+        let requester = Requester::Client(interest);
         match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
-            _ => self
-                .propose_with_permit(requester, caller.clone(), request, Some(permit))
-                .await
-                .map_err(|error| self.explain_quota(caller.as_ref(), error)),
+            // Boxed, so that the many writes that wait in a surge need less memory.
+            _ => {
+                Box::pin(self.propose_with_permit(requester, caller.clone(), request, Some(permit)))
+                    .await
+                    .map_err(|error| self.explain_quota(caller.as_ref(), error))
+            }
         }
+    }
+
+    /// Returns how long a write may take on a cluster that is not overloaded. The election timeout reflects
+    /// the network. On both the leader and a follower, a write may wait for its own sync and for the one
+    /// before.
+    fn normal_latency(&self) -> Duration {
+        let sync = Duration::from_millis(self.metrics.last_sync_millis.load(Ordering::Relaxed));
+        self.config.election_timeout / 2 + 4 * sync
     }
 
     /// Returns the size of a command plus the stored data that it reads or copies, in bytes, and whether it

@@ -136,10 +136,9 @@ async fn long_range(
             return Ok(Payload::Whole(response, reservation));
         }
     }
-    let arrival = tokio::time::Instant::now();
     let reservation = reads::reserve_long(call, reads, None).await?;
     let context = Arc::clone(member);
-    let pieces = begin_list(call, arrival, reservation, move |store| {
+    let pieces = begin_list(call, reservation, move |store| {
         Layout::of_range(store, &request, |at| context.header(at))
     })
     .await?;

@@ -1,5 +1,6 @@
 //! Turns the events of Raft and its log into metrics.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvd_api::refusal::PeerRefusal;
@@ -17,6 +18,7 @@ impl kvd_raft::wal::Events for Metrics {
 
     fn wal_fsync(&self, took: Duration) {
         self.table.wal_fsync.observe(took.as_secs_f64());
+        self.last_sync_millis.store(took.as_millis() as u64, Ordering::Relaxed);
     }
 }
 

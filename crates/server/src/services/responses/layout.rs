@@ -7,6 +7,7 @@
 //!   header, op( range( header ─ pairs ─ count ) ), op( delete( header, deleted ─ pairs ) )
 //! ```
 
+use std::future::ready;
 use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,15 +20,13 @@ use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{DeleteRangeResponse, RangeRequest, ResponseHeader, TxnResponse};
 use kvd_api::wire::RangeResponse;
+use kvd_member::admission::ListTurn;
 use kvd_member::admission::budget::Reservation;
-use kvd_member::admission::reclaim::Reclaimable;
-use kvd_member::admission::{ClientId, ListTurn};
 use kvd_member::limits;
 use kvd_member::replica::off_thread::{self, read_off_thread, run_long_read};
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
-use tokio::time::Instant;
 
 use super::long::{Pieces, begin_field, cuts, explain_reclaimed, field_length};
 use crate::error::Result;
@@ -35,6 +34,8 @@ use crate::services::call::Call;
 
 /// How many pieces of a large response are encoded in advance, before the connection is ready to send them.
 pub(crate) const AHEAD: usize = 2;
+/// This many pieces of a list are read before other large lists begin. The rest shares the threads with them.
+const PREFERRED_PIECES: usize = 10;
 
 /// Protobuf field numbers from `rpc.proto`.
 mod field {
@@ -272,32 +273,35 @@ impl Layout {
         self,
         call: &Call,
         reservation: Option<Reservation>,
-        turn: Option<Arc<ListTurn>>,
+        turn: Option<ListTurn>,
     ) -> Result<Pieces> {
         let client = call.client();
         let history = Arc::new(call.resources().history(self.holds));
-        let mut parts = self.parts.into_iter();
-        let mut first_pieces = Vec::new();
-        if let Some(turn) = turn {
-            // The first part is the header.
-            for (part, length) in parts.by_ref().take(1 + AHEAD) {
-                let turn = Arc::clone(&turn);
-                let piece = part.read(length, turn.client, Arc::clone(&history));
-                first_pieces.push(off_thread::start(piece.inspect(|_| drop(turn))).boxed());
+        let preferred = if turn.is_some() { PREFERRED_PIECES } else { 0 };
+        let mut pieces = self.parts.into_iter().enumerate().map(move |(index, (part, length))| {
+            if let Part::Encoded(encoded) = part {
+                return ready(Ok(encoded.into())).boxed();
             }
-        }
-        let rest = parts
-            .map(move |(part, length)| part.read(length, client, Arc::clone(&history)).boxed());
-        let pieces = stream::iter(first_pieces.into_iter().chain(rest));
+            let history = Arc::clone(&history);
+            let turn = (index < preferred).then(|| ListTurn::resume(client));
+            let id = if turn.is_some() { ListTurn::queue_id(client) } else { client };
+            let piece = run_long_read(id, length as u64, move || {
+                let _turn = turn;
+                part.encode(length)
+            });
+            piece.map(move |piece| explain_reclaimed(&history, piece)).boxed()
+        });
+        // The first part is the header.
+        let first_pieces = Vec::from_iter(pieces.by_ref().take(preferred.min(1 + AHEAD)));
+        let pieces = stream::iter(first_pieces.into_iter().chain(pieces));
         Pieces::new(self.length as u64, pieces.buffered(AHEAD), reservation)
     }
 }
 
-/// Lays out the response to a read that has waited since `arrival`, and returns its pieces. A large one
-/// first waits for its [turn](ListTurn).
+/// Lays out the response to a read, and returns its pieces. A large one first waits for its
+/// [turn](ListTurn).
 pub(crate) async fn begin_list(
     call: &Call,
-    arrival: Instant,
     reservation: Option<Reservation>,
     lay_out: impl FnOnce(&Store) -> Result<Layout> + Send + 'static,
 ) -> Result<Pieces> {
@@ -309,32 +313,18 @@ pub(crate) async fn begin_list(
         return layout.pieces(call, reservation, None);
     }
     let call = call.clone();
-    let interest = Interest::current();
+    let deadline = Interest::current().deadline;
     off_thread::start(async move {
-        let cost = bytes.min((AHEAD * limits::PIECE_BYTES) as u64);
-        let turn = ListTurn::wait(call.client(), cost, interest, arrival).await;
-        let layout = read_off_thread(&call.member.store, turn.client, lay_out).await?;
-        layout.pieces(&call, reservation, Some(Arc::new(turn)))
+        let cost = bytes.min((PREFERRED_PIECES * limits::PIECE_BYTES) as u64);
+        let turn = ListTurn::begin(call.client(), cost, deadline).await;
+        let id = ListTurn::queue_id(call.client());
+        let layout = read_off_thread(&call.member.store, id, lay_out).await?;
+        layout.pieces(&call, reservation, Some(turn))
     })
     .await
 }
 
 impl Part {
-    async fn read(
-        self,
-        length: usize,
-        client: ClientId,
-        history: Arc<Reclaimable<Vec<Hold>>>,
-    ) -> Result<Bytes> {
-        match self {
-            Part::Encoded(encoded) => Ok(encoded.into()),
-            part => explain_reclaimed(
-                &history,
-                run_long_read(client, length as u64, move || part.encode(length)).await,
-            ),
-        }
-    }
-
     /// Encodes this part into `length` bytes, copying each pair only once.
     fn encode(self, length: usize) -> Result<Bytes> {
         let mut message = Vec::with_capacity(length);

@@ -13,7 +13,7 @@ use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{RangeOptions, RangeSize, Store};
 use kvd_state::apply::{self, Deferred, Workload};
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::layout::{AHEAD, Layout, begin_list};
 use super::long::Payload;
@@ -219,7 +219,6 @@ pub(crate) async fn complete<M>(
 ) -> Result<Payload<M>> {
     let store = &call.member.store;
     let client = call.client();
-    let arrival = Instant::now();
     let (needs, reads) = read_off_thread(store, client, move |_| {
         let mut needs = Needs::default();
         for Deferred { request, pin, .. } in &reads {
@@ -240,7 +239,7 @@ pub(crate) async fn complete<M>(
         };
     }
     Ok(Payload::Long(match effect {
-        Effect::None => begin_list(call, arrival, reservation, move |_| lay_out(reads)).await?,
+        Effect::None => begin_list(call, reservation, move |_| lay_out(reads)).await?,
         Effect::Committed => {
             let layout = read_off_thread(store, client, move |_| lay_out(reads)).await?;
             layout.pieces(call, reservation, None)?
