@@ -205,7 +205,7 @@ pub(crate) fn is_unanswered(error: &Error) -> bool {
         Error::Etcd { code: Code::Unknown, message } => {
             ["timed out", "deadline exceeded", "canceled"].iter().any(|it| message.contains(it))
         }
-        Error::Etcd { message, .. } if NotServingReason::from_message(message).is_some() => false,
+        _ if matches!(error_kind(error), ErrorKind::NotServing(_)) => false,
         _ if matches!(error.wire(), Some(FollowIsMissing | StillCopying | UnhealthyCluster)) => {
             false
         }

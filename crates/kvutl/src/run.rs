@@ -121,7 +121,7 @@ fn refused(error: &clap::Error) -> ExitCode {
     }
     let _ = error.print();
     if matches!(error.kind(), ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict)
-        && error.to_string().contains("--config-file")
+        && std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--config-file"))
     {
         let _ = writeln!(io::stderr(), "{}", commands::config_file::FLAGS_ADVICE);
     }

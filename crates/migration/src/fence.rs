@@ -11,6 +11,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvd_api::alarm::ReportedAlarm;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
@@ -70,9 +71,10 @@ pub(crate) async fn check_source_alarms(
     // log.
     let client = client.with_timeout(RESPONSE_TIMEOUT);
     let errors = client.any_status().await?.errors;
-    let is_full = errors.iter().any(|error| error.contains(AlarmType::Nospace.as_str_name()));
+    let alarms = Vec::from_iter(errors.iter().filter_map(|error| ReportedAlarm::parse(error)));
+    let is_full = alarms.iter().any(|alarm| alarm.is(AlarmType::Nospace));
     migration.local_state.is_source_full.store(is_full, Ordering::Relaxed);
-    let is_fenced = errors.iter().any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
+    let is_fenced = alarms.iter().any(|alarm| alarm.is(AlarmType::Corrupt))
         && has_foreign(migration, &client).await?;
     migration.local_state.has_foreign_fence.store(is_fenced, Ordering::Relaxed);
     Ok(())

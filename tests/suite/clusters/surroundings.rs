@@ -233,6 +233,9 @@ async fn members_find_each_other_behind_a_silent_name_server() -> Result<()> {
     replace(folder.path(), "/etc/resolv.conf", resolver)?;
     replace(folder.path(), "/etc/hosts", "127.0.0.1 localhost\n")?;
     replace(folder.path(), "/etc/nsswitch.conf", "hosts: files dns\n")?;
+    // With no name server at all, the resolver's error must not be mistaken for a missing name.
+    let result = kvd_raft::lookup::addresses("early.peers.test.", 1).await;
+    assert_eq!(result.map_err(|error| error.kind()), Err(std::io::ErrorKind::TimedOut));
     let _silent = UdpSocket::bind("127.0.0.2:53")?;
     let names = Names::serve(Ipv4Addr::LOCALHOST)?;
     for name in ["m1.peers.test", "m2.peers.test"] {

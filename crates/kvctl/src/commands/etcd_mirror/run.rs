@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use kvd_api::alarm::ReportedAlarm;
 use kvd_client::pb::{AlarmMember, AlarmType};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -386,9 +387,12 @@ impl Mirror<'_> {
         // Look for alarms in the member's status first, because listing the alarms adds an entry to kvd's
         // Raft log.
         let errors = kvd.client.any_status().await.map_cluster_err(kvd)?.errors;
-        let corrupt_alarm_name = AlarmType::Corrupt.as_str_name();
         self.is_handing_over = false;
-        if errors.iter().any(|error| error.contains(corrupt_alarm_name)) {
+        if errors
+            .iter()
+            .filter_map(|error| ReportedAlarm::parse(error))
+            .any(|alarm| alarm.is(AlarmType::Corrupt))
+        {
             let cluster_id = etcd.identity().await?.cluster_id;
             let alarms = kvd.client.alarm_list().await.map_cluster_err(kvd)?.alarms;
             if alarms.contains(&fence::handover_alarm(cluster_id, HandoverStage::HandedOver)) {

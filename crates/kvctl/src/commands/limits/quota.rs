@@ -2,13 +2,14 @@
 
 use std::ffi::OsString;
 
+use kvd_api::error::ErrorKind;
 use kvd_client::{Client, Code, Error, Quota, QuotaUsage};
 use serde_json::{Value, json};
 
 use crate::args::{Globals, QuotaCommand};
 use crate::commands::output::{bytes_to_json, key_excerpt, notify, wants_json, wildcard_warning};
 use crate::commands::{Session, bytes};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Outcome, error_kind};
 use crate::print::Streams;
 
 pub(crate) async fn quota(
@@ -91,9 +92,11 @@ pub(crate) async fn fetch_visible_quotas(client: &Client) -> Result<Vec<QuotaUsa
 /// Explains the error from a server that does not support quotas and rate limits.
 pub(crate) fn explain_unsupported_limits(error: Error) -> Failure {
     match error.code() {
-        Some(Code::Unimplemented) => Failure::error(
-            "this server does not support quotas or rate limits: it needs a newer kvd",
-        ),
+        Some(Code::Unimplemented) if error_kind(&error) != ErrorKind::ServerIsEtcd => {
+            Failure::error(
+                "this server does not support quotas or rate limits: it needs a newer kvd",
+            )
+        }
         _ => error.into(),
     }
 }
