@@ -24,6 +24,7 @@
 //! among clients first, and then among each client's connections, so opening more connections gains nothing.
 
 pub mod budget;
+pub mod ceiling;
 mod client;
 pub mod draining;
 pub mod handshakes;

@@ -3,7 +3,11 @@
 //! In a surge, the oldest request is always about to expire, so serving it first would waste all the work.
 //! A request that is [late](is_late) therefore returns to the end of its connection's queue. If that queue
 //! is short, it is soon served after all.
+//!
+//! The backlog of a single stall is no surge, because it clears quickly. Requests keep their order until some
+//! have waited for three quarters of their timeout, and that has persisted for an eighth of a timeout.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -24,12 +28,15 @@ struct SemaphoreState {
     queue: FairQueue<Waiter>,
     /// The latest deadline of any waiter that has been passed.
     reordered_until: Option<Instant>,
+    /// The period in which requests have been close to their deadlines.
+    surge: Option<Range<Instant>>,
 }
 
 struct Waiter {
     client: ClientId,
     weight: u64,
     cost: u64,
+    arrival: Instant,
     queued_at: Instant,
     deadline: Option<Instant>,
     sender: oneshot::Sender<Permit>,
@@ -40,19 +47,36 @@ pub(super) fn is_late(queued_at: Instant, deadline: Option<Instant>, now: Instan
     deadline.is_some_and(|deadline| now - queued_at > deadline.saturating_duration_since(now))
 }
 
+impl Waiter {
+    /// Begins or extends `surge` if this waiter is close to its deadline. Returns true if the surge persists.
+    fn track_surge(&self, surge: &mut Option<Range<Instant>>, now: Instant) -> bool {
+        let Some(deadline) = self.deadline else { return false };
+        let timeout = deadline - self.arrival;
+        surge.take_if(|surge| surge.end < now);
+        if now - self.arrival > timeout / 4 * 3 {
+            let surge = surge.get_or_insert(now..now);
+            surge.end = surge.end.max(now + timeout);
+        }
+        surge.as_ref().is_some_and(|surge| now - surge.start > timeout / 8)
+    }
+}
+
 impl SemaphoreState {
     /// Removes the next waiter that is not late. Those that are late or have left cost their client nothing.
     fn next_waiter(&mut self) -> Option<Waiter> {
         if self.queue.is_empty() {
+            self.surge = None;
             return None;
         }
         let now = Instant::now();
         let mut late = Vec::new();
         let next = self.queue.pop_unsettled(|waiter| {
+            let must_yield = waiter.track_surge(&mut self.surge, now)
+                && is_late(waiter.queued_at, waiter.deadline, now);
             if waiter.sender.is_closed() {
                 return None;
             }
-            if is_late(waiter.queued_at, waiter.deadline, now) {
+            if must_yield {
                 late.push(waiter);
                 return None;
             }
@@ -73,6 +97,7 @@ impl FairSemaphore {
             used: 0,
             queue: FairQueue::new(),
             reordered_until: None,
+            surge: None,
         })))
     }
 
@@ -103,7 +128,8 @@ impl FairSemaphore {
         deadline: Option<Instant>,
     ) -> Permit {
         let (sender, receiver) = oneshot::channel();
-        let waiter = Waiter { client, weight, cost, queued_at: Instant::now(), deadline, sender };
+        let arrival = Instant::now();
+        let waiter = Waiter { client, weight, cost, arrival, queued_at: arrival, deadline, sender };
         self.update(|state| state.queue.push(client, cost, waiter));
         receiver.await.expect("the queue lives as long as `self`")
     }

@@ -7,16 +7,13 @@
 //! The window must cover a round trip, or it would limit throughput. It is sized from the latency of the last
 //! proposal that found it nearly empty. The latency of other proposals includes queuing inside the window,
 //! and would make it grow without bound. A window that stays full is drained periodically to get a new
-//! sample.
-//!
-//! On an overloaded cluster, even that sample grows, and writes would expire inside the window, where nothing
-//! can withdraw them. So if a write spends too much of its timeout in flight, the window gets a *ceiling*:
-//! the bytes that would have been applied in time. The ceiling is lifted when the queue has emptied.
+//! sample. In an overload, even that sample grows, so the window also has a [ceiling](super::ceiling).
 //!
 //! Source: Cardwell et al., "BBR: congestion-based congestion control", 2016 (ProbeRTT).
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -24,9 +21,10 @@ use kvd_state::error::Result;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::ceiling::Ceiling;
 use super::refusal::Overload;
 use super::semaphore::is_late;
-use super::write_order::{WriteOrder, written_keys};
+use super::write_order::{QueuedWrite, WriteOrder, in_wake_order, written_keys};
 use super::{ClientId, FairSemaphore, Permit};
 use crate::limits;
 
@@ -43,23 +41,24 @@ const DRAINED: u64 = 32 * 1024;
 const DRAIN_AFTER: u32 = 32;
 /// Bytes added to each proposal's size, to account for its fixed overhead.
 const FIXED_COST: u64 = 256;
-/// The lowest ceiling, in bytes. Smaller batches would cost more CPU time per write.
-const CEILING_MIN: u64 = WINDOW_MIN / 4;
 /// A write should be in flight for at most `1 / TIMEOUT_PART` of its timeout. Even a write that is almost
 /// [late](is_late) then has time to spare.
 const TIMEOUT_PART: u32 = 6;
+const CONNECTION_GROUPS: usize = 61;
 
 /// Limits the bytes of client proposals that this member has in flight.
 pub(crate) struct WriteWindow {
     semaphore: Arc<FairSemaphore>,
     /// `None` while no write has been passed.
     order: Mutex<Option<WriteOrder>>,
+    /// Counts the writes that have not returned from the queue, for each group of connections.
+    queued: [AtomicUsize; CONNECTION_GROUPS],
     size: Mutex<WindowSize>,
 }
 
 struct WindowSize {
     bytes: u64,
-    ceiling: u64,
+    ceiling: Ceiling,
     /// When the last latency sample expires. After that, queued writes are held back to take a new sample.
     outdated_at: Instant,
 }
@@ -76,10 +75,12 @@ pub(crate) struct Write<'a> {
 
 impl WriteWindow {
     pub(crate) fn new() -> WriteWindow {
-        let size = WindowSize { bytes: WINDOW_MIN, ceiling: u64::MAX, outdated_at: Instant::now() };
+        let size =
+            WindowSize { bytes: WINDOW_MIN, ceiling: Ceiling::new(), outdated_at: Instant::now() };
         WriteWindow {
             semaphore: FairSemaphore::new(WINDOW_MIN),
             order: Mutex::default(),
+            queued: std::array::from_fn(|_| AtomicUsize::new(0)),
             size: Mutex::new(size),
         }
     }
@@ -97,9 +98,14 @@ impl WriteWindow {
         // while this one is being synced to disk.
         let weight = cost.min(WINDOW_MIN - 1);
         let arrival = Instant::now();
-        let (permit, started) = match self.semaphore.try_acquire(weight) {
+        // An earlier write of this connection may have been granted a permit, but not have been polled since.
+        let queued = &self.queued[write.client.connection as usize % CONNECTION_GROUPS];
+        let is_first = queued.load(Ordering::Relaxed) == 0;
+        let permit = if is_first { self.semaphore.try_acquire(weight) } else { None };
+        let (permit, started) = match permit {
             Some(permit) => (permit, arrival),
             None => {
+                let _queued = QueuedWrite::new(queued);
                 let queue = timeout(max_wait, self.queue(&write, weight, cost, arrival, max_wait));
                 (Box::pin(queue).await.map_err(|_| Overload::Writes.into_error())?, Instant::now())
             }
@@ -113,7 +119,10 @@ impl WriteWindow {
         let timeout = write.deadline.map_or(max_wait, |deadline| max_wait.min(deadline - arrival));
         let latency_max = normal_latency.max(timeout / TIMEOUT_PART);
         let ahead = permit.ahead;
-        Ok((permit, RoundTrip { window: self, started, latency_max, ahead, weight }))
+        Ok((
+            permit,
+            RoundTrip { window: self, started, latency_max, ahead, weight, has_succeeded: false },
+        ))
     }
 
     /// Waits for a permit. Never returns if the write has expired, or would undo a write that has passed it.
@@ -127,8 +136,13 @@ impl WriteWindow {
     ) -> Permit {
         // A write whose keys are unknown keeps its position.
         let deadline = write.deadline.filter(|_| written_keys(write.request).is_some());
-        let permit =
-            self.semaphore.acquire_with_deadline(write.client, weight, cost, deadline).await;
+        let permit = in_wake_order(self.semaphore.acquire_with_deadline(
+            write.client,
+            weight,
+            cost,
+            deadline,
+        ))
+        .await;
         let is_superseded = is_late(arrival, deadline, Instant::now())
             && self.order.lock().as_ref().is_some_and(|order| {
                 arrival.elapsed() > max_wait
@@ -150,6 +164,7 @@ pub(crate) struct RoundTrip<'a> {
     /// The bytes that were in flight before this proposal.
     ahead: u64,
     weight: u64,
+    pub(crate) has_succeeded: bool,
 }
 
 impl Drop for RoundTrip<'_> {
@@ -158,7 +173,7 @@ impl Drop for RoundTrip<'_> {
         let has_waiters = semaphore.has_waiters();
         let took = self.started.elapsed();
         let mut size = self.window.size.lock();
-        let before = size.bytes.min(size.ceiling);
+        let before = size.bytes.min(size.ceiling.bytes);
         if self.ahead < DRAINED {
             size.outdated_at = self.started + took * DRAIN_AFTER;
             let most = WINDOW_MIN * limits::INFLIGHT_ENTRIES_MAX as u64;
@@ -167,17 +182,12 @@ impl Drop for RoundTrip<'_> {
         } else if has_waiters && size.outdated_at <= self.started + took {
             size.bytes = DRAINED;
         }
-        let timely_bytes =
-            ((self.ahead + self.weight) as f64 * self.latency_max.div_duration_f64(took)) as u64;
-        size.ceiling = if took > self.latency_max {
-            timely_bytes.clamp(CEILING_MIN, size.ceiling)
-        } else if has_waiters {
-            // At most double it per round trip.
-            timely_bytes.clamp(size.ceiling, size.ceiling.saturating_add(self.weight))
-        } else {
-            u64::MAX
-        };
-        let capacity = size.bytes.min(size.ceiling);
+        if self.has_succeeded {
+            size.ceiling.record_latency(took, self.started + took);
+        }
+        let headroom = size.ceiling.headroom(took, self.latency_max);
+        size.ceiling.adjust(self.ahead, self.weight, headroom, has_waiters);
+        let capacity = size.bytes.min(size.ceiling.bytes);
         if capacity != before {
             semaphore.resize(capacity);
         }
@@ -185,110 +195,4 @@ impl Drop for RoundTrip<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use futures_util::future::join_all;
-    use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
-    use tokio::time::sleep;
-
-    use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn put(key: &'static str) -> Request {
-        Request::Put(PutRequest { key: key.into(), ..PutRequest::default() })
-    }
-
-    async fn enter<'a>(
-        window: &'a WriteWindow,
-        request: &Request,
-        bytes: usize,
-        timeout: Option<Duration>,
-    ) -> Result<(Permit, RoundTrip<'a>)> {
-        let deadline = timeout.map(|timeout| Instant::now() + timeout);
-        let write =
-            Write { client: ClientId::default(), request, bytes, is_heavy: false, deadline };
-        window.enter(write, 7 * SECOND, SECOND / 2).await
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_late_write_is_passed_and_never_undoes_the_newer_one() {
-        let delete_all = || {
-            Request::DeleteRange(DeleteRangeRequest { range_end: "z".into(), ..Default::default() })
-        };
-        for (older, timeout, newer, expected) in [
-            (put("a"), Some(3), put("b"), &["newer", "older"][..]),
-            (put("a"), Some(3), put("a"), &["newer"]),
-            (put("a"), Some(3), delete_all(), &["newer"]),
-            (delete_all(), Some(3), put("a"), &["older", "newer"]),
-            (put("a"), Some(6), put("a"), &["older", "newer"]),
-            (put("a"), None, put("a"), &["older", "newer"]),
-        ] {
-            let window = WriteWindow::new();
-            window.semaphore.resize(0);
-            let order = Mutex::new(Vec::new());
-            let send = async |name, request, timeout| {
-                if enter(&window, &request, 1, timeout).await.is_ok() {
-                    order.lock().push(name);
-                }
-            };
-            tokio::join!(
-                biased;
-                send("older", older, timeout.map(Duration::from_secs)),
-                send("newer", newer, None),
-                async {
-                    sleep(5 * SECOND / 2).await;
-                    window.semaphore.resize(1);
-                }
-            );
-            assert_eq!(*order.lock(), expected);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn at_three_times_the_capacity_the_log_receives_only_timely_writes() {
-        let window = WriteWindow::new();
-        let idle_at = Cell::new(Instant::now());
-        // The log takes 6 ms per write, and the round trip is long enough for the largest window.
-        let writes = (0..10_000).map(async |number| {
-            sleep(Duration::from_millis(2 * number)).await;
-            let write = async {
-                let _permit = enter(&window, &put("a"), 10_000, Some(5 * SECOND)).await.unwrap();
-                idle_at.set(idle_at.get().max(Instant::now()) + Duration::from_millis(6));
-                tokio::time::sleep_until(idle_at.get() + SECOND / 10).await;
-            };
-            timeout(5 * SECOND, write).await
-        });
-        let timely = join_all(writes).await.into_iter().flatten().count();
-        assert!(timely > 3300, "only {timely} writes were answered in time");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_full_window_follows_a_disk_that_turns_slow_and_quick_again() {
-        let window = WriteWindow::new();
-        let [sync_millis, in_flight, peak] = [1, 0, 0].map(Cell::new);
-        let flood = join_all((0..200).map(async |_| {
-            while let Ok(_permit) = enter(&window, &put("a"), 100_000, None).await {
-                in_flight.set(in_flight.get() + 1);
-                peak.set(peak.get().max(in_flight.get()));
-                sleep(Duration::from_millis(sync_millis.get())).await;
-                in_flight.set(in_flight.get() - 1);
-            }
-            panic!("a proposal was refused");
-        }));
-        let phases = async {
-            for (millis, proposals) in [(5, 11), (50, 100), (5, 11)] {
-                sync_millis.set(millis);
-                sleep(Duration::from_secs(2)).await;
-                peak.set(0);
-                sleep(Duration::from_millis(200)).await;
-                assert_eq!(peak.get(), proposals);
-            }
-        };
-        tokio::select! {
-            _ = flood => {}
-            () = phases => {}
-        }
-    }
-}
+mod tests;

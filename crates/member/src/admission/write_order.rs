@@ -1,20 +1,59 @@
-//! Detects that a queued write has been overtaken by a newer write of its connection to the same key.
+//! Keeps a connection's queued writes to the same key in order.
 //!
 //! In a surge, newer writes pass those that are [late](super::semaphore). If the older write were applied
 //! afterwards, it would undo the newer one.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::hash::BuildHasher;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::maybe_done;
 use kvd_api::pb::etcdserverpb::{TxnRequest, request_op};
 use kvd_api::pb::kvdcommandpb::command::Request;
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use super::ClientId;
 
 /// Stands for all keys. No real key is empty.
 const ANY_KEY: &[u8] = b"";
+
+/// Counts a write as queued until it is dropped.
+pub(super) struct QueuedWrite<'a>(&'a AtomicUsize);
+
+impl QueuedWrite<'_> {
+    pub(super) fn new(count: &AtomicUsize) -> QueuedWrite<'_> {
+        count.fetch_add(1, Ordering::Relaxed);
+        QueuedWrite(count)
+    }
+}
+
+impl Drop for QueuedWrite<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Waits for a `permit`, but returns only after the calls that were woken before it was granted. A connection
+/// polls its calls in the order of their wake-ups, which tokio's ways of yielding would reverse.
+pub(super) async fn in_wake_order<T>(permit: impl Future<Output = T>) -> T {
+    let mut permit = pin!(maybe_done(unconstrained(permit)));
+    let mut is_first_poll = true;
+    poll_fn(|context| {
+        let must_yield = std::mem::take(&mut is_first_poll);
+        ready!(permit.as_mut().poll(context));
+        if must_yield {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        permit.as_mut().take_output().map_or(Poll::Pending, Poll::Ready)
+    })
+    .await
+}
 
 /// Maps the hash of a connection and a key to the arrival of the newest write that was proposed for them.
 #[derive(Default)]

@@ -58,10 +58,10 @@ impl MemberContext {
         let write =
             Write { client, request: &request, bytes, is_heavy, deadline: interest.deadline };
         let window = &self.requests.window;
-        let (permit, _round_trip) =
+        let (permit, mut round_trip) =
             window.enter(write, self.config.request_timeout(), self.normal_latency()).await?;
         let requester = Requester::Client(interest);
-        match self.upstream.get() {
+        let result = match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
@@ -71,7 +71,9 @@ impl MemberContext {
                     .await
                     .map_err(|error| self.explain_quota(caller.as_ref(), error))
             }
-        }
+        };
+        round_trip.has_succeeded = result.is_ok();
+        result
     }
 
     /// Returns how long a write may take on a cluster that is not overloaded. The election timeout reflects

@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use kvd_member::admission::ceiling::IS_CPU_BUSY;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
@@ -68,6 +69,7 @@ impl CpuLoadMonitor {
             && self.take_process_cpu_time() < elapsed.mul_f64(PROCESS_CPU_SHARE_MAX);
         if is_low {
             self.is_low.store(true, Ordering::Relaxed);
+            IS_CPU_BUSY.store(false, Ordering::Relaxed);
         }
         is_low
     }
@@ -90,6 +92,7 @@ impl CpuLoadMonitor {
         if before.is_some_and(|before| is_thread_saturated(before, now)) {
             self.take_process_cpu_time();
             self.is_low.store(false, Ordering::Relaxed);
+            IS_CPU_BUSY.store(true, Ordering::Relaxed);
         }
     }
 

@@ -318,7 +318,8 @@ pub(crate) async fn begin_list(
         let cost = bytes.min((PREFERRED_PIECES * limits::PIECE_BYTES) as u64);
         let turn = ListTurn::begin(call.client(), cost, deadline).await;
         let id = ListTurn::queue_id(call.client());
-        let layout = read_off_thread(&call.member.store, id, lay_out).await?;
+        let store = call.member.store.clone();
+        let layout = run_long_read(id, cost, move || lay_out(&store)).await?;
         layout.pieces(&call, reservation, Some(turn))
     })
     .await
