@@ -119,12 +119,19 @@ impl<H: Handler> Streams<H> {
         slots.filter_map(|(slot, index)| Some((index, slot.stream.as_mut()?)))
     }
 
-    /// Removes a stream and frees its slot.
+    /// Removes a stream and frees its slot. A queued slot is freed only when it leaves the queue, because a
+    /// new stream would inherit its position, and overtake older requests.
     pub(crate) fn close(&mut self, index: u32) -> Option<Stream<H>> {
-        let stream = self.slots.get_mut(index as usize)?.stream.take()?;
+        let slot = self.slots.get_mut(index as usize)?;
+        let stream = slot.stream.take()?;
         self.by_id.remove(&stream.id);
-        self.free.push(index);
-        debug_assert_eq!(self.by_id.len() + self.free.len(), self.slots.len(), "a slot leaked");
+        if !slot.is_queued {
+            self.free.push(index);
+        }
+        debug_assert!(
+            self.slots.len() - self.by_id.len() - self.free.len() <= self.queue.len(),
+            "a slot leaked"
+        );
         if self.by_id.is_empty() && self.slots.len() > RETAINED_STREAM_SLOTS_MAX {
             self.slots.clear();
             self.free.clear();
@@ -136,11 +143,12 @@ impl<H: Handler> Streams<H> {
         Some(stream)
     }
 
-    /// Queues a slot to be polled, unless it is queued already.
+    /// Queues a slot to be polled, unless it is vacant or queued already.
     pub(crate) fn queue_for_poll(&mut self, index: u32) {
-        if let Some(slot) = self.slots.get_mut(index as usize)
-            && !std::mem::replace(&mut slot.is_queued, true)
-        {
+        let Some(slot) = self.slots.get_mut(index as usize) else { return };
+        if slot.stream.is_none() {
+            slot.slot_waker.rearm();
+        } else if !std::mem::replace(&mut slot.is_queued, true) {
             self.queue.push_back(index);
         }
     }
@@ -173,14 +181,18 @@ impl<H: Handler> Streams<H> {
         self.woken = woken;
     }
 
-    /// Returns the index of the next stream to poll. That stream may have closed since it was queued.
+    /// Returns the index of the next stream to poll.
     pub(crate) fn pop_queued_slot(&mut self) -> Option<u32> {
-        let index = self.queue.pop_front()?;
-        if let Some(slot) = self.slots.get_mut(index as usize) {
+        loop {
+            let index = self.queue.pop_front()?;
+            let slot = self.slots.get_mut(index as usize)?;
             slot.is_queued = false;
             slot.slot_waker.rearm();
+            if slot.stream.is_some() {
+                return Some(index);
+            }
+            self.free.push(index);
         }
-        Some(index)
     }
 
     pub(crate) fn has_queued_streams(&self) -> bool {

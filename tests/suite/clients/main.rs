@@ -24,6 +24,7 @@ mod lease;
 mod lists;
 mod lock;
 mod parity;
+mod pipelining;
 mod services;
 mod tls_surge;
 mod ui;
