@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
+use kvd_tests::http;
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
@@ -33,6 +34,16 @@ async fn read_until(socket: &mut TcpStream, last: u8) -> Result<Vec<u8>> {
             kind => kinds.push(kind),
         }
     }
+}
+
+async fn wait_for_peers(member: &Member, count: usize) -> Result<()> {
+    wait::until("the member knows which peers are up", DEADLINE, || async {
+        let metrics = http::get(&member.client_address(), "/metrics")?.body;
+        let peers = metrics.lines().filter(|line| line.starts_with("etcd_network_active_peers"));
+        ensure!(peers.filter(|line| line.ends_with(" 1")).count() == count);
+        Ok(())
+    })
+    .await
 }
 
 /// Stops a member that has `count` connections with a watch each. Returns when the last watch ended.
@@ -63,19 +74,13 @@ async fn stop(member: &mut Member, count: usize, signals: &[Signal]) -> Result<D
 async fn many_clients_are_moved_gradually_if_the_others_have_a_quorum() -> Result<()> {
     let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
-    let other = (leader + 1) % 3;
-    let lost_peers = |member: &Member| member.log().matches("cannot reach a member").count();
-    let lost_before = lost_peers(&cluster.members[other]);
+    wait_for_peers(&cluster.members[leader], 2).await?;
     let elapsed = stop(&mut cluster.members[leader], 200, &[Signal::TERM]).await?;
     ensure!(elapsed > Duration::from_millis(500), "all watches ended within {elapsed:?}");
     ensure!(cluster.members[leader].log().contains(GRADUALLY));
 
-    let next = &mut cluster.members[other];
-    wait::until("the stop has been noticed", DEADLINE, || async {
-        ensure!(lost_peers(next) > lost_before);
-        Ok(())
-    })
-    .await?;
+    let next = &mut cluster.members[(leader + 1) % 3];
+    wait_for_peers(next, 1).await?;
     stop(next, 200, &[Signal::TERM]).await?;
     ensure!(!next.log().contains(GRADUALLY));
     Ok(())
@@ -89,6 +94,7 @@ async fn few_clients_or_a_second_signal_make_the_stop_quick() -> Result<()> {
     ensure!(!cluster.members[leader].log().contains(GRADUALLY));
 
     cluster.restart(leader).await?;
+    wait_for_peers(&cluster.members[leader], 2).await?;
     stop(&mut cluster.members[leader], 200, &[Signal::TERM, Signal::INT]).await?;
     ensure!(cluster.members[leader].log().contains("received another signal"));
     Ok(())

@@ -16,7 +16,7 @@ async fn lists_finish_beside_clients_that_do_not_read() -> Result<()> {
     cluster.members[0].set_cpus(2);
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    // A turn covers only a part of such a list.
+    // Such a list has more pieces than the member reads in advance.
     for number in 0..13 {
         member.put(&format!("key{number:02}"), vec![number; 1_000_000]).await?;
     }

@@ -47,14 +47,13 @@ pub fn start<T: Send + 'static>(
 }
 
 /// Runs one piece of a long read on a low-priority thread, queued fairly between clients. `bytes` estimates
-/// how much it reads. `read` must not wait for anything but the disk. It is queued even before the first
-/// poll.
-pub fn run_long_read<T: Send + 'static>(
+/// how much it reads. `read` must not wait for anything but the disk.
+pub async fn run_long_read<T: Send + 'static>(
     client: ClientId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
-) -> impl Future<Output = Result<T>> {
-    queue(&LONG_READS, &pool::LONG_READS, client, bytes, read)
+) -> Result<T> {
+    queue(&LONG_READS, &pool::LONG_READS, client, bytes, read).await
 }
 
 /// Like [`run_long_read`], for decoding, compressing or signing. Its own queue never waits for the disk.
@@ -74,13 +73,13 @@ pub async fn read_from_disk<T: Send + 'static>(
     queue(&DISK_READS, &pool::DISK_READS, client, 0, read).await
 }
 
-fn queue<T: Send + 'static>(
+async fn queue<T: Send + 'static>(
     semaphore: &Arc<FairSemaphore>,
     threads: &'static Arc<Pool>,
     client: ClientId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
-) -> impl Future<Output = Result<T>> {
+) -> Result<T> {
     let semaphore = Arc::clone(semaphore);
     start(async move {
         let permit = semaphore.acquire(client, 1, JOB_COST + bytes).await;
@@ -92,6 +91,7 @@ fn queue<T: Send + 'static>(
             })
             .await
     })
+    .await
 }
 
 /// Runs a read of unknown size with [`run_long_read`].

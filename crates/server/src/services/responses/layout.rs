@@ -7,14 +7,12 @@
 //!   header, op( range( header ─ pairs ─ count ) ), op( delete( header, deleted ─ pairs ) )
 //! ```
 
-use std::future::ready;
 use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
 use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::response_op::Response;
@@ -267,33 +265,31 @@ impl Layout {
         }
     }
 
-    /// Turns the layout into a stream whose pieces are read and encoded on the threads for long reads. With a
-    /// `turn`, the first pieces are read at once. Fails if the response is too long for gRPC.
+    /// Turns the layout into a stream whose pieces are read and encoded on the threads for long reads. The
+    /// first `preferred` pieces take a [turn](ListTurn::resume). Fails if the response is too long for gRPC.
     pub(crate) fn pieces(
         self,
         call: &Call,
         reservation: Option<Reservation>,
-        turn: Option<ListTurn>,
+        preferred: usize,
     ) -> Result<Pieces> {
         let client = call.client();
         let history = Arc::new(call.resources().history(self.holds));
-        let preferred = if turn.is_some() { PREFERRED_PIECES } else { 0 };
-        let mut pieces = self.parts.into_iter().enumerate().map(move |(index, (part, length))| {
-            if let Part::Encoded(encoded) = part {
-                return ready(Ok(encoded.into())).boxed();
-            }
+        let pieces = stream::iter(self.parts).enumerate().map(move |(index, (part, length))| {
             let history = Arc::clone(&history);
-            let turn = (index < preferred).then(|| ListTurn::resume(client));
-            let id = if turn.is_some() { ListTurn::queue_id(client) } else { client };
-            let piece = run_long_read(id, length as u64, move || {
-                let _turn = turn;
-                part.encode(length)
-            });
-            piece.map(move |piece| explain_reclaimed(&history, piece)).boxed()
+            async move {
+                if let Part::Encoded(encoded) = part {
+                    return Ok(encoded.into());
+                }
+                let turn = (index < preferred).then(|| ListTurn::resume(client));
+                let id = if turn.is_some() { ListTurn::queue_id(client) } else { client };
+                let encode = move || {
+                    let _turn = turn;
+                    part.encode(length)
+                };
+                explain_reclaimed(&history, run_long_read(id, length as u64, encode).await)
+            }
         });
-        // The first part is the header.
-        let first_pieces = Vec::from_iter(pieces.by_ref().take(preferred.min(1 + AHEAD)));
-        let pieces = stream::iter(first_pieces.into_iter().chain(pieces));
         Pieces::new(self.length as u64, pieces.buffered(AHEAD), reservation)
     }
 }
@@ -310,17 +306,17 @@ pub(crate) async fn begin_list(
     let bytes = reservation.as_ref().map_or(0, Reservation::bytes) / copies;
     if bytes <= limits::INLINE_RANGE_BYTES as u64 {
         let layout = read_off_thread(&call.member.store, call.client(), lay_out).await?;
-        return layout.pieces(call, reservation, None);
+        return layout.pieces(call, reservation, 0);
     }
     let call = call.clone();
     let deadline = Interest::current().deadline;
     off_thread::start(async move {
         let cost = bytes.min((PREFERRED_PIECES * limits::PIECE_BYTES) as u64);
-        let turn = ListTurn::begin(call.client(), cost, deadline).await;
+        let _turn = ListTurn::begin(call.client(), cost, deadline).await;
         let id = ListTurn::queue_id(call.client());
         let store = call.member.store.clone();
         let layout = run_long_read(id, cost, move || lay_out(&store)).await?;
-        layout.pieces(&call, reservation, Some(turn))
+        layout.pieces(&call, reservation, PREFERRED_PIECES)
     })
     .await
 }
