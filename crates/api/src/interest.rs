@@ -24,7 +24,7 @@ tokio::task_local! {
 /// The conditions under which a request's writes may be sent. The default always allows it.
 #[derive(Clone, Default)]
 pub struct Interest {
-    /// When the client stops waiting, if it has said so.
+    /// The time at which the client stops waiting, or `None` if it has set no timeout.
     pub deadline: Option<Instant>,
     is_withdrawn: Option<Arc<AtomicBool>>,
 }

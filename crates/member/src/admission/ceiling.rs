@@ -17,7 +17,7 @@ pub static IS_CPU_BUSY: AtomicBool = AtomicBool::new(false);
 
 /// Smaller batches would cost more CPU time per write.
 const BYTES_MIN: u64 = 256 << 10;
-/// Up to this multiple of the lowest recent latency is no sign of queuing.
+/// A latency indicates queuing only above this multiple of the lowest recent one.
 const LATENCY_FACTOR: u32 = 3;
 const LATENCY_PERIOD: Duration = Duration::from_secs(15);
 

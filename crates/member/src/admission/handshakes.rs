@@ -1,8 +1,8 @@
 //! Computes a surge of TLS handshakes on low-priority threads, so that open connections are served first.
 //!
 //! A job only computes the answer to a complete ClientHello, so a slow client holds no thread. Each kind of
-//! [`Origin`] has a queue, and the queues take turns. A probe thus passes a fleet of gRPC clients. The port's
-//! limit on pending connections bounds the queues.
+//! [`Origin`] has a queue, and the queues take turns. A probe thus passes a fleet of gRPC clients. The job
+//! of an evicted connection is skipped, but keeps its socket until it reaches the front of its queue.
 
 use std::sync::LazyLock;
 
@@ -15,7 +15,7 @@ use crate::resources::pool::{HANDSHAKES, Job};
 
 static QUEUE: LazyLock<Mutex<FairQueue<Job>>> = LazyLock::new(|| Mutex::new(FairQueue::new()));
 
-/// What is known about a client before its handshake.
+/// The properties of a client that select the queue for its handshake.
 #[derive(Clone, Copy)]
 pub struct Origin {
     /// True if it offers HTTP/2 but not HTTP/1.1, as gRPC libraries do.
