@@ -34,7 +34,7 @@ mod listener;
 mod load;
 mod pending;
 mod refusal;
-mod rewind;
+pub(crate) mod rewind;
 mod server;
 mod services;
 mod stop;

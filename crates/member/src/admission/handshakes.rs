@@ -1,10 +1,9 @@
 //! Computes a surge of TLS handshakes on low-priority threads, so that open connections are served first.
 //!
 //! A job only computes the answer to a complete ClientHello, so a slow client holds no thread. Each kind of
-//! [`Origin`] has a queue, and the queues take turns. A probe thus passes a fleet of gRPC clients. The job
-//! of an evicted connection is skipped, but keeps its socket until it reaches the front of its queue.
+//! [`Origin`] has a queue, and the queues take turns. A probe thus passes a fleet of gRPC clients.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -29,8 +28,11 @@ pub async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
+    // The caller owns the work, so that an evicted connection is closed at once.
+    let owner = Arc::new(Mutex::new(Some(Box::new(work))));
+    let work = Arc::downgrade(&owner);
     let job = move || {
-        if !sender.is_closed() {
+        if let Some(work) = work.upgrade().and_then(|work| work.lock().take()) {
             let _gone = sender.send(work());
         }
     };
@@ -68,6 +70,8 @@ mod tests {
             releases.push(release);
             fleet.push(handshake);
         }
+        drop(fleet.pop());
+        assert!(releases[49].send(()).is_err(), "the queue holds the work of a caller that left");
         let probe = compute(Origin { is_grpc: false, is_local: false }, || 7);
         let probe = tokio::time::timeout(Duration::from_secs(60), probe);
         let (answer, ()) = tokio::join!(probe, async { drop(releases.drain(..5)) });

@@ -9,13 +9,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Reads `prefix` first, then from `inner`. Writes to `inner`.
 #[derive(Debug)]
-pub(super) struct RewoundStream<S> {
+pub(crate) struct RewoundStream<S> {
     prefix: Bytes,
     inner: S,
 }
 
 impl<S> RewoundStream<S> {
-    pub(super) fn new(prefix: Bytes, inner: S) -> Self {
+    pub(crate) fn new(prefix: Bytes, inner: S) -> Self {
         RewoundStream { prefix, inner }
     }
 }

@@ -6,15 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use kvd_member::admission::handshakes::{self, Origin};
 use kvd_raft::Connection;
 use rustls::ServerConfig;
+use tokio::io::AsyncReadExt;
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, StartHandshake};
 
 use super::RejectedConnection;
+use crate::serve::rewind::RewoundStream;
 
 /// While a listener has at most this many unfinished handshakes, each is computed on its connection's thread,
 /// which is quicker.
@@ -77,9 +81,16 @@ impl<'a> Handshake<'a> {
             is_grpc: protocols.contains(&&b"h2"[..]) && !protocols.contains(&&b"http/1.1"[..]),
             is_local: from.is_none_or(|address| address.ip().is_loopback()),
         };
-        Box::pin(self.off_the_clock(handshakes::compute(origin, move || start.into_stream(config))))
+        let runtime = Handle::current();
+        let work = move || {
+            // The socket is registered with that runtime.
+            let _context = runtime.enter();
+            Ok(StartHandshake::from_parts(start.accepted, require_open(start.io)?)
+                .into_stream(config))
+        };
+        Box::pin(self.off_the_clock(handshakes::compute(origin, work)))
             .await
-            .ok_or_else(|| io::Error::other("the TLS handshake could not be computed"))
+            .ok_or_else(|| io::Error::other("the TLS handshake could not be computed"))?
     }
 
     async fn off_the_clock<T>(&self, work: impl Future<Output = T>) -> T {
@@ -89,6 +100,15 @@ impl<'a> Handshake<'a> {
         *deadline += start.elapsed();
         output
     }
+}
+
+/// Fails if the client has closed the connection, as it does when it gives up in the queue.
+fn require_open(mut stream: Box<dyn Connection>) -> io::Result<Box<dyn Connection>> {
+    Ok(match stream.read_u8().now_or_never().transpose()? {
+        // A client may send more after its ClientHello, such as a ChangeCipherSpec.
+        Some(byte) => Box::new(RewoundStream::new(vec![byte].into(), stream)),
+        None => stream,
+    })
 }
 
 impl Drop for Handshake<'_> {
@@ -101,7 +121,20 @@ impl Drop for Handshake<'_> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncWriteExt, duplex};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_closed_connection_is_detected_and_an_open_one_loses_no_byte() {
+        let (mut client, server) = duplex(8);
+        let server = require_open(Box::new(server)).unwrap();
+        client.write_u16(0x1403).await.unwrap();
+        drop(client);
+        let mut server = require_open(server).unwrap();
+        assert_eq!(server.read_u16().await.unwrap(), 0x1403);
+        assert!(require_open(server).is_err());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn time_in_the_queue_extends_the_timeout() {
