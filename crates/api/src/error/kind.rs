@@ -14,6 +14,8 @@ use super::{
 use crate::health::VERIFICATION_OOM_MESSAGE;
 use crate::quota::is_oversized_write;
 
+const INTERRUPTIONS: [&str; 3] = ["timed out", "deadline exceeded", "canceled"];
+
 /// The cause of a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,6 +40,8 @@ pub enum ErrorKind {
     NotServing(NotServingReason),
     /// One of kvd's own services was called on etcd.
     ServerIsEtcd,
+    /// etcd stopped waiting for the request, and passed on Go's error without a gRPC code.
+    Interrupted,
     /// Any other error.
     Other,
 }
@@ -64,6 +68,9 @@ impl ErrorKind {
             }
             Code::Internal if message.starts_with("Unexpected EOF decoding") => {
                 Self::TruncatedMessage
+            }
+            Code::Unknown if INTERRUPTIONS.iter().any(|text| message.contains(text)) => {
+                Self::Interrupted
             }
             _ if message == ANSWER_EXCEEDS_MEMORY_MESSAGE => Self::AnswerExceedsMemory,
             _ if message == NO_PASSWORD_MESSAGE => Self::NoPassword,

@@ -29,6 +29,13 @@ fn a_watch_that_lost_its_authorization_keeps_the_cause() {
 }
 
 #[test]
+fn a_timeout_without_a_code_is_no_refusal() {
+    let timeout = crate::error::deadline_exceeded();
+    assert_eq!(ErrorKind::of(Code::Unknown, timeout.message()), ErrorKind::Interrupted);
+    assert_eq!(ErrorKind::of(Code::Unknown, "raft proposal dropped"), ErrorKind::Other);
+}
+
+#[test]
 fn size_limits_are_told_apart() {
     assert_eq!(kind_of(&answer_exceeds_memory()), ErrorKind::AnswerExceedsMemory);
     assert_eq!(kind_of(&message_too_long(Some(2), 1)), ErrorKind::MessageTooLong);
