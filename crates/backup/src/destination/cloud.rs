@@ -27,6 +27,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retries are few and brief, because the caller tries again later anyway.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The paths at which the instance metadata services of AWS, Google and Azure offer credentials.
+const METADATA_PATHS: [&str; 4] =
+    ["/latest/api/token", "/latest/meta-data/iam/", "/computeMetadata/v1/", "/metadata/identity/"];
 
 /// A bucket, and the path of the backup in it.
 pub(crate) struct Cloud {
@@ -333,9 +336,7 @@ fn with_remedy(url: &str, error: &object_store::Error) -> String {
         let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };
         return format!("{problem}; set {variable} to the file that contains the server's CA");
     }
-    let tried_instance_metadata = ["//169.254.169.254/", "//metadata.google.internal/"]
-        .iter()
-        .any(|host| problem.contains(host));
+    let tried_instance_metadata = METADATA_PATHS.iter().any(|path| problem.contains(path));
     let variables = match url.split_once("://") {
         _ if !tried_instance_metadata => return problem,
         Some(("s3", _)) => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -357,22 +358,12 @@ mod tests {
     }
 
     #[test]
-    fn missing_credentials_are_named() {
-        let problem = "Error performing PUT http://169.254.169.254/latest/api/token";
-        let error = object_store::Error::Generic { store: "S3", source: problem.into() };
-        let text = with_remedy("s3://b", &error);
-        assert!(text.contains("set AWS_ACCESS_KEY_ID") && text.contains(problem), "{text}");
-        let error = object_store::Error::Generic { store: "S3", source: "status 503".into() };
-        assert_eq!(with_remedy("s3://b", &error), "Generic S3 error: status 503");
-    }
-
-    #[test]
     fn an_error_repeats_nothing_of_the_request() {
         let body = "status 403 Forbidden: <?xml version=\"1.0\"?><Error><Code>InvalidAccessKeyId</Code>\
                     <Message>The key does not exist.</Message><AWSAccessKeyId>AKIA1</AWSAccessKeyId></Error>";
         let error = object_store::Error::Generic { store: "S3", source: body.into() };
         assert_eq!(
-            describe_error(&error),
+            with_remedy("s3://bucket", &error),
             "Generic S3 error: status 403 Forbidden: InvalidAccessKeyId: The key does not exist."
         );
     }

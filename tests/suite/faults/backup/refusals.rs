@@ -1,9 +1,11 @@
 //! A destination that refuses the uploads.
 
 use std::fs;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::member::binary;
 use kvd_tests::printed;
 use kvd_tests::wait::{self, DEADLINE};
 
@@ -34,6 +36,39 @@ async fn a_replaced_credentials_file_is_read() -> Result<()> {
     bucket.set(Behavior::NeedsKey("NEWKEY"));
     cluster.members[0].put("key", "1").await?;
     wait_fresh(&cluster.members[0]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_credentials_are_named() -> Result<()> {
+    // The bucket also plays the metadata services of a machine without a role.
+    let bucket = Bucket::start().await?;
+    bucket.set(Behavior::Fails(404, "NotFound"));
+    let [(_, endpoint), ..] = bucket.variables();
+    let home = tempfile::tempdir()?;
+    for (url, variable) in [
+        ("s3://bucket", "AWS_ACCESS_KEY_ID"),
+        ("gs://bucket", "GOOGLE_APPLICATION_CREDENTIALS"),
+        ("az://bucket", "AZURE_STORAGE_ACCOUNT_KEY"),
+    ] {
+        let mut restore = Command::new(binary("kvutl")?);
+        restore.args(["restore", url, "--data-dir"]).arg(home.path().join("data"));
+        restore.env_clear().env("HOME", home.path()).env("AZURE_STORAGE_ACCOUNT_NAME", "account");
+        for name in
+            ["AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT", "GOOGLE_BASE_URL", "AZURE_ENDPOINT"]
+        {
+            restore.env(name, &endpoint);
+        }
+        for name in ["GCE_METADATA_HOST", "GCE_METADATA_IP"] {
+            restore.env(name, endpoint.trim_start_matches("http://"));
+        }
+        restore.env("IDENTITY_ENDPOINT", format!("{endpoint}/metadata/identity/oauth2/token"));
+        let refusal = format!("{:?}", printed::succeed(&mut restore));
+        ensure!(
+            refusal.contains(&format!("there are no credentials: set {variable}")),
+            "{refusal}"
+        );
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
