@@ -140,11 +140,6 @@ impl FairSemaphore {
         self.0.lock().queue.length(client)
     }
 
-    /// Returns true if a request that was passed may be unfinished at `now`.
-    pub(super) fn is_reordered(&self, now: Instant) -> bool {
-        self.0.lock().reordered_until > Some(now)
-    }
-
     pub(super) fn has_waiters(&self) -> bool {
         !self.0.lock().queue.is_empty()
     }
@@ -157,7 +152,8 @@ impl FairSemaphore {
     fn begin(self: &Arc<Self>, state: &mut SemaphoreState, weight: u64) -> Permit {
         let ahead = state.used;
         state.used += weight;
-        Permit { semaphore: Some(Arc::clone(self)), weight, ahead }
+        let reordered_until = state.reordered_until;
+        Permit { semaphore: Some(Arc::clone(self)), weight, ahead, reordered_until }
     }
 
     /// Applies `change` under the lock, then grants permits to waiters while there is spare capacity.
@@ -182,6 +178,8 @@ pub struct Permit {
     weight: u64,
     /// Total weight of the other outstanding permits when this one was granted.
     pub(super) ahead: u64,
+    /// The latest deadline of any waiter that this permit may have passed.
+    pub(super) reordered_until: Option<Instant>,
 }
 
 impl Drop for Permit {

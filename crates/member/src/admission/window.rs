@@ -49,16 +49,15 @@ const CONNECTION_GROUPS: usize = 61;
 /// Limits the bytes of client proposals that this member has in flight.
 pub(crate) struct WriteWindow {
     semaphore: Arc<FairSemaphore>,
-    /// `None` while no write has been passed.
-    order: Mutex<Option<WriteOrder>>,
     /// Counts the writes that have not returned from the queue, for each group of connections.
     queued: [AtomicUsize; CONNECTION_GROUPS],
-    size: Mutex<WindowSize>,
+    state: Mutex<WindowState>,
 }
 
-struct WindowSize {
+struct WindowState {
     bytes: u64,
     ceiling: Ceiling,
+    order: WriteOrder,
     /// When the last latency sample expires. After that, queued writes are held back to take a new sample.
     outdated_at: Instant,
 }
@@ -75,13 +74,16 @@ pub(crate) struct Write<'a> {
 
 impl WriteWindow {
     pub(crate) fn new() -> WriteWindow {
-        let size =
-            WindowSize { bytes: WINDOW_MIN, ceiling: Ceiling::new(), outdated_at: Instant::now() };
+        let state = WindowState {
+            bytes: WINDOW_MIN,
+            ceiling: Ceiling::new(),
+            order: WriteOrder::default(),
+            outdated_at: Instant::now(),
+        };
         WriteWindow {
             semaphore: FairSemaphore::new(WINDOW_MIN),
-            order: Mutex::default(),
             queued: std::array::from_fn(|_| AtomicUsize::new(0)),
-            size: Mutex::new(size),
+            state: Mutex::new(state),
         }
     }
 
@@ -110,11 +112,8 @@ impl WriteWindow {
                 (Box::pin(queue).await.map_err(|_| Overload::Writes.into_error())?, Instant::now())
             }
         };
-        let mut order = self.order.lock();
-        if self.semaphore.is_reordered(started) {
-            order.get_or_insert_default().record(write.client, write.request, arrival, max_wait);
-        } else {
-            *order = None;
+        if permit.reordered_until > Some(started) {
+            self.state.lock().order.record(write.client, write.request, arrival, max_wait);
         }
         let timeout = write.deadline.map_or(max_wait, |deadline| max_wait.min(deadline - arrival));
         let latency_max = normal_latency.max(timeout / TIMEOUT_PART);
@@ -144,10 +143,8 @@ impl WriteWindow {
         ))
         .await;
         let is_superseded = is_late(arrival, deadline, Instant::now())
-            && self.order.lock().as_ref().is_some_and(|order| {
-                arrival.elapsed() > max_wait
-                    || order.is_superseded(write.client, write.request, arrival)
-            });
+            && (arrival.elapsed() > max_wait
+                || self.state.lock().order.is_superseded(write.client, write.request, arrival));
         if is_superseded || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             drop(permit);
             return pending().await;
@@ -172,22 +169,23 @@ impl Drop for RoundTrip<'_> {
         let semaphore = &self.window.semaphore;
         let has_waiters = semaphore.has_waiters();
         let took = self.started.elapsed();
-        let mut size = self.window.size.lock();
-        let before = size.bytes.min(size.ceiling.bytes);
+        let mut state = self.window.state.lock();
+        state.order.clear_if_expired(self.started + took);
+        let before = state.bytes.min(state.ceiling.bytes);
         if self.ahead < DRAINED {
-            size.outdated_at = self.started + took * DRAIN_AFTER;
+            state.outdated_at = self.started + took * DRAIN_AFTER;
             let most = WINDOW_MIN * limits::INFLIGHT_ENTRIES_MAX as u64;
             let bytes = u64::try_from(took.as_micros() * BYTES_PER_MICROSECOND);
-            size.bytes = bytes.unwrap_or(most).clamp(WINDOW_MIN, most);
-        } else if has_waiters && size.outdated_at <= self.started + took {
-            size.bytes = DRAINED;
+            state.bytes = bytes.unwrap_or(most).clamp(WINDOW_MIN, most);
+        } else if has_waiters && state.outdated_at <= self.started + took {
+            state.bytes = DRAINED;
         }
         if self.has_succeeded {
-            size.ceiling.record_latency(took, self.started + took);
+            state.ceiling.record_latency(took, self.started + took);
         }
-        let headroom = size.ceiling.headroom(took, self.latency_max);
-        size.ceiling.adjust(self.ahead, self.weight, headroom, has_waiters);
-        let capacity = size.bytes.min(size.ceiling.bytes);
+        let headroom = state.ceiling.headroom(took, self.latency_max);
+        state.ceiling.adjust(self.ahead, self.weight, headroom, has_waiters);
+        let capacity = state.bytes.min(state.ceiling.bytes);
         if capacity != before {
             semaphore.resize(capacity);
         }

@@ -55,9 +55,14 @@ pub(super) async fn in_wake_order<T>(permit: impl Future<Output = T>) -> T {
     .await
 }
 
-/// Maps the hash of a connection and a key to the arrival of the newest write that was proposed for them.
+/// The writes that may have passed others.
 #[derive(Default)]
-pub(super) struct WriteOrder(HashMap<u64, Instant>);
+pub(super) struct WriteOrder {
+    /// The arrival of the newest proposed write, by the hash of its connection and key.
+    arrivals: HashMap<u64, Instant>,
+    /// After this, no write that they have passed can be waiting.
+    expiry: Option<Instant>,
+}
 
 impl WriteOrder {
     /// Records that `request` is being proposed, and remembers that until `max_wait` after its arrival.
@@ -68,18 +73,29 @@ impl WriteOrder {
         arrival: Instant,
         max_wait: Duration,
     ) {
+        self.expiry = self.expiry.max(Some(arrival + max_wait));
         for key in written_keys(request).unwrap_or_else(|| vec![ANY_KEY]) {
-            if self.0.len() == self.0.capacity() {
+            if self.arrivals.len() == self.arrivals.capacity() {
                 let now = Instant::now();
-                self.0.retain(|_, arrival| now - *arrival <= max_wait);
-                self.0.reserve(self.0.len() / 2);
+                self.arrivals.retain(|_, arrival| now - *arrival <= max_wait);
+                self.arrivals.reserve(self.arrivals.len() / 2);
             }
-            let newest = self.0.entry(self.0.hasher().hash_one((client, key))).or_insert(arrival);
+            let newest = self
+                .arrivals
+                .entry(self.arrivals.hasher().hash_one((client, key)))
+                .or_insert(arrival);
             *newest = arrival.max(*newest);
         }
     }
 
-    /// Returns true if a newer write of the same connection may have changed one of the keys of `request`.
+    pub(super) fn clear_if_expired(&mut self, now: Instant) {
+        if self.expiry.is_some_and(|expiry| expiry < now) {
+            *self = WriteOrder::default();
+        }
+    }
+
+    /// Returns true if a newer write of the same connection may have changed the same keys as `request`, or
+    /// revoked the lease that it grants.
     pub(super) fn is_superseded(
         &self,
         client: ClientId,
@@ -87,8 +103,8 @@ impl WriteOrder {
         arrival: Instant,
     ) -> bool {
         let keys = written_keys(request).unwrap_or_default();
-        keys.into_iter().flat_map(|key| [key, ANY_KEY]).any(|key| {
-            let newest = self.0.get(&self.0.hasher().hash_one((client, key)));
+        keys.into_iter().chain([ANY_KEY]).any(|key| {
+            let newest = self.arrivals.get(&self.arrivals.hasher().hash_one((client, key)));
             newest.is_some_and(|newest| *newest >= arrival)
         })
     }

@@ -37,13 +37,13 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
-/// Starts `work` in its own task, which is aborted if the returned future is dropped. Work that takes a
+/// Runs `work` in its own task, which is aborted if the returned future is dropped. Work that takes a
 /// permit needs this: a call is not polled while its client does not read, so it would block other calls.
-pub fn start<T: Send + 'static>(
+pub async fn run_in_task<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
-) -> impl Future<Output = Result<T>> {
+) -> Result<T> {
     let mut task = AbortOnDrop(tasks::spawn(work));
-    async move { (&mut task.0).await.map_err(unfinished)? }
+    (&mut task.0).await.map_err(unfinished)?
 }
 
 /// Runs one piece of a long read on a low-priority thread, queued fairly between clients. `bytes` estimates
@@ -81,7 +81,7 @@ async fn queue<T: Send + 'static>(
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let semaphore = Arc::clone(semaphore);
-    start(async move {
+    run_in_task(async move {
         let permit = semaphore.acquire(client, 1, JOB_COST + bytes).await;
         // The work continues if the caller gives up, so the closure holds the permit.
         threads

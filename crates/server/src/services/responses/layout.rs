@@ -21,7 +21,7 @@ use kvd_api::wire::RangeResponse;
 use kvd_member::admission::ListTurn;
 use kvd_member::admission::budget::Reservation;
 use kvd_member::limits;
-use kvd_member::replica::off_thread::{self, read_off_thread, run_long_read};
+use kvd_member::replica::off_thread::{read_off_thread, run_in_task, run_long_read};
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
@@ -310,7 +310,7 @@ pub(crate) async fn begin_list(
     }
     let call = call.clone();
     let deadline = Interest::current().deadline;
-    off_thread::start(async move {
+    run_in_task(async move {
         let cost = bytes.min((PREFERRED_PIECES * limits::PIECE_BYTES) as u64);
         let _turn = ListTurn::begin(call.client(), cost, deadline).await;
         let id = ListTurn::queue_id(call.client());
