@@ -181,8 +181,14 @@ impl SurgeOptions {
             cgroups
                 .push(cgroup.context("the workload `surge` needs a CPU cgroup: run it as root")?);
         }
-        let at_once = if request == Operation::List { start.members } else { 10 * CONNECTIONS };
-        let capacity = capacity(&clients, request, at_once).await;
+        // More requests in flight form larger batches, but may time out on a slow server.
+        let capacity = match request {
+            Operation::List => capacity(&clients, request, start.members).await,
+            Operation::Put | Operation::Get => f64::max(
+                capacity(&clients, request, 10 * CONNECTIONS).await,
+                capacity(&clients, request, 40 * CONNECTIONS).await,
+            ),
+        };
         ensure!(
             capacity > 0.0,
             "{} answered nothing in time: raise --surge-cpu-percent",
