@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use kvd_member::admission::handshakes::{self, Origin};
 use kvd_raft::Connection;
-use rustls::ServerConfig;
+use rustls::{ContentType, ServerConfig};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
@@ -102,13 +102,16 @@ impl<'a> Handshake<'a> {
     }
 }
 
-/// Fails if the client has closed the connection, as it does when it gives up in the queue.
+/// Fails if the client has closed the connection or sent an alert, as it does when it gives up in the queue.
 fn require_open(mut stream: Box<dyn Connection>) -> io::Result<Box<dyn Connection>> {
-    Ok(match stream.read_u8().now_or_never().transpose()? {
+    match stream.read_u8().now_or_never().transpose()? {
+        Some(byte) if ContentType::from(byte) == ContentType::Alert => {
+            Err(io::ErrorKind::ConnectionReset.into())
+        }
         // A client may send more after its ClientHello, such as a ChangeCipherSpec.
-        Some(byte) => Box::new(RewoundStream::new(vec![byte].into(), stream)),
-        None => stream,
-    })
+        Some(byte) => Ok(Box::new(RewoundStream::new(vec![byte].into(), stream))),
+        None => Ok(stream),
+    }
 }
 
 impl Drop for Handshake<'_> {
@@ -134,6 +137,8 @@ mod tests {
         let mut server = require_open(server).unwrap();
         assert_eq!(server.read_u16().await.unwrap(), 0x1403);
         assert!(require_open(server).is_err());
+        let alert = io::Cursor::new(vec![0x15, 3, 3, 0, 2, 1, 0]);
+        assert!(require_open(Box::new(alert)).is_err());
     }
 
     #[tokio::test(start_paused = true)]
