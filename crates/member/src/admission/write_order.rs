@@ -94,8 +94,7 @@ impl WriteOrder {
         }
     }
 
-    /// Returns true if a newer write of the same connection may have changed the same keys as `request`, or
-    /// revoked the lease that it grants.
+    /// Returns true if a newer write of the same connection may have changed one of the keys of `request`.
     pub(super) fn is_superseded(
         &self,
         client: ClientId,
@@ -103,7 +102,7 @@ impl WriteOrder {
         arrival: Instant,
     ) -> bool {
         let keys = written_keys(request).unwrap_or_default();
-        keys.into_iter().chain([ANY_KEY]).any(|key| {
+        keys.into_iter().flat_map(|key| [key, ANY_KEY]).any(|key| {
             let newest = self.arrivals.get(&self.arrivals.hasher().hash_one((client, key)));
             newest.is_some_and(|newest| *newest >= arrival)
         })

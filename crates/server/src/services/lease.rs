@@ -87,9 +87,7 @@ async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<Lea
 }
 
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-    // The grant of an unknown lease may be waiting in the connection's queue.
-    let is_granted = call.member.leases.contains(request.id);
-    let client = if is_granted { call.client().urgent() } else { call.client() };
+    let client = call.client().urgent();
     let Call { member, caller, .. } = call;
     let request = command::Request::LeaseRevoke(request);
     let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
