@@ -3,5 +3,6 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod opening;
+mod rewind;
 pub mod serve;
 pub mod tls;

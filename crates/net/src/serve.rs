@@ -34,7 +34,6 @@ mod listener;
 mod load;
 mod pending;
 mod refusal;
-pub(crate) mod rewind;
 mod server;
 mod services;
 mod stop;

@@ -26,11 +26,11 @@ use super::body::{BoxError, RequestBody};
 use super::greeting::{DetectedProtocol, detect_protocol};
 use super::http2::ConnectionHandler;
 use super::pending::{PendingConnectionGuard, PendingConnectionLimiter};
-use super::rewind::RewoundStream;
 use super::services::{Serve, ServedProtocols, Services};
 use super::stop::ShutdownSignals;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
+use crate::rewind::RewoundStream;
 use crate::tls::{CloseSignals, Handshake, HandshakeOptions, ReloadableTls};
 
 /// The receive window of an HTTP/2 connection, in bytes. Nothing is allocated for it. It is large so that a

@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, StartHandshake};
 
 use super::RejectedConnection;
-use crate::serve::rewind::RewoundStream;
+use crate::rewind::RewoundStream;
 
 /// While a listener has at most this many unfinished handshakes, each is computed on its connection's thread,
 /// which is quicker.

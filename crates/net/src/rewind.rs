@@ -1,4 +1,4 @@
-//! Replays the bytes that protocol detection has read from a stream.
+//! Replays the bytes that were read from a stream in order to inspect them.
 
 use std::io;
 use std::pin::Pin;
