@@ -336,7 +336,9 @@ fn with_remedy(url: &str, error: &object_store::Error) -> String {
         let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };
         return format!("{problem}; set {variable} to the file that contains the server's CA");
     }
-    let tried_instance_metadata = METADATA_PATHS.iter().any(|path| problem.contains(path));
+    let folder = format!("{url}/");
+    let tried_instance_metadata =
+        METADATA_PATHS.iter().any(|path| problem.contains(path) && !folder.contains(path));
     let variables = match url.split_once("://") {
         _ if !tried_instance_metadata => return problem,
         Some(("s3", _)) => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -355,6 +357,13 @@ mod tests {
         let request = async { panic!("InvalidHeaderValue") };
         let error = catch_panic::<()>(request).await.unwrap_err();
         assert!(describe_error(&error).contains("line break"), "{error}");
+    }
+
+    #[test]
+    fn a_folder_is_not_mistaken_for_a_metadata_service() {
+        let source = "GET /bucket/metadata/identity/index: status 500".into();
+        let error = object_store::Error::Generic { store: "S3", source };
+        assert_eq!(with_remedy("s3://bucket/metadata/identity", &error), describe_error(&error));
     }
 
     #[test]

@@ -67,6 +67,7 @@ async fn missing_credentials_are_named() -> Result<()> {
             refusal.contains(&format!("there are no credentials: set {variable}")),
             "{refusal}"
         );
+        ensure!(refusal.contains("404 Not Found"), "the cause is missing: {refusal}");
     }
     Ok(())
 }
