@@ -200,22 +200,9 @@ pub(crate) const UNKNOWN_OUTCOME_WARNING: &str =
 
 /// Like [`Error::is_fate_unknown`], but without the plain refusals that share their gRPC codes with timeouts.
 pub(crate) fn is_unanswered(error: &Error) -> bool {
-    use WireError::{
-        FollowIsMissing, RequestCanceled, StillCopying, Timeout, TimeoutDueToConnectionLost,
-        TimeoutDueToLeaderFail, TimeoutLeaderTransfer, UnhealthyCluster,
-    };
+    use WireError::{FollowIsMissing, StillCopying, UnhealthyCluster};
     match error {
-        Error::Etcd { code: Code::Unknown, .. } => matches!(
-            error_kind(error),
-            ErrorKind::Interrupted
-                | ErrorKind::Wire(
-                    Timeout
-                        | TimeoutDueToLeaderFail
-                        | TimeoutDueToConnectionLost
-                        | TimeoutLeaderTransfer
-                        | RequestCanceled
-                )
-        ),
+        Error::Etcd { code: Code::Unknown, .. } => error_kind(error).is_interruption(),
         _ if matches!(error_kind(error), ErrorKind::NotServing(_)) => false,
         _ if matches!(error.wire(), Some(FollowIsMissing | StillCopying | UnhealthyCluster)) => {
             false

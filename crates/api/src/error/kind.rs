@@ -58,6 +58,24 @@ impl ErrorKind {
         }
     }
 
+    /// Returns true if the server stopped waiting for the request, which may still take effect.
+    pub fn is_interruption(self) -> bool {
+        matches!(
+            self,
+            Self::Interrupted
+                | Self::Wire(
+                    WireError::Timeout
+                        | WireError::TimeoutDueToLeaderFail
+                        | WireError::TimeoutDueToConnectionLost
+                        | WireError::TimeoutWaitAppliedIndex
+                        | WireError::TimeoutLeaderTransfer
+                        | WireError::ContextDeadlineExceeded
+                        | WireError::RequestCanceled
+                        | WireError::WatchCanceled
+                )
+        )
+    }
+
     fn outside_table(code: Code, message: &str) -> ErrorKind {
         match code {
             Code::Unimplemented if message.starts_with("unknown service kvdpb.") => {

@@ -30,9 +30,14 @@ fn a_watch_that_lost_its_authorization_keeps_the_cause() {
 
 #[test]
 fn a_timeout_without_a_code_is_no_refusal() {
-    let timeout = crate::error::deadline_exceeded();
-    assert_eq!(ErrorKind::of(Code::Unknown, timeout.message()), ErrorKind::Interrupted);
+    // etcd 3.4 sends this when the deadline of a `Lock` call passes.
+    assert_eq!(ErrorKind::of(Code::Unknown, "context deadline exceeded"), ErrorKind::Interrupted);
     assert_eq!(ErrorKind::of(Code::Unknown, "raft proposal dropped"), ErrorKind::Other);
+    for error in WireError::ALL {
+        let message = error.message();
+        let expected = INTERRUPTIONS.iter().any(|text| message.contains(text));
+        assert_eq!(ErrorKind::of(Code::Unknown, message).is_interruption(), expected, "{message}");
+    }
 }
 
 #[test]
