@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::ceiling::Ceiling;
 use super::refusal::Overload;
 use super::semaphore::is_late;
-use super::write_order::{QueuedWrite, WriteOrder, in_wake_order, written_keys};
+use super::write_order::{QueuedWrite, WriteOrder, in_wake_order, may_be_passed};
 use super::{ClientId, FairSemaphore, Permit};
 use crate::limits;
 
@@ -133,8 +133,7 @@ impl WriteWindow {
         arrival: Instant,
         max_wait: Duration,
     ) -> Permit {
-        // A write whose keys are unknown keeps its position.
-        let deadline = write.deadline.filter(|_| written_keys(write.request).is_some());
+        let deadline = write.deadline.filter(|_| may_be_passed(write.request));
         let permit = in_wake_order(self.semaphore.acquire_with_deadline(
             write.client,
             weight,

@@ -109,8 +109,14 @@ impl WriteOrder {
     }
 }
 
+/// Returns false if `request` must keep its position: either its keys are unknown, or it grants a lease that
+/// newer writes may already use, because the client can choose the ID.
+pub(super) fn may_be_passed(request: &Request) -> bool {
+    !matches!(request, Request::LeaseGrant(_)) && written_keys(request).is_some()
+}
+
 /// Returns the keys that `request` may write, or `None` if they cannot be listed.
-pub(super) fn written_keys(request: &Request) -> Option<Vec<&[u8]>> {
+fn written_keys(request: &Request) -> Option<Vec<&[u8]>> {
     match request {
         Request::Put(put) => Some(vec![&put.key]),
         Request::DeleteRange(delete) if delete.range_end.is_empty() => Some(vec![&delete.key]),
