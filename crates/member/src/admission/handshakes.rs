@@ -1,4 +1,4 @@
-//! Computes a surge of TLS handshakes on low-priority threads, so that open connections are served first.
+//! Computes a surge of TLS handshakes on separate threads, so that no request waits behind them.
 //!
 //! A job only computes the answer to a complete ClientHello, so a slow client holds no thread. Each kind of
 //! [`Origin`] has a queue, and the queues take turns. A probe thus passes a fleet of gRPC clients.

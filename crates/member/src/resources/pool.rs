@@ -32,8 +32,9 @@ pub(crate) static LONG_READS: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::start_with_low_priority(Plan::current().long_reads));
 pub(crate) static CODEC_JOBS: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::start_with_low_priority(Plan::current().codec_jobs));
+/// Has normal priority, because a lower one would also yield to other processes and delay new clients.
 pub(crate) static HANDSHAKES: LazyLock<Arc<Pool>> =
-    LazyLock::new(|| Pool::new("handshakes", Plan::current().codec_jobs, Some(NICENESS)));
+    LazyLock::new(|| Pool::new("handshakes", Plan::current().codec_jobs, None));
 pub(crate) static DISK_READS: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::new("disk-reads", Plan::current().disk_reads, None));
 pub(crate) static PASSWORDS: LazyLock<Arc<Pool>> =
