@@ -225,10 +225,14 @@ async fn retried_http_requests_lose_and_double_nothing() -> Result<()> {
     Ok(())
 }
 
+fn send_body(member: &Member, target: &str, body: &str) -> Result<TcpStream> {
+    let request = format!("{target} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    send(&member.client_address(), &request)
+}
+
 /// Sends a request, and closes the sending side as `nc -N` does.
 fn half_close(member: &Member, target: &str, body: &str) -> Result<TcpStream> {
-    let request = format!("{target} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    let stream = send(&member.client_address(), &request)?;
+    let stream = send_body(member, target, body)?;
     stream.shutdown(Shutdown::Write)?;
     Ok(stream)
 }
@@ -253,6 +257,28 @@ async fn wait_for_proposals(member: &Member, count: usize) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_succeeds_while_its_lease_is_being_granted() -> Result<()> {
+    let cluster = Cluster::start(2, &[LONG_ELECTION_TIMEOUT]).await?;
+    let index = cluster.leader().await?;
+    let leader = &cluster.members[index];
+    let follower = &cluster.members[1 - index];
+    let lock = ("POST /v3/lock/lock", r#"{"name":"bA==","lease":7}"#);
+    let grant = ("POST /v3/lease/grant", r#"{"ID":7,"TTL":600}"#);
+    ensure!(!succeeds(send_body(leader, lock.0, lock.1)?)?, "the lease does not exist");
+    follower.pause()?;
+    let mut streams = Vec::new();
+    for (target, body) in [lock, grant] {
+        streams.push((target, send_body(leader, target, body)?));
+        wait_for_proposals(leader, streams.len()).await?;
+    }
+    follower.signal(Signal::CONT)?;
+    for (target, stream) in streams {
+        ensure!(succeeds(stream)?, "{target} failed");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

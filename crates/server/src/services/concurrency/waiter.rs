@@ -17,6 +17,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvd_api::error::{ErrorKind, WireError};
 use kvd_api::interest::run_to_completion;
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
@@ -85,7 +86,13 @@ impl Waiter {
         let key = queue::key(&name, lease);
         let is_rewrite_certain = all_servers_rewrite(caller.member());
         loop {
-            let mut response = caller.txn(joining(&name, lease, value.as_ref())).await?;
+            let mut response = match caller.txn(joining(&name, lease, value.as_ref())).await {
+                // This task may have overtaken a grant that the client sent first. Nothing was written.
+                Err(error) if is_lease_missing(&error) => {
+                    caller.txn(joining(&name, lease, value.as_ref())).await?
+                }
+                result => result?,
+            };
             let first = pairs_of(&response, 0)?.pop();
             let existing = if response.succeeded { None } else { pairs_of(&response, 1)?.pop() };
             let revision = match &existing {
@@ -181,6 +188,11 @@ fn joining(name: &[u8], lease: i64, value: Option<&Bytes>) -> TxnRequest {
         success: vec![first.clone(), op(Op::RequestPut(create))],
         failure: [first, read].into_iter().chain(rewrite.map(op)).collect(),
     }
+}
+
+fn is_lease_missing(error: &Status) -> bool {
+    ErrorKind::of(error.code(), error.message())
+        == ErrorKind::Wire(WireError::RequestedLeaseNotFound)
 }
 
 /// Returns true if `value` must not appear twice in a request, which could then exceed the size limit.
