@@ -110,9 +110,10 @@ impl WriteOrder {
 }
 
 /// Returns false if `request` must keep its position: either its keys are unknown, or it grants a lease that
-/// newer writes may already use, because the client can choose the ID.
+/// newer writes may already use, because the client has chosen the ID.
 pub(super) fn may_be_passed(request: &Request) -> bool {
-    !matches!(request, Request::LeaseGrant(_)) && written_keys(request).is_some()
+    !matches!(request, Request::LeaseGrant(grant) if grant.id != 0)
+        && written_keys(request).is_some()
 }
 
 /// Returns the keys that `request` may write, or `None` if they cannot be listed.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
 use kvd_api::interest::Interest;
-use kvd_api::pb::etcdserverpb::AlarmType;
+use kvd_api::pb::etcdserverpb::{AlarmType, LeaseGrantRequest};
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::go::format_duration;
 use kvd_state::apply::commands::{self, Scope};
@@ -31,7 +31,7 @@ impl MemberContext {
         &self,
         client: ClientId,
         caller: Option<Caller>,
-        request: command::Request,
+        mut request: command::Request,
         validation: Result<(), WireError>,
     ) -> Result<Reply> {
         // Checked before the quota, so that a caller without permission cannot raise the alarm.
@@ -60,6 +60,10 @@ impl MemberContext {
         let window = &self.requests.window;
         let (permit, mut round_trip) =
             window.enter(write, self.config.request_timeout(), self.normal_latency()).await?;
+        // Assigned only here, because the window must see whether the client has chosen the ID.
+        if let command::Request::LeaseGrant(LeaseGrantRequest { id: id @ 0, .. }) = &mut request {
+            *id = self.new_lease_id();
+        }
         let requester = Requester::Client(interest);
         let result = match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {

@@ -62,13 +62,9 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
 async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
     let client = call.client();
     let Call { member, caller, .. } = call;
-    let chooses = request.id == 0;
     // Apply the minimum TTL before proposing, because it depends on timeouts that may differ between members.
     request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
     loop {
-        if chooses {
-            request.id = member.new_lease_id();
-        }
         let grant = command::Request::LeaseGrant(request);
         match member.submit(client, caller.clone(), grant, Ok(())).await {
             Ok(Reply { revision, applied: Applied::LeaseGranted { id, ttl } }) => {
@@ -79,7 +75,7 @@ async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<Lea
                     error: String::new(),
                 });
             }
-            Err(Error::Wire(WireError::LeaseAlreadyExists)) if chooses => {}
+            Err(Error::Wire(WireError::LeaseAlreadyExists)) if request.id == 0 => {}
             Ok(other) => return Err(mismatch("lease grant", &other.applied)),
             Err(error) => return Err(error),
         }

@@ -31,15 +31,16 @@ async fn enter<'a>(
 async fn a_late_write_is_passed_and_never_undoes_the_newer_one() {
     let delete_all =
         || Request::DeleteRange(DeleteRangeRequest { range_end: "z".into(), ..Default::default() });
-    let grant = || Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 });
+    let grant = |id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 });
     let in_order = &["older", "newer"][..];
     // The second column is the timeout in seconds. The fourth is how long the backlog persists after a stall.
     for (older, timeout, newer, backlog, expected) in [
         (put("a"), Some(6), put("b"), SECOND, &["newer", "older"][..]),
         (put("a"), Some(6), put("a"), SECOND, &["newer"]),
         (put("a"), Some(6), delete_all(), SECOND, &["newer"]),
-        (put("a"), Some(6), grant(), SECOND, &["newer", "older"]),
-        (grant(), Some(6), put("a"), SECOND, in_order),
+        (put("a"), Some(6), grant(1), SECOND, &["newer", "older"]),
+        (grant(0), Some(6), put("a"), SECOND, &["newer", "older"]),
+        (grant(1), Some(6), put("a"), SECOND, in_order),
         (delete_all(), Some(6), put("a"), SECOND, in_order),
         (put("a"), Some(6), put("a"), SECOND / 10, in_order),
         (put("a"), Some(20), put("a"), SECOND, in_order),
