@@ -72,6 +72,8 @@ impl ErrorKind {
                         | WireError::ContextDeadlineExceeded
                         | WireError::RequestCanceled
                         | WireError::WatchCanceled
+                        | WireError::LeaderChanged
+                        | WireError::ServerStopped
                 )
         )
     }

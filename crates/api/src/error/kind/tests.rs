@@ -35,7 +35,8 @@ fn a_timeout_without_a_code_is_no_refusal() {
     assert_eq!(ErrorKind::of(Code::Unknown, "raft proposal dropped"), ErrorKind::Other);
     for error in WireError::ALL {
         let message = error.message();
-        let expected = INTERRUPTIONS.iter().any(|text| message.contains(text));
+        let expected = INTERRUPTIONS.iter().any(|text| message.contains(text))
+            || matches!(error, WireError::LeaderChanged | WireError::ServerStopped);
         assert_eq!(ErrorKind::of(Code::Unknown, message).is_interruption(), expected, "{message}");
     }
 }
