@@ -28,8 +28,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The paths at which the instance metadata services of AWS, Google and Azure offer credentials.
-const METADATA_PATHS: [&str; 4] =
-    ["/latest/api/token", "/latest/meta-data/iam/", "/computeMetadata/v1/", "/metadata/identity/"];
+const METADATA_PATHS: [&str; 4] = [
+    "/latest/api/token",
+    "/latest/meta-data/iam/security-credentials",
+    "/computeMetadata/v1/instance/service-accounts",
+    "/metadata/identity/oauth2/token",
+];
 
 /// A bucket, and the path of the backup in it.
 pub(crate) struct Cloud {
@@ -361,9 +365,9 @@ mod tests {
 
     #[test]
     fn a_folder_is_not_mistaken_for_a_metadata_service() {
-        let source = "GET /bucket/metadata/identity/index: status 500".into();
+        let source = "GET /metadata/identity/latest/api/tokens/index: status 500".into();
         let error = object_store::Error::Generic { store: "S3", source };
-        assert_eq!(with_remedy("s3://bucket/metadata/identity", &error), describe_error(&error));
+        assert_eq!(with_remedy("s3://identity/latest/api/tokens", &error), describe_error(&error));
     }
 
     #[test]
