@@ -58,7 +58,7 @@ impl Caller {
 
     /// Makes linearizable reads until clients must stop, and waits for a member that is paused or cut off.
     pub async fn read(self, pause: Duration) {
-        self.repeat(|it| Request::RequestRange(it.draw_range()), pause, LONG_TIMEOUT).await;
+        self.repeat(Caller::draw_read, pause, LONG_TIMEOUT).await;
     }
 
     /// Stays with a member until a call fails.
@@ -108,6 +108,16 @@ impl Caller {
             sleep(Duration::from_millis(100)).await;
         }
         None
+    }
+
+    fn draw_read(&mut self) -> Request {
+        if self.random.random_ratio(3, 4) {
+            return Request::RequestRange(self.draw_range());
+        }
+        Request::RequestTxn(TxnRequest {
+            compare: vec![self.draw_comparison()],
+            ..Default::default()
+        })
     }
 
     fn draw_request(&mut self) -> Request {

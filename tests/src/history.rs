@@ -14,6 +14,8 @@ pub enum Input {
         /// The value to set.
         value: u64,
     },
+    /// Compares like `Swap`, in a transaction without operations.
+    Compare(Option<u64>),
     /// Deletes the key.
     Delete,
 }
@@ -25,7 +27,7 @@ pub enum Output {
     Value(Option<u64>),
     /// The write took effect.
     Done,
-    /// True if the swap took effect.
+    /// True if the comparison held, so that a swap took effect.
     Swapped(bool),
     /// No answer: the operation may have taken effect, or may do so later.
     Unknown,
@@ -51,7 +53,10 @@ pub struct Operation {
 pub fn step(state: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
     match (&operation.input, &operation.output) {
         (Input::Get, Output::Value(seen)) => (*seen == state).then_some(state),
-        (Input::Get, Output::Unknown) => Some(state),
+        (Input::Compare(expected), Output::Swapped(held)) => {
+            (*held == (*expected == state)).then_some(state)
+        }
+        (Input::Get | Input::Compare(_), Output::Unknown) => Some(state),
         (Input::Put(value), Output::Done | Output::Unknown) => Some(Some(*value)),
         (Input::Delete, Output::Done | Output::Unknown) => Some(None),
         (Input::Swap { expected, value }, Output::Swapped(swapped)) => {

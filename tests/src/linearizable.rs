@@ -50,6 +50,10 @@ fn prepared(history: &[Operation]) -> Vec<(Operation, Alike)> {
         let (written, evidence) = match (&operation.input, &operation.output) {
             (Input::Get, Output::Value(Some(value))) => (None, Some((*value, operation.answer))),
             (Input::Get | Input::Delete, _) => (None, None),
+            (Input::Compare(expected), output) => {
+                let at = if *output == Output::Swapped(true) { operation.answer } else { u64::MAX };
+                (None, expected.map(|expected| (expected, at)))
+            }
             (Input::Put(value), _) => (Some(*value), None),
             (Input::Swap { expected, value }, output) => {
                 let at = match output {
@@ -71,7 +75,7 @@ fn prepared(history: &[Operation]) -> Vec<(Operation, Alike)> {
         let mut alike = Alike::None;
         if operation.output == Output::Unknown {
             match operation.input {
-                Input::Get => return None,
+                Input::Get | Input::Compare(_) => return None,
                 Input::Delete => alike = Alike::Deletion,
                 Input::Put(value) | Input::Swap { value, .. } => match exists_since.get(&value) {
                     Some(at) if writers[&value] == 1 => operation.answer = *at,

@@ -1,7 +1,8 @@
 //! Requests that many suites send.
 
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use kvd_api::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest};
 
 /// Returns a put without options.
 pub fn put(key: &str, value: impl AsRef<[u8]>) -> PutRequest {
@@ -25,4 +26,15 @@ pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> RangeRequest {
 /// Returns a linearizable read of every key.
 pub fn all_keys() -> RangeRequest {
     range("\0", "\0")
+}
+
+/// Returns a transaction without operations, which succeeds if `key` was created at `revision`.
+pub fn if_created_at(key: impl Into<Bytes>, revision: i64) -> TxnRequest {
+    let compare = Compare {
+        key: key.into(),
+        target: CompareTarget::Create.into(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Compare::default()
+    };
+    TxnRequest { compare: vec![compare], ..TxnRequest::default() }
 }

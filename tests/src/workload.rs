@@ -297,7 +297,7 @@ impl Client {
                 }
             };
             let is_known = output != Output::Unknown;
-            if !is_known && input == Input::Get {
+            if !is_known && matches!(input, Input::Get | Input::Compare(_)) {
                 continue;
             }
             if let Output::Value(value) = output {
@@ -325,7 +325,8 @@ impl Client {
     fn choose(&mut self, current: Option<u64>) -> Input {
         let value = self.values.fetch_add(1, Ordering::Relaxed);
         match self.random.random_range(0..100) {
-            0..50 => Input::Get,
+            0..40 => Input::Get,
+            40..50 => Input::Compare(current),
             50..75 => Input::Put(value),
             75..95 => Input::Swap { expected: current, value },
             _ => Input::Delete,
@@ -389,7 +390,7 @@ async fn ask(kv: &mut Kv, key: usize, input: &Input) -> std::result::Result<Outp
             kv.delete_range(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }).await?;
             Ok(Output::Done)
         }
-        Input::Swap { expected, value } => {
+        Input::Swap { expected, .. } | Input::Compare(expected) => {
             let (target, target_union) = match expected {
                 Some(expected) => {
                     (CompareTarget::Value, TargetUnion::Value(Bytes::from(expected.to_string())))
@@ -403,8 +404,10 @@ async fn ask(kv: &mut Kv, key: usize, input: &Input) -> std::result::Result<Outp
                 target_union: Some(target_union),
                 ..Compare::default()
             };
-            let put = RequestOp { request: Some(Op::RequestPut(put(key, *value))) };
-            let txn = TxnRequest { compare: vec![compare], success: vec![put], failure: vec![] };
+            let mut txn = TxnRequest { compare: vec![compare], ..TxnRequest::default() };
+            if let Input::Swap { value, .. } = input {
+                txn.success.push(RequestOp { request: Some(Op::RequestPut(put(key, *value))) });
+            }
             Ok(Output::Swapped(kv.txn(txn).await?.into_inner().succeeded))
         }
     }

@@ -111,8 +111,11 @@ impl<'a> Index<'a> {
     }
 }
 
-/// As in etcd, a transaction may be stale only if it consists of serializable ranges.
+/// A transaction may be stale only if it is empty, or if it has operations and all are serializable ranges.
 fn is_serializable(txn: &TxnRequest) -> bool {
+    if txn.success.is_empty() && txn.failure.is_empty() {
+        return txn.compare.is_empty();
+    }
     let mut requests = txn.success.iter().chain(&txn.failure).map(|it| &it.request);
     requests.all(|it| matches!(it, Some(Request::RequestRange(range)) if range.serializable))
 }

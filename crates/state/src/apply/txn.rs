@@ -55,10 +55,15 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     ops(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Returns true if all operations are serializable ranges, whatever the compares are. Such a
-/// transaction may be answered from local state, which may be stale. Source: etcd
-/// `IsTxnSerializable`.
+/// Returns true if all operations are serializable ranges. Such a transaction may be answered from local
+/// state, which may be stale. Source: etcd `IsTxnSerializable`.
+///
+/// Differs from etcd: a transaction that only compares is linearizable, because clients use it to ask
+/// whether they hold a lock.
 pub fn is_serializable(request: &TxnRequest) -> bool {
+    if ops(request).next().is_none() {
+        return request.compare.is_empty();
+    }
     ops(request)
         .all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
