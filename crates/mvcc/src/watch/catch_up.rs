@@ -327,7 +327,9 @@ fn cancel(
     }
     let serial = watcher.serial;
     let delivery = Delivery::Compacted { id: watcher.id, compact_revision };
-    parts.hub.remove(watcher);
+    // The removal allows progress notifications again, and the lock keeps them behind the error.
+    let mut state = parts.hub.lock();
+    parts.hub.remove_from(&mut state, watcher);
     let item = QueuedDelivery { serial, delivery };
     watcher.outbox.push_and_wake(item, 0, WhenFull::Accept);
 }

@@ -281,7 +281,11 @@ impl Hub {
 
     /// Cancels a watcher, so that nothing more is queued for it. Further calls do nothing.
     pub(crate) fn remove(&self, watcher: &Watcher) {
-        let mut state = self.state.lock();
+        self.remove_from(&mut self.state.lock(), watcher);
+    }
+
+    /// Like [`Self::remove`], for a caller that has locked `state`.
+    pub(crate) fn remove_from(&self, state: &mut SyncedWatchers, watcher: &Watcher) {
         match watcher.sync_state() {
             SyncState::Gone => return,
             SyncState::Synced => {
