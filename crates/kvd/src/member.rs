@@ -65,6 +65,10 @@ impl ServedMember {
     }
 
     fn read(&self) -> Result<(), MemberError> {
+        // The read would block this thread, and a member that installs a snapshot is alive.
+        if self.member.store.is_installing() {
+            return Ok(());
+        }
         let options = RangeOptions { limit: 1, keys_only: true, ..RangeOptions::default() };
         match self.member.store.range(PROBED_KEY, &[], &options) {
             Ok(_) => Ok(()),

@@ -141,7 +141,6 @@ pub(crate) fn resume(parts: &StoreParts, job: Job) -> Result<()> {
     if waiting.is_none_or(|revision| revision <= job.previous) {
         parts.edits.begin_removal(job.revision);
     }
-    parts.index.begin_compaction(job.revision)?;
     parts.queue.extend([job]);
     Ok(())
 }

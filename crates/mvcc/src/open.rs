@@ -29,12 +29,12 @@ use crate::write::Writer;
 /// files are unreadable or damaged.
 pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     let (records, recovered, mut state) = Records::open(dir, &options, build_index)?;
-    let unfinished = resume(&mut state, &recovered.tables)?;
+    let (finished, unfinished) = resume(&mut state, &recovered.tables)?;
     let queue = Queue::default();
-    queue.set_finished(state.compacted());
+    queue.set_finished(finished);
     let parts = Arc::new(StoreParts {
         hub: Hub::new(state.current()).within(options.watch_bytes),
-        history_start: state.compacted().into(),
+        history_start: finished.into(),
         index: Index::new(state),
         records,
         ledger: Ledger::default(),
@@ -43,10 +43,11 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         hashes: CompactionHashes::default(),
         recent_digests: RecentDigests::default(),
         keep_gate: Mutex::new(()),
+        is_installing: false.into(),
         options,
     });
     let index = recovered.position.as_ref().map_or(0, |at| at.index);
-    parts.edits.reset(index, parts.index.compacted(), parts.index.current());
+    parts.edits.reset(index, finished, parts.index.current());
     parts.ledger.replace(recovered.tables, recovered.position);
     if let Some(job) = unfinished {
         compaction::resume(&parts, job)?;

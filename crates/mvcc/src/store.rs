@@ -233,6 +233,10 @@ impl Store {
     ///
     /// Fails like [`hash_kv`](Store::hash_kv).
     pub fn hash_history(&self, revision: i64) -> Result<HashKv> {
+        self.parts().between_installs(|| self.hash_records(revision))
+    }
+
+    fn hash_records(&self, revision: i64) -> Result<HashKv> {
         let parts = self.parts();
         // Stops compactions from starting another batch.
         let _hold = parts.records.compaction_hold();
@@ -283,6 +287,10 @@ impl Store {
     /// Returns a CRC-32C of all revisions and metadata tables. It combines stored checksums, so it reads no
     /// values.
     pub fn hash(&self) -> Result<u32> {
+        self.parts().between_installs(|| Ok(self.hash_records_and_tables()))
+    }
+
+    fn hash_records_and_tables(&self) -> u32 {
         let parts = self.parts();
         let _hold = parts.records.compaction_hold();
         let (tables, _, revision) = parts.ledger.committed(|| parts.index.current());
@@ -295,7 +303,7 @@ impl Store {
             hash = crc32c::crc32c_append(hash, &key);
             hash = crc32c::crc32c_append(hash, &value);
         }
-        Ok(hash)
+        hash
     }
 
     /// Sets the size that the store should stay below. The closer the store is to it, the sooner the space of
@@ -369,7 +377,7 @@ impl Store {
     pub fn content(&self) -> Result<Content> {
         let parts = self.parts();
         let hold = parts.records.compaction_hold();
-        let installs = Content::installs(&parts.records);
+        let installs = parts.finished_installs()?;
         let (tables, position, revision) = parts.ledger.committed(|| parts.index.current());
         let position = position.unwrap_or_default();
         let records = parts.records.clone();
@@ -384,7 +392,7 @@ impl Store {
     pub fn changes(&self, revision: i64, index: u64) -> Result<Changes> {
         let parts = self.parts();
         let hold = parts.records.compaction_hold();
-        let installs = Content::installs(&parts.records);
+        let installs = parts.finished_installs()?;
         let (tables, position, (current, edits)) = parts.ledger.committed_unless(
             || (parts.index.current(), parts.edits.after(index)),
             |(_, edits)| edits.is_some(),

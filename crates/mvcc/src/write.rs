@@ -1,9 +1,8 @@
 //! The store's single writer, and its transactions.
 
 mod delete;
+mod install;
 
-use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,10 +10,8 @@ use kvd_api::pb::mvccpb::KeyValue;
 use prost::Message;
 
 use crate::backend::schema::Table;
-use crate::compaction;
 use crate::error::{Error, Result};
-use crate::index::restore::{build_index, resume};
-use crate::index::{IndexContent, KeyRange};
+use crate::index::KeyRange;
 use crate::jobs::{self, FINISHED, Job, SCHEDULED};
 use crate::lease::LeaseChange;
 use crate::options::Position;
@@ -22,7 +19,6 @@ use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, Fetch, RangeOptions, RangeResult, View};
 use crate::revision::{RevKey, Revision};
-use crate::storage::records::Prepared;
 use crate::storage::records::TableChange;
 use crate::store::Store;
 
@@ -147,49 +143,6 @@ impl Writer {
         if !self.jobs.is_empty() {
             parts.queue.extend(self.jobs.drain(..));
         }
-    }
-
-    /// Verifies a snapshot file and replaces all data with it, as the state at `position`. On return the new
-    /// data is durable and visible through every handle. A crash leaves either the old data or the new.
-    ///
-    /// Fails without changing anything if the file is damaged or in a newer format. Also fails on a storage
-    /// error.
-    pub fn install(&mut self, snapshot: &Path, position: Position) -> Result<()> {
-        let mut file = File::open(snapshot).map_err(|error| Error::io(snapshot, error))?;
-        self.switch_to(self.store().prepare(&mut file, position)?)
-    }
-
-    /// Like [`install`](Writer::install), for a snapshot that [`Store::prepare`] has written.
-    ///
-    /// Fails only on a storage error.
-    pub fn switch_to(&mut self, prepared: Prepared) -> Result<()> {
-        let parts = &self.store.parts;
-        self.jobs.clear();
-        self.thinned_until = 0;
-        parts.queue.interrupt();
-        // Block readers from here on, until all of the new data is visible.
-        let _gate = parts.keep_gate.lock();
-        let mut guard = parts.index.lock();
-        parts.recent_digests.clear();
-        // Free the old index first, because it may not fit into memory beside the new data.
-        let recovered =
-            parts.records.finish_install(prepared, || *guard = IndexContent::unreadable())?;
-        let write_back = &parts.records.write_back;
-        let mut state = write_back.report_damage(build_index(&write_back.segments()))?;
-        let unfinished = resume(&mut state, &recovered.tables)?;
-        let index = recovered.position.as_ref().map_or(0, |at| at.index);
-        parts.edits.reset(index, state.compacted(), state.current());
-        parts.ledger.replace(recovered.tables, recovered.position);
-        parts.queue.set_finished(state.compacted());
-        let current = state.current();
-        parts.index.replace(guard, state);
-        parts.hub.reset(current);
-        self.open = false;
-        if let Some(job) = unfinished {
-            compaction::resume(parts, job)?;
-        }
-        parts.remember_digest(index);
-        Ok(())
     }
 
     pub(crate) fn parts(&self) -> &StoreParts {

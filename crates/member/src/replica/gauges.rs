@@ -30,7 +30,9 @@ impl MemberContext {
         let store = &self.store;
         metrics.mvcc_db_size.set(gauge(store.size()));
         metrics.mvcc_db_size_in_use.set(gauge(store.size_in_use()));
-        metrics.debugging_mvcc_keys.set(gauge(store.keys_count()));
+        if !store.is_installing() {
+            metrics.debugging_mvcc_keys.set(gauge(store.keys_count()));
+        }
         if let Some(leases) = self.leases.try_len() {
             metrics.leases.set(gauge(leases as u64));
         }
@@ -79,7 +81,9 @@ impl MemberContext {
         }
         metrics.set_alarms(&self.alarms.active());
         metrics.protocol_level.set(apply::protocol_level(&self.store).into());
-        if let Ok(quotas) = apply::quotas(&self.store) {
+        if !self.store.is_installing()
+            && let Ok(quotas) = apply::quotas(&self.store)
+        {
             let fullest =
                 quotas.iter().flat_map(|quota| quota.levels()).map(|level| level.percent()).max();
             metrics.quota_usage_max.set(gauge(fullest.unwrap_or(0)));

@@ -176,10 +176,19 @@ impl MemberContext {
         if freshness == Freshness::Linearizable && self.upstream.get().is_none() {
             self.read_barrier().await?;
         }
+        self.wait_installed().await?;
         match self.upstream.get() {
             Some(upstream) => upstream.wait_readable(freshness).await,
             None => Ok(()),
         }
+    }
+
+    /// Waits while a snapshot is installed, because a read would block its thread, which consensus may share.
+    pub async fn wait_installed(&self) -> Result<()> {
+        if self.store.is_installing() {
+            Box::pin(self.raft.wait_until(|| !self.store.is_installing())).await?;
+        }
+        Ok(())
     }
 
     /// Fails if this member cannot serve clients: it has no quorum, or a migration has not copied the users

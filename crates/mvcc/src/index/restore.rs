@@ -31,8 +31,9 @@ pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
 }
 
 /// Completes a newly built index: restores the compacted revision, and counts the keys and bytes under each
-/// prefix that has a quota. Returns the unfinished compaction that must run again, if any.
-pub(crate) fn resume(state: &mut IndexContent, tables: &Tables) -> Result<Option<Job>> {
+/// prefix that has a quota. Returns the revision of the last finished compaction, or -1, and any unfinished
+/// compaction, which must run again.
+pub(crate) fn resume(state: &mut IndexContent, tables: &Tables) -> Result<(i64, Option<Job>)> {
     let finished = jobs::stored_revision(tables, FINISHED)?;
     let scheduled = jobs::stored_revision(tables, SCHEDULED)?;
     // Compaction may have removed even the store's newest record, so the records alone may give too low a
@@ -46,7 +47,11 @@ pub(crate) fn resume(state: &mut IndexContent, tables: &Tables) -> Result<Option
     }
     let unfinished = scheduled.filter(|scheduled| *scheduled > state.compacted());
     let previous = state.compacted();
-    Ok(unfinished.map(|revision| Job { revision, previous, previous_finished: false }))
+    if let Some(revision) = unfinished {
+        // Some records below this revision may be gone already.
+        state.set_compacted(revision);
+    }
+    Ok((previous, unfinished.map(|revision| Job { revision, previous, previous_finished: false })))
 }
 
 /// Adds a stored record to the index. It must be newer than all records added before.

@@ -508,7 +508,7 @@ fn a_snapshot_that_cannot_be_read_back_leaves_no_empty_store() {
     for segment in std::fs::read_dir(dir.path().join("store/db/2/segments")).expect("exists") {
         std::fs::write(segment.expect("is listed").path(), "").expect("truncates");
     }
-    writer.switch_to(prepared).expect_err("the segments are empty");
+    writer.switch_to(prepared, || Ok::<_, Error>(())).expect_err("the segments are empty");
     let error = store.range(b"a", b"", &RangeOptions::default()).err();
     assert!(matches!(error, Some(Error::Closed)), "{error:?}");
 }

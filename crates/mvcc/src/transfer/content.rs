@@ -38,8 +38,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// Returns how many Raft snapshots have been installed. Read it before the tables and pass it to
-    /// [`new`](Content::new), so that the reader can detect that a snapshot has replaced the data.
+    /// Returns how many Raft snapshots have been installed. It grows just before the records are replaced.
     pub(crate) fn installs(records: &Records) -> u64 {
         records.write_back.installs.load(Ordering::Acquire)
     }
@@ -109,7 +108,7 @@ impl Content {
         let mut next = self.next;
         while let Some(from) = next {
             let page = self.records.summaries(from, self.revision);
-            self.check_not_replaced()?;
+            Content::check_installs(&self.records, self.installs)?;
             if !page.iter().all(|it| each(&it.key, it.length as usize)) {
                 break;
             }
@@ -118,8 +117,9 @@ impl Content {
         Ok(self)
     }
 
-    fn check_not_replaced(&self) -> Result<()> {
-        if Content::installs(&self.records) != self.installs {
+    /// Fails if more than `installs` snapshots have been installed.
+    pub(crate) fn check_installs(records: &Records, installs: u64) -> Result<()> {
+        if Content::installs(records) != installs {
             return Err(Error::Engine {
                 action: "finish reading the store",
                 message: "a snapshot from another member replaced the data: try again".to_owned(),
@@ -146,7 +146,7 @@ impl Content {
             return Ok(Vec::new());
         };
         let page = self.records.scan_hashed(from, self.revision, limits)?;
-        self.check_not_replaced()?;
+        Content::check_installs(&self.records, self.installs)?;
         self.next = page.last().and_then(|(last, _)| last.key.revision().next());
         Ok(page)
     }

@@ -3,6 +3,7 @@
 mod backend_conformance;
 mod etcd_hashes;
 mod histories;
+mod installs;
 mod kill;
 mod power_cut;
 mod readers;

@@ -119,6 +119,7 @@ pub(crate) async fn leases(
         Some(upstream) => upstream.leases().await?,
         None => Routed::Here,
     };
+    member.wait_installed().await?;
     let (ids, has_keys) = match routed {
         Routed::Answered(ids) => (ids, false),
         Routed::Here => (visit_all(member.leases.len(), || member.leases.ids()), true),

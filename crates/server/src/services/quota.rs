@@ -72,6 +72,7 @@ pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<Quota
         call.member.read_barrier().await?;
     }
     let member = &call.member;
+    member.wait_installed().await?;
     let caller = call.current_caller()?;
     let reading = member.auth.reading(caller.clone(), |view, caller| view.somebody(caller))?;
     let mut quotas = apply::quotas(&member.store)?;

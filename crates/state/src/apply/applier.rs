@@ -8,7 +8,7 @@ use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::kvdcommandpb::Command;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::ids::LogIndex;
-use kvd_mvcc::{SnapshotReader, Store, Writer};
+use kvd_mvcc::{Prepared, SnapshotReader, Store, Writer};
 use kvd_raft::{Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine};
 use kvd_telemetry::metrics::{Metrics, Stopwatch};
 use prost::Message;
@@ -224,6 +224,28 @@ impl Applier {
         }
     }
 
+    fn switch_to(&mut self, snapshot: Prepared) -> Result<(), Fault> {
+        let ApplierParts { writer, store, alarms, following, leases, auth, rate_limits, .. } =
+            &mut self.parts;
+        writer
+            .switch_to(snapshot, || -> Result<(), Error> {
+                // These decide who may read the snapshot's keys, so they must not lag behind them.
+                auth.reload(store)?;
+                following.reload(store)?;
+                alarms.reload(store)?;
+                rate_limits.replace(&rate_limits::stored(store)?);
+                Ok(())
+            })
+            .map_err(|error| Fault::with_source("installing a snapshot failed", error))?;
+        // Leases need the new index. Only a leader expires them or reports their keys.
+        leases
+            .reload(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        protocol::check_supported(store)
+            .map_err(|error| Fault::with_source("an installed snapshot cannot be used", error))?;
+        Ok(())
+    }
+
     /// Sets how much `--force-new-cluster` raises the revision, and the Unix time recorded for that revision.
     pub fn set_forced_bump(&mut self, bump: u64, seconds: i64) {
         self.forced_bump = bump;
@@ -289,39 +311,11 @@ impl StateMachine for Applier {
     }
 
     fn install(&mut self, loaded: Loaded, Position { index, .. }: Position) -> Result<(), Fault> {
-        let ApplierParts {
-            writer,
-            store,
-            alarms,
-            following,
-            leases,
-            auth,
-            rate_limits,
-            on_applied,
-            ..
-        } = &mut self.parts;
-        writer
-            .switch_to(*loaded.downcast().expect("a result of the loader"))
-            .map_err(|error| Fault::with_source("installing a snapshot failed", error))?;
-        // Reload users and roles first: serializable reads already see the snapshot's data, so they must be
-        // checked against its permissions. Leases are reloaded later, because that scans all keys.
-        auth.reload(store)
-            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
-        following
-            .reload(store)
-            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
-        alarms
-            .reload(store)
-            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
-        leases
-            .reload(store)
-            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
-        protocol::check_supported(store)
-            .map_err(|error| Fault::with_source("an installed snapshot cannot be used", error))?;
-        let limits = rate_limits::stored(store)
-            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
-        rate_limits.replace(&limits);
-        on_applied(index);
+        self.parts.writer.set_installing(true);
+        let result = self.switch_to(*loaded.downcast().expect("a result of the loader"));
+        self.parts.writer.set_installing(false);
+        result?;
+        (self.parts.on_applied)(index);
         Ok(())
     }
 }

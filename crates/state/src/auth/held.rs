@@ -13,6 +13,7 @@ use super::view::{User, Verdict, View};
 pub struct PermittedRead {
     /// The caller's name, and their user record when the read began. `None` if authentication is off.
     user: Option<(Arc<str>, Arc<User>)>,
+    was_enabled: bool,
 }
 
 impl Auth {
@@ -24,7 +25,7 @@ impl Auth {
         check: impl FnOnce(&View, Option<&Caller>) -> Verdict,
     ) -> Result<PermittedRead, WireError> {
         if !self.is_enabled() {
-            return Ok(PermittedRead { user: None });
+            return Ok(PermittedRead { user: None, was_enabled: false });
         }
         let view = self.view();
         check(&view, caller.as_ref())?;
@@ -32,14 +33,18 @@ impl Auth {
             let user = Arc::clone(view.shared_user(&caller.user)?);
             Some((caller.user, user))
         });
-        Ok(PermittedRead { user })
+        Ok(PermittedRead { user, was_enabled: true })
     }
 }
 
 impl PermittedRead {
     /// Fails with [`WireError::RevisionOfAuthStoreIsOld`] if the user or their roles changed during the read,
-    /// because the result could contain data that was written after a permission was revoked.
+    /// because the result could contain data that was written after a permission was revoked. For the same
+    /// reason, fails with [`WireError::UserNameIsEmpty`] if authentication was turned on.
     pub fn finish(self, auth: &Auth) -> Verdict {
+        if !self.was_enabled && auth.is_enabled() {
+            return Err(WireError::UserNameIsEmpty);
+        }
         let Some((name, before)) = self.user else {
             return Ok(());
         };
