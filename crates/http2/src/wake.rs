@@ -70,7 +70,8 @@ impl SlotWaker {
 
     /// Rearms the waker. Call this before polling the stream, or a wake-up during the poll would be lost.
     pub(crate) fn rearm(&self) {
-        self.is_woken.store(false, Ordering::SeqCst);
+        // Unlike a store, a swap acquires the writes of a thread that found the flag already set.
+        self.is_woken.swap(false, Ordering::SeqCst);
     }
 }
 
