@@ -8,11 +8,11 @@ use kvd_base::disk_calls::PendingCall;
 use kvd_base::ids::{MemberId, Term};
 use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::RaftError;
+use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::adapter::type_config::TypeConfig;
 use crate::election::failover::Failover;
@@ -151,6 +151,16 @@ impl NodeContext {
         });
     }
 
+    /// Like openraft's method of this name, which logs an error if its caller has been cancelled.
+    pub(crate) async fn with_raft_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&openraft::RaftState<TypeConfig>) -> T + Send + 'static,
+    ) -> Result<T, Fatal<TypeConfig>> {
+        let (sender, receiver) = oneshot::channel();
+        self.raft.external_request(|state| drop(sender.send(read(state)))).await?;
+        receiver.await.map_err(|_| Fatal::Stopped)
+    }
+
     /// Passes the vote request of a leadership transfer to openraft, and bypasses the leader lease. Without
     /// that, openraft rejects all candidates for a while after it has heard from the current leader.
     pub(crate) async fn vote_despite_lease(
@@ -158,7 +168,7 @@ impl NodeContext {
         mut request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         loop {
-            let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
+            let own_vote = self.with_raft_state(|state| *state.vote_ref()).await?;
             request.leadership_transfer_from = Some(own_vote);
             let reply = self.raft.vote(request.clone()).await?;
             // Return the reply, unless the request was rejected and this member's stored vote has changed

@@ -383,7 +383,6 @@ impl Node {
     pub async fn promised_term(&self) -> Result<Term> {
         self.parts
             .context
-            .raft()
             .with_raft_state(|state| Term(state.vote_ref().leader_id.term))
             .await
             .map_err(|fatal| Error::Stopped { fault: Some(fatal.to_string()) })

@@ -44,7 +44,7 @@ pub(crate) struct Witness {
 /// Fails with [`ReadFailure::Stopped`] if the node has stopped.
 pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
     let me = context.options.member_id;
-    let state_query = context.raft().with_raft_state(move |state| {
+    let state_query = context.with_raft_state(move |state| {
         let vote = *state.vote_ref();
         let leads = state.server_state == ServerState::Leader && vote.leader_id.voted_for == me;
         let committed = state.local_committed();
