@@ -82,7 +82,10 @@ impl Backup {
             self.status.record_start();
             let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));
             *self.uploader.lock() = Arc::downgrade(&uploader);
-            threads.run(async move { uploader.run().await }).await;
+            tokio::select! {
+                () = threads.run(async move { uploader.run().await }) => {}
+                () = self.track_contact() => {}
+            }
         })
     }
 }

@@ -17,9 +17,11 @@
 //! | `upload_rate` | limits the rate of uploads |
 //! | `threads` | runs all of this at a low priority |
 //! | `status` | keeps the last audit and the last failure |
+//! | `age` | computes how much a restore could lose |
 //! | `report` | reports the state as JSON and metrics |
 //! | `conditions` | derives the backup's health conditions |
 
+mod age;
 mod conditions;
 mod feature;
 mod history_ends;

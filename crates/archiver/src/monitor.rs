@@ -140,6 +140,12 @@ impl<'a> Monitor<'a> {
         // listings lag, the newest upload would be missing at every audit.
         let head =
             self.unrestorable_head.map_or(head(state), |unrestorable_head| unrestorable_head.head);
+        // A member that has not caught up cannot tell which revisions its cluster has.
+        let backup = &self.uploader.backup;
+        self.auditor.set_cluster_revision(match backup.seconds_out_of_contact(state) {
+            Some(_) => i64::MAX,
+            None => backup.member.store.current_revision(),
+        });
         let (catalog, mut audit) = self.audit(head).await;
         // Drop the ranges that start after the last delta. They come from a newer full backup and would be
         // reported as a gap, although the next delta will close that gap.

@@ -1,7 +1,5 @@
 //! The state of the continuous backup, for `/v1/backup` and the metrics.
 
-use std::time::Instant;
-
 use futures_util::future::BoxFuture;
 use kvd_api::backup::{
     BackupReport, FailedAction, FullBackup, LastUpload, RevisionSpan, Verification,
@@ -10,7 +8,6 @@ use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
 use kvd_backup::{KeyId, RestorableRange};
-use kvd_base::clock::unix_seconds;
 use kvd_member::cluster::members;
 use kvd_state::apply;
 use kvd_state::error::Result;
@@ -19,10 +16,6 @@ use serde_json::{Value, json};
 use crate::feature::{Backup, Settings};
 use crate::schedule::BackupJob;
 use crate::status::{EndState, Restorability};
-
-fn seconds_since(since: Instant) -> i64 {
-    i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)
-}
 
 fn to_span(range: &RestorableRange) -> RevisionSpan {
     RevisionSpan {
@@ -62,32 +55,6 @@ impl Backup {
     /// error.
     pub(crate) fn state(&self) -> BackupState {
         apply::backup(&self.member.store).unwrap_or_default()
-    }
-
-    /// Returns the age in seconds of the oldest change that is not uploaded.
-    pub(crate) fn lag_seconds(&self, state: &BackupState) -> i64 {
-        let store = &self.member.store;
-        if state.number == 0 || !store.has_changed(state.revision, state.index) {
-            return 0;
-        }
-        // Revision timestamps alone are not enough: lease and user changes have no revision, and a clock may
-        // have been wrong. So also use the wait that this member has measured.
-        let pending_seconds = self.status.pending_since().map_or(0, seconds_since);
-        let oldest_pending_change = store.times_after(state.revision).next();
-        pending_seconds.max(
-            oldest_pending_change
-                .map_or(0, |(_, written_at)| unix_seconds().saturating_sub(written_at)),
-        )
-    }
-
-    /// Returns the age in seconds of the oldest change that a restore could lose.
-    fn oldest_unprotected_change_seconds(&self, state: &BackupState) -> i64 {
-        match self.status.restorability(state) {
-            Restorability::Broken { since, .. } => {
-                self.lag_seconds(state).max(seconds_since(since))
-            }
-            _ => self.lag_seconds(state),
-        }
     }
 
     /// Returns the JSON of `/v1/backup`: a [`BackupReport`], or only `enabled` if there is no backup.
@@ -143,9 +110,11 @@ impl Backup {
             branch: has_forked.then(|| format!("{:016x}", state.link)),
             key: (key_id != KeyId::NONE).then(|| key_id.to_string()),
             waits_for_take_over: !self.member.upstream.has_complete_data(),
-            age_seconds: self.oldest_unprotected_change_seconds(&state),
+            age_seconds: self.age_seconds(&state),
             is_checked: Some(is_checked),
-            is_complete: is_checked && !self.member.store.has_changed(state.revision, state.index),
+            is_complete: is_checked
+                && self.seconds_out_of_contact(&state).is_none()
+                && !self.member.store.has_changed(state.revision, state.index),
             newest: (state.uploaded > 0).then(|| LastUpload {
                 time: state.uploaded,
                 revision: state.revision,
@@ -201,8 +170,9 @@ impl Backup {
         let metrics = &self.member.metrics;
         let state = self.state();
         metrics.backup_enabled.set(1);
+        metrics.backup_interval.set(i64::try_from(settings.interval.as_secs()).unwrap_or(i64::MAX));
         self.set_history_end_gauges();
-        metrics.backup_age.set(self.oldest_unprotected_change_seconds(&state));
+        metrics.backup_age.set(self.age_seconds(&state));
         metrics
             .backup_restorable
             .set((self.status.restorability(&state) == Restorability::Restorable).into());

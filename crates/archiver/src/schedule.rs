@@ -8,6 +8,7 @@ use kvd_base::clock::unix_seconds;
 use kvd_state::apply;
 use tokio::time::Instant;
 
+use crate::age::seconds_since_unix;
 use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
@@ -88,7 +89,13 @@ impl Uploader {
             // too, as in a read-only destination. Nothing could be restored from such a backup anyway.
             store.set_backup_paused(state.full_bytes == 0 && self.backup.status.is_stuck(&state));
             let has_changed = store.has_changed(state.revision, state.index);
-            self.backup.status.record_pending_changes(has_changed, state.index);
+            // A revision from the same second as the last uploaded one has no time of its own.
+            let next_dated = store.times_after(state.revision).next().map(|(revision, _)| revision);
+            let is_undated =
+                store.current_revision() > state.revision && next_dated != Some(state.revision + 1);
+            let seconds = if is_undated { seconds_since_unix(state.seconds) } else { 0 };
+            let remainder_age = Duration::from_secs(seconds.unsigned_abs());
+            self.backup.status.record_pending_changes(has_changed, state.index, remainder_age);
             if !has_changed {
                 current_wait = None;
                 continue;

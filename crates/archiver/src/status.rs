@@ -113,6 +113,8 @@ impl From<Failure> for BackupFailure {
 pub(crate) struct Status {
     /// When the backup task started.
     started_at: Mutex<Instant>,
+    /// When this member last had every acknowledged write. `None` until it first catches up.
+    pub(crate) last_contact: Mutex<Option<Instant>>,
     failure: Mutex<Option<Failure>>,
     /// The log index that the backup has reached, and when this member first saw changes beyond that index.
     /// `None` if no changes are waiting to be uploaded.
@@ -141,6 +143,7 @@ impl Default for Status {
     fn default() -> Status {
         Status {
             started_at: Mutex::new(Instant::now()),
+            last_contact: Mutex::default(),
             failure: Mutex::default(),
             pending_changes: Mutex::default(),
             stuck_state_number: AtomicU64::new(0),
@@ -175,11 +178,22 @@ impl Status {
     }
 
     /// Records whether any changes are waiting to be uploaded. `index` is the log index that the backup has
-    /// reached. The waiting time is reset whenever `index` changes.
-    pub(crate) fn record_pending_changes(&self, has_changed: bool, index: u64) {
+    /// reached. When `index` changes, the waiting time drops to at most `remainder_age`, the age of the
+    /// changes that were made during that upload.
+    pub(crate) fn record_pending_changes(
+        &self,
+        has_changed: bool,
+        index: u64,
+        remainder_age: Duration,
+    ) {
         let mut pending_changes = self.pending_changes.lock();
-        let ongoing_wait = pending_changes.filter(|(recorded_index, _)| *recorded_index == index);
-        *pending_changes = has_changed.then(|| ongoing_wait.unwrap_or((index, Instant::now())));
+        let now = Instant::now();
+        let since = match *pending_changes {
+            Some((recorded_index, since)) if recorded_index == index => since,
+            Some((_, since)) => since + (now - since).saturating_sub(remainder_age),
+            None => now,
+        };
+        *pending_changes = has_changed.then_some((index, since));
     }
 
     /// Returns when this member first saw the changes that are waiting to be uploaded, or `None` if there are

@@ -1,4 +1,7 @@
 //! Limits the rate of uploads, and ends all requests when the backup stops.
+//!
+//! An object is paid for in small steps before it is sent, and concurrent uploads take turns. So a delta
+//! never waits for a whole chunk of a full backup, and a full backup keeps a fifth of the rate.
 
 use std::fmt;
 use std::future::Future;
@@ -8,10 +11,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvd_backup::{Error, ListedObject, Objects, Result};
+use kvd_backup::{Error, Kind, ListedObject, Objects, Result};
 use kvd_base::token_bucket::TokenBucket;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+
+/// Makes up for late timers, which would otherwise lower the rate at each step.
+const BURST: Duration = Duration::from_millis(25);
+/// The lengths of the turns.
+const FULL_BACKUP_STEP: Duration = Duration::from_millis(50);
+const DELTA_STEP: Duration = Duration::from_millis(200);
 
 /// Wraps a destination to limit its upload rate, and to cancel its requests when the backup stops.
 pub(crate) struct ThrottledStore {
@@ -30,20 +39,30 @@ impl ThrottledStore {
         ThrottledStore {
             objects,
             token_bucket: (bytes_per_second > 0)
-                .then(|| Mutex::new(TokenBucket::new(bytes_per_second, Duration::ZERO))),
+                .then(|| Mutex::new(TokenBucket::new(bytes_per_second, BURST))),
             stop,
         }
     }
 
-    /// Charges `bytes` to the rate limit, and returns how long their upload must wait.
-    fn reserve_bandwidth(&self, bytes: usize) -> Duration {
+    /// Waits until the rate limit allows the upload of the object `name`.
+    async fn wait_for_bandwidth(&self, name: &str, mut bytes: u64) {
         let Some(token_bucket) = &self.token_bucket else {
-            return Duration::ZERO;
+            return;
         };
-        let mut token_bucket = token_bucket.lock();
-        let now = Instant::now();
-        token_bucket.charge(bytes as u64, now);
-        token_bucket.delay(now)
+        let is_full_backup = name.rsplit('/').nth(1) == Some(Kind::Full.folder());
+        let step = if is_full_backup { FULL_BACKUP_STEP } else { DELTA_STEP };
+        let step_bytes = (token_bucket.lock().rate() as f64 * step.as_secs_f64()) as u64;
+        while bytes > 0 {
+            let charge = step_bytes.clamp(1, bytes);
+            bytes -= charge;
+            let delay = {
+                let mut token_bucket = token_bucket.lock();
+                let now = Instant::now();
+                token_bucket.charge(charge, now);
+                token_bucket.delay(now)
+            };
+            tokio::time::sleep(delay).await;
+        }
     }
 
     fn run_until_stopped<'a, T: Send + 'a>(
@@ -74,7 +93,7 @@ impl fmt::Debug for ThrottledStore {
 impl Objects for ThrottledStore {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         self.run_until_stopped(async move {
-            tokio::time::sleep(self.reserve_bandwidth(body.len())).await;
+            self.wait_for_bandwidth(name, body.len() as u64).await;
             self.objects.put(name, body).await
         })
     }

@@ -22,10 +22,11 @@ use kvd_member::replica::off_thread::blocking;
 use kvd_state::apply::{self, Applied, commands};
 use kvd_state::error::{Error, Result};
 use tokio::runtime::Handle;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use crate::feature::{Backup, Settings};
+use crate::schedule::BackupJob;
 use crate::threads::Threads;
 use crate::upload::{self, FullBackup, UploadContext};
 use crate::upload_rate::ThrottledStore;
@@ -59,8 +60,15 @@ pub(crate) struct Uploader {
     /// One lock per kind of job, so that this member runs at most one delta upload, one full backup and one
     /// verification at a time.
     delta_upload_lock: Mutex<()>,
-    pub(crate) full_upload_lock: Mutex<()>,
+    pub(crate) full_upload_lock: Arc<Mutex<()>>,
     pub(crate) verification_lock: Mutex<()>,
+}
+
+/// The full backup that starts a chain. The log has recorded it, but it is not uploaded.
+struct ChainStart {
+    full_backup: FullBackup,
+    history: String,
+    _full_upload_guard: OwnedMutexGuard<()>,
 }
 
 /// Returns the ID and log index of the newest uploaded segment, according to `state`.
@@ -97,7 +105,7 @@ impl Uploader {
             stop,
             runtime: threads.handle().clone(),
             delta_upload_lock: Mutex::new(()),
-            full_upload_lock: Mutex::new(()),
+            full_upload_lock: Arc::default(),
             verification_lock: Mutex::new(()),
         }
     }
@@ -161,7 +169,10 @@ impl Uploader {
                  history that another member uploads to. Set --backup-to to a destination that all \
                  members share"
             );
-            return self.begin_chain(state, true).await;
+            return self.begin_chain_beside_deltas(state, true).await;
+        }
+        if self.state()?.link != state.link {
+            return Ok(()); // another member has uploaded during the listing
         }
         // If a forced cutover from etcd skipped revisions, no member has them, so there is no point in
         // leaving the upload to another member.
@@ -190,7 +201,7 @@ impl Uploader {
                     "a compaction removed changes before they were in the backup: the revisions between \
                      `after` and `compacted` cannot be restored; starting a new full backup"
                 );
-                return self.begin_chain(state, false).await;
+                return self.begin_chain_beside_deltas(state, false).await;
             }
             written => written?,
         };
@@ -229,6 +240,12 @@ impl Uploader {
                  give all members the same --backup-to",
                 state.history
             )));
+        }
+        // Another member may have uploaded during the listing. Newer changes on top of an older parent would
+        // look like the upload of a clone.
+        let state = Some(self.state()?).filter(|it| it.history == state.history).unwrap_or(state);
+        if !self.member.store.has_changed(state.revision, state.index) {
+            return Ok(());
         }
         let (segment, bytes) = self.write_delta(&state).await?;
         let is_noted = matches!(
@@ -298,7 +315,7 @@ impl Uploader {
     /// instead.
     pub(crate) async fn begin_history(&self, state: &BackupState) -> Result<()> {
         if state.number > 0 {
-            return self.begin_chain(state, true).await;
+            return self.upload_first_backup(state).await;
         }
         let statuses = members::statuses(&self.member).await?;
         let states =
@@ -308,16 +325,50 @@ impl Uploader {
                 .update_state(|state| (state.number == 0).then(|| newest.clone()))
                 .await
                 .map(drop),
-            _ => self.begin_chain(state, true).await,
+            _ => self.upload_first_backup(state).await,
         }
     }
 
-    /// Uploads the full backup that starts a new history, or a new chain after a gap. It is recorded in the
-    /// log first, so that deltas can follow while it uploads.
-    async fn begin_chain(&self, previous_state: &BackupState, is_new_history: bool) -> Result<()> {
-        let _guard = self.full_upload_lock.lock().await;
+    async fn upload_first_backup(&self, state: &BackupState) -> Result<()> {
+        match self.begin_chain(state, true).await? {
+            Some(start) => self.upload_chain_start(start).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Begins a chain, and leaves its full backup to another task. If the deltas waited for that upload, the
+    /// next compaction could open another gap.
+    async fn begin_chain_beside_deltas(
+        &self,
+        state: &BackupState,
+        is_new_history: bool,
+    ) -> Result<()> {
+        if let Some(start) = self.begin_chain(state, is_new_history).await?
+            && let Some(uploader) = self.backup.uploader()
+        {
+            self.runtime.spawn(self.stop.clone().run_until_cancelled_owned(async move {
+                let result = uploader.upload_chain_start(start).await;
+                let metrics = &uploader.member.metrics;
+                uploader.backup.status.record_outcome(metrics, BackupJob::Full.name(), &result);
+            }));
+        }
+        Ok(())
+    }
+
+    async fn upload_chain_start(&self, start: ChainStart) -> Result<()> {
+        self.finish_full_backup(start.full_backup, &start.history).await
+    }
+
+    /// Records the full backup that starts a new history, or a new chain after a gap, so that deltas can
+    /// follow while the caller uploads it. Returns `None` if another upload was faster.
+    async fn begin_chain(
+        &self,
+        previous_state: &BackupState,
+        is_new_history: bool,
+    ) -> Result<Option<ChainStart>> {
+        let guard = Arc::clone(&self.full_upload_lock).lock_owned().await;
         if self.state()?.link != previous_state.link {
-            return Ok(()); // another upload was faster
+            return Ok(None);
         }
         // A new history gets a new name, because members that were split off from this cluster may continue
         // to write under the old name.
@@ -344,23 +395,23 @@ impl Uploader {
                     history: history.clone(),
                     place: self.settings.to.to_string(),
                     part_bytes: 0,
-                    full_revision: 0,
+                    full_revision: segment.revision,
                     full_uploaded: 0,
                     full_bytes: 0,
-                    oldest: if is_new_history { 0 } else { state.oldest },
+                    oldest: self.backup.restorable_until(state),
                     ..next_state
                 })
             })
             .await?;
         if !is_chain_recorded {
-            return Ok(()); // another member was faster
+            return Ok(None); // another member was faster
         }
         tracing::info!(
             history,
             revision = segment.revision,
             "starting the continuous backup with a full backup"
         );
-        self.finish_full_backup(full_backup, &history).await
+        Ok(Some(ChainStart { full_backup, history, _full_upload_guard: guard }))
     }
 
     /// Uploads an additional full backup without interrupting the deltas. `scheduled_from` is the state in
@@ -413,7 +464,9 @@ impl Uploader {
         self.update_state(|state| {
             let ranges = self.backup.status.ranges(state);
             let now = unix_seconds();
-            (state.history == history).then(|| BackupState {
+            // A full backup from before a gap does not close that gap.
+            let precedes_gap = state.full_bytes == 0 && segment.revision < state.full_revision;
+            (state.history == history && !precedes_gap).then(|| BackupState {
                 full_revision: segment.revision,
                 // Keep the timestamps distinct, so that audits can tell apart two full backups within one
                 // second.

@@ -65,6 +65,7 @@ pub struct Auditor {
     legacy_keys: LegacyKeys,
     /// The ID of the last full backup that a cleanup verified before deleting older ones.
     verified_base_id: Option<u64>,
+    cluster_revision: i64,
 }
 
 impl Auditor {
@@ -77,7 +78,14 @@ impl Auditor {
             unreadable_ids: HashSet::new(),
             legacy_keys: LegacyKeys::new(repository, history),
             verified_base_id: None,
+            cluster_revision: 0,
         }
+    }
+
+    /// Sets the revision that the cluster may have reached. A single unrecorded upload up to that revision is
+    /// no sign of a clone: members that stop together each upload, and the log records at most one of them.
+    pub fn set_cluster_revision(&mut self, revision: i64) {
+        self.cluster_revision = revision;
     }
 
     /// The name of the history.
@@ -107,14 +115,13 @@ impl Auditor {
         // Each round excludes one more unreadable segment, until a plan works or none is left.
         loop {
             let planner = self.planner(catalog, head);
+            let clones = Vec::from_iter(planner.branches().iter().filter(|branch| {
+                !branch.is_only_ahead || branch.end.segment.revision > self.cluster_revision
+            }));
             let mut audit = Audit {
                 ranges: planner.ranges(),
-                branches: planner
-                    .branches()
-                    .iter()
-                    .filter(|branch| branch.end.written > active_since)
-                    .count(),
-                has_forked: !planner.branches().is_empty(),
+                branches: clones.iter().filter(|branch| branch.end.written > active_since).count(),
+                has_forked: !clones.is_empty(),
                 needs_delta,
                 ..Audit::default()
             };

@@ -30,6 +30,8 @@ pub struct Branch {
     pub end: Arc<StoredSegment>,
     /// True if this branch also matches the caller's selection, which is then ambiguous.
     pub is_candidate: bool,
+    /// True if the branch is a single upload that differs from a dead end only in being ahead of the trunk.
+    pub(crate) is_only_ahead: bool,
 }
 
 /// The segments that one cluster has written, sorted by log index. Some of them may have missing chunks.
@@ -163,10 +165,11 @@ impl Lineage {
             // Decide whether a second cluster wrote this segment, which is not on the trunk. The only
             // harmless case is a lone, childless segment whose revision is consistent with the trunk: two
             // members uploaded at once, and the Raft log recorded the other upload.
-            let is_branch = graph.committed_ids.contains(&end.id)
+            let is_foreign = graph.committed_ids.contains(&end.id)
                 || graph.parent(position).filter(is_off_trunk).is_some()
-                || !is_consistent(&trunk, end)
-                || trunk.last().is_some_and(|head| end.revision > head.revision);
+                || !is_consistent(&trunk, end);
+            let is_branch =
+                is_foreign || trunk.last().is_some_and(|head| end.revision > head.revision);
             // Report each branch once, at its tip, and remember where it leaves the trunk.
             if is_branch && !graph.has_committed_child_by_id.contains_key(&end.id) {
                 let branch_positions = std::iter::successors(Some(position), |position| {
@@ -176,6 +179,7 @@ impl Lineage {
                 branches.push(Branch {
                     end: Arc::clone(graph.linked_segments[position]),
                     is_candidate: is_candidate(end.id),
+                    is_only_ahead: !is_foreign,
                 });
             }
         }

@@ -214,6 +214,7 @@ groups:
             Less than half of the store's disk space on {{ $labels.instance }} is in use, and the rest has not been reclaimed automatically: run kvctl defrag.
       - alert: kvdBackupOld
         expr: kvd_backup_age_seconds{job=~".*(etcd|kvd).*"} > 300 and kvd_backup_enabled{job=~".*(etcd|kvd).*"} == 1
+          unless kvd_backup_age_seconds{job=~".*(etcd|kvd).*"} <= 2 * kvd_backup_interval_seconds{job=~".*(etcd|kvd).*"}
         for: 5m
         labels:
           severity: critical

@@ -137,6 +137,22 @@ async fn alarms_are_critical_and_other_conditions_warn() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs promtool"]
+fn the_alert_for_an_old_backup_allows_two_intervals() -> Result<()> {
+    // Members of 0.8.0 report no interval.
+    for (interval, fires) in [(Some(3600.0), false), (Some(600.0), true), (None, true)] {
+        let mut gauges = vec![("enabled", 1.0), ("age_seconds", 2000.0)];
+        gauges.extend(interval.map(|seconds| ("interval_seconds", seconds)));
+        let scrape = Scrape::from_iter(
+            gauges.into_iter().map(|(name, value)| (format!("kvd_backup_{name}{{{JOB}}}"), value)),
+        );
+        let alerts = Recording::repeating(&scrape, &scrape).alerts(RULES)?;
+        assert_eq!(alerts.iter().any(|it| it.starts_with("kvdBackupOld/")), fires, "{interval:?}");
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs promtool"]
 async fn the_dashboard_draws_each_member_of_one_cluster_and_no_idle_calls() -> Result<()> {

@@ -364,6 +364,8 @@ metrics! {
     log_last_term: IntGauge = "kvd_log_last_term";
     /// The time of the last full backup in seconds since 1970. 0 if a new one is needed.
     backup_full: IntGauge = "kvd_backup_last_full_timestamp_seconds";
+    /// The longest time that a change should take to reach the backup, in whole seconds.
+    backup_interval: IntGauge = "kvd_backup_interval_seconds";
     /// The time between two verifications of the backup in seconds. 0 if they are disabled.
     backup_verify_interval: IntGauge = "kvd_backup_verify_interval_seconds";
     /// The time of the last verification of the backup in seconds since 1970. 0 if there was none.
