@@ -90,3 +90,24 @@ pub async fn serves(way: &Way) -> Result<()> {
     served.await.context("a put and a get take too long")??;
     Ok(())
 }
+
+/// Writes and reads through every member but `victim` for `time`, with a `pause` after each round.
+///
+/// Errors: a request fails or is slow.
+pub async fn others_serve(
+    ways: &[Way],
+    victim: usize,
+    time: Duration,
+    pause: Duration,
+) -> Result<()> {
+    let end = Instant::now() + time;
+    let clients = (0..ways.len()).filter(|one| *one != victim).map(|one| async move {
+        while Instant::now() < end {
+            serves(&ways[one]).await.context("a request through another member has failed")?;
+            tokio::time::sleep(pause).await;
+        }
+        anyhow::Ok(())
+    });
+    futures_util::future::try_join_all(clients).await?;
+    Ok(())
+}

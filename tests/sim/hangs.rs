@@ -1,6 +1,6 @@
 //! A run in which one disk hangs for long: first under a follower's log, then under the leader's store.
 //!
-//! The other members must keep writing, the leader's log must return to its usual size, and the member with
+//! The other members must keep serving, the leader's log must return to its usual size, and the member with
 //! the hung disk must not report that it is ready.
 
 use std::time::Duration;
@@ -36,10 +36,10 @@ pub async fn play(random: StdRng) -> Result<String> {
     let follower = (leader + run.random.random_range(1..count)) % count;
 
     Lasting::begin(&mut run.cluster, follower, Effect::HungLog, UNTIL_WOKEN)?;
-    write_for(&run, leader, HUNG_AFTER / 2).await?;
+    serve_beside(&run, leader, follower, HUNG_AFTER / 2).await?;
     let reason = run.cluster.machines[follower].unready_reason()?;
     ensure!(reason.is_none(), "a slow member is not ready: {reason:?}");
-    write_for(&run, leader, HUNG_AFTER * 3 / 2).await?;
+    serve_beside(&run, leader, follower, HUNG_AFTER * 3 / 2).await?;
     let files = run.cluster.machines[leader].disk.files();
     let log_bytes: usize = files.values().map(Vec::len).sum();
     ensure!(log_bytes < LOG_BYTES_MAX, "{UNBOUNDED}: {log_bytes} bytes");
@@ -104,6 +104,15 @@ pub async fn play_with(bug: Bug, random: StdRng) -> Result<String> {
         Err(error) => Err(error),
         Ok(_) => bail!("{bug:?} was not caught"),
     }
+}
+
+/// Fills the leader's log. Meanwhile, every member but `victim` must serve promptly.
+async fn serve_beside(run: &Run, leader: usize, victim: usize, time: Duration) -> Result<()> {
+    tokio::try_join!(
+        write_for(run, leader, time),
+        checks::others_serve(&run.ways, victim, time, 4 * TICK)
+    )?;
+    Ok(())
 }
 
 /// Writes through the member `through`. Every write must succeed.

@@ -2,7 +2,7 @@
 //!
 //! | Module | Checks |
 //! |---|---|
-//! | [`locks`] | A lock has one holder, which keeps its key. Tokens grow, and queues move after the faults. |
+//! | [`locks`] | A lock has one holder, which keeps its key. Tokens grow, old ones fail, and queues move. |
 //! | [`cancellations`] | A write that was cancelled unsent is never applied. A cancelled waiter leaves. |
 
 mod cancellations;

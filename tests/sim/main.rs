@@ -18,6 +18,7 @@
 //!      ├ once       a run of its own, in which leaders die with puts in flight
 //!      ├ failover   a run of its own, which checks the moment of an election
 //!      ├ hangs      a run of its own, in which one disk hangs for a long time
+//!      ├ backups    a run of its own, which compares the backup's age with its content
 //!      ├ logs       committed entries never change
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
 //!      ├ renewals   a run of its own, in which the next leader has missed a lease renewal
@@ -35,6 +36,8 @@
 //! - Connections keep their order, as TCP does. There are no acknowledgements, so during a one-way
 //!   cut the other direction can send up to a window.
 //! - The threads for long reads, and those of sled, serve all members and have no faults.
+//! - Members serve with hyper, so the crates `net` and `http2` are not simulated.
+//! - One thread runs at a time, so most races between threads are out of reach.
 //! - No run has TLS, and only `tokens` has passwords.
 //! - Autopilot promotes learners; its discovery and bootstrap are not simulated.
 //! - Computing takes almost no simulated time.
@@ -52,6 +55,7 @@
 #![allow(missing_docs)]
 #![cfg(target_os = "linux")]
 
+mod backups;
 mod callers;
 mod checks;
 mod clients;
@@ -175,6 +179,10 @@ scenarios! {
     }
     fn a_new_leader_learns_of_a_renewal_that_it_missed(): seeds::all(1) {
         missed_renewal => renewals::play,
+    }
+    fn a_backup_is_as_fresh_as_it_reports_and_catches_up(): seeds::all(1) {
+        backup_of_one => async |random| backups::play(1, random).await,
+        backup_of_three => async |random| backups::play(3, random).await,
     }
     fn tokens_last_while_they_are_used_and_no_longer(): seeds::all(1) {
         token_lifetimes => tokens::play,

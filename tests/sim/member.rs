@@ -15,6 +15,7 @@ use kvd_archiver::Recovery;
 use kvd_member::cluster::damage::repair;
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::health::Reporter;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Status, wal};
 use kvd_server::peers::peer_routes;
@@ -129,6 +130,7 @@ struct Report {
     status: Mutex<Option<Status>>,
     /// Set once it serves clients.
     member: OnceLock<Arc<MemberContext>>,
+    backup: OnceLock<Arc<kvd_archiver::Backup>>,
     ended: Mutex<Option<String>>,
 }
 
@@ -340,6 +342,19 @@ impl Machine {
         Ok(control::with_clocks_of(self.number, || member.unready_reason()))
     }
 
+    /// Returns the continuous backup, or `None` if the member does not serve.
+    pub fn continuous_backup(&self) -> Option<Arc<kvd_archiver::Backup>> {
+        self.process.as_ref()?.report.backup.get().cloned()
+    }
+
+    /// Returns `kvd_backup_age_seconds`, or `None` if the member does not serve. It must not be paused.
+    pub fn backup_age(&self) -> Option<Duration> {
+        let member = self.process.as_ref()?.report.member.get()?;
+        let backup = self.continuous_backup()?;
+        control::with_clocks_of(self.number, || backup.collect_metrics());
+        Some(Duration::from_secs(member.metrics.backup_age.get().unsigned_abs()))
+    }
+
     /// Reports whether a snapshot is arriving. The member must not be paused.
     pub fn is_receiving_snapshot(&self) -> bool {
         let member = self.process.as_ref().and_then(|it| it.report.member.get());
@@ -529,6 +544,7 @@ fn run(mut start: Start) -> Result<String> {
         tokio::select! {
             () = async {
                 server.ready().await;
+                start.report.backup.get_or_init(|| Arc::clone(&server.features().backup));
                 start.report.member.get_or_init(|| Arc::clone(member));
                 serve(net.listen(place, card), clients, None).await;
             } => Ok("the client port closed".to_owned()),

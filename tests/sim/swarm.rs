@@ -24,4 +24,5 @@ mod standby;
 mod verdict;
 
 pub use plan::{REPLAYED_SEEDS, SEEDS, event_names};
+pub use restore::backup_settings;
 pub use run::play;

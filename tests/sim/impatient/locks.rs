@@ -10,11 +10,14 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::{RequestOp, request_op};
 use kvd_api::pb::v3electionpb::election_client::ElectionClient;
 use kvd_api::pb::v3electionpb::{CampaignRequest, LeaderKey, ResignRequest};
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_client::{Client, Session};
+use kvd_tests::requests;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -42,6 +45,8 @@ struct Queue {
     /// The earliest expiry of the holder's lease. `None` from the moment that the holder begins to release.
     held_until: Cell<Option<Instant>>,
     last_token: Cell<i64>,
+    /// The key and the token of the last holder that has begun its work.
+    last_worker: Cell<Option<(Bytes, i64)>>,
 }
 
 struct Contender<'a> {
@@ -214,7 +219,7 @@ impl Contender<'_> {
     }
 
     fn begin_holding(&self, token: i64) -> Result<()> {
-        let Queue { name, held_until, last_token } = self.queue;
+        let Queue { name, held_until, last_token, .. } = self.queue;
         let previous = last_token.replace(token);
         if held_until.replace(Some(self.expiry)).is_some_and(|expiry| expiry > Instant::now()) {
             bail!("{name:?} has two holders, with the tokens {previous} and {token}");
@@ -224,7 +229,23 @@ impl Contender<'_> {
         Ok(())
     }
 
+    /// Acts as a former holder that has not noticed its loss, and writes or only compares with its token.
+    async fn use_outdated_token(&mut self, key: Bytes, token: i64) -> Result<()> {
+        let mut txn = requests::if_created_at(key, token);
+        if self.client.random.random() {
+            let put = request_op::Request::RequestPut(requests::put("fenced", "value"));
+            txn.success.push(RequestOp { request: Some(put) });
+        }
+        let response =
+            self.client.insist(txn, async |to, it| KvClient::new(to).txn(it).await).await;
+        ensure!(!response.succeeded, "the outdated token {token} is accepted");
+        Ok(())
+    }
+
     async fn work(&mut self, key: &Bytes, token: i64) -> Result<()> {
+        if let Some((key, token)) = self.queue.last_worker.replace(Some((key.clone(), token))) {
+            self.use_outdated_token(key, token).await?;
+        }
         sleep(self.client.patience()).await;
         let revision = self.client.get(key.clone()).await?.map(|pair| pair.create_revision);
         ensure!(
