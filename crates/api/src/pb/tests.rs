@@ -10,10 +10,17 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
 use super::etcdserverpb::ResponseHeader;
-use crate::{PROTOCOL_LEVEL, wire};
+use crate::{PREVIOUS_PROTOCOL_LEVEL, PROTOCOL_LEVEL, wire};
 
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all_descriptor.bin"));
 const LEVELS: &str = include_str!("levels.txt");
+/// The protocol level of the last release, and the number of fields up to that level. Only a release
+/// changes them.
+const RELEASED_LEVEL: u32 = 8;
+const RELEASED_FIELDS: usize = 276;
+const _: () = assert!(RELEASED_LEVEL >= PREVIOUS_PROTOCOL_LEVEL, "update RELEASED_LEVEL");
+/// A log entry, and the messages that it contains as encoded bytes.
+const LOGGED_MESSAGES: [&str; 3] = ["kvdpeerpb.Entry", "kvdcommandpb.Command", "mvccpb.KeyValue"];
 
 const NEW_FIELD_STEPS: &str = "\
 During a rolling upgrade, older members drop a field that they do not know, so their data can diverge.
@@ -83,7 +90,10 @@ fn type_of(field: &FieldDescriptorProto) -> String {
 #[test]
 fn every_field_in_the_log_has_a_protocol_level() {
     let mut reachable = BTreeSet::new();
-    Schema::load().describe("kvdcommandpb.Command", &mut reachable);
+    let schema = Schema::load();
+    for message in LOGGED_MESSAGES {
+        schema.describe(message, &mut reachable);
+    }
     let mut listed = BTreeSet::new();
     for line in LEVELS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (level, field) = line.split_once(' ').unwrap_or_default();
@@ -103,6 +113,16 @@ fn every_field_in_the_log_has_a_protocol_level() {
     assert!(
         unlisted.is_empty(),
         "These fields can reach the log, but have no protocol level:\n{unlisted}\n\n{NEW_FIELD_STEPS}"
+    );
+}
+
+#[test]
+fn no_field_is_added_to_a_released_level() {
+    let levels = LEVELS.lines().filter_map(|line| line.split_once(' ')?.0.parse::<u32>().ok());
+    assert_eq!(
+        levels.filter(|level| *level <= RELEASED_LEVEL).count(),
+        RELEASED_FIELDS,
+        "A new field needs a level above {RELEASED_LEVEL}.\n\n{NEW_FIELD_STEPS}"
     );
 }
 

@@ -9,6 +9,7 @@ use bytes::{Buf, BufMut, Bytes};
 use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::*;
+use kvd_api::pb::kvdpb::{CountFoldersRequest, ListLevelRequest};
 use kvd_api::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
@@ -27,7 +28,7 @@ use super::session::{Session, one_member};
 /// The lease whose only key is the one of the exact permission.
 const LEASE: i64 = 77;
 
-/// The callers that etcd admits.
+/// The callers that an RPC admits.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum May {
     /// Anyone, even with a bad token.
@@ -92,14 +93,42 @@ pub fn request(rpc: &str) -> Vec<u8> {
 /// Returns the row of an RPC: the callers that it admits, and a request.
 fn row(rpc: &str) -> Option<(May, Vec<u8>)> {
     let (service, method) = rpc.split_once('/')?;
-    let (_, service) = service.split_once('.')?;
+    let (_, service) = service.rsplit_once('.')?;
     match service {
         "KV" => kv_row(method),
         "Watch" | "Lease" => stream_or_lease_row(method),
         "Cluster" | "Maintenance" => admin_row(method),
         "Auth" => auth_row(method),
-        _ => lock_row(method),
+        "Lock" | "Election" => lock_row(method),
+        "Operations" => operations_row(method),
+        "Health" => matches!(method, "Check" | "List" | "Watch").then(|| (May::Open, Vec::new())),
+        _ => None,
     }
+}
+
+fn operations_row(method: &str) -> Option<(May, Vec<u8>)> {
+    Some(match method {
+        "Times" | "Metrics" | "Conditions" | "Inspect" | "Backup" | "Upgrade" | "View"
+        | "ListQuotas" => (May::User, Vec::new()),
+        "CountFolders" => {
+            let count = CountFoldersRequest { prefix: bytes("k/"), ..Default::default() };
+            (May::Keys, count.encode_to_vec())
+        }
+        "ListLevel" => {
+            let list = ListLevelRequest {
+                prefix: bytes("k/"),
+                separator: bytes("/"),
+                ..Default::default()
+            };
+            (May::Keys, list.encode_to_vec())
+        }
+        "Busiest" | "Relay" | "BackupNow" | "VerifyBackup" | "Follow" | "CheckFollow"
+        | "TakeOver" | "GiveBack" | "FinishFollow" | "SetQuota" | "DeleteQuota"
+        | "SetRateLimit" | "DeleteRateLimit" | "ListRateLimits" | "FinalizeUpgrade" => {
+            (May::Admin, Vec::new())
+        }
+        _ => return None,
+    })
 }
 
 fn kv_row(method: &str) -> Option<(May, Vec<u8>)> {
@@ -325,10 +354,10 @@ async fn every_rpc_admits_whom_it_should() -> Result<()> {
     let invalid = Some("etcdserver: invalid auth token");
     let denied = Some("etcdserver: permission denied");
     let mut failures = Vec::new();
+    let all = [kvd_api::ETCD_PROTO_DESCRIPTORS, kvd_api::HEALTH_AND_KVD_DESCRIPTORS].concat();
     // AuthDisable comes last.
-    let (last, others): (Vec<_>, Vec<_>) = rpcs(kvd_api::ETCD_PROTO_DESCRIPTORS)?
-        .into_iter()
-        .partition(|rpc| rpc.ends_with("AuthDisable"));
+    let (last, others): (Vec<_>, Vec<_>) =
+        rpcs(&all)?.into_iter().partition(|rpc| rpc.ends_with("AuthDisable"));
     for rpc in others.iter().chain(&last) {
         let (may, message) = row(rpc).with_context(|| format!("{rpc} has no row in this test"))?;
         let expected = match may {
