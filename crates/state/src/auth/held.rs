@@ -39,11 +39,11 @@ impl Auth {
 
 impl PermittedRead {
     /// Fails with [`WireError::RevisionOfAuthStoreIsOld`] if the user or their roles changed during the read,
-    /// because the result could contain data that was written after a permission was revoked. For the same
-    /// reason, fails with [`WireError::UserNameIsEmpty`] if authentication was turned on.
+    /// because the result could contain data that was written after a permission was revoked. Turning
+    /// authentication on counts as such a change.
     pub fn finish(self, auth: &Auth) -> Verdict {
         if !self.was_enabled && auth.is_enabled() {
-            return Err(WireError::UserNameIsEmpty);
+            return Err(WireError::RevisionOfAuthStoreIsOld);
         }
         let Some((name, before)) = self.user else {
             return Ok(());
