@@ -79,7 +79,12 @@ impl Objects for Destination {
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<ListedObject>> {
-        self.send(move || self.objects.list(folder))
+        Box::pin(async move {
+            let objects = self.send(move || self.objects.list(folder)).await?;
+            // `host.c` gives all files one early time, which would make every revision look old.
+            let written = kvd_base::clock::unix_seconds();
+            Ok(objects.into_iter().map(|it| ListedObject { written, ..it }).collect())
+        })
     }
 
     fn folders(&self) -> Reply<'_, Vec<String>> {

@@ -91,7 +91,7 @@ pub async fn serves(way: &Way) -> Result<()> {
     Ok(())
 }
 
-/// Writes and reads through every member but `victim` for `time`, with a `pause` after each round.
+/// Writes and reads through every member but `victim` for `time`, with a `pause` after each request.
 ///
 /// Errors: a request fails or is slow.
 pub async fn others_serve(
@@ -101,13 +101,28 @@ pub async fn others_serve(
     pause: Duration,
 ) -> Result<()> {
     let end = Instant::now() + time;
-    let clients = (0..ways.len()).filter(|one| *one != victim).map(|one| async move {
-        while Instant::now() < end {
-            serves(&ways[one]).await.context("a request through another member has failed")?;
-            tokio::time::sleep(pause).await;
-        }
-        anyhow::Ok(())
-    });
+    // Reads have their own client, so that they do not wait behind a write.
+    let others = (0..ways.len()).filter(|one| *one != victim);
+    let clients =
+        others.flat_map(|one| [(one, true), (one, false)]).map(|(one, writes)| async move {
+            let mut kv = KvClient::new(ways[one]().await?);
+            while Instant::now() < end {
+                let outcome = tokio::time::timeout(SERVICE, async {
+                    if writes {
+                        kv.put(requests::put("progress", "")).await.map(drop)
+                    } else {
+                        kv.range(requests::get("progress")).await.map(drop)
+                    }
+                })
+                .await;
+                ensure!(
+                    matches!(outcome, Ok(Ok(()))),
+                    "another member fails a request: {outcome:?}"
+                );
+                tokio::time::sleep(pause).await;
+            }
+            anyhow::Ok(())
+        });
     futures_util::future::try_join_all(clients).await?;
     Ok(())
 }
