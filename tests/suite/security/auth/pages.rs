@@ -76,19 +76,22 @@ fn every_route_is_listed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_admits_whom_it_should() -> Result<()> {
-    const ALICE: &str = "Authorization: Basic YWxpY2U6cHc=\r\n";
     let cluster = Cluster::start(1, &[&CHEAP[..], &["--enable-pprof"]].concat()).await?;
     let root = Session::enable(&cluster.members[0]).await?;
     root.add_role("staff").await?;
     root.add_user("alice", "staff").await?;
+    let token = Session::of(&cluster.members[0], "alice").await?.token.context("a token")?;
+    let token = format!("Authorization: {token}\r\n");
+    let password = "Authorization: Basic YWxpY2U6cHc=\r\n";
     let address = cluster.members[0].client_address();
     let mut failures = Vec::new();
     for (routes, login, is_refused) in [
         (OPEN_ROUTES, "", false),
         (USER_ROUTES, "", true),
-        (USER_ROUTES, ALICE, false),
+        (USER_ROUTES, token.as_str(), false),
         (PRIVILEGED_ROUTES, "", true),
-        (PRIVILEGED_ROUTES, ALICE, true),
+        (PRIVILEGED_ROUTES, token.as_str(), true),
+        (PRIVILEGED_ROUTES, password, true),
     ] {
         for path in routes.split(' ').map(sample_path) {
             let mut reply = http::request_with(&address, "GET", &path, login, "")?;

@@ -25,7 +25,7 @@ fn apply(harness: &mut Harness, request: TxnRequest) -> TxnResponse {
 fn only_ranges_at_the_top_are_read_only() {
     for (text, read_only, serializable) in [
         (" ? : ", true, true),
-        ("a.version = 1 ? : ", true, true),
+        ("a.version = 1 ? : ", true, false),
         (" ? get a : get b", true, false),
         (" ? get a +serializable : get b", true, false),
         (" ? get a +serializable : get b +serializable", true, true),
