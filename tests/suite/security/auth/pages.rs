@@ -34,9 +34,9 @@ const OPEN_ROUTES: &str = "/ /ui /version /metrics /health /livez /livez/seriali
     /debug/vars /v1/history /v1/autopilot /v2/stats/self /v2/stats/leader /v2/stats/store \
     /v2/auth/enable /v2/auth/users /v2/auth/users/{*name} /v2/auth/roles /v2/auth/roles/{*name} \
     /debug/pprof/ /debug/pprof/{profile}";
-const USER_ROUTES: &str =
-    "/v1/members /v1/conditions /v1/times /v1/backup /v1/quotas /v1/view /v2/machines";
-const PRIVILEGED_ROUTES: &str = "/debug/pprof/cmdline /v1/folders \
+const USER_ROUTES: &str = "/v1/members /v1/conditions /v1/times /v1/backup /v1/quotas /v1/view /v2/machines \
+    /debug/pprof/cmdline";
+const PRIVILEGED_ROUTES: &str = "/v1/folders \
     /v1/busiest /v1/defragment /v1/follow /v1/follow/check /v1/follow/take-over /v1/follow/give-back \
     /v1/follow/finish /v1/snapshot /v1/kv /v1/kv/{*key} /v2/keys /v2/keys/ /v2/keys/{*path} /v2/members \
     /v2/members/ /v2/members/{*id}";
