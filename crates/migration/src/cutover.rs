@@ -63,10 +63,8 @@ pub fn take_over(
         match state.phase() {
             Phase::Following | Phase::Lifting if request.is_old_lost => {
                 check_source_is_lost(&migration, request.force).await?;
-                return run_to_completion(
-                    async move { open_without_source(&migration, state).await },
-                )
-                .await;
+                return run_detached(async move { open_without_source(&migration, state).await })
+                    .await;
             }
             Phase::None | Phase::Copying => migration.check_has_copy()?,
             _ => {}
@@ -79,7 +77,7 @@ pub fn take_over(
         // If the caller disconnects during the checks, the cutover is cancelled. Once fencing starts, the
         // cutover must run to completion.
         let lease_ttls = prepare(&migration, request).await?;
-        run_to_completion(async move {
+        run_detached(async move {
             let revision = fence_and_open(&migration, state, &lease_ttls).await?;
             wait_for_members(&migration).await?;
             Ok(revision)
@@ -89,9 +87,7 @@ pub fn take_over(
 }
 
 /// Runs `work` in its own task, so that it finishes even if the caller disconnects.
-async fn run_to_completion(
-    work: impl Future<Output = Result<i64>> + Send + 'static,
-) -> Result<i64> {
+async fn run_detached(work: impl Future<Output = Result<i64>> + Send + 'static) -> Result<i64> {
     tasks::spawn(work).await.map_err(|error| Error::Internal(error.to_string()))?
 }
 
