@@ -1,7 +1,8 @@
 //! Moves a stopping member's clients to the other members gradually.
 //!
 //! A client whose streams end reopens them elsewhere, often with a login for each. If thousands do that at
-//! once, their renewals wait behind the logins until their leases expire.
+//! once, their renewals wait behind the logins until their leases expire. Without authentication there are no
+//! logins, and a gradual drain would only prolong the downtime of clients that have no other endpoint.
 
 use std::future::pending;
 use std::time::Duration;
@@ -34,15 +35,16 @@ pub(crate) fn can_move_clients(member: &MemberContext) -> bool {
         && others.count() > status.voters.len() / 2
 }
 
-/// Drains the connections of `ports` a few at a time, if there are many. It may return early, so the caller
-/// must drain the rest. Returns false if it had nothing to do.
+/// Drains the connections of `ports` a few at a time, if there are many and authentication is on. It may
+/// return early, so the caller must drain the rest. Returns false if it had nothing to do.
 pub(crate) async fn move_clients(
     server: &Server,
     ports: &[ServerHandle],
     signals: &mut Signals,
 ) -> bool {
     let connections: usize = ports.iter().map(ServerHandle::open_connection_count).sum();
-    if connections <= FEW_CONNECTIONS || !can_move_clients(server.member()) {
+    let member = server.member();
+    if connections <= FEW_CONNECTIONS || !member.auth.is_enabled() || !can_move_clients(member) {
         return false;
     }
     let period = TIME_PER_CONNECTION.mul_f64(connections as f64).min(PERIOD_MAX);
@@ -56,7 +58,7 @@ pub(crate) async fn move_clients(
     tokio::select! {
         _ = join_all(ports.iter().map(|port| port.drain_over(period))) => {}
         signal = signals.next() => info!(signal, "received another signal; draining all connections"),
-        () = wait_until_clients_cannot_move(server.member()) => {}
+        () = wait_until_clients_cannot_move(member) => {}
         true = autopilot::is_surplus(&features.autopilot) => {}
         () = upload => {}
     }

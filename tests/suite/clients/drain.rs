@@ -1,4 +1,4 @@
-//! A stopping member moves its clients to the other members gradually.
+//! A stopping member moves its clients to the other members gradually, if authentication is on.
 
 use std::time::{Duration, Instant};
 
@@ -8,6 +8,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
@@ -46,6 +47,14 @@ async fn wait_for_peers(member: &Member, count: usize) -> Result<()> {
     .await
 }
 
+fn enable_auth(member: &Member) -> Result<()> {
+    for command in ["user add root:pw", "role add root", "user grant-role root root", "auth enable"]
+    {
+        Kvctl::patient(member).succeed(command)?;
+    }
+    Ok(())
+}
+
 /// Stops a member that has `count` connections with a watch each. Returns when the last watch ended.
 async fn stop(member: &mut Member, count: usize, signals: &[Signal]) -> Result<Duration> {
     let create = WatchCreateRequest { key: "key".into(), ..WatchCreateRequest::default() };
@@ -71,9 +80,16 @@ async fn stop(member: &mut Member, count: usize, signals: &[Signal]) -> Result<D
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_clients_are_moved_gradually_if_the_others_have_a_quorum() -> Result<()> {
+async fn many_clients_are_moved_gradually_only_with_authentication_and_a_quorum() -> Result<()> {
     let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
+    wait_for_peers(&cluster.members[leader], 2).await?;
+    stop(&mut cluster.members[leader], 200, &[Signal::TERM]).await?;
+    ensure!(!cluster.members[leader].log().contains(GRADUALLY), "authentication is off");
+
+    cluster.restart(leader).await?;
+    let leader = cluster.leader().await?;
+    enable_auth(&cluster.members[leader])?;
     wait_for_peers(&cluster.members[leader], 2).await?;
     let elapsed = stop(&mut cluster.members[leader], 200, &[Signal::TERM]).await?;
     ensure!(elapsed > Duration::from_millis(500), "all watches ended within {elapsed:?}");
@@ -90,6 +106,7 @@ async fn many_clients_are_moved_gradually_if_the_others_have_a_quorum() -> Resul
 async fn few_clients_or_a_second_signal_make_the_stop_quick() -> Result<()> {
     let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
     let leader = cluster.leader().await?;
+    enable_auth(&cluster.members[leader])?;
     stop(&mut cluster.members[leader], 20, &[Signal::TERM]).await?;
     ensure!(!cluster.members[leader].log().contains(GRADUALLY));
 
