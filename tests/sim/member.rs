@@ -517,6 +517,9 @@ fn run(mut start: Start) -> Result<String> {
         let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
         *lock(&start.report.ids) = Some((member.cluster_id, member.member_id.0));
+        // Simulated threads are never busy, so every other member pretends to be, and may cap its window.
+        let is_busy = start.number % 2 == 1;
+        member.requests.window.is_cpu_busy.get_or_init(|| Arc::new(is_busy.into()));
         forced::record(&member.config)?;
         let peers = peer_routes(member);
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));

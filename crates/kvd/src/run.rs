@@ -149,6 +149,7 @@ impl Run<'_> {
         };
         forced::record(&server.member().config)?;
         self.security.report_to(server.member());
+        server.member().requests.window.is_cpu_busy.get_or_init(|| self.workers.busy_flag());
         let client_listeners = self.client_listeners(&listeners);
         let peers = self.serve_peers(&server, listeners.peer)?;
         let mut clients =

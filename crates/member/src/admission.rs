@@ -14,7 +14,7 @@
 //! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
 //! | a permit to write | [`FairSemaphore`], sized by `window` | `replica/admit.rs` |
 //! | the quota of a prefix | `state/apply/quotas` | the applier |
-//! | a turn to begin a large list | [`ListTurn`] | `server/services/responses/layout.rs` |
+//! | a turn to begin a large list | [`ListTurns`] | `server/services/responses/layout.rs` |
 //! | a permit for each piece of a long read | [`FairSemaphore`] | `replica/off_thread.rs` |
 //! | reclaiming from a slow client | [`reclaim`] | every stream that waits for its client |
 //!
@@ -24,9 +24,10 @@
 //! among clients first, and then among each client's connections, so opening more connections gains nothing.
 
 pub mod budget;
-pub mod ceiling;
+mod ceiling;
 mod client;
 pub mod draining;
+mod flight_time;
 pub mod handshakes;
 pub mod passwords;
 mod queue;
@@ -36,8 +37,9 @@ pub mod refusal;
 mod semaphore;
 mod turns;
 pub(crate) mod window;
-mod write_order;
 
 pub use client::ClientId;
+pub use queue::QueueId;
 pub use semaphore::{FairSemaphore, Permit};
-pub use turns::ListTurn;
+pub use turns::{ActiveList, ListTurns};
+pub use window::WhenLate;

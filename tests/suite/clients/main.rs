@@ -23,6 +23,7 @@ mod kvctl_undo;
 mod lease;
 mod lists;
 mod lock;
+mod overload;
 mod parity;
 mod pipelining;
 mod services;

@@ -37,12 +37,6 @@ impl ClientId {
         ClientId { connection: u64::MAX, ..self }
     }
 
-    /// Returns an ID that is queued separately, so that an urgent request does not wait behind the other
-    /// requests of its connection.
-    pub fn urgent(self) -> ClientId {
-        ClientId { connection: self.connection ^ 1 << 62, ..self }
-    }
-
     #[cfg(test)]
     pub(crate) fn of(client: u64, connection: u64) -> ClientId {
         ClientId { client, connection }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::ClientId;
-use super::queue::FairQueue;
+use super::queue::{FairQueue, QueueId};
 use crate::resources::pool::{HANDSHAKES, Job};
 
 static QUEUE: LazyLock<Mutex<FairQueue<Job>>> = LazyLock::new(|| Mutex::new(FairQueue::new()));
@@ -37,7 +37,7 @@ pub async fn compute<T: Send + 'static>(
         }
     };
     let id = ClientId { client: origin.is_grpc.into(), connection: origin.is_local.into() };
-    QUEUE.lock().push(id, 1, Box::new(job));
+    QUEUE.lock().push(QueueId::Connection(id), 1, Box::new(job));
     // The thread picks the next job itself. A permit would make each job wait for a busy client thread.
     HANDSHAKES.spawn(Box::new(|| {
         let next = QUEUE.lock().pop();

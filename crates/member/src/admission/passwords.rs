@@ -34,7 +34,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
 
 use super::ClientId;
-use super::queue::FairQueue;
+use super::queue::{FairQueue, QueueId};
 use super::refusal::Overload;
 use crate::resources::pool;
 
@@ -222,7 +222,7 @@ impl Passwords {
             if scheduler.queue.length(client) >= WAITING_MAX {
                 return Err(Overload::Passwords.into_error().into());
             }
-            scheduler.queue.push(client, 1, job(sender));
+            scheduler.queue.push(QueueId::Connection(client), 1, job(sender));
             scheduler.next_job()
         };
         if let Some(job) = next_job {

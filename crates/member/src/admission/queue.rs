@@ -10,6 +10,31 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::ClientId;
 
+/// Selects the queue in which a request waits.
+#[derive(Clone, Copy)]
+pub enum QueueId {
+    /// Behind the earlier requests of its connection.
+    Connection(ClientId),
+    /// Beside its connection's queue, so that it does not wait for that backlog.
+    Urgent(ClientId),
+    /// Beside all of its client's queues, because it holds a turn for which other lists are waiting.
+    ListStep(ClientId),
+}
+
+/// The ID of a client or a connection, and whether this is the extra queue beside it.
+type Name = (u64, bool);
+
+impl QueueId {
+    /// Returns the queue's names on the level of clients and on the level of connections.
+    fn names(self) -> [Name; 2] {
+        match self {
+            Self::Connection(id) => [(id.client, false), (id.connection, false)],
+            Self::Urgent(id) => [(id.client, false), (id.connection, true)],
+            Self::ListStep(id) => [(id.client, true), Name::default()],
+        }
+    }
+}
+
 /// A fair scheduler over non-empty queues. One instance chooses between clients, and a nested instance per
 /// client chooses between that client's connections.
 #[derive(Default)]
@@ -18,14 +43,14 @@ struct Level<L> {
     /// An arrival counter that orders queues with the same due time.
     serial: u64,
     /// Maps `(due time, serial)` to the ID of a queue.
-    schedule: BTreeMap<(u64, u64), u64>,
-    queues: HashMap<u64, L>,
+    schedule: BTreeMap<(u64, u64), Name>,
+    queues: HashMap<Name, L>,
 }
 
 impl<L: Default> Level<L> {
     /// Returns the queue whose ID is `name`, creating it if necessary. A new queue becomes due at the current
     /// virtual time plus `cost`.
-    fn join(&mut self, name: u64, cost: u64) -> &mut L {
+    fn join(&mut self, name: Name, cost: u64) -> &mut L {
         if !self.queues.contains_key(&name) {
             self.serial += 1;
             self.schedule.insert((self.now + cost, self.serial), name);
@@ -34,7 +59,7 @@ impl<L: Default> Level<L> {
     }
 
     /// Removes the queue that is due first, and advances the virtual clock to its due time.
-    fn pop(&mut self) -> Option<(u64, L)> {
+    fn pop(&mut self) -> Option<(Name, L)> {
         let ((due, _), name) = self.schedule.pop_first()?;
         self.now = due;
         self.queues.remove_entry(&name)
@@ -55,14 +80,14 @@ impl<T> FairQueue<T> {
 
     /// Returns how many items the connection `id` has queued.
     pub(super) fn length(&self, id: ClientId) -> usize {
-        let connections = self.0.queues.get(&id.client);
-        let queue = connections.and_then(|level| level.queues.get(&id.connection));
+        let [client, connection] = QueueId::Connection(id).names();
+        let queue = self.0.queues.get(&client).and_then(|level| level.queues.get(&connection));
         queue.map_or(0, VecDeque::len)
     }
 
-    pub(super) fn push(&mut self, id: ClientId, cost: u64, item: T) {
-        let queue = self.0.join(id.client, cost).join(id.connection, cost);
-        queue.push_back((cost, item));
+    pub(super) fn push(&mut self, id: QueueId, cost: u64, item: T) {
+        let [client, connection] = id.names();
+        self.0.join(client, cost).join(connection, cost).push_back((cost, item));
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
@@ -100,7 +125,8 @@ mod tests {
     fn order(rows: &[(char, u64, u64, u64, usize)]) -> String {
         let mut queue = FairQueue::new();
         for (name, client, connection, cost, count) in rows {
-            (0..*count).for_each(|_| queue.push(ClientId::of(*client, *connection), *cost, *name));
+            let id = QueueId::Connection(ClientId::of(*client, *connection));
+            (0..*count).for_each(|_| queue.push(id, *cost, *name));
         }
         let order = std::iter::from_fn(|| queue.pop()).collect();
         assert!(queue.is_empty());
@@ -121,9 +147,15 @@ mod tests {
 
     #[test]
     fn settled_items_do_not_end_a_turn() {
-        for other in [ClientId::of(1, 2), ClientId::of(2, 1)] {
+        let id = ClientId::of(1, 1);
+        for other in [
+            QueueId::Connection(ClientId::of(1, 2)),
+            QueueId::Connection(ClientId::of(2, 1)),
+            QueueId::Urgent(id),
+            QueueId::ListStep(id),
+        ] {
             let mut queue = FairQueue::new();
-            "AAA".chars().for_each(|item| queue.push(ClientId::of(1, 1), 1, item));
+            "AAA".chars().for_each(|item| queue.push(QueueId::Connection(id), 1, item));
             "bbbBbb".chars().for_each(|item| queue.push(other, 1, item));
             let mut order = String::new();
             while !queue.is_empty() {

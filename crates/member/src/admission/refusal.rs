@@ -18,6 +18,8 @@ pub enum Overload {
     Streams,
     /// The write timed out waiting for the member's other proposals in flight to finish.
     Writes,
+    /// The write has waited for so long that it cannot finish before its deadline.
+    Deadline,
     /// The client is above its rate limit.
     RateLimit,
     /// The connection has too many password checks queued.
@@ -35,7 +37,9 @@ impl Overload {
     pub fn into_error(self) -> WireError {
         self.record();
         match self {
-            Self::Memory | Self::Streams | Self::Writes | Self::RateLimit => WireError::NoMemory,
+            Self::Memory | Self::Streams | Self::Writes | Self::Deadline | Self::RateLimit => {
+                WireError::NoMemory
+            }
             Self::Passwords | Self::Proposals | Self::Apply | Self::Compaction => {
                 WireError::TooManyRequests
             }
@@ -48,6 +52,7 @@ impl Overload {
             Self::Memory => ("memory", "paginate large lists, or raise --memory-limit"),
             Self::Streams => ("streams", "raise --memory-limit"),
             Self::Writes => ("writes", "check the disks and `kvctl top`"),
+            Self::Deadline => ("deadline", "make clients limit their open calls; see `kvctl top`"),
             Self::RateLimit => ("rate_limit", "see `kvctl limit list`"),
             Self::Passwords => {
                 ("passwords", "make clients reuse tokens instead of logging in again")

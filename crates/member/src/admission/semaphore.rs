@@ -1,21 +1,22 @@
 //! A weighted semaphore that serves waiting clients fairly. Without contention, a permit costs two locks.
 //!
-//! In a surge, the oldest request is always about to expire, so serving it first would waste all the work.
-//! A request that is [late](is_late) therefore returns to the end of its connection's queue. If that queue
-//! is short, it is soon served after all.
+//! In a surge, the oldest request is always about to expire, so serving it would waste the work. A waiter
+//! that is *late* at the head of its queue therefore gets no permit. It is late if it has less time left than
+//! the usual [time in flight](super::flight_time), plus a margin of as much again. Without that margin, half
+//! of the admitted requests would miss their deadlines.
 //!
-//! The backlog of a single stall is no surge, because it clears quickly. Requests keep their order until some
-//! have waited for three quarters of their timeout, and that has persisted for an eighth of a timeout.
+//! The margin turns away requests that might have finished, so it applies only to a surge. It never exceeds
+//! the time that the request has waited, which spares a quiet client. It is zero if all other waiters fit
+//! into the next round, which spares the end of a burst.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::ClientId;
-use super::queue::FairQueue;
+use super::flight_time::FlightTime;
+use super::queue::{FairQueue, QueueId};
 
 /// A semaphore with weighted permits that serves waiting clients fairly. It grants a permit whenever any
 /// capacity is free, so even a weight above the capacity is admitted eventually.
@@ -26,67 +27,30 @@ struct SemaphoreState {
     /// Total weight of the outstanding permits.
     used: u64,
     queue: FairQueue<Waiter>,
-    /// The latest deadline of any waiter that has been passed.
-    reordered_until: Option<Instant>,
-    /// The period in which requests have been close to their deadlines.
-    surge: Option<Range<Instant>>,
+    /// Total weight of the waiters.
+    queued: u64,
+    flight_time: FlightTime,
 }
 
 struct Waiter {
-    client: ClientId,
     weight: u64,
-    cost: u64,
     arrival: Instant,
-    queued_at: Instant,
     deadline: Option<Instant>,
     sender: oneshot::Sender<Permit>,
 }
 
-/// Returns true if a request has spent over half of its time in the queue.
-pub(super) fn is_late(queued_at: Instant, deadline: Option<Instant>, now: Instant) -> bool {
-    deadline.is_some_and(|deadline| now - queued_at > deadline.saturating_duration_since(now))
-}
-
-impl Waiter {
-    /// Begins or extends `surge` if this waiter is close to its deadline. Returns true if the surge persists.
-    fn track_surge(&self, surge: &mut Option<Range<Instant>>, now: Instant) -> bool {
-        let Some(deadline) = self.deadline else { return false };
-        let timeout = deadline - self.arrival;
-        surge.take_if(|surge| surge.end < now);
-        if now - self.arrival > timeout / 4 * 3 {
-            let surge = surge.get_or_insert(now..now);
-            surge.end = surge.end.max(now + timeout);
-        }
-        surge.as_ref().is_some_and(|surge| now - surge.start > timeout / 8)
-    }
-}
-
 impl SemaphoreState {
-    /// Removes the next waiter that is not late. Those that are late or have left cost their client nothing.
+    /// Removes the next waiter to serve. Drops those that are late or have left, at no cost to their client.
     fn next_waiter(&mut self) -> Option<Waiter> {
-        if self.queue.is_empty() {
-            self.surge = None;
-            return None;
-        }
-        let now = Instant::now();
-        let mut late = Vec::new();
-        let next = self.queue.pop_unsettled(|waiter| {
-            let must_yield = waiter.track_surge(&mut self.surge, now)
-                && is_late(waiter.queued_at, waiter.deadline, now);
-            if waiter.sender.is_closed() {
-                return None;
-            }
-            if must_yield {
-                late.push(waiter);
-                return None;
-            }
-            Some(waiter)
-        });
-        for waiter in late {
-            self.reordered_until = self.reordered_until.max(waiter.deadline);
-            self.queue.push(waiter.client, waiter.cost, Waiter { queued_at: now, ..waiter });
-        }
-        next.or_else(|| self.queue.pop())
+        self.queue.pop_unsettled(|waiter| {
+            self.queued -= waiter.weight;
+            let now = Instant::now();
+            let time = self.flight_time.estimate(self.used);
+            let margin = time.min(now - waiter.arrival);
+            let end = now + if self.queued > self.capacity { time + margin } else { time };
+            let is_late = self.used > 0 && waiter.deadline.is_some_and(|deadline| deadline < end);
+            (!is_late && !waiter.sender.is_closed()).then_some(waiter)
+        })
     }
 }
 
@@ -96,8 +60,8 @@ impl FairSemaphore {
             capacity,
             used: 0,
             queue: FairQueue::new(),
-            reordered_until: None,
-            surge: None,
+            queued: 0,
+            flight_time: FlightTime::default(),
         })))
     }
 
@@ -115,28 +79,38 @@ impl FairSemaphore {
 
     /// Waits for a permit that occupies `weight` of the capacity. `cost` is the request's size for fair
     /// queuing: waiting clients are served so that each gets the same total cost over time.
-    pub async fn acquire(self: &Arc<Self>, client: ClientId, weight: u64, cost: u64) -> Permit {
-        self.acquire_with_deadline(client, weight, cost, None).await
+    pub async fn acquire(self: &Arc<Self>, queue: QueueId, weight: u64, cost: u64) -> Permit {
+        let permit = self.acquire_in_time(queue, weight, cost, None).await;
+        permit.expect("a waiter without a deadline is never late")
     }
 
-    /// Like [`FairSemaphore::acquire`], but lets newer requests pass if this one is late for its `deadline`.
-    pub(super) async fn acquire_with_deadline(
+    /// Like [`FairSemaphore::acquire`], but returns `None` if the request is late for its `deadline`. A
+    /// request that does not wait, or finds nothing in flight, is never late.
+    pub(super) async fn acquire_in_time(
         self: &Arc<Self>,
-        client: ClientId,
+        queue: QueueId,
         weight: u64,
         cost: u64,
         deadline: Option<Instant>,
-    ) -> Permit {
+    ) -> Option<Permit> {
         let (sender, receiver) = oneshot::channel();
-        let arrival = Instant::now();
-        let waiter = Waiter { client, weight, cost, arrival, queued_at: arrival, deadline, sender };
-        self.update(|state| state.queue.push(client, cost, waiter));
-        receiver.await.expect("the queue lives as long as `self`")
+        self.update(|state| {
+            let deadline = deadline.filter(|_| state.used >= state.capacity);
+            let waiter = Waiter { weight, arrival: Instant::now(), deadline, sender };
+            state.queued += weight;
+            state.queue.push(queue, cost, waiter);
+        });
+        receiver.await.ok()
+    }
+
+    /// Records that a request was in flight from `start` to `end`, behind the weight `ahead`.
+    pub(super) fn record_flight(&self, start: Instant, end: Instant, ahead: u64) {
+        self.0.lock().flight_time.record(start, end, ahead);
     }
 
     /// Returns how many requests of this connection are waiting for a permit.
     #[cfg(test)]
-    pub(crate) fn waiting(&self, client: ClientId) -> usize {
+    pub(crate) fn waiting(&self, client: super::ClientId) -> usize {
         self.0.lock().queue.length(client)
     }
 
@@ -152,8 +126,7 @@ impl FairSemaphore {
     fn begin(self: &Arc<Self>, state: &mut SemaphoreState, weight: u64) -> Permit {
         let ahead = state.used;
         state.used += weight;
-        let reordered_until = state.reordered_until;
-        Permit { semaphore: Some(Arc::clone(self)), weight, ahead, reordered_until }
+        Permit { semaphore: Some(Arc::clone(self)), weight, ahead, granted_at: Instant::now() }
     }
 
     /// Applies `change` under the lock, then grants permits to waiters while there is spare capacity.
@@ -175,11 +148,10 @@ impl FairSemaphore {
 /// Occupies part of a [`FairSemaphore`]'s capacity until it is dropped.
 pub struct Permit {
     semaphore: Option<Arc<FairSemaphore>>,
-    weight: u64,
+    pub(super) weight: u64,
     /// Total weight of the other outstanding permits when this one was granted.
     pub(super) ahead: u64,
-    /// The latest deadline of any waiter that this permit may have passed.
-    pub(super) reordered_until: Option<Instant>,
+    pub(super) granted_at: Instant,
 }
 
 impl Drop for Permit {
@@ -194,6 +166,7 @@ mod tests {
     use futures_util::{FutureExt, poll};
 
     use super::*;
+    use crate::admission::ClientId;
 
     #[tokio::test]
     async fn a_newcomer_passes_a_backlog_and_a_waiter_that_left_takes_nothing() {
@@ -201,8 +174,9 @@ mod tests {
         let noisy = ClientId::of(1, 1);
         let quiet = ClientId::of(2, 1);
         let first = semaphore.try_acquire(2).expect("there is room");
-        let mut backlog: Vec<_> = (0..9).map(|_| semaphore.acquire(noisy, 2, 1).boxed()).collect();
-        let mut newcomer = semaphore.acquire(quiet, 2, 1).boxed();
+        let mut backlog: Vec<_> =
+            (0..9).map(|_| semaphore.acquire(QueueId::Connection(noisy), 2, 1).boxed()).collect();
+        let mut newcomer = semaphore.acquire(QueueId::Connection(quiet), 2, 1).boxed();
         for waiter in backlog.iter_mut().chain([&mut newcomer]) {
             assert!(poll!(waiter).is_pending());
         }

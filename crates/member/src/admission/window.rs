@@ -11,21 +11,24 @@
 //!
 //! Source: Cardwell et al., "BBR: congestion-based congestion control", 2016 (ProbeRTT).
 
-use std::future::pending;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::maybe_done;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_state::apply::commands;
 use kvd_state::error::Result;
 use parking_lot::Mutex;
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 
-use super::ceiling::Ceiling;
+use super::ceiling::{Ceiling, Sample};
 use super::refusal::Overload;
-use super::semaphore::is_late;
-use super::write_order::{QueuedWrite, WriteOrder, in_wake_order, may_be_passed};
-use super::{ClientId, FairSemaphore, Permit};
+use super::{ClientId, FairSemaphore, Permit, QueueId};
 use crate::limits;
 
 /// The smallest window without a ceiling: the size of one full Raft log entry.
@@ -41,25 +44,27 @@ const DRAINED: u64 = 32 * 1024;
 const DRAIN_AFTER: u32 = 32;
 /// Bytes added to each proposal's size, to account for its fixed overhead.
 const FIXED_COST: u64 = 256;
-/// A write should be in flight for at most `1 / TIMEOUT_PART` of its timeout. Even a write that is almost
-/// [late](is_late) then has time to spare.
+/// A write should be in flight for at most `1 / TIMEOUT_PART` of its timeout.
 const TIMEOUT_PART: u32 = 6;
 const CONNECTION_GROUPS: usize = 61;
 
 /// Limits the bytes of client proposals that this member has in flight.
-pub(crate) struct WriteWindow {
+pub struct WriteWindow {
     semaphore: Arc<FairSemaphore>,
     /// Counts the writes that have not returned from the queue, for each group of connections.
     queued: [AtomicUsize; CONNECTION_GROUPS],
-    state: Mutex<WindowState>,
+    controller: Mutex<SizeController>,
+    /// True while the threads that serve requests are busy. Their owner provides the flag.
+    pub is_cpu_busy: OnceLock<Arc<AtomicBool>>,
 }
 
-struct WindowState {
-    bytes: u64,
-    ceiling: Ceiling,
-    order: WriteOrder,
-    /// When the last latency sample expires. After that, queued writes are held back to take a new sample.
-    outdated_at: Instant,
+/// What happens to a write that adds data, if it has waited until it cannot finish before its deadline.
+/// Any other write proceeds, because it may release or repair something.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WhenLate {
+    /// It fails with `too many requests`, which tells the client that its call has written nothing.
+    Refuse,
+    Proceed,
 }
 
 /// A client's write that is about to enter the window.
@@ -70,31 +75,31 @@ pub(crate) struct Write<'a> {
     /// True if it is slow to apply, so that it counts as a full-size log entry.
     pub(crate) is_heavy: bool,
     pub(crate) deadline: Option<Instant>,
+    pub(crate) when_late: WhenLate,
 }
 
 impl WriteWindow {
-    pub(crate) fn new() -> WriteWindow {
-        let state = WindowState {
-            bytes: WINDOW_MIN,
-            ceiling: Ceiling::new(),
-            order: WriteOrder::default(),
-            outdated_at: Instant::now(),
-        };
-        WriteWindow {
+    pub(crate) fn new() -> Arc<WriteWindow> {
+        let now = Instant::now();
+        let ceiling = Ceiling::new(now);
+        Arc::new(WriteWindow {
             semaphore: FairSemaphore::new(WINDOW_MIN),
             queued: std::array::from_fn(|_| AtomicUsize::new(0)),
-            state: Mutex::new(state),
-        }
+            controller: Mutex::new(SizeController { bytes: WINDOW_MIN, ceiling, outdated_at: now }),
+            is_cpu_busy: OnceLock::new(),
+        })
     }
 
-    /// Waits until `write` may be sent to Raft. Fails with `too many requests` after `max_wait`.
+    /// Waits until `write` may be sent to Raft. Fails with `too many requests` after `max_wait`, or if the
+    /// write is [late](WhenLate).
+    ///
     /// `normal_latency` is the most that disk and network can explain. A smaller window would not reduce it.
     pub(crate) async fn enter(
-        &self,
+        self: &Arc<Self>,
         write: Write<'_>,
         max_wait: Duration,
         normal_latency: Duration,
-    ) -> Result<(Permit, RoundTrip<'_>)> {
+    ) -> Result<WritePermit> {
         let cost = write.bytes as u64 + if write.is_heavy { WINDOW_MIN } else { FIXED_COST };
         // Cap the weight below the smallest limit on bytes in flight, so that the next proposal can be sent
         // while this one is being synced to disk.
@@ -104,92 +109,123 @@ impl WriteWindow {
         let queued = &self.queued[write.client.connection as usize % CONNECTION_GROUPS];
         let is_first = queued.load(Ordering::Relaxed) == 0;
         let permit = if is_first { self.semaphore.try_acquire(weight) } else { None };
+        let has_waited = permit.is_none();
         let (permit, started) = match permit {
             Some(permit) => (permit, arrival),
             None => {
                 let _queued = QueuedWrite::new(queued);
-                let queue = timeout(max_wait, self.queue(&write, weight, cost, arrival, max_wait));
-                (Box::pin(queue).await.map_err(|_| Overload::Writes.into_error())?, Instant::now())
+                let queue = Box::pin(timeout(max_wait, self.queue(&write, weight, cost)));
+                let permit = queue.await.map_err(|_| Overload::Writes.into_error())?;
+                (permit.ok_or_else(|| Overload::Deadline.into_error())?, Instant::now())
             }
         };
-        if permit.reordered_until > Some(started) {
-            self.state.lock().order.record(write.client, write.request, arrival, max_wait);
-        }
         let timeout = write.deadline.map_or(max_wait, |deadline| max_wait.min(deadline - arrival));
         let latency_max = normal_latency.max(timeout / TIMEOUT_PART);
-        let ahead = permit.ahead;
-        Ok((
-            permit,
-            RoundTrip { window: self, started, latency_max, ahead, weight, has_succeeded: false },
-        ))
+        Ok(WritePermit { window: Arc::clone(self), permit, has_waited, started, latency_max })
     }
 
-    /// Waits for a permit. Never returns if the write has expired, or would undo a write that has passed it.
-    async fn queue(
-        &self,
-        write: &Write<'_>,
-        weight: u64,
-        cost: u64,
-        arrival: Instant,
-        max_wait: Duration,
-    ) -> Permit {
-        let deadline = write.deadline.filter(|_| may_be_passed(write.request));
-        let permit = in_wake_order(self.semaphore.acquire_with_deadline(
-            write.client,
-            weight,
-            cost,
-            deadline,
-        ))
-        .await;
-        let is_superseded = is_late(arrival, deadline, Instant::now())
-            && (arrival.elapsed() > max_wait
-                || self.state.lock().order.is_superseded(write.client, write.request, arrival));
-        if is_superseded || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-            drop(permit);
-            return pending().await;
-        }
-        permit
+    /// Waits for a permit. Returns `None` if the write is refused as late.
+    async fn queue(&self, write: &Write<'_>, weight: u64, cost: u64) -> Option<Permit> {
+        let queue = match write.request {
+            Request::LeaseRevoke(_) | Request::Compaction(_) => QueueId::Urgent(write.client),
+            _ => QueueId::Connection(write.client),
+        };
+        let may_refuse = write.when_late == WhenLate::Refuse && commands::cost(write.request) > 0;
+        let deadline = write.deadline.filter(|_| may_refuse);
+        in_wake_order(self.semaphore.acquire_in_time(queue, weight, cost, deadline)).await
     }
 }
 
-/// Times a proposal in flight. When dropped, it adjusts the limit on bytes in flight to the measured latency.
-pub(crate) struct RoundTrip<'a> {
-    window: &'a WriteWindow,
+/// Counts a write as queued until it is dropped.
+struct QueuedWrite<'a>(&'a AtomicUsize);
+
+impl QueuedWrite<'_> {
+    fn new(count: &AtomicUsize) -> QueuedWrite<'_> {
+        count.fetch_add(1, Ordering::Relaxed);
+        QueuedWrite(count)
+    }
+}
+
+impl Drop for QueuedWrite<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Waits for a `permit`, but returns only after the calls that were woken before it was granted. A connection
+/// polls its calls in the order of their wake-ups, which tokio's ways of yielding would reverse.
+async fn in_wake_order<T>(permit: impl Future<Output = T>) -> T {
+    let mut permit = pin!(maybe_done(unconstrained(permit)));
+    let mut is_first_poll = true;
+    poll_fn(|context| {
+        let must_yield = std::mem::take(&mut is_first_poll);
+        ready!(permit.as_mut().poll(context));
+        if must_yield {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        permit.as_mut().take_output().map_or(Poll::Pending, Poll::Ready)
+    })
+    .await
+}
+
+/// Counts a write as in flight until it is finished or dropped.
+pub(crate) struct WritePermit {
+    window: Arc<WriteWindow>,
+    permit: Permit,
+    has_waited: bool,
     started: Instant,
     latency_max: Duration,
-    /// The bytes that were in flight before this proposal.
-    ahead: u64,
-    weight: u64,
-    pub(crate) has_succeeded: bool,
 }
 
-impl Drop for RoundTrip<'_> {
-    fn drop(&mut self) {
-        let semaphore = &self.window.semaphore;
-        let has_waiters = semaphore.has_waiters();
-        let took = self.started.elapsed();
-        let mut state = self.window.state.lock();
-        state.order.clear_if_expired(self.started + took);
-        let before = state.bytes.min(state.ceiling.bytes);
-        if self.ahead < DRAINED {
-            state.outdated_at = self.started + took * DRAIN_AFTER;
+impl WritePermit {
+    /// Adapts the window to a write that has been applied, even if its client has left. For a write that was
+    /// lost or never sent, drop the permit instead, because its time says nothing about the cluster.
+    pub(crate) fn finish(self) {
+        let WritePermit { window, permit, has_waited, started, latency_max } = self;
+        let now = Instant::now();
+        let sample = Sample {
+            now,
+            latency: now - started,
+            latency_max,
+            ahead: permit.ahead,
+            weight: permit.weight,
+            has_waiters: window.semaphore.has_waiters(),
+            is_cpu_busy: window.is_cpu_busy.get().is_some_and(|flag| flag.load(Ordering::Relaxed)),
+        };
+        let mut controller = window.controller.lock();
+        let size = controller.update(&sample);
+        // The first writes after a drain are much faster than those that follow them.
+        if !has_waited || permit.ahead >= DRAINED.max(size / 2) {
+            window.semaphore.record_flight(permit.granted_at, now, permit.ahead);
+        }
+        window.semaphore.resize(size);
+    }
+}
+
+/// Computes the window's size from samples alone.
+struct SizeController {
+    /// The size without the ceiling.
+    bytes: u64,
+    ceiling: Ceiling,
+    /// When the last latency sample expires. After that, queued writes are held back to take a new sample.
+    outdated_at: Instant,
+}
+
+impl SizeController {
+    /// Returns the window's size in bytes after `sample`.
+    fn update(&mut self, sample: &Sample) -> u64 {
+        if sample.ahead < DRAINED {
+            self.outdated_at = sample.now + sample.latency * DRAIN_AFTER;
             let most = WINDOW_MIN * limits::INFLIGHT_ENTRIES_MAX as u64;
-            let bytes = u64::try_from(took.as_micros() * BYTES_PER_MICROSECOND);
-            state.bytes = bytes.unwrap_or(most).clamp(WINDOW_MIN, most);
-        } else if has_waiters && state.outdated_at <= self.started + took {
-            state.bytes = DRAINED;
+            let bytes = u64::try_from(sample.latency.as_micros() * BYTES_PER_MICROSECOND);
+            self.bytes = bytes.unwrap_or(most).clamp(WINDOW_MIN, most);
+        } else if sample.has_waiters && self.outdated_at <= sample.now {
+            self.bytes = DRAINED;
         }
-        if self.has_succeeded {
-            state.ceiling.record_latency(took, self.started + took);
-        }
-        let headroom = state.ceiling.headroom(took, self.latency_max);
-        state.ceiling.adjust(self.ahead, self.weight, headroom, has_waiters);
-        let capacity = state.bytes.min(state.ceiling.bytes);
-        if capacity != before {
-            semaphore.resize(capacity);
-        }
+        self.bytes.min(self.ceiling.update(sample))
     }
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
 use kvd_api::interest::Interest;
-use kvd_api::pb::etcdserverpb::{AlarmType, LeaseGrantRequest};
+use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::go::format_duration;
 use kvd_state::apply::commands::{self, Scope};
@@ -17,22 +17,34 @@ use kvd_state::error::{Error, Result};
 
 use super::context::MemberContext;
 use super::waiters::Requester;
-use crate::admission::ClientId;
 use crate::admission::window::Write;
+use crate::admission::{ClientId, WhenLate};
 
 impl MemberContext {
     /// Checks a client's command, queues it fairly among clients, and executes it through the Raft log.
     /// During a migration it is forwarded to the source cluster instead. The caller's permission is checked
     /// again when the command is applied.
     ///
-    /// Fails, in etcd's order of precedence, on the `validation` error, a missing permission, the quota or an
-    /// alarm. After that it fails like [`MemberContext::propose`], or with the source cluster's error.
-    pub async fn submit(
+    /// Fails, in etcd's order of precedence, on a missing permission, the quota or an alarm. After that it
+    /// fails like [`MemberContext::propose`], or with the source cluster's error.
+    pub fn submit(
         &self,
         client: ClientId,
         caller: Option<Caller>,
-        mut request: command::Request,
+        request: command::Request,
+    ) -> impl Future<Output = Result<Reply>> {
+        self.submit_write(client, caller, request, Ok(()), WhenLate::Proceed)
+    }
+
+    /// Like [`MemberContext::submit`], for writes to keys and for lease grants. As in etcd, the `validation`
+    /// error takes precedence over a missing permission or an alarm.
+    pub async fn submit_write(
+        &self,
+        client: ClientId,
+        caller: Option<Caller>,
+        request: command::Request,
         validation: Result<(), WireError>,
+        when_late: WhenLate,
     ) -> Result<Reply> {
         // Checked before the quota, so that a caller without permission cannot raise the alarm.
         let check = |view: &View| commands::permit(view, &*self.leases, &request, caller.as_ref());
@@ -55,19 +67,15 @@ impl MemberContext {
         self.check_reachable()?;
         let (bytes, is_heavy) = self.weigh(&request);
         let interest = Interest::current();
-        let write =
-            Write { client, request: &request, bytes, is_heavy, deadline: interest.deadline };
+        let deadline = interest.deadline;
+        let write = Write { client, request: &request, bytes, is_heavy, deadline, when_late };
         let window = &self.requests.window;
-        let (permit, mut round_trip) =
+        let permit =
             window.enter(write, self.config.request_timeout(), self.normal_latency()).await?;
-        // Assigned only here, because the window must see whether the client has chosen the ID.
-        if let command::Request::LeaseGrant(LeaseGrantRequest { id: id @ 0, .. }) = &mut request {
-            *id = self.new_lease_id();
-        }
         let requester = Requester::Client(interest);
-        let result = match self.upstream.get() {
+        match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
-                upstream.write(caller, request).await
+                upstream.write(caller, request).await.inspect(|_| permit.finish())
             }
             // Boxed, so that the many writes that wait in a surge need less memory.
             _ => {
@@ -75,9 +83,7 @@ impl MemberContext {
                     .await
                     .map_err(|error| self.explain_quota(caller.as_ref(), error))
             }
-        };
-        round_trip.has_succeeded = result.is_ok();
-        result
+        }
     }
 
     /// Returns how long a write may take on a cluster that is not overloaded. The election timeout reflects

@@ -38,8 +38,8 @@ use crate::admission::draining;
 use crate::admission::passwords::Passwords;
 use crate::admission::rate_limiter::RateLimiter;
 use crate::admission::refusal::Overload;
-use crate::admission::window::WriteWindow;
-use crate::admission::{FairSemaphore, Permit};
+use crate::admission::window::{WritePermit, WriteWindow};
+use crate::admission::{FairSemaphore, ListTurns};
 use crate::limits;
 use crate::replica::clock::Clock;
 use crate::replica::footprint::{Footprint, Pressure};
@@ -121,7 +121,8 @@ pub struct Requests {
     /// True while the store may exceed its quota because a compaction is expected to shrink it.
     pub(super) is_overdrawn: AtomicBool,
     waiters: Arc<Waiters>,
-    pub(crate) window: WriteWindow,
+    pub window: Arc<WriteWindow>,
+    pub lists: ListTurns,
     /// Limits concurrent scans of the whole store, which compute a hash or a snapshot's layout.
     pub(crate) scans: Arc<FairSemaphore>,
     /// Lets one defragmentation run at a time.
@@ -143,6 +144,7 @@ impl Requests {
             is_overdrawn: AtomicBool::new(true),
             waiters,
             window: WriteWindow::new(),
+            lists: ListTurns::new(),
             scans: FairSemaphore::new(limits::HASHES_AT_ONCE),
             defragmentations: FairSemaphore::new(1),
             passwords: Passwords::new(bcrypt_cost),
@@ -330,7 +332,7 @@ impl MemberContext {
         requester: Requester,
         caller: Option<Caller>,
         request: command::Request,
-        permit: Option<Permit>,
+        permit: Option<WritePermit>,
     ) -> Result<Reply> {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
@@ -358,7 +360,7 @@ impl MemberContext {
         requester: Requester,
         caller: Option<Caller>,
         request: command::Request,
-        permit: Option<Permit>,
+        permit: Option<WritePermit>,
     ) -> Result<Reply> {
         let _span = traces::start_child_span("raft.propose");
         // No timestamp during a migration's initial copy, because the copied revisions were written earlier.

@@ -12,7 +12,7 @@ use kvd_state::error::{Error, Result};
 use tokio::task::JoinError;
 
 use super::context::MemberContext;
-use crate::admission::{ClientId, FairSemaphore};
+use crate::admission::{ClientId, FairSemaphore, QueueId};
 use crate::limits;
 use crate::resources::pool::{self, Pool};
 
@@ -53,7 +53,16 @@ pub async fn run_long_read<T: Send + 'static>(
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&LONG_READS, &pool::LONG_READS, client, bytes, read).await
+    run_long_read_in(QueueId::Connection(client), bytes, read).await
+}
+
+/// Like [`run_long_read`], but waits in the queue `id`.
+pub async fn run_long_read_in<T: Send + 'static>(
+    id: QueueId,
+    bytes: u64,
+    read: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    queue(&LONG_READS, &pool::LONG_READS, id, bytes, read).await
 }
 
 /// Like [`run_long_read`], for decoding, compressing or signing. Its own queue never waits for the disk.
@@ -62,7 +71,7 @@ pub async fn transcode<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&CODEC_JOBS, &pool::CODEC_JOBS, client, bytes, work).await
+    queue(&CODEC_JOBS, &pool::CODEC_JOBS, QueueId::Connection(client), bytes, work).await
 }
 
 /// Runs a short read that has [missed the page cache](kvd_mvcc::cached_only) on a thread that may block.
@@ -70,19 +79,19 @@ pub async fn read_from_disk<T: Send + 'static>(
     client: ClientId,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&DISK_READS, &pool::DISK_READS, client, 0, read).await
+    queue(&DISK_READS, &pool::DISK_READS, QueueId::Connection(client), 0, read).await
 }
 
 async fn queue<T: Send + 'static>(
     semaphore: &Arc<FairSemaphore>,
     threads: &'static Arc<Pool>,
-    client: ClientId,
+    id: QueueId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let semaphore = Arc::clone(semaphore);
     run_in_task(async move {
-        let permit = semaphore.acquire(client, 1, JOB_COST + bytes).await;
+        let permit = semaphore.acquire(id, 1, JOB_COST + bytes).await;
         // The work continues if the caller gives up, so the closure holds the permit.
         threads
             .run(move || {
@@ -122,7 +131,7 @@ pub async fn blocking_in_turn<T: Send + 'static>(
     semaphore: &Arc<FairSemaphore>,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(semaphore, &pool::MAINTENANCE, ClientId::default(), 0, work).await
+    queue(semaphore, &pool::MAINTENANCE, QueueId::Connection(ClientId::default()), 0, work).await
 }
 
 /// Runs `wait`, in which a request waits for a flush or a compaction.

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::admission::Permit;
+use crate::admission::window::WritePermit;
 
 /// Number of shards, so that handlers on different cores seldom wait for each other.
 const SHARDS: usize = 16;
@@ -175,7 +175,7 @@ pub(crate) struct PendingResult<'a> {
     /// True once the result has arrived, which also removed the waiter from the table.
     done: bool,
     /// The permit that counts this proposal against the limit on writes in flight.
-    permit: Option<Permit>,
+    permit: Option<WritePermit>,
     /// When the proposal times out. `None` until it is proposed.
     deadline: Option<Instant>,
     waiters: &'a Arc<Waiters>,
@@ -185,20 +185,29 @@ impl PendingResult<'_> {
     /// Keeps the registration and `permit` until the result arrives or `deadline` passes, even if the caller
     /// goes away. Otherwise a client could flood the log by cancelling its requests.
     #[inline]
-    pub fn keep(&mut self, permit: Option<Permit>, deadline: Instant) {
+    pub fn keep(&mut self, permit: Option<WritePermit>, deadline: Instant) {
         self.permit = permit;
         self.deadline = Some(deadline);
     }
 
     /// Waits for the result of applying the request. Fails with [`Error::Proposal`] if the proposal was lost.
     pub(crate) async fn result(&mut self) -> Result<Reply> {
-        let result = (&mut self.receiver).await;
+        let result = receive(&mut self.receiver, &mut self.permit).await;
         self.done = true;
-        match result {
-            Ok(result) => result,
-            Err(_) => Err(Error::Proposal(ProposeFailure::Stopped)),
-        }
+        result
     }
+}
+
+/// Waits for a proposal's result, and finishes its `permit` if it was applied.
+async fn receive(
+    receiver: &mut oneshot::Receiver<Result<Reply>>,
+    permit: &mut Option<WritePermit>,
+) -> Result<Reply> {
+    let result = receiver.await.unwrap_or(Err(Error::Proposal(ProposeFailure::Stopped)));
+    if let Some(permit) = permit.take_if(|_| !matches!(result, Err(Error::Proposal(_)))) {
+        permit.finish();
+    }
+    result
 }
 
 impl Drop for PendingResult<'_> {
@@ -217,12 +226,12 @@ impl Drop for PendingResult<'_> {
         {
             *client = Requester::Gone;
         }
-        let permit = self.permit.take();
-        let receiver = std::mem::replace(&mut self.receiver, oneshot::channel().1);
+        let mut permit = self.permit.take();
+        let mut receiver = std::mem::replace(&mut self.receiver, oneshot::channel().1);
         tasks::spawn_on(&runtime, async move {
-            drop(tokio::time::timeout_at(deadline.into(), receiver).await);
+            let result = receive(&mut receiver, &mut permit);
+            drop(tokio::time::timeout_at(deadline.into(), result).await);
             waiters.shard(id).lock().remove(&id);
-            drop(permit);
         });
     }
 }
@@ -264,20 +273,21 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_cancelled_proposal_keeps_its_permit_until_its_result() {
-        use crate::admission::{ClientId, FairSemaphore};
+        use crate::admission::window::WriteWindow;
+        use crate::admission::window::tests::{enter, put};
         let waiters = Arc::new(Waiters::default());
-        let semaphore = FairSemaphore::new(1);
-        let client = ClientId::default();
+        let window = WriteWindow::new();
+        let request = put();
+        let _other = enter(&window, &request, 1, None).await.expect("the window is empty");
         let (id, mut waiting) = waiters.register(Requester::Client(Interest::default()));
         let deadline = Instant::now() + std::time::Duration::from_secs(3600);
-        waiting.keep(semaphore.try_acquire(1), deadline);
+        waiting.keep(enter(&window, &request, 1 << 20, None).await.ok(), deadline);
         drop(waiting);
-        tokio::task::yield_now().await;
-        assert!(semaphore.try_acquire(1).is_none());
+        assert!(enter(&window, &request, 1, None).await.is_err());
         waiters.fail(&[id], ProposeFailure::LeaderChanged);
-        semaphore.acquire(client, 1, 1).await;
+        assert!(enter(&window, &request, 1, None).await.is_ok());
         assert!(waiters.is_empty());
     }
 }

@@ -5,10 +5,10 @@
 //! and no worker is overworked either. Under a small CPU limit, only the second condition shows an overload.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kvd_member::admission::ceiling::IS_CPU_BUSY;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
@@ -40,7 +40,7 @@ struct ThreadCpuSample {
 
 /// The load of the threads that serve requests.
 pub(super) struct CpuLoadMonitor {
-    is_low: AtomicBool,
+    pub(super) is_high: Arc<AtomicBool>,
     start: Instant,
     /// When the current measurement of the process's CPU usage began, in nanoseconds after `start`.
     sampled_at: AtomicU64,
@@ -51,7 +51,7 @@ pub(super) struct CpuLoadMonitor {
 impl CpuLoadMonitor {
     pub(super) fn new() -> CpuLoadMonitor {
         CpuLoadMonitor {
-            is_low: AtomicBool::new(true),
+            is_high: Arc::default(),
             start: Instant::now(),
             sampled_at: AtomicU64::new(0),
             cpu_time: AtomicU64::new(0),
@@ -60,7 +60,7 @@ impl CpuLoadMonitor {
 
     /// Returns true if the consensus (Raft) thread has enough spare time to serve client connections too.
     pub(super) fn is_load_low(&self) -> bool {
-        if self.is_low.load(Ordering::Relaxed) {
+        if !self.is_high.load(Ordering::Relaxed) {
             return true;
         }
         let sampled_at = Duration::from_nanos(self.sampled_at.load(Ordering::Relaxed));
@@ -68,8 +68,7 @@ impl CpuLoadMonitor {
         let is_low = elapsed >= PROCESS_SAMPLE_INTERVAL
             && self.take_process_cpu_time() < elapsed.mul_f64(PROCESS_CPU_SHARE_MAX);
         if is_low {
-            self.is_low.store(true, Ordering::Relaxed);
-            IS_CPU_BUSY.store(false, Ordering::Relaxed);
+            self.is_high.store(false, Ordering::Relaxed);
         }
         is_low
     }
@@ -91,14 +90,13 @@ impl CpuLoadMonitor {
         SAMPLE_START.set(Some(now));
         if before.is_some_and(|before| is_thread_saturated(before, now)) {
             self.take_process_cpu_time();
-            self.is_low.store(false, Ordering::Relaxed);
-            IS_CPU_BUSY.store(true, Ordering::Relaxed);
+            self.is_high.store(true, Ordering::Relaxed);
         }
     }
 
     /// Keeps a high load from becoming low while the calling worker thread is overworked.
     pub(super) fn sample_worker_usage(&self) {
-        if !self.is_low.load(Ordering::Relaxed) {
+        if self.is_high.load(Ordering::Relaxed) {
             self.sample_thread_usage(&Handle::current(), Instant::now());
         }
     }

@@ -12,7 +12,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
@@ -78,6 +78,11 @@ impl Workers {
             threads: Vec::new(),
             stop: CancellationToken::new(),
         }
+    }
+
+    /// Returns a flag that is true while these threads are busy.
+    pub fn busy_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.runtimes.load.is_high)
     }
 
     /// Returns the number of worker threads. An existing runtime counts as one.

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
+use kvd_member::admission::WhenLate;
 use kvd_member::limits;
 use kvd_state::auth::{Credentials, Rule};
 use tonic::Status;
@@ -84,6 +85,7 @@ impl Head {
             auth_revision: 0,
             retries_left: limits::AUTH_RETRIES_MAX,
             meter: None,
+            when_late: WhenLate::Refuse,
         };
         if auth.is_enabled() && !matches!(call.rule, Rule::Public | Rule::Open | Rule::Messages) {
             let authentication = call.identify().await;

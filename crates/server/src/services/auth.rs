@@ -55,7 +55,7 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
         return Ok(Some(member.header(revision)));
     }
     hash_password(&member.requests.passwords, client, &mut change).await?;
-    let revision = match member.submit(client, call.caller, change, Ok(())).await {
+    let revision = match member.submit(client, call.caller, change).await {
         Ok(Reply { revision, applied: Applied::AuthChanged }) => revision,
         Ok(other) => {
             let text = format!("unexpected result for a change to users or roles: {other:?}");
@@ -203,7 +203,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         let login = Login { user: &name, hash, password: &password };
         let request = login_command(&login, &secret, adopted.is_some(), revision, level)?;
         // Queue with the user's writes, so that a flood of logins does not delay those of other users.
-        match member.submit(ClientId::new(Some(&name), &call.peer), None, request, Ok(())).await {
+        match member.submit(ClientId::new(Some(&name), &call.peer), None, request).await {
             // The migration's cutover happened during this login, so the source cluster's token may no longer
             // be accepted. Retry with a token of this cluster.
             Ok(_) if adopted.is_some() && member.upstream.is_data_ours() => adopted = None,

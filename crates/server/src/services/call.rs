@@ -12,9 +12,9 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
-use kvd_member::admission::ClientId;
 use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_member::admission::reclaim::ClientResources;
+use kvd_member::admission::{ClientId, WhenLate};
 use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::{Caller, Credentials, Rule, TokenHold};
 use kvd_state::rate_limits::Sender;
@@ -47,6 +47,8 @@ pub struct Call {
     pub retries_left: u8,
     /// Charges large responses to the client. `None` if no rate limit applies.
     pub meter: Option<Arc<RateMeter>>,
+    /// Whether an overloaded member may refuse the call's write.
+    pub when_late: WhenLate,
 }
 
 impl Call {

@@ -183,8 +183,8 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Payload<PutRe
         _ => None,
     };
     let client = call.client();
-    let Call { member, caller, .. } = call;
-    let reply = member.submit(client, caller, request, validation).await?;
+    let Call { member, caller, when_late, .. } = call;
+    let reply = member.submit_write(client, caller, request, validation, when_late).await?;
     match reply.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
@@ -231,7 +231,8 @@ async fn write(
     };
     let client = call.client();
     let caller = call.caller.clone();
-    let reply = call.member.submit(client, caller, request, validation).await?;
+    let reply =
+        call.member.submit_write(client, caller, request, validation, call.when_late).await?;
     Ok(match reply.applied {
         Applied::Unread(applied, deferred) => (*applied, deferred, reservation),
         applied => (applied, Vec::new(), reservation),
@@ -327,11 +328,11 @@ async fn read_only_txn(
 }
 
 pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<CompactionResponse> {
-    let client = call.client().urgent();
+    let client = call.client();
     let Call { member, caller, .. } = call;
     let CompactionRequest { revision, physical } = request;
     let request = command::Request::Compaction(request);
-    let result = member.submit(client, caller, request, Ok(())).await;
+    let result = member.submit(client, caller, request).await;
     // As in etcd, a repeated request for a compaction in progress also waits for it, and only then fails
     // because the revision is compacted.
     let compacted = match &result {

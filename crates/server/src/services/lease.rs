@@ -61,12 +61,16 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
 
 async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
     let client = call.client();
-    let Call { member, caller, .. } = call;
+    let Call { member, caller, when_late, .. } = call;
+    let chooses = request.id == 0;
     // Apply the minimum TTL before proposing, because it depends on timeouts that may differ between members.
     request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
     loop {
+        if chooses {
+            request.id = member.new_lease_id();
+        }
         let grant = command::Request::LeaseGrant(request);
-        match member.submit(client, caller.clone(), grant, Ok(())).await {
+        match member.submit_write(client, caller.clone(), grant, Ok(()), when_late).await {
             Ok(Reply { revision, applied: Applied::LeaseGranted { id, ttl } }) => {
                 return Ok(LeaseGrantResponse {
                     header: Some(member.header(revision)),
@@ -75,7 +79,7 @@ async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<Lea
                     error: String::new(),
                 });
             }
-            Err(Error::Wire(WireError::LeaseAlreadyExists)) if request.id == 0 => {}
+            Err(Error::Wire(WireError::LeaseAlreadyExists)) if chooses => {}
             Ok(other) => return Err(mismatch("lease grant", &other.applied)),
             Err(error) => return Err(error),
         }
@@ -83,10 +87,10 @@ async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<Lea
 }
 
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-    let client = call.client().urgent();
+    let client = call.client();
     let Call { member, caller, .. } = call;
     let request = command::Request::LeaseRevoke(request);
-    let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
+    let Reply { revision, applied } = member.submit(client, caller, request).await?;
     match applied {
         Applied::LeaseRevoked => Ok(LeaseRevokeResponse { header: Some(member.header(revision)) }),
         other => Err(mismatch("lease revoke", &other)),

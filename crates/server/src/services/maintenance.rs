@@ -41,7 +41,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     }
     // As in etcd, even listing alarms goes through the log, so the response is linearizable.
     let request = command::Request::Alarm(request.into());
-    let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
+    let Reply { revision, applied } = member.submit(client, caller, request).await?;
     match applied {
         Applied::Alarm(response) => {
             Ok(AlarmResponse { header: Some(member.header(revision)), ..response })

@@ -23,9 +23,9 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     quota.fill_default_history();
     while member.store.usage(&prefix).is_none() {
         let count = Request::CountPrefix(Prefix { prefix: prefix.clone() });
-        member.submit(ClientId::default(), caller.clone(), count, Ok(())).await?;
+        member.submit(ClientId::default(), caller.clone(), count).await?;
     }
-    member.submit(ClientId::default(), caller, Request::SetQuota(quota.clone()), Ok(())).await?;
+    member.submit(ClientId::default(), caller, Request::SetQuota(quota.clone())).await?;
     let Usage { keys, bytes, history_bytes } = member.store.usage(&prefix).ok_or_else(|| {
         Error::Refused("kvd: the quota was set, but another client has deleted it".into())
     })?;
@@ -59,10 +59,8 @@ pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     if call.member.store.usage(&prefix.prefix).is_none() {
         return Ok(Deletion { existed: false });
     }
-    let reply = call
-        .member
-        .submit(ClientId::default(), call.caller, Request::DeleteQuota(prefix), Ok(()))
-        .await?;
+    let reply =
+        call.member.submit(ClientId::default(), call.caller, Request::DeleteQuota(prefix)).await?;
     let existed = reply.applied == Applied::LimitChanged { existed: true };
     Ok(Deletion { existed })
 }

@@ -30,7 +30,7 @@ pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
         ));
     }
     let request = Request::SetRateLimit(limit.clone());
-    call.member.submit(ClientId::default(), call.caller, request, Ok(())).await?;
+    call.member.submit(ClientId::default(), call.caller, request).await?;
     Ok(limit)
 }
 
@@ -42,10 +42,8 @@ pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
     if call.member.store.table_get(Table::RateLimits, &rate_limits::key(&limit)).is_none() {
         return Ok(Deletion { existed: false });
     }
-    let reply = call
-        .member
-        .submit(ClientId::default(), call.caller, Request::SetRateLimit(limit), Ok(()))
-        .await?;
+    let reply =
+        call.member.submit(ClientId::default(), call.caller, Request::SetRateLimit(limit)).await?;
     let existed = reply.applied == Applied::LimitChanged { existed: true };
     Ok(Deletion { existed })
 }

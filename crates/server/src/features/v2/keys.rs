@@ -74,7 +74,7 @@ impl V2Keys {
             }
             match self
                 .member
-                .submit(client, caller.clone(), command::Request::V2(request.clone()), Ok(()))
+                .submit(client, caller.clone(), command::Request::V2(request.clone()))
                 .await
             {
                 Ok(Reply { applied: Applied::V2(reply), .. }) => return Ok(reply),

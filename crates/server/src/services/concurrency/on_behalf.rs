@@ -17,6 +17,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
+use kvd_member::admission::WhenLate;
 use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::simple::SentToken;
 use kvd_state::auth::{Credentials, ROOT_USER, Rule};
@@ -40,6 +41,8 @@ impl OnBehalf {
     pub(crate) fn new(mut call: Call) -> OnBehalf {
         // No RPC-level rule applies, because the called services check the permissions of each request.
         call.rule = Rule::Messages;
+        // A refusal promises that nothing was written, but these calls may write several times.
+        call.when_late = WhenLate::Proceed;
         call.hold_token();
         OnBehalf { call }
     }

@@ -18,10 +18,10 @@ use kvd_api::interest::Interest;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{DeleteRangeResponse, RangeRequest, ResponseHeader, TxnResponse};
 use kvd_api::wire::RangeResponse;
-use kvd_member::admission::ListTurn;
 use kvd_member::admission::budget::Reservation;
+use kvd_member::admission::{ActiveList, QueueId};
 use kvd_member::limits;
-use kvd_member::replica::off_thread::{read_off_thread, run_in_task, run_long_read};
+use kvd_member::replica::off_thread::{read_off_thread, run_in_task, run_long_read_in};
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
@@ -266,28 +266,30 @@ impl Layout {
     }
 
     /// Turns the layout into a stream whose pieces are read and encoded on the threads for long reads. The
-    /// first `preferred` pieces take a [turn](ListTurn::resume). Fails if the response is too long for gRPC.
+    /// first pieces of a large `list` take a turn. Fails if the response is too long for gRPC.
     pub(crate) fn pieces(
         self,
         call: &Call,
         reservation: Option<Reservation>,
-        preferred: usize,
+        list: Option<Arc<ActiveList>>,
     ) -> Result<Pieces> {
         let client = call.client();
         let history = Arc::new(call.resources().history(self.holds));
         let pieces = stream::iter(self.parts).enumerate().map(move |(index, (part, length))| {
             let history = Arc::clone(&history);
+            let list = list.clone().filter(|_| index < PREFERRED_PIECES);
             async move {
                 if let Part::Encoded(encoded) = part {
                     return Ok(encoded.into());
                 }
-                let turn = (index < preferred).then(|| ListTurn::resume(client));
-                let id = if turn.is_some() { ListTurn::queue_id(client) } else { client };
+                let turn = list.map(|list| list.resume());
+                let queue = if turn.is_some() { QueueId::ListStep } else { QueueId::Connection };
                 let encode = move || {
                     let _turn = turn;
                     part.encode(length)
                 };
-                explain_reclaimed(&history, run_long_read(id, length as u64, encode).await)
+                let piece = run_long_read_in(queue(client), length as u64, encode).await;
+                explain_reclaimed(&history, piece)
             }
         });
         Pieces::new(self.length as u64, pieces.buffered(AHEAD), reservation)
@@ -295,7 +297,7 @@ impl Layout {
 }
 
 /// Lays out the response to a read, and returns its pieces. A large one first waits for its
-/// [turn](ListTurn).
+/// [turn](kvd_member::admission::ListTurns).
 pub(crate) async fn begin_list(
     call: &Call,
     reservation: Option<Reservation>,
@@ -306,17 +308,17 @@ pub(crate) async fn begin_list(
     let bytes = reservation.as_ref().map_or(0, Reservation::bytes) / copies;
     if bytes <= limits::INLINE_RANGE_BYTES as u64 {
         let layout = read_off_thread(&call.member.store, call.client(), lay_out).await?;
-        return layout.pieces(call, reservation, 0);
+        return layout.pieces(call, reservation, None);
     }
     let call = call.clone();
     let deadline = Interest::current().deadline;
     run_in_task(async move {
         let cost = bytes.min((PREFERRED_PIECES * limits::PIECE_BYTES) as u64);
-        let _turn = ListTurn::begin(call.client(), cost, deadline).await;
-        let id = ListTurn::queue_id(call.client());
+        let (list, _turn) = call.member.requests.lists.begin(call.client(), cost, deadline).await;
+        let queue = QueueId::ListStep(call.client());
         let store = call.member.store.clone();
-        let layout = run_long_read(id, cost, move || lay_out(&store)).await?;
-        layout.pieces(&call, reservation, PREFERRED_PIECES)
+        let layout = run_long_read_in(queue, cost, move || lay_out(&store)).await?;
+        layout.pieces(&call, reservation, Some(Arc::new(list)))
     })
     .await
 }

@@ -242,7 +242,7 @@ pub(crate) async fn complete<M>(
         Effect::None => begin_list(call, reservation, move |_| lay_out(reads)).await?,
         Effect::Committed => {
             let layout = read_off_thread(store, client, move |_| lay_out(reads)).await?;
-            layout.pieces(call, reservation, 0)?
+            layout.pieces(call, reservation, None)?
         }
     }))
 }
