@@ -2,14 +2,11 @@
 """Draws the chart of p99 latency from the stored results: benches/plot.py > docs/nodes.svg
 
 Each bar is the median, over the runs, of the larger of the write and event p99. The scale is logarithmic.
-
-With the results of the workload `surge` as its argument, it draws their timely answers instead.
 """
 
 import json
 import math
 import statistics
-import sys
 from collections import defaultdict
 from pathlib import Path
 
@@ -46,27 +43,6 @@ def bar(y: int, colour: str, runs: list[float]) -> str:
     return f'<rect x="{LEFT}" y="{y}" width="{end - LEFT}" height="{BAR - 2}" fill="{colour}"/><g fill="#fff">{label}</g>'
 
 
-def draw_surges(path: Path) -> None:
-    shares: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for run in json.loads(path.read_text()).get("surges", []):
-        if run["server"] in COLOURS and run["members"] == 3:
-            shares[f"{run['request']}, {run['factor']}x", run["server"]].append(run["timely_percent"])
-    if not shares:
-        sys.exit(f"{path} contains no surges: measure with --members 3 --workloads surge")
-    scale = (WIDTH - LEFT - 60) / max(100, *map(statistics.median, shares.values()))
-    height = TOP + BAR * len(shares)
-    print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="13">')
-    print('<rect width="100%" height="100%" fill="#fff"/>')
-    print(text(16, 26, "Timely answers by offered load, relative to each server's own capacity (higher is better)"))
-    for row, ((load, server), runs) in enumerate(shares.items()):
-        y = TOP + BAR * (row - 1)
-        median = statistics.median(runs)
-        width = round(median * scale)
-        print(text(16, y + 14, load), text(LEFT - 8, y + 14, server, "end"), text(LEFT + width + 6, y + 14, f"{median:.0f}%"))
-        print(f'<rect x="{LEFT}" y="{y}" width="{width}" height="{BAR - 2}" fill="{COLOURS[server]}"/>')
-    print("</svg>")
-
-
 def draw_nodes() -> None:
     bars = []
     y = TOP
@@ -87,7 +63,4 @@ def draw_nodes() -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 1:
-        draw_surges(Path(sys.argv[1]))
-    else:
-        draw_nodes()
+    draw_nodes()

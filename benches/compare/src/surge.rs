@@ -1,8 +1,8 @@
 //! Offers a cluster more requests than it can serve, and counts those that it answers before their deadline.
 //!
-//! A closed loop first measures the server's capacity. An open loop then offers a multiple of it, followed by
-//! half of it. Nobody retries. The members get a CPU limit, because the generator could not outrun them
-//! otherwise.
+//! A closed loop first measures each server's capacity. An open loop then offers the same rates to all
+//! servers: multiples of each capacity, followed by half of the lowest capacity. Nobody retries. The members
+//! get a CPU limit, because the generator could not outrun them otherwise.
 
 use std::time::Duration;
 
@@ -21,6 +21,9 @@ use crate::servers::{Cluster, Kind, Start};
 use crate::usage::percentile_ms;
 
 const DEADLINE: Duration = Duration::from_secs(3);
+/// The start of a surge is not measured, because the queues are filling and the server is adapting.
+const SETTLING_TIME: Duration = Duration::from_secs(18);
+const RECOVERY_TIME: Duration = Duration::from_secs(9);
 const CONNECTIONS: usize = 30;
 /// A list returns all keys, or 5 MB.
 const KEYS: usize = 5000;
@@ -32,13 +35,17 @@ pub struct SurgeOptions {
     /// Requests to offer, comma-separated.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["put", "get", "list"])]
     surge_requests: Vec<Operation>,
-    /// Multiples of the capacity to offer, comma-separated.
-    #[arg(long, value_delimiter = ',', default_values_t = [1, 2, 3])]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=10))]
-    surge_factors: Vec<u32>,
+    /// Multiples of each server's capacity to offer to all servers, comma-separated.
+    #[arg(long, value_delimiter = ',', default_values_t = [1.5, 3.0], value_parser = parse_factor)]
+    surge_factors: Vec<f64>,
     /// CPU limit of each member, in percent of a core. Requires permission to create cgroups.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     surge_cpu_percent: u32,
+}
+
+fn parse_factor(text: &str) -> Result<f64> {
+    let factor = text.parse().ok().filter(|factor| (0.1..=10.0).contains(factor));
+    factor.context("use a number from 0.1 to 10")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
@@ -55,17 +62,31 @@ pub struct Surge {
     members: usize,
     cpu_percent: u32,
     request: Operation,
-    factor: u32,
+    offered_per_second: f64,
     /// Answers per second in the closed loop.
     capacity: f64,
-    /// Timely answers as a percentage of the capacity. The first deadline of the surge is left out, because
-    /// the queues are filling.
-    timely_percent: f64,
+    /// Answers before their deadline, after the settling time.
+    timely_per_second: f64,
     /// Time from the end of the surge until the last failed request was due. `None` if the failures
     /// continued into the last second.
     recovery_seconds: Option<f64>,
     /// If this is not far below the deadline, the generator was overloaded, and the result is invalid.
     generator_lag_p99_ms: f64,
+}
+
+/// A filled cluster with a CPU limit.
+struct Target {
+    clients: Vec<KvClient<Connection>>,
+    cluster: Cluster,
+    /// Declared last, so that the members exit before their cgroups are removed.
+    cgroups: Vec<Cgroup>,
+}
+
+/// Requests per second.
+struct Rates {
+    capacity: f64,
+    surge: f64,
+    recovery: f64,
 }
 
 struct Attempt {
@@ -148,9 +169,20 @@ impl SurgeOptions {
         surges: &mut Vec<Surge>,
     ) -> Result<()> {
         for &request in &self.surge_requests {
-            for &factor in &self.surge_factors {
-                for kind in kinds {
-                    let surge = self.measure(kind, start, request, factor, length).await?;
+            let mut capacities = Vec::new();
+            for kind in kinds {
+                capacities.push(self.measure_capacity(kind, start, request).await?);
+            }
+            let recovery = capacities.iter().copied().fold(f64::INFINITY, f64::min) / 2.0;
+            let mut offers: Vec<f64> = capacities
+                .iter()
+                .flat_map(|capacity| self.surge_factors.iter().map(move |factor| capacity * factor))
+                .collect();
+            offers.sort_by(f64::total_cmp);
+            for surge in offers {
+                for (kind, &capacity) in kinds.iter().zip(&capacities) {
+                    let rates = Rates { capacity, surge, recovery };
+                    let surge = self.measure(kind, start, request, rates, length).await?;
                     eprintln!("{surge:?}");
                     surges.push(surge);
                 }
@@ -159,34 +191,37 @@ impl SurgeOptions {
         Ok(())
     }
 
-    async fn measure(
-        &self,
-        kind: &Kind,
-        start: Start<'_>,
-        request: Operation,
-        factor: u32,
-        length: Duration,
-    ) -> Result<Surge> {
-        // Declared first, so that the members exit before their cgroups are removed.
-        let mut cgroups = Vec::new();
-        let mut cluster = Cluster::start(kind, start).await?;
+    async fn start_target(&self, kind: &Kind, start: Start<'_>) -> Result<Target> {
+        let cluster = Cluster::start(kind, start).await?;
         load::fill(&cluster, KEYS, VALUE_BYTES).await?;
         let mut clients = Vec::new();
         for number in 0..CONNECTIONS {
             let kv = KvClient::new(cluster.connect(number).await?);
             clients.push(kv.max_decoding_message_size(usize::MAX));
         }
-        for process in cluster.process_ids() {
+        let mut target = Target { clients, cluster, cgroups: Vec::new() };
+        for process in target.cluster.process_ids() {
             let cgroup = Cgroup::throttle(process, self.surge_cpu_percent);
-            cgroups
+            target
+                .cgroups
                 .push(cgroup.context("the workload `surge` needs a CPU cgroup: run it as root")?);
         }
+        Ok(target)
+    }
+
+    async fn measure_capacity(
+        &self,
+        kind: &Kind,
+        start: Start<'_>,
+        request: Operation,
+    ) -> Result<f64> {
+        let target = self.start_target(kind, start).await?;
         // More requests in flight form larger batches, but may time out on a slow server.
         let capacity = match request {
-            Operation::List => capacity(&clients, request, start.members).await,
+            Operation::List => capacity(&target.clients, request, start.members).await,
             Operation::Put | Operation::Get => f64::max(
-                capacity(&clients, request, 10 * CONNECTIONS).await,
-                capacity(&clients, request, 40 * CONNECTIONS).await,
+                capacity(&target.clients, request, 10 * CONNECTIONS).await,
+                capacity(&target.clients, request, 40 * CONNECTIONS).await,
             ),
         };
         ensure!(
@@ -194,12 +229,23 @@ impl SurgeOptions {
             "{} answered nothing in time: raise --surge-cpu-percent",
             kind.name()
         );
+        Ok(capacity)
+    }
 
-        let begin = Instant::now() + DEADLINE;
+    async fn measure(
+        &self,
+        kind: &Kind,
+        start: Start<'_>,
+        request: Operation,
+        rates: Rates,
+        length: Duration,
+    ) -> Result<Surge> {
+        let mut target = self.start_target(kind, start).await?;
+        let begin = Instant::now() + SETTLING_TIME;
         let end = begin + length;
-        let phases = [(end, capacity * f64::from(factor)), (end + length, capacity / 2.0)];
-        let attempts = offer(&clients, request, phases).await;
-        cluster.check_running()?;
+        let phases = [(end, rates.surge), (end + RECOVERY_TIME, rates.recovery)];
+        let attempts = offer(&target.clients, request, phases).await;
+        target.cluster.check_running()?;
         let answers = attempts.iter().filter_map(|attempt| attempt.answered_at);
         let timely = answers.filter(|time| (begin..end).contains(time)).count();
         let failures = attempts.iter().filter(|attempt| attempt.answered_at.is_none());
@@ -211,10 +257,10 @@ impl SurgeOptions {
             members: start.members,
             cpu_percent: self.surge_cpu_percent,
             request,
-            factor,
-            capacity,
-            timely_percent: 100.0 * timely as f64 / length.as_secs_f64() / capacity,
-            recovery_seconds: (recovery + Duration::from_secs(1) <= length)
+            offered_per_second: rates.surge,
+            capacity: rates.capacity,
+            timely_per_second: timely as f64 / length.as_secs_f64(),
+            recovery_seconds: (recovery + Duration::from_secs(1) <= RECOVERY_TIME)
                 .then_some(recovery.as_secs_f64()),
             generator_lag_p99_ms: percentile_ms(&mut lags, 99),
         })
@@ -226,19 +272,18 @@ pub fn markdown(surges: &[Surge]) -> String {
     if surges.is_empty() {
         return String::new();
     }
-    let mut text =
-        "\n| request | members | server | capacity op/s | offered | timely % of capacity \
+    let mut text = "\n| request | members | server | capacity op/s | offered op/s | timely op/s \
         | recovery s | generator lag p99 ms |\n|---|---|---|---|---|---|---|---|\n"
-            .to_owned();
+        .to_owned();
     for surge in surges {
         text.push_str(&format!(
-            "| {:?} | {} | {} | {:.1} | {}x | {:.0} | {} | {:.0} |\n",
+            "| {:?} | {} | {} | {:.1} | {:.1} | {:.1} | {} | {:.0} |\n",
             surge.request,
             surge.members,
             surge.server,
             surge.capacity,
-            surge.factor,
-            surge.timely_percent,
+            surge.offered_per_second,
+            surge.timely_per_second,
             surge.recovery_seconds.map_or("not recovered".to_owned(), |it| format!("{it:.1}")),
             surge.generator_lag_p99_ms,
         ));
