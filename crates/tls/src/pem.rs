@@ -154,7 +154,10 @@ fn sections(text: &[u8]) -> impl Iterator<Item = Result<Section<'_>, Error>> {
             if line.starts_with(DASHES) {
                 break;
             }
-            base64.extend_from_slice(line);
+            // Headers such as `friendlyName: server` may precede the content.
+            if !(base64.is_empty() && line.contains(&b':')) {
+                base64.extend_from_slice(line.trim_ascii());
+            }
         }
         Some(Err(NO_END))
     })
@@ -187,6 +190,14 @@ mod tests {
             assert_eq!(revocation_lists(text.as_bytes()), Ok(vec![vec![0x30, 0]; 2]), "{text}");
         }
         assert_eq!(count(&format!("# {}", certificate.replace('\n', "\n# "))), Ok(0));
+    }
+
+    #[test]
+    fn headers_before_the_content_are_skipped() {
+        let headers = "friendlyName: my server\r\nlocalKeyId: 01 02\r\n\r\n";
+        let text = section("CERTIFICATE", &format!("{headers}{PLAIN}"));
+        assert_eq!(certificates(text.as_bytes()), Ok(vec![vec![0x30, 0].into()]));
+        assert!(count(&section("CERTIFICATE", &format!("{PLAIN}\n{headers}"))).is_err());
     }
 
     #[test]

@@ -273,7 +273,10 @@ fn unsupported() -> Error {
 
 /// Returns the content of the first PEM block that holds a key.
 fn decode_pem(file: &KeyFile) -> Result<Vec<u8>> {
-    for block in Pem::iter_from_buffer(&file.content) {
+    // The parser would take a header such as `friendlyName: key` for base64.
+    let lines = file.content.split_inclusive(|byte| *byte == b'\n');
+    let text = Vec::from_iter(lines.filter(|line| !line.contains(&b':'))).concat();
+    for block in Pem::iter_from_buffer(&text) {
         match block {
             // `openssl ecparam` writes this block before the key.
             Ok(block) if block.label == "EC PARAMETERS" => {}
