@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use kvd_base::secret::HIDDEN;
+use kvd_base::text_file::decode;
 use serde_yaml_ng::Value;
 
 use crate::plain;
@@ -56,13 +57,6 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
         return Err(io::Error::other("the file is larger than 1 MiB"));
     }
     Ok(bytes)
-}
-
-/// Decodes the file's bytes as text. Fails if the YAML is nested too deeply.
-fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let text = kvd_base::text_file::decode(bytes)?;
-    kvd_base::text_file::check_depth(&text)?;
-    Ok(text)
 }
 
 /// Reports whether a map in `value` has a merge key.

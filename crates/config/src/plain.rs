@@ -10,9 +10,11 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_yaml_ng::{Error, Mapping, Value};
 
+use crate::limits::only_document;
+
 /// Parses a YAML document, returning each number and boolean as a string with its original spelling.
 pub(crate) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
-    let shape: Value = serde_yaml_ng::from_str(text).map_err(|error| {
+    let shape = Value::deserialize(only_document(text)?).map_err(|error| {
         // serde_yaml_ng's `Value` cannot hold a 128-bit integer.
         let reason = error.to_string();
         if reason.contains("128, expected") {
@@ -21,12 +23,12 @@ pub(crate) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
             error
         }
     })?;
-    VerbatimSeed(&shape).deserialize(serde_yaml_ng::Deserializer::from_str(text))
+    VerbatimSeed(&shape).deserialize(only_document(text)?)
 }
 
 /// Converts a string that is a YAML number or boolean to that type. Returns any other value unchanged.
 pub fn infer_type(value: &Value) -> Value {
-    let typed_value = value.as_str().map(serde_yaml_ng::from_str);
+    let typed_value = value.as_str().map(|text| only_document(text).and_then(Value::deserialize));
     match typed_value {
         Some(Ok(typed_value @ (Value::Bool(_) | Value::Number(_)))) => typed_value,
         _ => value.clone(),
