@@ -1,5 +1,8 @@
 //! `kvctl apply` writes one revision or nothing.
 
+mod files;
+mod undo;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 

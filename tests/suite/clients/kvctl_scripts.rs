@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::process::{self, Process};
-use kvd_tests::wait::DEADLINE;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{printed, test_on_kvd_and_etcd};
 
 /// A shell in a cluster's folder, in which `KVCTL_ENDPOINTS` names the first member.
@@ -89,6 +89,44 @@ async fn a_watch_continues_exactly_after_its_initial_values() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_initial_watch_awaits_its_server_and_survives_a_compaction_and_a_restart() -> Result<()>
+{
+    let mut shell = Shell(Cluster::prepare(1, &[])?);
+    let mut watch = shell.spawn("kvctl watch app/ --prefix --initial", "watch")?;
+    watch.wait_log("Waiting for a server", DEADLINE).await?;
+    shell.0.start_all().await?;
+    shell.run("kvctl put app/a 1")?;
+    watch.wait_log("app/a\n1\n", DEADLINE).await?;
+    shell.run("kvctl put b 1; kvctl put b 2; kvctl put b 3; kvctl compaction 5")?;
+    let before = sent_watch_responses(&shell)?;
+    wait::until("progress notifications", DEADLINE, || async {
+        ensure!(sent_watch_responses(&shell)? >= before + 2);
+        Ok(())
+    })
+    .await?;
+    shell.0.members[0].kill()?;
+    shell.0.restart(0).await?;
+    shell.run("kvctl put app/a 2")?;
+    watch.wait_log("app/a\n2\n", DEADLINE).await?;
+    ensure!(!watch.log().contains("progress"), "{}", watch.log());
+    Ok(())
+}
+
+fn sent_watch_responses(shell: &Shell) -> Result<u64> {
+    let labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+    Ok(shell.0.members[0].metric(&format!("grpc_server_msg_sent_total{{{labels}}}"))? as u64)
+}
+
+#[tokio::test]
+async fn a_replaced_profile_names_what_it_drops_and_may_have_an_empty_path() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    let add = "kvctl profile add a --endpoints=$KVCTL_ENDPOINTS";
+    shell.run(&format!("{add} --cacert=ca.crt --user=root:hush"))?;
+    shell.expect(&format!("{add} --cacert=; kvctl put a 1"), 0, "drops --cacert, --user.")?;
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_closed_port_is_awaited_on_request_and_as_etcdctl() -> Result<()> {
     let shell = Shell(Cluster::prepare(1, &[])?);
     let text = shell.run(
@@ -137,7 +175,10 @@ async fn the_advice_of_import_and_revert_restores_the_right_values() -> Result<(
     ensure!(!shell.expect(import, 3, "--encoding=base64-values")?.contains("=text"));
     shell.expect(&format!("{import}-values"), 0, "will not expire: app/pw")?;
     shell.run("kvctl put app/pw new; kvctl put app/new 1; kvctl put app/lock 1 --ttl=1h; kvctl del --prefix app/")?;
-    let warning = "--undo=6` for 2 keys deleted: app/new, app/pw\n";
+    let warning = &format!(
+        "--undo=6 --endpoints={}` for 2 keys deleted: app/new, app/pw\n",
+        shell.0.members[0].client_url()
+    );
     shell.expect("kvctl revert --to=1 --only-deleted", 0, warning)?;
     ensure!(!shell.expect("kvctl revert app/ --to=5 --only-deleted", 1, "")?.contains("Warning"));
     let plan = shell.expect("kvctl revert app --to=2 --only-deleted", 1, warning)?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use kvd_base::escape::shell_word;
+use kvd_base::go::number::parse_bool;
 use kvd_viewer::{Schema, Viewer};
 
 use super::common::{PositionalArgs, parse_decimal, parse_revision};
@@ -128,9 +129,18 @@ pub(crate) struct RevertArgs {
     /// The revision to revert to, or a time such as 10m for ten minutes ago
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) to: String,
-    /// Undo only the changes made in this revision, keeping all later changes
+    /// Undo only the changes made in this revision, keeping all later changes; accepts several prefixes
     #[arg(long, value_name = "int", value_parser = parse_revision)]
     pub(crate) undo: Option<i64>,
+    /// With --undo, write nothing and fail if a key cannot be taken back, or if the revision changed no key
+    #[arg(long)]
+    pub(crate) strict: bool,
+    /// With --to, undo only the changes up to this revision, keeping all later changes
+    #[arg(long, value_name = "int", value_parser = parse_revision)]
+    pub(crate) until: Option<i64>,
+    /// Show values in the plan
+    #[arg(long, default_value = "true")]
+    pub(crate) show_values: bool,
     /// Restore deleted keys only, leaving all other keys unchanged
     #[arg(long)]
     pub(crate) only_deleted: bool,
@@ -235,10 +245,13 @@ pub(crate) struct ExportArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "import [options] [file]")]
+#[command(override_usage = "import [options] [file|directory]")]
 pub(crate) struct ImportArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
+    /// The folder for the keys of a directory, as for apply
+    #[arg(long, value_name = "string")]
+    prefix: Option<OsString>,
     /// Overwrite keys that have a different value without asking for confirmation
     #[arg(long)]
     pub(crate) overwrite: bool,
@@ -264,9 +277,10 @@ pub(crate) struct ApplyArgs {
     /// With --dry-run, exit with code 9 if there is a difference
     #[arg(long)]
     pub(crate) exit_code: bool,
-    /// Show values in the plan (default: only on a terminal)
-    #[arg(long)]
-    pub(crate) show_values: bool,
+    /// Show values in the plan (default: only on a terminal, and without --yes)
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_name = "", value_parser = parse_bool)]
+    pub(crate) show_values: Option<bool>,
     /// Encoding of an exported file if it cannot be detected, as for import
     #[arg(long, value_name = "string", value_parser = parse_encoding)]
     pub(crate) encoding: Option<ImportEncoding>,
@@ -275,15 +289,25 @@ pub(crate) struct ApplyArgs {
     pub(crate) yes: bool,
 }
 
-impl ApplyArgs {
-    /// Returns the prefix. Unless it is empty, it ends with a slash, so that `shop` excludes `shopping/`.
+impl ImportArgs {
     pub(crate) fn prefix(&self) -> Vec<u8> {
-        let mut prefix = self.prefix.clone().unwrap_or_default().into_encoded_bytes();
-        if prefix.last().is_some_and(|byte| *byte != b'/') {
-            prefix.push(b'/');
-        }
-        prefix
+        as_folder(self.prefix.clone())
     }
+}
+
+impl ApplyArgs {
+    pub(crate) fn prefix(&self) -> Vec<u8> {
+        as_folder(self.prefix.clone())
+    }
+}
+
+/// Ends a prefix with a slash unless it is empty, so that `shop` excludes `shopping/`.
+fn as_folder(prefix: Option<OsString>) -> Vec<u8> {
+    let mut prefix = prefix.unwrap_or_default().into_encoded_bytes();
+    if prefix.last().is_some_and(|byte| *byte != b'/') {
+        prefix.push(b'/');
+    }
+    prefix
 }
 
 /// The encoding of keys and values in JSON strings.

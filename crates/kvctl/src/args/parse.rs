@@ -102,6 +102,13 @@ fn add_variables_and_profile(
     warn: &mut dyn FnMut(String),
 ) -> Result<CommandLine, Failure> {
     let mut all = environment.to_flag_args(root, typed_matches, warn)?;
+    // A domain takes precedence over endpoints, so a variable or a profile could redirect a printed undo.
+    if typed_matches.subcommand_matches("revert").is_some_and(|it| it.get_flag("strict"))
+        && is_on_command_line(typed_matches, "endpoints")
+        && !is_on_command_line(typed_matches, "discovery_srv")
+    {
+        all.push("--discovery-srv=".into());
+    }
     all.extend(words.to_vec());
     let matches = parse_words(root, &all).map_err(|err| usage_failure(&err, root, words))?;
     let line = from_matches(&matches)?;

@@ -51,7 +51,12 @@ pub(super) fn profile_flags(
     profiles::check_profile_keys(name.unwrap_or_default(), profile, &flags)?;
     let others =
         profile.iter().filter(|(name, _)| !is_on_command_line(matches, &name.replace('-', "_")));
-    let flags = others.map(|(name, value)| format!("--{name}={value}").into());
+    // Like an empty variable, an empty path sets nothing.
+    let flags = others
+        .filter(|(name, value)| {
+            !(value.is_empty() && profiles::PATH_FLAGS.contains(&name.as_str()))
+        })
+        .map(|(name, value)| format!("--{name}={value}").into());
     Ok((name.map(str::to_owned), flags.collect()))
 }
 
@@ -100,20 +105,33 @@ pub(super) fn connection_flags(
     environment: &Environment,
     globals: &Globals,
 ) -> String {
-    // The warning advises unsetting the variable, after which the profile would select another cluster.
-    if globals.profile_override.is_some() {
-        for name in CLUSTER_FLAGS {
-            if let Some((_, value)) = environment.variable_of(name) {
-                flags
-                    .entry(name.to_owned())
-                    .or_insert_with(|| value.to_string_lossy().into_owned());
-            }
+    // The command may run in another shell, or after `profile use`, so it must rely on neither.
+    for name in profiles::PATH_FLAGS.into_iter().chain(TLS_SWITCHES) {
+        if let Some((_, value)) = environment.variable_of(name) {
+            flags.entry(name.to_owned()).or_insert_with(|| value.to_string_lossy().into_owned());
         }
     }
+    if let Some(discovery) = globals.discovery() {
+        flags.insert("discovery-srv".to_owned(), discovery.domain.to_owned());
+        flags.insert("discovery-srv-name".to_owned(), discovery.name.to_owned());
+    }
+    let endpoints = Vec::from_iter(globals.endpoints().into_iter().map(without_login));
+    flags.insert("endpoints".to_owned(), endpoints.join(","));
     let names = CLUSTER_FLAGS.into_iter().chain(profiles::PATH_FLAGS).chain(TLS_SWITCHES);
     let flags = names.filter_map(|name| Some((name, flags.get(name)?.as_str())));
-    let flags = globals.profile().map(|name| ("profile", name)).into_iter().chain(flags);
+    let profile = globals.profile().or(globals.used_profile.as_deref());
+    let flags = profile.map(|name| ("profile", name)).into_iter().chain(flags);
     Vec::from_iter(flags.map(|(name, value)| format!(" --{name}={}", shell_word(value)))).concat()
+}
+
+/// Removes `user:password@`, which the client ignores, from an endpoint.
+fn without_login(mut endpoint: String) -> String {
+    let is_socket = endpoint.starts_with("unix:") || endpoint.starts_with("unixs:");
+    if !is_socket && let Some(end) = endpoint.rfind('@') {
+        let start = endpoint[..end].find("://").map_or(0, |scheme| scheme + "://".len());
+        endpoint.replace_range(start..=end, "");
+    }
+    endpoint
 }
 
 /// Returns the endpoints, or else the DNS domain that lists them.

@@ -340,10 +340,11 @@ const EXPORT_LONG_HELP: &str = "Prints the keys under a prefix as JSON, one per 
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";
 
 const IMPORT_LONG_HELP: &str = "Imports the output of `kvctl export`, `etcdctl get -w json` or `consul kv \
-    export`, from a file or standard input. Skips keys that already have the same value, and asks \
+    export`, from a file or standard input, or a directory as `kvctl apply` reads it. \
+    Skips keys that already have the same value, and asks \
     before overwriting other keys. An interrupted import can safely be run again.\n\
     It writes key by key, which suits bulk copies. To change settings together, use `kvctl apply`.\n\n\
-    $ kvctl import app.jsonl\n";
+    $ kvctl import app.jsonl\n$ kvctl import config/ --prefix=shop/\n";
 
 const DOCTOR_LONG_HELP: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
     timers, certificates, versions and load. Prints \

@@ -5,6 +5,7 @@ pub(crate) mod copy;
 pub(crate) mod edit;
 pub(crate) mod elect;
 pub(crate) mod find;
+pub(crate) mod format;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod lock;

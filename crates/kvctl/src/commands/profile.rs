@@ -22,15 +22,30 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
                     --endpoints, --cacert and --user: specify at least one";
                 return Err(Failure::bad_args(message));
             }
-            profiles.profiles.insert(name.clone(), with_absolute_paths(args.flags.clone())?);
-            if profiles.current.is_none() {
-                profiles.current = Some(name.clone());
-                profiles.save()?;
-                return Ok(writeln!(
+            let flags = with_absolute_paths(args.flags.clone())?;
+            let old_flags = profiles.profiles.insert(name.clone(), flags).unwrap_or_default();
+            let is_first = profiles.current.is_none();
+            profiles.current.get_or_insert_with(|| name.clone());
+            profiles.save()?;
+            let dropped_flags = old_flags.iter().filter(|(flag, value)| {
+                !value.is_empty() && args.flags.get(*flag).is_none_or(String::is_empty)
+            });
+            let list =
+                Vec::from_iter(dropped_flags.map(|(flag, _)| format!("--{flag}"))).join(", ");
+            if !list.is_empty() {
+                writeln!(
+                    to.err,
+                    "Replaced the profile {name}, which drops {list}. To keep a setting, repeat the command \
+                     with its flag."
+                )?;
+            }
+            if is_first {
+                writeln!(
                     to.err,
                     "Selected the profile {name} for all later commands. To select none, run `kvctl profile use`."
-                )?);
+                )?;
             }
+            return Ok(());
         }
         ProfileCommand::Use(words) => {
             profiles.current = match &words.words[..] {
@@ -59,7 +74,9 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
 
 /// Makes a profile usable from any directory. Links are not resolved, because rotation often replaces them.
 fn with_absolute_paths(mut profile: Profile) -> Result<Profile, Failure> {
-    for (flag, value) in profile.iter_mut().filter(|(flag, _)| PATH_FLAGS.contains(&flag.as_str()))
+    for (flag, value) in profile
+        .iter_mut()
+        .filter(|(flag, value)| PATH_FLAGS.contains(&flag.as_str()) && !value.is_empty())
     {
         let path = std::path::absolute(&*value)
             .map_err(|error| Failure::bad_args(format!("--{flag}={value:?}: {error}")))?;

@@ -1,8 +1,10 @@
 //! The commands that export keys to JSON, and write keys from files.
 
 pub(crate) mod apply;
+mod directory;
 pub(crate) mod export;
 pub(crate) mod import;
 mod records;
 mod source;
 pub(crate) mod txn_limits;
+mod undo_scope;

@@ -176,9 +176,9 @@ fn parse(path: &Path, should_prune: bool) -> Result<DesiredAuthState, String> {
         File::open(path).and_then(read_text)
     };
     let text = text.map_err(|error| error.to_string())?;
-    text_file::check_depth(&text).map_err(|error| error.to_string())?;
-    let document: AuthDocument =
-        serde_yaml_ng::from_str(&text).map_err(|error| redact_yaml_error(&error))?;
+    let document = kvd_config::only_document(&text)
+        .and_then(AuthDocument::deserialize)
+        .map_err(|error| redact_yaml_error(&error))?;
     let AuthDocument { enabled, users, roles, quotas, limits } = document;
     let kinds = [
         ("users", users.is_blank()),

@@ -7,58 +7,12 @@ use kvd_base::escape::shell_word;
 use kvd_client::{Compare, GetOptions, Op, PutOptions, Txn};
 use tempfile::NamedTempFile;
 
+use super::format::ValueFormat;
 use crate::args::{EditArgs, Globals};
 use crate::commands::output::{confirm, excerpt};
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-
-/// The detected format of a value. After editing, the value is checked for syntax errors in this format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ValueFormat {
-    Json,
-    Yaml,
-    Other,
-}
-
-impl ValueFormat {
-    /// Detects a value's format. A bare word or number counts as plain text.
-    fn detect(value: &[u8]) -> ValueFormat {
-        if serde_json::from_slice::<serde_json::Value>(value)
-            .is_ok_and(|json| json.is_object() || json.is_array())
-        {
-            return ValueFormat::Json;
-        }
-        if serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
-            .is_ok_and(|yaml| yaml.is_mapping() || yaml.is_sequence())
-        {
-            ValueFormat::Yaml
-        } else {
-            ValueFormat::Other
-        }
-    }
-
-    /// Returns the parser's error if `value` is not valid in this format.
-    fn syntax_error(self, value: &[u8]) -> Option<String> {
-        match self {
-            ValueFormat::Json => serde_json::from_slice::<serde_json::Value>(value)
-                .err()
-                .map(|err| format!("invalid JSON: {err}")),
-            ValueFormat::Yaml => serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
-                .err()
-                .map(|err| format!("invalid YAML: {err}")),
-            ValueFormat::Other => None,
-        }
-    }
-
-    fn file_extension(self) -> &'static str {
-        match self {
-            ValueFormat::Json => ".json",
-            ValueFormat::Yaml => ".yaml",
-            ValueFormat::Other => ".txt",
-        }
-    }
-}
 
 pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_>) -> Outcome {
     let [key] = &args.words[..] else {
@@ -93,7 +47,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
         writeln!(to.err, "{} was not changed.", excerpt(&key))?;
         return Ok(());
     }
-    if let Some(syntax_error) = format.syntax_error(&new)
+    if let Some(syntax_error) = format.syntax_error(&new).map(|error| error.message)
         && !confirm(&format!("{syntax_error}. Save it anyway?"), to)?
     {
         return Err(keep_draft(file, Failure::error(syntax_error)));
@@ -148,20 +102,4 @@ fn keep_draft(file: NamedTempFile, failure: Failure) -> Failure {
         Ok((_, path)) => format!("{outcome} Your text is in {}\n", path.display()),
         Err(error) => format!("{outcome} Your text could not be kept: {error}\n"),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::ValueFormat;
-
-    #[test]
-    fn formats_are_kept() {
-        assert_eq!(ValueFormat::detect(b"{\"a\": 1}"), ValueFormat::Json);
-        assert_eq!(ValueFormat::detect(b"a: 1\nb: 2\n"), ValueFormat::Yaml);
-        assert_eq!(ValueFormat::detect(b"just words"), ValueFormat::Other);
-        assert!(ValueFormat::Json.syntax_error(b"{\"a\": }").is_some());
-        assert!(ValueFormat::Json.syntax_error(b"{}").is_none());
-        assert!(ValueFormat::Yaml.syntax_error(b"a: [1").is_some());
-        assert!(ValueFormat::Other.syntax_error(b"{").is_none());
-    }
 }

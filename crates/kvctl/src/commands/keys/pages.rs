@@ -47,6 +47,10 @@ impl KeyPager {
 
     /// Returns the next pairs, in order of key. The result is empty after the last page.
     pub(crate) async fn next(&mut self) -> Result<Vec<KeyValue>, Failure> {
+        Ok(self.read_page().await?)
+    }
+
+    async fn read_page(&mut self) -> kvd_client::Result<Vec<KeyValue>> {
         let Some(first) = self.next.take() else {
             return Ok(Vec::new());
         };
@@ -70,10 +74,10 @@ impl KeyPager {
     pub(crate) async fn collect(
         &mut self,
         is_wanted: impl Fn(&KeyValue) -> bool,
-    ) -> Result<Vec<KeyValue>, Failure> {
+    ) -> kvd_client::Result<Vec<KeyValue>> {
         let mut pairs = Vec::new();
         while self.next.is_some() {
-            pairs.extend(self.next().await?.into_iter().filter(&is_wanted));
+            pairs.extend(self.read_page().await?.into_iter().filter(&is_wanted));
         }
         Ok(pairs)
     }

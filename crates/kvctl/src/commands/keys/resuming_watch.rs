@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::commands::outage::{Outage, notify};
 
 /// Pause before a retry. Without it the loop would spin, because a leaderless member refuses at once.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// A watch that reconnects by itself.
 pub(crate) struct ResumingWatch {
@@ -70,7 +70,8 @@ impl ResumingWatch {
             match update {
                 Ok(WatchUpdate::Response(response)) => {
                     self.outage.end();
-                    self.next = response.next_revision();
+                    // A member that lags may report progress up to an earlier revision.
+                    self.next = self.next.max(response.next_revision());
                     return Ok(response);
                 }
                 Ok(WatchUpdate::Interrupted(error)) => self.outage.begin(error),
@@ -111,6 +112,6 @@ impl ResumingWatch {
 }
 
 /// Reports whether another attempt may succeed, for example because an election is under way.
-fn is_transient(error: &Error) -> bool {
+pub(super) fn is_transient(error: &Error) -> bool {
     error.is_temporary() || error.wire() == Some(WireError::NoLeader)
 }

@@ -5,18 +5,23 @@
 use std::ffi::OsString;
 use std::io::BufRead as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
 use kvd_base::go::quote::quote;
 use kvd_base::tasks;
 use kvd_client::pb::ResponseHeader;
-use kvd_client::{Client, Error, Event, EventType, WatchOptions, WatchResponse};
+use kvd_client::{
+    Client, Error, Event, EventType, WatchOptions, WatchResponse, WatchStream, WireError,
+};
 use kvd_viewer::Viewer;
 use tokio::sync::{OnceCell, mpsc};
+use tokio::time::sleep;
 
 use super::pages::KeyPager;
-use super::resuming_watch::ResumingWatch;
+use super::resuming_watch::{RETRY_PAUSE, ResumingWatch, is_transient};
 use crate::args::{Globals, WatchArgs, parse_watch_line};
 use crate::commands::child;
+use crate::commands::outage::Outage;
 use crate::commands::past::times::EventTimes;
 use crate::commands::{Session, bytes, past};
 use crate::failure::{self, Failure, Outcome};
@@ -25,6 +30,7 @@ use crate::print::{Streams, WatchOutput};
 
 /// Maximum number of responses that wait to be printed, across all watches.
 const PENDING_RESPONSES_MAX: usize = 16;
+const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const INITIAL_CONFLICT: &str = "`--initial` cannot be combined with `--rev` or `--interactive`";
 
 pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
@@ -65,7 +71,12 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
         None
     };
     let revision = initial.as_ref().map_or(args.rev, |it| it.header.revision + 1);
-    let started = ResumingWatch::begin(&client.watch_stream(), &key, options, revision).await;
+    let stream = client.watch_stream();
+    // Without progress notifications, a quiet watch would resume at a revision that may be compacted.
+    let started = ResumingWatch::begin(&stream, &key, options.progress_notify(), revision).await;
+    if args.initial && !args.progress_notify {
+        tasks::spawn(keep_requesting_progress(session.client.clone(), stream));
+    }
     if let Some(initial) = initial.filter(|it| !it.events.is_empty()) {
         display.handle_response(Ok(initial), &args.command, to).await?;
     }
@@ -76,30 +87,55 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     };
     loop {
         let next = events.next().await;
+        if !args.progress_notify && next.as_ref().is_ok_and(WatchResponse::is_progress_notify) {
+            continue;
+        }
         let wire_error = next.as_ref().err().and_then(Error::wire);
         let ended = display.handle_response(next, &args.command, to).await?;
         if ended {
             let failure = Failure::new(failure::INTERRUPTED, "watch is canceled by the server");
-            return Err(failure.mark_permission_denied_if(
-                wire_error == Some(kvd_client::WireError::PermissionDenied),
-            ));
+            return Err(
+                failure.mark_permission_denied_if(wire_error == Some(WireError::PermissionDenied))
+            );
+        }
+    }
+}
+
+/// Adds to the server's own progress notifications, which by default are ten minutes apart. Does nothing
+/// unless the server's answers are known to be reliable.
+async fn keep_requesting_progress(client: Client, stream: WatchStream) {
+    if matches!(past::replay::reports_progress_early(&client).await, Ok(false)) {
+        while stream.request_progress().await.is_ok() {
+            sleep(PROGRESS_REQUEST_INTERVAL).await;
         }
     }
 }
 
 /// Returns the current pairs in a watch's range as put events. The header has the revision of the read.
+/// Like the watch itself, it waits for a server indefinitely.
 async fn read_as_events(
     client: &Client,
     key: &[u8],
     options: &WatchOptions,
 ) -> Result<WatchResponse, Failure> {
     let request = options.clone().into_request(key);
-    let mut pages = KeyPager::of_range(client, request.key, request.range_end);
-    let pairs = pages.collect(|_| true).await?;
-    Ok(WatchResponse {
-        header: ResponseHeader { revision: pages.revision, ..pages.header },
-        events: pairs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect(),
-    })
+    let mut outage = Outage::default();
+    loop {
+        let mut pages = KeyPager::of_range(client, request.key.clone(), request.range_end.clone());
+        match outage.report_while_awaiting(pages.collect(|_| true)).await {
+            Ok(pairs) => {
+                outage.end();
+                let events = pairs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() });
+                let header = ResponseHeader { revision: pages.revision, ..pages.header };
+                return Ok(WatchResponse { header, events: events.collect() });
+            }
+            Err(error) if is_transient(&error) || error.wire() == Some(WireError::Compacted) => {
+                outage.begin(failure::describe_cause(&error));
+                sleep(RETRY_PAUSE).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
 }
 
 /// Returns the key to watch and the watch's options. The key comes from the arguments or from the

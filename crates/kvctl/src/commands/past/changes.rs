@@ -37,6 +37,12 @@ pub(crate) struct Change {
     pub(crate) after: Option<KeyValue>,
 }
 
+impl Change {
+    pub(super) fn has_different_values(&self) -> bool {
+        self.before.as_ref().map(|kv| &kv.value) != self.after.as_ref().map(|kv| &kv.value)
+    }
+}
+
 /// The keys that differ between the revisions `from` and `to`.
 pub(crate) struct RevisionDiff {
     pub(crate) changes: Vec<Change>,
@@ -109,8 +115,24 @@ pub(crate) async fn changes_since_backup(
     }
 }
 
-/// Returns the changes that one revision has made below a prefix.
+/// Returns the changes that one revision has made below `prefixes`, which may overlap.
 pub(crate) async fn changes_in_revision(
+    client: &Client,
+    backup: Option<&Backup>,
+    prefixes: &[Vec<u8>],
+    revision: i64,
+    to: &mut Streams<'_>,
+) -> Result<RevisionDiff, Failure> {
+    let mut changes = Vec::new();
+    for prefix in prefixes {
+        changes.extend(changes_below(client, backup, prefix, revision, to).await?.changes);
+    }
+    changes.sort_by(|a, b| a.key.cmp(&b.key));
+    changes.dedup_by(|a, b| a.key == b.key);
+    Ok(RevisionDiff { changes, from: revision - 1, to: revision })
+}
+
+async fn changes_below(
     client: &Client,
     backup: Option<&Backup>,
     prefix: &[u8],
@@ -186,8 +208,8 @@ impl RevisionDiff {
         RevisionDiff { changes, from: older.revision, to: newer.revision }
     }
 
-    /// Removes and returns the changes whose key has since been overwritten or deleted. For the other
-    /// changes, refreshes `after` with the key's current metadata.
+    /// Removes and returns the changes whose key has since been overwritten or deleted. In all changes,
+    /// replaces `after` with the key's current state.
     pub(crate) async fn take_overwritten_changes(
         &mut self,
         client: &Client,
@@ -202,7 +224,7 @@ impl RevisionDiff {
             if after.as_ref().map(|kv| &kv.value) == change.after.as_ref().map(|kv| &kv.value) {
                 self.changes.push(Change { after, ..change });
             } else {
-                superseded.push(change);
+                superseded.push(Change { after, ..change });
             }
         }
         Ok(superseded)
@@ -220,9 +242,7 @@ impl RevisionDiff {
             Ok::<_, Failure>(change)
         });
         self.changes = reads.buffered(CONCURRENT_READS_MAX).try_collect().await?;
-        self.changes.retain(|change| {
-            change.before.as_ref().map(|kv| &kv.value) != change.after.as_ref().map(|kv| &kv.value)
-        });
+        self.changes.retain(Change::has_different_values);
         Ok(self)
     }
 }

@@ -10,7 +10,7 @@ use kvd_client::{Client, Event, EventType, Span};
 
 use super::changes::RevisionDiff;
 use super::from_backup::{Backup, read_changes};
-use super::plan::{LISTED_KEYS_MAX, undo_command, value_of};
+use super::plan::{LISTED_KEYS_MAX, revert_command, value_of};
 use super::replay::read_past_events;
 use crate::commands::output::summarize_keys;
 use crate::commands::progress;
@@ -54,7 +54,7 @@ pub(super) async fn warn(
          or restores an outdated value. To restore their last values, run these commands first:"
     )];
     lines.extend(revisions.iter().rev().take(LISTED_KEYS_MAX).map(|(revision, keys)| {
-        let command = undo_command(prefix, *revision, flags);
+        let command = revert_command(&[prefix], &format!("--undo={revision}{flags}"));
         format!("  `{command}` for {}", summarize_keys(keys, "deleted"))
     }));
     if let Some(more @ 1..) = revisions.len().checked_sub(LISTED_KEYS_MAX) {

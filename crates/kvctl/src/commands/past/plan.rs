@@ -23,7 +23,7 @@ pub(crate) struct Plan {
     overwritten: Vec<Change>,
     created: Vec<Change>,
     /// The keys that are left alone because they have or had a lease, each with the reason to print.
-    skipped: Vec<(Vec<u8>, &'static str)>,
+    pub(super) skipped: Vec<(Vec<u8>, &'static str)>,
 }
 
 /// The way in which a command presents its plan.
@@ -126,9 +126,10 @@ pub(super) fn print_list<T>(
     Ok(())
 }
 
-/// Returns the transaction that undoes `changes`, unless another client has changed one of their keys.
-pub(crate) fn guarded_txn(changes: &[Change]) -> Txn {
-    let conditions = changes.iter().map(|change| {
+/// Returns the transaction that undoes `changes`, unless another client has changed one of their keys or
+/// a key of `undone`.
+pub(crate) fn guarded_txn(changes: &[Change], undone: &[Change]) -> Txn {
+    let conditions = changes.iter().chain(undone).map(|change| {
         let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
         Compare::mod_revision(&change.key).equal(revision)
     });
@@ -143,12 +144,15 @@ fn undo_op(change: &Change) -> Op {
     }
 }
 
-/// Returns the command that undoes `revision` under `prefix`. Each of the `flags` is preceded by a space.
-pub(crate) fn undo_command(prefix: &[u8], revision: i64, flags: &str) -> String {
-    let word = shell_word(prefix);
-    match prefix {
-        [] => format!("kvctl revert --undo={revision}{flags}"),
-        [b'-', ..] => format!("kvctl revert --undo={revision}{flags} -- {word}"),
-        _ => format!("kvctl revert {word} --undo={revision}{flags}"),
+/// Returns the `revert` command for `prefixes` with `flags`.
+pub(crate) fn revert_command(prefixes: &[impl AsRef<[u8]>], flags: &str) -> String {
+    let prefixes = Vec::from_iter(prefixes.iter().map(AsRef::as_ref));
+    let words = Vec::from_iter(prefixes.iter().map(shell_word)).join(" ");
+    if prefixes.iter().any(|prefix| prefix.is_empty()) {
+        format!("kvctl revert {flags}")
+    } else if prefixes.iter().any(|prefix| prefix.starts_with(b"-")) {
+        format!("kvctl revert {flags} -- {words}")
+    } else {
+        format!("kvctl revert {words} {flags}")
     }
 }

@@ -36,13 +36,7 @@ pub(crate) async fn read_past_events(
     if from > end {
         return Ok(Vec::new());
     }
-    let is_progress_early = match client.any_status().await {
-        Ok(status) => has_early_progress_bug(&status.version),
-        // Only newer server versions deny the Status RPC. They send a progress notification only
-        // after all past events.
-        Err(error) if error.code() == Some(Code::PermissionDenied) => false,
-        Err(error) => return Err(error),
-    };
+    let is_progress_early = reports_progress_early(client).await?;
     let stream = client.watch_stream();
     let options = WatchOptions::new().span(span).revision(from);
     let watch = stream.watch(key, options).await?;
@@ -50,6 +44,17 @@ pub(crate) async fn read_past_events(
         read_until_last_batch(client, &first_key, watch, end).await
     } else {
         read_until_progress_notify(client, &stream, watch, end).await
+    }
+}
+
+/// Returns true if the server's answer to a progress request may overtake events.
+pub(crate) async fn reports_progress_early(client: &Client) -> kvd_client::Result<bool> {
+    match client.any_status().await {
+        Ok(status) => Ok(has_early_progress_bug(&status.version)),
+        // Only newer server versions deny the Status RPC. They send a progress notification only
+        // after all past events.
+        Err(error) if error.code() == Some(Code::PermissionDenied) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

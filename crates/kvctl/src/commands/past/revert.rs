@@ -10,18 +10,22 @@ use std::collections::hash_map::{Entry, HashMap};
 use kvd_base::amounts::counted;
 use kvd_client::Client;
 
-use super::changes::{Change, changes_in_revision, changes_since_backup, compare_revisions};
+use super::changes::{
+    Change, RevisionDiff, changes_in_revision, changes_since_backup, compare_revisions,
+};
 use super::from_backup::{Backup, ClusterConnection};
 use super::later_writes;
-use super::plan::{LISTED_KEYS_MAX, Plan, PlanStyle, guarded_txn, lease_of, print_list, value_of};
+use super::plan::{
+    LISTED_KEYS_MAX, Plan, PlanStyle, guarded_txn, lease_of, print_list, revert_command, value_of,
+};
 use super::times::HistoryPoint;
 use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
 use crate::commands::output::{confirm, key_excerpt};
 use crate::commands::progress;
 use crate::commands::transfer::txn_limits::DEFAULT_REQUEST_BYTES_MAX;
-use crate::commands::{Session, parse_prefix_argument};
-use crate::failure::{Failure, Outcome, is_unanswered};
+use crate::commands::{Session, bytes, parse_prefix_argument};
+use crate::failure::{self, Failure, Outcome, is_unanswered};
 use crate::print::Streams;
 
 /// Maximum number of keys in each transaction of a split revert. A server usually allows 128.
@@ -30,39 +34,36 @@ const TXN_KEYS_MAX: usize = 100;
 const TXN_BYTES_MAX: usize = 512 << 10;
 
 pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Streams<'_>) -> Outcome {
+    // A closed pipe usually counts as success, but here it would hide that nothing was written.
+    let count = plan_and_revert(globals, args, to).await.map_err(|failure| match failure.code {
+        failure::SUCCESS => Failure { code: failure::IO, ..failure },
+        _ => failure,
+    })?;
+    if let Some(count) = count {
+        writeln!(to.out, "reverted {}", counted(count as u64, "key"))?;
+    }
+    Ok(())
+}
+
+/// Returns the number of written keys, or `None` if nothing had changed.
+async fn plan_and_revert(
+    globals: &Globals,
+    args: &RevertArgs,
+    to: &mut Streams<'_>,
+) -> Result<Option<usize>, Failure> {
     check_to_and_undo_flags(args)?;
-    let prefix = parse_prefix_argument(&args.words)?;
+    let prefixes = match args.undo {
+        Some(_) if args.words.len() > 1 => args.words.iter().map(bytes).collect(),
+        _ => vec![parse_prefix_argument(&args.words)?],
+    };
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let backup = Backup::open(&args.backup, ClusterConnection::Open(client), to).await?;
-    let mut difference = match (args.undo, &backup) {
-        (Some(revision), _) => {
-            changes_in_revision(client, backup.as_ref(), &prefix, revision, to).await?
-        }
-        (None, Some(backup)) => changes_since_backup(client, backup, &prefix, &args.to, to).await?,
-        (None, None) => {
-            let old_revision = resolve_past_revision(client, &prefix, &args.to).await?;
-            compare_revisions(client, &prefix, old_revision, 0, true).await?
-        }
-    };
-    let old_revision = difference.from;
+    let mut difference = read_difference(client, backup.as_ref(), &prefixes, args, to).await?;
+    let flags = flags_for_advice(globals, args);
     let mut remarks = Vec::new();
-    let (period, action) = match args.undo {
-        Some(revision) => {
-            (format!("at revision {revision}"), format!("Undoing revision {revision}"))
-        }
-        None => {
-            remarks.extend(
-                HistoryPoint::from_argument(&args.to)?
-                    .explain_time_argument(&args.to, old_revision),
-            );
-            (
-                format!("since revision {old_revision}"),
-                format!("Reverting to revision {old_revision}"),
-            )
-        }
-    };
+    let (period, action) = describe_target(args, difference.from, &mut remarks)?;
     if let Some(backup) = &backup {
         remarks.extend(backup.describe_source_with_warning(client).await);
     }
@@ -70,9 +71,9 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     if args.only_deleted {
         difference.changes.retain(|change| change.after.is_none());
         if args.undo.is_none() {
-            let flags = args.backup.to_flags() + &globals.connection_flags;
             warnings =
-                later_writes::warn(client, backup.as_ref(), &prefix, &difference, &flags, to).await;
+                later_writes::warn(client, backup.as_ref(), &prefixes[0], &difference, &flags, to)
+                    .await;
         }
     }
     let existing = if warnings.is_empty() { "" } else { "that existed then " };
@@ -80,24 +81,135 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
     if difference.changes.is_empty() {
         let what = if args.only_deleted { "was deleted" } else { "has changed" };
-        return Ok(writeln!(to.err, "{remarks}Nothing {existing}{what} {period}.")?);
+        if args.strict {
+            return Err(Failure::new(
+                failure::CONDITION_FAILED,
+                format!("nothing {what} {period}: check the cluster, the prefix and the revision"),
+            ));
+        }
+        writeln!(to.err, "{remarks}Nothing {existing}{what} {period}.")?;
+        return Ok(None);
     }
-    if args.undo.is_some() {
-        let superseded = difference.take_overwritten_changes(client).await?;
-        print_list(to, "leave out", &superseded, LISTED_KEYS_MAX, |it| {
-            format!("{}: a later revision has changed it", key_excerpt(&it.key))
-        })?;
-    }
+    let (superseded, undone) = take_later_changes(client, &mut difference, args, to).await?;
     let plan = make_plan(client, difference.changes, args.with_leases).await?;
+    if args.strict && !(superseded.is_empty() && plan.skipped.is_empty()) {
+        return refuse_partial_undo(&superseded, &plan, difference.to, &prefixes, &flags, to);
+    }
     let style = PlanStyle {
         action: &action,
         creation: "restore",
-        viewer: Some(&viewer),
+        viewer: args.show_values.then_some(&viewer),
         keys_max: LISTED_KEYS_MAX,
     };
     plan.print(&style, to)?;
     write!(to.err, "{remarks}")?;
-    confirm_and_revert(client, plan, globals, args.yes, to).await
+    confirm_and_revert(client, plan, &undone, globals, args.yes, to).await.map(Some)
+}
+
+/// Returns the changes to undo. Only `--undo` has more than one prefix.
+async fn read_difference(
+    client: &Client,
+    backup: Option<&Backup>,
+    prefixes: &[Vec<u8>],
+    args: &RevertArgs,
+    to: &mut Streams<'_>,
+) -> Result<RevisionDiff, Failure> {
+    let prefix = &prefixes[0];
+    match (args.undo, backup) {
+        (Some(revision), _) => changes_in_revision(client, backup, prefixes, revision, to).await,
+        (None, Some(backup)) => changes_since_backup(client, backup, prefix, &args.to, to).await,
+        (None, None) => {
+            let old_revision = resolve_past_revision(client, prefix, &args.to).await?;
+            let until = args.until.unwrap_or_default();
+            if (1..old_revision).contains(&until) {
+                return Err(Failure::bad_args("--until must not be earlier than --to"));
+            }
+            compare_revisions(client, prefix, old_revision, until, true).await
+        }
+    }
+}
+
+/// Returns the words for the period that is undone, and for the subject of the plan.
+fn describe_target(
+    args: &RevertArgs,
+    old_revision: i64,
+    remarks: &mut Vec<String>,
+) -> Result<(String, String), Failure> {
+    if let Some(revision) = args.undo {
+        return Ok((format!("at revision {revision}"), format!("Undoing revision {revision}")));
+    }
+    remarks.extend(
+        HistoryPoint::from_argument(&args.to)?.explain_time_argument(&args.to, old_revision),
+    );
+    Ok((format!("since revision {old_revision}"), format!("Reverting to revision {old_revision}")))
+}
+
+/// Returns the flags that a suggested `revert` shares with this one, each preceded by a space.
+fn flags_for_advice(globals: &Globals, args: &RevertArgs) -> String {
+    let hiding = if args.show_values { "" } else { " --show-values=false" };
+    format!("{hiding}{}{}", args.backup.to_flags(), globals.connection_flags)
+}
+
+/// Removes the keys that have changed after `difference`. With `--strict`, returns those that have a third
+/// value, and those that are already restored.
+async fn take_later_changes(
+    client: &Client,
+    difference: &mut RevisionDiff,
+    args: &RevertArgs,
+    to: &mut Streams<'_>,
+) -> Result<(Vec<Change>, Vec<Change>), Failure> {
+    if args.undo.is_none() && args.until.is_none() {
+        return Ok(Default::default());
+    }
+    let changes = difference.take_overwritten_changes(client).await?;
+    // A key that has its old value under another lease will not stay restored.
+    let (superseded, undone): (Vec<_>, Vec<_>) = changes.into_iter().partition(|it| {
+        !(args.strict || args.until.is_some())
+            || it.has_different_values()
+            || lease_of(&it.before) != lease_of(&it.after)
+    });
+    if !undone.is_empty() {
+        writeln!(to.err, "Already restored: {}.", counted(undone.len() as u64, "key"))?;
+    }
+    if args.strict {
+        return Ok((superseded, undone));
+    }
+    print_list(to, "leave out", &superseded, LISTED_KEYS_MAX, |it| {
+        format!("{}: a later revision has changed it", key_excerpt(&it.key))
+    })?;
+    Ok(Default::default())
+}
+
+/// Lists the keys that prevent a complete undo of `revision`, and fails with the alternatives.
+fn refuse_partial_undo<T>(
+    superseded: &[Change],
+    plan: &Plan,
+    revision: i64,
+    prefixes: &[Vec<u8>],
+    flags: &str,
+    to: &mut Streams<'_>,
+) -> Result<T, Failure> {
+    print_list(to, "cannot undo", superseded, LISTED_KEYS_MAX, |it| match &it.after {
+        Some(kv) => {
+            format!("{}: revision {} has changed it", key_excerpt(&it.key), kv.mod_revision)
+        }
+        None => format!("{}: a later revision has deleted it", key_excerpt(&it.key)),
+    })?;
+    print_list(to, "cannot undo", &plan.skipped, LISTED_KEYS_MAX, |(key, reason)| {
+        format!("{}: {reason}", key_excerpt(key))
+    })?;
+    let rewinds = prefixes.iter().map(|prefix| {
+        format!("`{}`", revert_command(&[prefix], &format!("--to={}{flags}", revision - 1)))
+    });
+    let message =
+        format!("revision {revision} cannot be undone completely, so nothing was written");
+    Err(Failure::new(failure::CONDITION_FAILED, message).with_details(format!(
+        "Undo the later changes first, or choose an alternative:\n  \
+         To take back all later changes too, including those to other keys: {}\n  \
+         To leave the listed keys as they are, and undo the rest: `{}`\n",
+        Vec::from_iter(rewinds).join(" and "),
+        revert_command(prefixes, &format!("--undo={revision}{flags}"))
+    )))
 }
 
 fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
@@ -110,6 +222,10 @@ fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
             "use either --to, which reverts to a revision, or --undo, which undoes a single revision"
         }
         (Some(..2), _) => "--undo needs the revision of a write; `kvctl history KEY` lists them",
+        (None, _) if args.strict => "--strict requires --undo",
+        _ if args.until.is_some() && (args.undo.is_some() || args.backup.from_backup.is_some()) => {
+            "--until cannot be combined with --undo or --from-backup"
+        }
         _ => return Ok(()),
     }))
 }
@@ -117,18 +233,19 @@ fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
 async fn confirm_and_revert(
     client: &Client,
     plan: Plan,
+    undone: &[Change],
     globals: &Globals,
     is_confirmed: bool,
     to: &mut Streams<'_>,
-) -> Outcome {
+) -> Result<usize, Failure> {
     let changes = plan.into_changes();
     let keys = counted(changes.len() as u64, "key");
     let question = globals.prompt_with_profile(&format!("Revert {keys}?"));
     if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
         return Err(Failure::error("nothing was written; add --yes to confirm"));
     }
-    progress::with_spinner("writing the keys", undo_changes(client, &changes)).await?;
-    Ok(writeln!(to.out, "reverted {keys}")?)
+    progress::with_spinner("writing the keys", undo_changes(client, &changes, undone)).await?;
+    Ok(changes.len())
 }
 
 async fn make_plan(
@@ -161,22 +278,26 @@ async fn make_plan(
 }
 
 /// Undoes all changes, in one transaction if the server accepts it, so that watchers see no half of an undone
-/// `apply`.
-async fn undo_changes(client: &Client, changes: &[Change]) -> Outcome {
+/// `apply`. That transaction also requires the keys of `undone` to be unchanged.
+async fn undo_changes(client: &Client, changes: &[Change], undone: &[Change]) -> Outcome {
     let mut is_whole = changes.iter().map(size_in_txn).sum::<usize>() <= DEFAULT_REQUEST_BYTES_MAX;
     let mut written = 0;
     while written < changes.len() {
         let part = if is_whole { changes } else { first_part(&changes[written..]) };
+        let guards = if is_whole { undone } else { &[] };
         let done = format!("{written} of {} keys were written", changes.len());
-        let response = match client.txn(guarded_txn(part)).await {
+        let response = match client.txn(guarded_txn(part, guards)).await {
             Ok(response) => response,
             // The server, a quota and a proxy each refuse a large request in their own way.
-            Err(error) if !is_unanswered(&error) && first_part(part).len() < part.len() => {
+            Err(error)
+                if !is_unanswered(&error) && first_part(part).len() < part.len() + guards.len() =>
+            {
                 is_whole = false;
                 continue;
             }
             Err(error) => {
-                let details = format!("Before that request, {done}.\n");
+                let details =
+                    format!("Before that request, {done}. To finish, run the command again.\n");
                 return Err(Failure::of_write(error).append_details(&details));
             }
         };

@@ -8,51 +8,80 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kvd_base::amounts::counted;
-use kvd_client::{Client, GetOptions, KeyValue, WireError};
+use kvd_client::pb::response_op::Response;
+use kvd_client::{Client, GetOptions, GetResponse, KeyValue, Op, Txn, WireError};
 use prost::Message as _;
 use serde_json::json;
 
-use super::source::{Source, is_hidden};
-use super::txn_limits::{DEFAULT_REQUEST_BYTES_MAX, check_key_count, is_too_large, size_advice};
+use super::directory::is_hidden;
+use super::source::Source;
+use super::txn_limits::{
+    DEFAULT_REQUEST_BYTES_MAX, check_key_count, import_advice, is_too_large, size_advice,
+};
+use super::undo_scope::{common_prefix, readable_prefixes};
 use crate::args::{ApplyArgs, Globals, KubernetesViewArgs};
 use crate::commands::Session;
+use crate::commands::keys::format::ValueFormat;
 use crate::commands::keys::pages::KeyPager;
 use crate::commands::outage::notify;
 use crate::commands::output::{confirm, key_excerpt, wants_json};
 use crate::commands::past::changes::Change;
-use crate::commands::past::plan::{Plan, PlanStyle, guarded_txn, undo_command};
+use crate::commands::past::plan::{Plan, PlanStyle, guarded_txn, revert_command};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
 /// The maximum number of keys listed per verb. A plan within the default limits is shown in full.
 const LISTED_KEYS_MAX: usize = 128;
+/// The number of keys that are read in one transaction, unless the server refuses that many.
+const KEYS_PER_READ: usize = 128;
+/// The syntax of a larger value is not checked, because parsing takes many times its size in memory.
+const CHECKED_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
     let prefix = args.prefix();
-    let source = Source::read(check_args(args)?, &prefix, args.encoding)?;
+    let path = check_args(args)?;
+    let source = Source::read(path, &prefix, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let current_pairs = read_current_pairs(&session.client, &source, args).await?;
+    source.check_submodules(&current_pairs)?;
+    let warnings = find_warnings(&source, &current_pairs, args);
     let plan = make_plan(source, current_pairs)?;
     print_plan(&plan, args, to)?;
+    for warning in warnings {
+        notify(&format!("Warning: {warning}."));
+    }
     let changes = plan.into_changes();
     let keys = counted(changes.len() as u64, "key");
     let mut summary = "no changes".to_owned();
     let mut revision = None;
     if let Some(first) = changes.first() {
-        check_key_count(&session.client, &first.key, changes.len()).await?;
+        let remedy = import_advice(globals, args, path);
+        check_key_count(&session.client, &first.key, changes.len(), &remedy).await?;
+        let scope = readable_prefixes(&session.client, &prefix, &changes).await?;
+        if scope.is_none() {
+            notify(
+                "Warning: you cannot undo this change, because `revert` must read a prefix of each key.",
+            );
+        }
         if args.dry_run {
             let bytes = txn_bytes(&changes);
             if bytes > DEFAULT_REQUEST_BYTES_MAX {
-                notify(&format!("Warning: {}", size_advice(bytes).trim_end()));
+                notify(&format!("Warning: {}", size_advice(bytes, &remedy).trim_end()));
             }
             summary = format!("dry run: {keys} would change");
         } else {
             let client = confirm_and_connect(&session, globals, args.yes, &keys, to)?;
-            let scope = undo_scope(&client, &prefix, &changes).await?;
-            let new_revision = write(&client, &changes).await?;
-            let undo = undo_command(scope, new_revision, &globals.connection_flags);
-            summary = format!("changed {keys} in revision {new_revision}\nTo take it back: {undo}");
+            let new_revision = write(&client, &changes, &remedy).await?;
+            let flags = format!(
+                "--undo={new_revision} --strict --show-values=false{}",
+                globals.connection_flags
+            );
+            let lead = if scope.is_some() { "To" } else { "An administrator can" };
+            let undo =
+                revert_command(&scope.unwrap_or_else(|| vec![common_prefix(&changes)]), &flags);
+            summary =
+                format!("changed {keys} in revision {new_revision}\n{lead} take it back: {undo}");
             revision = Some(new_revision);
         }
     }
@@ -90,21 +119,80 @@ async fn read_current_pairs(
     client: &Client,
     source: &Source,
     args: &ApplyArgs,
-) -> Result<Vec<KeyValue>, Failure> {
+) -> kvd_client::Result<Vec<KeyValue>> {
+    if !args.prune {
+        return read_keys(client, &Vec::from_iter(source.values.keys())).await;
+    }
     let prefix = args.prefix();
-    let mut pages = match (source.values.first_key_value(), source.values.last_key_value()) {
-        (Some((first, _)), Some((last, _))) if !args.prune => {
-            KeyPager::of_range(client, first.clone(), [&last[..], &[0]].concat().into())
-        }
-        _ => KeyPager::new(client, &prefix, 0),
-    };
-    pages
+    KeyPager::new(client, &prefix, 0)
         .collect(|kv| {
             let is_visible = kv.key.strip_prefix(&prefix[..]).is_some_and(|name| !is_hidden(name));
-            let may_prune = args.prune && is_visible && !source.leased_keys.contains(&kv.key);
+            let may_prune = is_visible && !source.leased_keys.contains(&kv.key);
             may_prune || source.values.contains_key(&kv.key)
         })
         .await
+}
+
+/// Reads `keys` at one revision. The keys between them may be large, or belong to another tenant.
+async fn read_keys(client: &Client, mut keys: &[&Bytes]) -> kvd_client::Result<Vec<KeyValue>> {
+    let mut pairs = Vec::new();
+    let mut revision = None;
+    let mut count = KEYS_PER_READ;
+    while !keys.is_empty() {
+        count = count.min(keys.len());
+        let options = GetOptions::new().revision(revision.unwrap_or_default());
+        let reads = keys[..count].iter().map(|key| Op::get(key, options.clone()));
+        let response = match client.txn(Txn::new().and_then(reads)).await {
+            Err(error)
+                if count > 1
+                    && (is_too_large(&error)
+                        || matches!(
+                            error.wire(),
+                            Some(WireError::TooManyOps | WireError::NoMemory)
+                        )) =>
+            {
+                count /= 2;
+                continue;
+            }
+            response => response?,
+        };
+        revision.get_or_insert(response.header.unwrap_or_default().revision);
+        for operation in response.responses {
+            if let Some(Response::ResponseRange(range)) = operation.response {
+                pairs.extend(GetResponse::try_from(range)?.kvs);
+            }
+        }
+        keys = &keys[count..];
+    }
+    Ok(pairs)
+}
+
+/// Returns the likely mistakes in the plan. They quote no value.
+fn find_warnings(source: &Source, current_pairs: &[KeyValue], args: &ApplyArgs) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for kv in current_pairs {
+        let Some(value) = source.values.get(&kv.key) else { continue };
+        let key = key_excerpt(&kv.key);
+        if *value == kv.value {
+            if kv.lease != 0 {
+                warnings.push(format!(
+                    "{key} is unchanged, but has the lease {:x} and will be deleted when that expires",
+                    kv.lease
+                ));
+            }
+        } else if value.len().max(kv.value.len()) <= CHECKED_BYTES_MAX
+            && let Some(error) = ValueFormat::detect(&kv.value).syntax_error(value)
+        {
+            warnings.push(format!("{key} was valid, and becomes {}", error.summary));
+        }
+    }
+    if args.prune && args.prefix() == b"/" {
+        warnings.push(
+            "--prune covers every key under /, including those of other programs such as Kubernetes: check \
+             --prefix".to_owned(),
+        );
+    }
+    warnings
 }
 
 /// Plans to replace `current_pairs` with the source. Fails if that would overwrite a key with a lease.
@@ -144,7 +232,8 @@ fn change_to(value: Option<Bytes>, key: Bytes, current: Option<KeyValue>) -> Cha
 
 fn print_plan(plan: &Plan, args: &ApplyArgs, to: &mut Streams<'_>) -> Outcome {
     let viewer = KubernetesViewArgs::default().viewer()?;
-    let shows_values = args.show_values || io::stderr().is_terminal();
+    // Some CI services give every job a terminal.
+    let shows_values = args.show_values.unwrap_or(!args.yes && io::stderr().is_terminal());
     let style = PlanStyle {
         action: "The plan",
         creation: "create",
@@ -174,15 +263,15 @@ fn confirm_and_connect(
 }
 
 /// Writes all changes, and returns their revision.
-async fn write(client: &Client, changes: &[Change]) -> Result<i64, Failure> {
-    match client.txn(guarded_txn(changes)).await {
+async fn write(client: &Client, changes: &[Change], remedy: &str) -> Result<i64, Failure> {
+    match client.txn(guarded_txn(changes, &[])).await {
         Ok(response) if response.succeeded => Ok(response.header.unwrap_or_default().revision),
         Ok(_) => Err(Failure::new(
             failure::CONDITION_FAILED,
             "another client changed a key of the plan, so nothing was written: run the command again",
         )),
         Err(error) if is_too_large(&error) => Err(Failure::with_context("nothing was written", &error)
-            .with_details(size_advice(txn_bytes(changes)))),
+            .with_details(size_advice(txn_bytes(changes), remedy))),
         Err(error) if failure::is_unanswered(&error) => Err(Failure::of_write(error).append_details(
             "The change is applied as a whole or not at all. It is safe to run the command again.\n",
         )),
@@ -191,30 +280,5 @@ async fn write(client: &Client, changes: &[Change]) -> Result<i64, Failure> {
 }
 
 fn txn_bytes(changes: &[Change]) -> usize {
-    guarded_txn(changes).into_request().encoded_len()
-}
-
-/// Returns the prefix for `revert`, which reads all of it. A tenant may have only a part of `prefix`.
-async fn undo_scope<'k>(
-    client: &Client,
-    prefix: &'k [u8],
-    changes: &'k [Change],
-) -> Result<&'k [u8], Failure> {
-    if prefix.is_empty() {
-        return Ok(common_prefix(changes));
-    }
-    match client.get(prefix, GetOptions::new().prefix().keys_only().limit(1)).await {
-        Ok(_) => Ok(prefix),
-        Err(error) if error.wire() == Some(WireError::PermissionDenied) => {
-            Ok(common_prefix(changes))
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Returns the longest prefix of all changed keys.
-fn common_prefix(changes: &[Change]) -> &[u8] {
-    let keys = changes.iter().map(|change| &change.key[..]);
-    keys.reduce(|prefix, key| &prefix[..prefix.iter().zip(key).take_while(|(a, b)| a == b).count()])
-        .unwrap_or_default()
+    guarded_txn(changes, &[]).into_request().encoded_len()
 }

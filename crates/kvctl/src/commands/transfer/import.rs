@@ -1,4 +1,4 @@
-//! `import`: writes keys from the JSON output of `kvctl export`, etcdctl or Consul.
+//! `import`: writes keys from a directory, or from the JSON output of `kvctl export`, etcdctl or Consul.
 //!
 //! Keys that already have the same value are skipped, so an interrupted import can be repeated. Keys with a
 //! different value are replaced only if the user confirms.
@@ -7,12 +7,14 @@ use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 
 use kvd_base::amounts::counted;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
 
+use super::directory::Directory;
 use super::records::{Record, RecordReader, invalid_line_failure};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
@@ -68,7 +70,7 @@ impl ImportCounts {
 type InFlightWrites = JoinSet<kvd_client::Result<WriteOutcome>>;
 
 pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Streams<'_>) -> Outcome {
-    let input = RecordReader::new(open_input(&args.words)?, args.encoding)?;
+    let input = Input::open(args)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let mut tally = ImportCounts::default();
@@ -130,6 +132,39 @@ fn stopped_half_way(failure: Failure) -> Failure {
     )
 }
 
+enum Input {
+    Json(RecordReader),
+    Directory(Directory),
+}
+
+impl Input {
+    fn open(args: &ImportArgs) -> Result<Input, Failure> {
+        let prefix = args.prefix();
+        if let [path] = &args.words[..]
+            && path != "-"
+            && Path::new(path).is_dir()
+        {
+            return Directory::list(Path::new(path), &prefix).map(Input::Directory);
+        }
+        let input = open_input(&args.words)?;
+        if !prefix.is_empty() {
+            return Err(Failure::bad_args(
+                "--prefix requires a directory: exported keys keep their names",
+            ));
+        }
+        RecordReader::new(input, args.encoding)
+            .map(Input::Json)
+            .map_err(|error| Failure::invalid_input(error.to_string()))
+    }
+
+    fn next_batch(&mut self) -> Result<Vec<Record>, Failure> {
+        match self {
+            Input::Json(reader) => reader.next_batch(),
+            Input::Directory(directory) => directory.next_batch(),
+        }
+    }
+}
+
 /// Opens the file that the arguments specify, or standard input.
 fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
     match words {
@@ -139,16 +174,12 @@ fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
             Ok(file) => Ok(Box::new(BufReader::new(file))),
             Err(error) => Err(Failure::error(format!("{}: {error}", file.to_string_lossy()))),
         },
-        _ => Err(Failure::bad_args("import reads one file, or standard input")),
+        _ => Err(Failure::bad_args("import reads one file or directory, or standard input")),
     }
 }
 
 /// Writes the pairs whose keys do not exist.
-async fn write_absent_keys(
-    client: &Client,
-    mut input: RecordReader,
-    tally: &mut ImportCounts,
-) -> Outcome {
+async fn write_absent_keys(client: &Client, mut input: Input, tally: &mut ImportCounts) -> Outcome {
     let mut leases = HashSet::new();
     let mut seen = HashSet::new();
     let mut running = InFlightWrites::new();

@@ -12,6 +12,7 @@ use std::io::{self, BufRead, Cursor, Read};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvd_base::amounts::size;
 use kvd_base::escape::is_special;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -22,10 +23,19 @@ use crate::commands::output::excerpt;
 use crate::failure::Failure;
 
 /// Approximate size of the records that are parsed and validated together, before any of them is written.
-const PARSE_BATCH_BYTES: usize = 16 << 20;
+pub(super) const PARSE_BATCH_BYTES: usize = 16 << 20;
+/// Maximum size of the input for one key.
+pub(super) const RECORD_BYTES_MAX: usize = 64 << 20;
+/// Maximum memory for one list of records, which is parsed as a whole.
+const LIST_BYTES_MAX: usize = 512 << 20;
+/// Maximum size of UTF-16 input, which is converted as a whole.
+const UTF16_BYTES_MAX: u64 = 250 << 20;
+/// A longer line is read in pieces.
+const PIECE_BYTES_MAX: u64 = 64 << 10;
 const TEXT_REMEDY: &str = "add --encoding=text if it is already decoded";
 
 /// A key-value pair parsed from the input of `import`.
+#[derive(Default)]
 pub(crate) struct Record {
     /// The input line on which the record's JSON value begins.
     pub(crate) line: usize,
@@ -43,6 +53,12 @@ pub(crate) struct Record {
     /// True if Consul stored flags with the key, which kvd cannot represent.
     pub(crate) has_dropped_flags: bool,
     ambiguity: Option<FormatAmbiguity>,
+}
+
+impl Record {
+    pub(super) fn new(key: Vec<u8>, value: Vec<u8>) -> Record {
+        Record { key, value, ..Record::default() }
+    }
 }
 
 /// A reason why a record's format is uncertain. If all records in the first batch are ambiguous for the same
@@ -100,11 +116,21 @@ impl RecordReader {
         // These bytes begin a UTF-16 byte order mark, as PowerShell writes it. They never occur in UTF-8.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
-            input.read_to_end(&mut bytes)?;
+            if input.take(UTF16_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > UTF16_BYTES_MAX {
+                let limit = size(UTF16_BYTES_MAX);
+                return Err(io::Error::other(format!(
+                    "UTF-16 input exceeds the limit of {limit}: convert it to UTF-8"
+                )));
+            }
             input = Box::new(Cursor::new(kvd_base::text_file::decode(bytes)?));
         }
         Ok(RecordReader {
-            input: LineReader { input, line: Cursor::default(), number: 0 },
+            input: LineReader {
+                input,
+                line: Cursor::default(),
+                number: 0,
+                sizes: SizeMeter::default(),
+            },
             encoding,
             is_first_batch: true,
         })
@@ -121,6 +147,7 @@ impl RecordReader {
             else {
                 break;
             };
+            self.input.sizes.list_bytes = 0;
             let mut json = serde_json::Deserializer::from_reader(&mut self.input);
             let objects = match first_byte {
                 b'[' => Vec::deserialize(&mut json),
@@ -297,12 +324,58 @@ impl TextOrBase64 {
     }
 }
 
+/// Limits what the JSON parser is about to load. It has no such limit itself.
+#[derive(Default)]
+struct SizeMeter {
+    /// The number of bytes since an object began.
+    record_bytes: usize,
+    /// The estimated memory of the current top-level value.
+    list_bytes: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl SizeMeter {
+    fn add(&mut self, input: &[u8]) -> io::Result<()> {
+        self.record_bytes += input.len();
+        self.list_bytes += input.len();
+        for byte in input {
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' => self.is_escaped = true,
+                b'"' => self.is_in_string = !self.is_in_string,
+                b'{' if !self.is_in_string => {
+                    self.record_bytes = 0;
+                    self.list_bytes += size_of::<InputObject>();
+                }
+                _ => {}
+            }
+        }
+        if self.record_bytes > RECORD_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "a record exceeds the limit of {}: check that this is the right file",
+                size(RECORD_BYTES_MAX as u64)
+            )));
+        }
+        if self.list_bytes > LIST_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "this list exceeds the limit of {} in memory: use `kvctl export`, or split it into records \
+                 with `jq -c '(.kvs? // .)[]'`",
+                size(LIST_BYTES_MAX as u64)
+            )));
+        }
+        Ok(())
+    }
+}
+
 /// A reader that tracks the line number for error messages, and strips a UTF-8 byte order mark from the start
 /// of each line.
 struct LineReader {
     input: Box<dyn BufRead>,
+    /// The current line, or a piece of it.
     line: Cursor<Vec<u8>>,
     number: usize,
+    sizes: SizeMeter,
 }
 
 impl LineReader {
@@ -310,11 +383,13 @@ impl LineReader {
     /// is empty at the end of the input.
     fn unread_bytes(&mut self) -> io::Result<&[u8]> {
         if self.line.fill_buf()?.is_empty() {
-            self.number += 1;
             let line = self.line.get_mut();
+            let is_new_line = line.last().is_none_or(|byte| *byte == b'\n');
+            self.number += usize::from(is_new_line);
             line.clear();
-            self.input.read_until(b'\n', line)?;
-            let start = if line.starts_with(b"\xef\xbb\xbf") { 3 } else { 0 };
+            self.input.by_ref().take(PIECE_BYTES_MAX).read_until(b'\n', line)?;
+            self.sizes.add(line)?;
+            let start = if is_new_line && line.starts_with(b"\xef\xbb\xbf") { 3 } else { 0 };
             self.line.set_position(start);
         }
         self.line.fill_buf()

@@ -2,20 +2,45 @@
 //!
 //! The limits are settings of the server that no RPC reports, so only the server's refusal counts.
 
+use std::path::Path;
+
 use kvd_api::error::ErrorKind;
 use kvd_base::amounts::size;
+use kvd_base::escape::shell_word;
 use kvd_client::{Client, Compare, Error, Txn, WireError};
 
+use crate::args::{ApplyArgs, Globals, ImportEncoding};
 use crate::failure::{Failure, Outcome, error_kind};
 
 /// The default of the server's `--max-request-bytes`.
 pub(crate) const DEFAULT_REQUEST_BYTES_MAX: usize = 1536 << 10;
-const REMEDY: &str = "Alternatively, apply the change in smaller parts, or use `kvctl import` for a bulk copy \
-    that need not be atomic.\n";
+
+/// Returns the advice for a user who cannot raise a limit, with the `import` command for `path`.
+pub(super) fn import_advice(globals: &Globals, args: &ApplyArgs, path: &Path) -> String {
+    let prefix = args.prefix();
+    let flag = match args.encoding {
+        _ if path.is_dir() && !prefix.is_empty() => &format!(" --prefix={}", shell_word(prefix)),
+        Some(ImportEncoding::Text) => " --encoding=text",
+        Some(ImportEncoding::Base64) => " --encoding=base64",
+        Some(ImportEncoding::Base64Values) => " --encoding=base64-values",
+        None => "",
+    };
+    format!(
+        "Alternatively, apply the change in smaller parts, or use `kvctl import {}{flag} --overwrite{}` for a \
+         bulk copy, which is not atomic and deletes nothing.\n",
+        shell_word(path.as_os_str().as_encoded_bytes()),
+        globals.connection_flags
+    )
+}
 
 /// Fails with the server's limit if a transaction cannot change `count` keys. Writes nothing. `key` is any
 /// key that the user may read.
-pub(super) async fn check_key_count(client: &Client, key: &[u8], count: usize) -> Outcome {
+pub(super) async fn check_key_count(
+    client: &Client,
+    key: &[u8],
+    count: usize,
+    remedy: &str,
+) -> Outcome {
     if accepts(client, key, count).await? {
         return Ok(());
     }
@@ -33,7 +58,7 @@ pub(super) async fn check_key_count(client: &Client, key: &[u8], count: usize) -
         "{count} keys would change, but the limit for one transaction is {limit}: nothing was written"
     );
     Err(Failure::error(message)
-        .with_details(format!("Raise --max-txn-ops on every member. {REMEDY}")))
+        .with_details(format!("Raise --max-txn-ops on every member. {remedy}")))
 }
 
 /// Sends `count` comparisons, which have the same limit as writes.
@@ -57,10 +82,10 @@ pub(super) fn is_too_large(error: &Error) -> bool {
 }
 
 /// Returns the limit and the remedy for a transaction of `bytes`.
-pub(super) fn size_advice(bytes: usize) -> String {
+pub(super) fn size_advice(bytes: usize, remedy: &str) -> String {
     format!(
         "The change needs {} in one transaction, and the default limit is {}. Raise --max-request-bytes on \
-         every member and for kvctl. {REMEDY}",
+         every member and for kvctl. {remedy}",
         size(bytes as u64),
         size(DEFAULT_REQUEST_BYTES_MAX as u64)
     )
