@@ -42,6 +42,10 @@ export class ApiError extends Error {
     return this.status === 429;
   }
 
+  get tooLarge() {
+    return this.status === 413 || /too many operations|too large|larger than/.test(this.message);
+  }
+
   get compacted() {
     return /revision has been compacted/.test(this.message);
   }

@@ -8,6 +8,7 @@ import * as keys from './keys.js';
 import * as leases from './leases.js';
 import * as metrics from './metrics.js';
 import * as runbooks from './runbooks.js';
+import { showUnfinished } from './undo.js';
 import * as users from './users.js';
 import { begin, isTenant, mayAsk, mayListLeases, readsAtAll, session, showUser, signIn, syncAccess } from './session.js';
 import * as watch from './watch.js';
@@ -247,6 +248,7 @@ function onKey(event) {
 }
 
 async function start() {
+  showUnfinished();
   showTheme();
   at('theme').addEventListener('click', nextTheme);
   at('help').addEventListener('click', showHelp);

@@ -116,6 +116,14 @@ export function unescape(text) {
   return concat(parts);
 }
 
+/** Quotes a text or bytes as one word of a command for bash or zsh. */
+export function shellWord(word) {
+  const bytes = typeof word === 'string' ? utf8(word) : word;
+  const text = toText(bytes);
+  if (text === null || /\p{C}/u.test(text)) return `$'${escapeBytes(bytes)}'`;
+  return /^[\w/.:+-]+$/.test(text) ? text : `'${text.replace(/['\\]/g, "'\\$&'")}'`;
+}
+
 export function concat(parts) {
   const length = parts.reduce((sum, part) => sum + part.length, 0);
   const out = new Uint8Array(length);
@@ -226,6 +234,11 @@ function scale(bytes, base, units) {
 /** Converts an ID from the gateway's format (decimal, in a string) to hex, as etcdctl prints it. */
 export function idToHex(decimal) {
   return BigInt.asUintN(64, BigInt(decimal || 0)).toString(16);
+}
+
+/** Formats a lease ID so that it cannot be taken for a time such as 60 or 1d. */
+export function leaseName(decimal) {
+  return `0x${idToHex(decimal)}`;
 }
 
 /** Converts a hex ID to the gateway's format, signed like lease IDs. Throws if it is invalid. */

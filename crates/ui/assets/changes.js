@@ -1,19 +1,15 @@
 // What has changed below a prefix since a revision or a time, and how to undo it.
 
 import * as api from './api.js';
-import { escape, fromBase64, keyAfter, toBase64, unescape } from './bytes.js';
+import { escape, fromBase64, toBase64, unescape } from './bytes.js';
 import { button, confirm, count, field, h, plural, problemBox, toast } from './dom.js';
 import { link } from './keys.js';
 import { checkAccess, firstPrefix, formRange, mayWrite } from './session.js';
 import { knownTimes, oldestRevision, revisionAt, timeOf } from './times.js';
+import { keysAt, undoPeriod } from './undo.js';
 import { valueDiff } from './value.js';
 
-const PAGE = 2_000;
-/** Maximum number of keys that are compared. More would take the browser too long. */
-const KEYS_MAX = 100_000;
 const LISTED_MAX = 500;
-/** Number of keys in a transaction that undoes changes. Members accept 128. */
-const UNDONE_AT_ONCE = 100;
 /** Number of values that are compared at once. All of them are read twice. */
 const COMPARED_AT_ONCE = 50;
 /** Number of keys of each kind that the question names. */
@@ -24,6 +20,7 @@ export const title = 'Changes';
 export function show(root, parameters, signal) {
   const view = new ChangesView(root, signal);
   view.open(parameters);
+  document.addEventListener('keys-restored', () => view.load(), { signal });
   return {
     update: (changed) => view.open(changed),
     shortcuts: { '/': () => view.prefix.focus(), r: () => view.load() },
@@ -81,11 +78,14 @@ class ChangesView {
     this.list.replaceChildren();
     this.summary.textContent = 'Comparing…';
     try {
-      await checkAccess('read', this.range());
+      // The user may type another prefix in the meantime.
+      const prefix = unescape(this.prefix.value);
+      const range = formRange(prefix);
+      await checkAccess('read', range);
       const times = await knownTimes(signal);
       const from = revisionAt(this.since.value.trim(), times);
-      const then = from && (await keysAt(this.range(), from, signal).catch(nullIfCompacted));
-      if (then) await this.compare(then, times, signal);
+      const then = from && (await keysAt(range, from, signal).catch(nullIfCompacted));
+      if (then) await this.compare(prefix, range, then, times, signal);
       else await this.offerOldest(times, signal);
     } catch (error) {
       if (api.isAborted(error)) return;
@@ -95,11 +95,13 @@ class ChangesView {
   }
 
   /** Lists the differences between the keys of `then` and those of now. */
-  async compare(then, times, signal) {
+  async compare(prefix, range, then, times, signal) {
     const from = then.revision;
-    const now = await keysAt(this.range(), null, signal);
+    const now = await keysAt(range, null, signal);
     this.changes = await withoutRewritten(differences(then.keys, now.keys), from, now.revision, signal);
     this.from = from;
+    this.until = now.revision;
+    this.compared = range.text || prefix.includes(0) ? null : prefix;
     const time = timeOf(times, from);
     const since = `from revision ${from}${time ? ` (${time})` : ''} to ${now.revision}`;
     const what = ['added', 'removed', 'changed'].map((kind) => {
@@ -152,35 +154,16 @@ class ChangesView {
    * left out: without it a lock would stay for ever, and deleting its key would release it.
    */
   async revert() {
-    const { from } = this;
+    const { from, until, compared } = this;
     const changes = this.changes.filter(({ isLeased }) => !isLeased);
     if (changes.length === 0) {
       toast('These keys have or had a lease, so they are left as they are.');
       return;
     }
     if (!(await confirm('Undo these changes', question(this.changes, from), 'Undo'))) return;
-    let written = 0;
-    try {
-      while (written < changes.length) {
-        const some = changes.slice(written, written + UNDONE_AT_ONCE);
-        const operations = await Promise.all(some.map((change) => this.undoing(change)));
-        const compare = some.map(({ key, seen }) => ({ target: 'MOD', result: 'EQUAL', key: toBase64(key), mod_revision: seen }));
-        const answer = await api.call('kv/txn', { compare, success: operations });
-        if (!answer.succeeded) throw new Error(`A key was changed in the meantime. ${plural(written, 'key')} of ${count(changes.length)} were written.`);
-        written += some.length;
-      }
-      toast(`${plural(written, 'key')} reverted to revision ${from}.`, 'good');
-    } catch (error) {
-      toast(api.explain(error), 'error');
-    }
-    this.load();
-  }
-
-  async undoing({ key, kind }) {
-    const name = toBase64(key);
-    if (kind === 'added') return { request_delete_range: { key: name } };
-    const { pair } = await api.getPair(key, { revision: this.from, signal: this.signal });
-    return { request_put: { key: name, value: pair.value } };
+    this.undo.hidden = true;
+    const steps = changes.map(({ key, kind, seen }) => ({ key: toBase64(key), seen, from: kind === 'added' ? null : from }));
+    await undoPeriod(steps, compared, from, until);
   }
 }
 
@@ -204,23 +187,6 @@ function question(changes, from) {
 function nullIfCompacted(error) {
   if (error.compacted) return null;
   throw error;
-}
-
-/** Returns the keys in a range at a revision, with the revision of their last change and their lease. */
-async function keysAt(range, revision, signal) {
-  const keys = new Map();
-  let { key, end } = range;
-  let at = revision;
-  for (;;) {
-    const request = { key: toBase64(key), range_end: toBase64(end), limit: String(PAGE), keys_only: true };
-    if (at) request.revision = at;
-    const answer = await api.call('kv/range', request, signal);
-    at ??= answer.header.revision;
-    for (const pair of answer.kvs ?? []) keys.set(pair.key, { revision: pair.mod_revision, isLeased: (pair.lease ?? '0') !== '0' });
-    if (!answer.more) return { keys, revision: at };
-    if (keys.size > KEYS_MAX) throw new Error(`There are more than ${count(KEYS_MAX)} keys to compare. Choose a longer prefix, or use kvctl diff.`);
-    key = keyAfter(fromBase64(answer.kvs[answer.kvs.length - 1].key));
-  }
 }
 
 /** Leaves out the keys that were written and have their old value again, as after an undo. */

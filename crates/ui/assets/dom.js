@@ -78,13 +78,37 @@ export function table(caption, columns) {
   return { element, body, label };
 }
 
+const TOASTS_MAX = 4;
+
+/** Adds a notice, and removes the oldest of those that match `selector` if there are too many. */
+function addToast(notice, selector) {
+  const place = document.getElementById('toasts');
+  [...place.querySelectorAll(selector)].slice(TOASTS_MAX - 1).forEach((old) => old.remove());
+  place.prepend(notice);
+}
+
 /** Shows a notice for some seconds, without taking the focus. */
 export function toast(text, kind = 'info') {
-  const place = document.getElementById('toasts');
   const notice = h('div', { class: `toast ${kind}` }, text);
-  place.append(notice);
-  while (place.children.length > 4) place.firstChild.remove();
+  addToast(notice, '.toast:not(.lasting)');
   setTimeout(() => notice.remove(), kind === 'error' ? 10_000 : 5_000);
+}
+
+/** Creates a notice that stays, unless its kind is `done` and newer ones displace it. With a list of `actions`, it can be dismissed. */
+export function lastingToast() {
+  const notice = h('div');
+  addToast(notice, '.lasting.done');
+  return {
+    show(kind, body, actions = null, onDismiss = () => {}) {
+      const dismiss = () => {
+        notice.remove();
+        onDismiss();
+      };
+      notice.className = `toast lasting ${kind}`;
+      notice.replaceChildren(h('div', {}, body));
+      if (actions) notice.append(h('div', { class: 'actions' }, actions, button('Dismiss', dismiss, { class: 'quiet' })));
+    },
+  };
 }
 
 const FOCUSABLE =
@@ -110,13 +134,13 @@ function keepFocus(event, dialog) {
 /**
  * Opens a modal dialog. Escape closes it, and the focus returns to the previous element. Returns
  * { element, content, close(result), closed }. `closed` resolves to the result, or undefined if the
- * user cancelled.
+ * user cancelled. While `properties.isEdited()` is true, Escape and the close button ask first.
  */
 export function openDialog(title, properties = {}) {
   const before = document.activeElement;
   const heading = h('h2', { id: `d${++ids}` }, title);
   const content = h('div', { class: 'dialog-content' });
-  const leave = button('×', () => close(), {
+  const leave = button('×', dismiss, {
     class: 'quiet icon close',
     'aria-label': 'Close',
     title: 'Close (Esc)',
@@ -136,7 +160,13 @@ export function openDialog(title, properties = {}) {
     result = value;
     element.close();
   }
-  element.addEventListener('keydown', (event) => keepFocus(event, element));
+  async function dismiss(event) {
+    event.preventDefault();
+    if (!properties.isEdited?.() || (await confirm('Discard your changes?', h('p', {}, 'They have not been saved.'), 'Discard'))) close();
+  }
+  // A browser does not let a page prevent every cancel event, so the key is handled too.
+  element.addEventListener('keydown', (event) => (event.key === 'Escape' && !event.isComposing ? dismiss(event) : keepFocus(event, element)));
+  element.addEventListener('cancel', (event) => event.cancelable && dismiss(event));
   element.addEventListener('close', () => {
     element.remove();
     if (before?.isConnected) before.focus();

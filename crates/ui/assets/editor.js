@@ -3,10 +3,11 @@
 
 import * as api from './api.js';
 import {
-  equal, escape, fromBase64, fromHex, hexToId, idToHex, isReadable, size, toHex, toText, unescape, utf8,
+  equal, escape, fromBase64, fromHex, hexToId, isReadable, leaseName, size, toBase64, toHex, toText, unescape, utf8,
 } from './bytes.js';
-import { button, confirm, field, h, openDialog, problemBox, toast } from './dom.js';
+import { button, confirm, duration, field, h, openDialog, problemBox, toast } from './dom.js';
 import { checkAccess } from './session.js';
+import { offerUndo } from './undo.js';
 import { valueDiff, formatJson } from './value.js';
 
 /** The formats of a value in the form. */
@@ -28,11 +29,16 @@ function isPlain(bytes) {
  */
 export async function edit({ key = null, seen = null, value = new Uint8Array(0) }) {
   const title = seen ? 'Edit key' : 'New key';
-  const dialog = openDialog(title, { class: 'wide' });
+  const dialog = openDialog(title, { class: 'wide', isEdited: () => state.input() !== original });
   const state = { key, seen, value, form: isPlain(value) ? 'Text' : 'Escaped', dialog, title };
-  state.lease = seen?.lease ? idToHex(seen.lease) : '';
+  state.lease = leaseOf(seen);
   showForm(state);
+  const original = state.input();
   return dialog.closed;
+}
+
+function leaseOf(pair) {
+  return pair?.lease && pair.lease !== '0' ? leaseName(pair.lease) : '';
 }
 
 /** Shows the form. If the user returns from the review, it has the previous input. */
@@ -68,6 +74,14 @@ function showForm(state) {
     placeholder: 'none',
     name: 'lease',
   });
+  // Another format alone is no edit.
+  state.input = () => {
+    try {
+      return JSON.stringify([name.value, lease.value, toBase64(read())]);
+    } catch {
+      return null;
+    }
+  };
   const forms = formChoice(state, area, problem, measure);
   const tidy = button('Format JSON', () => {
     const text = formatJson(area.value);
@@ -84,7 +98,8 @@ function showForm(state) {
       if (state.key.length === 0) throw new Error('The key must not be empty.');
       state.value = read();
       state.lease = lease.value.trim();
-      if (state.lease && !secondsOf(state.lease)) hexToId(state.lease);
+      if (/^0x/i.test(state.lease)) state.lease = leaseName(hexToId(state.lease));
+      else if (state.lease && !secondsOf(state.lease)) throw new Error('Enter a time to live such as 60, 10m or 1d, or a lease ID that begins with 0x.');
       showReview(state);
     } catch (error) {
       problem.show(api.explain(error));
@@ -96,7 +111,7 @@ function showForm(state) {
     field('Key', name, seen ? null : 'Write bytes that cannot be typed as \\xNN, and a backslash as \\\\'),
     h('div', { class: 'row' }, forms, tidy, length),
     field('Value', area),
-    field('Time to live', lease, 'A time such as 30s, 10m or 2h after which the key is deleted, or a lease ID in hex. Leave empty to keep the key.'),
+    field('Time to live', lease, 'Seconds, or a time such as 10m, 2h or 1d, after which the key is deleted; or a lease ID that begins with 0x. Leave empty to keep the key.'),
     problem.element,
     h('div', { class: 'actions' }, button('Cancel', () => dialog.close()), review),
   );
@@ -105,10 +120,11 @@ function showForm(state) {
   (seen ? area : name).focus();
 }
 
-/** Returns the seconds of a time such as `10m`, or null. Days would be hex digits, as in an ID. */
+/** Returns the seconds of a time such as `60`, `1d` or `1h 30m`, or null. */
 function secondsOf(text) {
-  const [, number, unit] = /^([1-9]\d*) ?([smh])$/.exec(text) ?? [];
-  return unit ? Number(number) * { s: 1, m: 60, h: 3_600 }[unit] : null;
+  if (!/^(\d{1,10}|(\d{1,10} ?[smhd] ?)+)$/.test(text)) return null;
+  const units = { '': 1, s: 1, m: 60, h: 3_600, d: 86_400 };
+  return [...text.matchAll(/(\d+) ?([smhd]?)/g)].reduce((sum, [, number, unit]) => sum + Number(number) * units[unit], 0);
 }
 
 function submitWithControl(event) {
@@ -155,8 +171,8 @@ function showReview(state) {
   const sentence = seen
     ? `The value is written only if the key is still at revision ${seen.mod_revision}.`
     : 'The key is created only if it does not exist.';
-  const oldLease = seen?.lease ? idToHex(seen.lease) : '';
-  const newLease = secondsOf(state.lease) || !state.lease ? state.lease : idToHex(hexToId(state.lease));
+  const oldLease = leaseOf(seen);
+  const newLease = secondsOf(state.lease) ? duration(secondsOf(state.lease)) : state.lease;
   const facts = [h('dt', {}, 'Key'), h('dd', { class: 'mono' }, escape(key))];
   facts.push(
     h('dt', {}, 'Size'),
@@ -213,7 +229,7 @@ async function write(state, problem, save) {
     await checkAccess('read', { key: state.key });
     const seconds = secondsOf(state.lease);
     // A second try uses the same lease.
-    if (seconds) state.lease = idToHex((await api.call('lease/grant', { TTL: String(seconds) })).ID);
+    if (seconds) state.lease = leaseName((await api.call('lease/grant', { TTL: String(seconds) })).ID);
     const options = state.lease ? { lease: hexToId(state.lease) } : {};
     const answer = await api.compareAndSet(state.key, state.seen, state.value, options);
     if (answer.done) {
@@ -238,6 +254,7 @@ function showConflict(state, theirs) {
     : 'Nothing was written, because the key was deleted.';
   const changes = theirs ? valueDiff(fromBase64(theirs.value), value) : null;
   const again = button(theirs ? `Review against revision ${theirs.mod_revision}` : 'Review as new', () => {
+    if (theirs && state.lease === leaseOf(state.seen)) state.lease = leaseOf(theirs);
     state.seen = theirs;
     state.title = theirs ? 'Edit key' : 'New key';
     showReview(state);
@@ -262,7 +279,9 @@ export async function remove(key, seen) {
   try {
     const answer = await api.compareAndSet(key, seen, null);
     if (answer.done) {
-      toast(`${escape(key)} was deleted at revision ${answer.revision}.`, 'good');
+      const text = `${escape(key)} was deleted at revision ${answer.revision}.`;
+      if (leaseOf(seen)) toast(`${text} It had a lease, so it cannot be restored here.`, 'good');
+      else offerUndo(text, [{ revision: answer.revision, entries: [{ name: key, isFolder: false }], keys: 1 }]);
       return true;
     }
     if (!answer.pair) {

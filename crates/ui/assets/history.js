@@ -2,8 +2,8 @@
 // before a deletion are included, back to the last compaction.
 
 import * as api from './api.js';
-import { fromBase64, idToHex, size, toBase64 } from './bytes.js';
-import { button, h, problemBox } from './dom.js';
+import { fromBase64, leaseName, size, toBase64 } from './bytes.js';
+import { button, h, poll, problemBox } from './dom.js';
 import { knownTimes, timeOf } from './times.js';
 import { valueDiff, valueView } from './value.js';
 
@@ -14,6 +14,35 @@ const REACH = 64n;
 const FARTHER = 8n;
 /** Time without events after which a search ends, if no event marks its end. */
 const IDLE_MS = 1_000;
+const CHECK_MS = 3_000;
+
+/**
+ * Creates a notice that appears when `pair`, which is null for an absent key, is outdated. The value is not replaced,
+ * because the user may be reading or copying it.
+ */
+export function outdatedNotice(key, pair, reload, signal) {
+  const notice = h('p', { class: 'notice', role: 'status', hidden: true });
+  const done = new AbortController();
+  const show = (text) => {
+    notice.replaceChildren(`${text} `, button('Reload', reload));
+    notice.hidden = false;
+  };
+  const check = async () => {
+    try {
+      const { kvs } = await api.call('kv/range', { key: toBase64(key), keys_only: true }, signal);
+      notice.hidden = true;
+      if (kvs?.[0]?.mod_revision === pair?.mod_revision) return;
+      show(`This view is out of date: the key has been ${kvs?.length ? 'changed' : 'deleted'} since you opened it.`);
+      done.abort();
+    } catch (error) {
+      if (api.isAborted(error)) return;
+      show(`This view may be out of date. ${api.explain(error)}`);
+      if (error.denied || error.needsUser || error.throttled) done.abort();
+    }
+  };
+  setTimeout(() => poll(check, CHECK_MS, AbortSignal.any([signal, done.signal])), CHECK_MS);
+  return notice;
+}
 
 /**
  * Finds the last deletion of `key` between the revisions `from` and `before`. Returns { deletion,
@@ -149,7 +178,7 @@ export function historyView(key, pair, at, restore, signal) {
       `version ${version.version}${version === pair ? ', now' : ''}`,
       size(value.length),
       timeOf(times, version.mod_revision),
-      version.lease && version.lease !== '0' ? `lease ${idToHex(version.lease)}` : null,
+      version.lease && version.lease !== '0' ? `lease ${leaseName(version.lease)}` : null,
     ];
     details.append(
       h(

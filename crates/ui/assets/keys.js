@@ -2,12 +2,12 @@
 
 import * as api from './api.js';
 import {
-  equal, escape, fromBase64, idToHex, keyAfter, prefixRange, size, startsWith, toBase64, unescape,
+  equal, escape, fromBase64, keyAfter, leaseName, prefixRange, size, startsWith, toBase64, unescape,
 } from './bytes.js';
 import { button, copy, count, field, h, plural, problemBox } from './dom.js';
 import { edit, remove } from './editor.js';
 import { above, folderIcon, inside, loadFolders, pathView, sizesView } from './folders.js';
-import { historyView } from './history.js';
+import { historyView, outdatedNotice } from './history.js';
 import { lifetime, showLifetimes } from './lifetime.js';
 import { removeAll, selectionView } from './selection.js';
 import { checkAccess, formRange, mayListLeases, mayWrite, readable, session, writesAtAll } from './session.js';
@@ -66,6 +66,7 @@ function parse(parameters) {
 export function show(root, parameters, signal) {
   const view = new KeysView(root, signal);
   view.open(parse(parameters));
+  document.addEventListener('keys-restored', () => view.reload(), { signal });
   return {
     update: (changed) => view.open(parse(changed)),
     shortcuts: {
@@ -262,7 +263,7 @@ class KeysView {
     const more = page.next === null ? '' : ' and more';
     this.summary.textContent = keys
       ? `${plural(keys, 'key')}${more} at revision ${page.revision}`
-      : 'No keys here.';
+      : noKeysText(this.at);
     this.heads.hidden = this.list.childElementCount === 0;
     this.mark();
     if (this.from !== null && way === 'folders' && this.at.key === null) {
@@ -346,7 +347,7 @@ class KeysView {
     const range = this.shown === this.total && first === 1 ? '' : `${count(first)}–${count(this.shown)} of `;
     this.summary.textContent = this.total
       ? `${range}${count(this.total)} ${this.total === 1 ? 'key' : 'keys'} at revision ${this.at.revision || answer.header.revision}`
-      : 'No keys here.';
+      : noKeysText(this.at);
     this.heads.hidden = this.list.childElementCount === 0;
     this.mark();
     this.entries = pairs.slice(0, 1).map((pair) => ({ name: fromBase64(pair.key) }));
@@ -441,6 +442,7 @@ class KeysView {
       if (signal.aborted || this.signal.aborted) return;
       this.pair = pair;
       this.showKey(key, pair, revision || now, signal);
+      if (!revision) this.detail.firstChild.after(outdatedNotice(key, pair, () => this.reload(), AbortSignal.any([signal, this.signal])));
     } catch (error) {
       if (signal.aborted || this.signal.aborted) return;
       this.detail.replaceChildren(this.head(key, []), h('p', { class: 'notice error', role: 'alert' }, api.explain(error)));
@@ -545,6 +547,10 @@ class KeysView {
   }
 }
 
+function noKeysText({ prefix }) {
+  return `No keys here.${prefix.length ? ' The search matches only names, in their exact case. To search values too, use kvctl find.' : ''}`;
+}
+
 /** Returns the range of the list. With several permissions, showing only the first would hide the others. */
 function listRange(prefix) {
   return readable().length === 1 ? formRange(prefix) : prefixRange(prefix);
@@ -573,7 +579,7 @@ function facts(pair, value, signal) {
     ['Size', size(value.length)],
   ];
   if (pair.lease && pair.lease !== '0') {
-    const lease = idToHex(pair.lease);
+    const lease = leaseName(pair.lease);
     const id = mayListLeases() ? h('a', { href: `#/leases?id=${lease}` }, lease) : lease;
     rows.push(['Time to live', [lifetime(pair.lease, signal), ' by lease ', h('span', { class: 'mono' }, id)]]);
   }

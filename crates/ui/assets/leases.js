@@ -1,7 +1,7 @@
 // Leases, with their remaining time and their keys.
 
 import * as api from './api.js';
-import { escape, fromBase64, idToHex } from './bytes.js';
+import { escape, fromBase64, leaseName } from './bytes.js';
 import { button, confirm, count, duration, field, h, plural, poll, problemBox, table, toast } from './dom.js';
 import { link } from './keys.js';
 import { isTenant, mayWrite } from './session.js';
@@ -87,8 +87,8 @@ class LeasesView {
   }
 
   matching() {
-    const start = this.filter.value.trim().toLowerCase();
-    return this.ids.filter((id) => idToHex(id).startsWith(start));
+    const start = this.filter.value.trim().toLowerCase().replace(/^(0x)?0*/, '0x');
+    return this.ids.filter((id) => leaseName(id).startsWith(start));
   }
 
   /** Adds the missing rows, and removes those of leases that have ended. */
@@ -132,7 +132,7 @@ class LeasesView {
       const answer = await api.call('lease/timetolive', { ID: id, keys: true }, this.signal);
       if (!(await this.agrees(id, (answer.keys ?? []).map(fromBase64)))) return;
       await api.call('lease/revoke', { ID: id });
-      toast(`Lease ${idToHex(id)} was revoked.`, 'good');
+      toast(`Lease ${leaseName(id)} was revoked.`, 'good');
     } catch (error) {
       if (api.isAborted(error)) return;
       toast(api.explain(error), 'error');
@@ -142,7 +142,7 @@ class LeasesView {
 
   agrees(id, keys) {
     const body = [
-      h('p', {}, 'Revoke lease ', h('span', { class: 'mono' }, idToHex(id)), '?'),
+      h('p', {}, 'Revoke lease ', h('span', { class: 'mono' }, leaseName(id)), '?'),
       h('p', {}, keys.length ? `${plural(keys.length, 'key')} will be deleted:` : 'It has no keys.'),
       h(
         'ul',
@@ -165,7 +165,7 @@ class LeaseRow {
     this.bar = h('progress', { max: 1, value: 0, 'aria-label': 'Time remaining' });
     this.text = h('span', {}, '…');
     this.left.append(this.bar, ' ', this.text);
-    const hex = idToHex(id);
+    const hex = leaseName(id);
     this.revoke = button('Revoke…', revoke, { class: 'danger', 'aria-label': `Revoke lease ${hex}`, hidden: isTenant() });
     this.element = h(
       'tr',

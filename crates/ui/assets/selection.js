@@ -3,6 +3,7 @@
 import * as api from './api.js';
 import { escape, prefixRange, toBase64 } from './bytes.js';
 import { button, confirm, count, h, plural, toast } from './dom.js';
+import { offerUndo } from './undo.js';
 
 /** Number of entries in a transaction. Members accept 128. */
 const AT_ONCE = 100;
@@ -77,27 +78,29 @@ async function look(ranges) {
  */
 export async function removeAll(entries) {
   const ranges = entries.map(rangeOf);
-  let deleted = 0;
-  let before = null;
+  const deletions = [];
+  let isEmpty = false;
   try {
     for (let isAgain = false; ; isAgain = true) {
       const { keys, revision } = await look(ranges);
-      before ??= revision;
       if (keys === 0) {
         toast('There are no keys to delete.');
-        return true;
+        isEmpty = true;
+        break;
       }
-      if (!(await confirm('Delete keys', question(entries, keys, isAgain), `Delete ${plural(keys, 'key')}`))) return deleted > 0;
+      if (!(await confirm('Delete keys', question(entries, keys, isAgain), `Delete ${plural(keys, 'key')}`))) break;
       const unchanged = isAgain ? null : (BigInt(revision) + 1n).toString();
-      const done = await removeRanges(ranges, unchanged);
-      deleted += done.deleted;
-      if (!done.changed) break;
+      if (await removeEntries(entries, unchanged, deletions)) break;
     }
-    toast(`${plural(deleted, 'key')} deleted. Until the next compaction, you can undo this in "Changes…" since revision ${before}.`, 'good');
   } catch (error) {
     toast(api.explain(error), 'error');
   }
-  return deleted > 0;
+  const deleted = deletions.reduce((sum, { keys }) => sum + keys, 0);
+  if (deleted > 0) {
+    const names = escape(entries[0].name) + (entries.length > 1 ? ` and ${count(entries.length - 1)} more` : '');
+    offerUndo(`${names}: ${plural(deleted, 'key')} deleted. Until the next compaction, you can restore those that had no lease.`, deletions);
+  }
+  return isEmpty || deleted > 0;
 }
 
 function question(entries, keys, isAgain) {
@@ -111,18 +114,20 @@ function question(entries, keys, isAgain) {
 }
 
 /**
- * Deletes ranges. With `unchanged`, a part in which a key has this revision or a newer one stays, and ends it.
- * Returns { deleted, changed }.
+ * Deletes entries, and adds what each transaction deleted to `deletions`. With `unchanged`, it stops and returns
+ * false at a part in which a key has this revision or a newer one.
  */
-async function removeRanges(ranges, unchanged) {
-  let deleted = 0;
+async function removeEntries(entries, unchanged, deletions) {
   let changed = false;
-  await inParts(ranges, async (some) => {
+  await inParts(entries, async (some) => {
     if (changed) return;
-    const compare = unchanged ? some.map((range) => ({ ...range, target: 'MOD', result: 'LESS', mod_revision: unchanged })) : [];
-    const answer = await api.call('kv/txn', { compare, success: some.map((range) => ({ request_delete_range: range })) });
+    const ranges = some.map(rangeOf);
+    const compare = unchanged ? ranges.map((range) => ({ ...range, target: 'MOD', result: 'LESS', mod_revision: unchanged })) : [];
+    const answer = await api.call('kv/txn', { compare, success: ranges.map((range) => ({ request_delete_range: range })) });
     changed = !answer.succeeded;
-    for (const { response_delete_range: gone } of answer.responses ?? []) deleted += Number(gone?.deleted ?? 0);
+    const keys = (answer.responses ?? []).reduce((sum, { response_delete_range: gone }) => sum + Number(gone?.deleted ?? 0), 0);
+    // If nothing was deleted, the revision is that of another client's write.
+    if (keys > 0) deletions.push({ revision: answer.header.revision, entries: some, keys });
   });
-  return { deleted, changed };
+  return !changed;
 }

@@ -1,7 +1,7 @@
 // Shows changes as they happen, for one key or all keys with a prefix.
 
 import * as api from './api.js';
-import { escape, fromBase64, idToHex, prefixRange, toBase64, unescape } from './bytes.js';
+import { escape, fromBase64, leaseName, prefixRange, toBase64, unescape } from './bytes.js';
 import { button, count, field, h, problemBox } from './dom.js';
 import { link } from './keys.js';
 import { checkAccess, firstPrefix, formRange, mayRead, readable } from './session.js';
@@ -251,7 +251,7 @@ function eventRow(event) {
   details.addEventListener('toggle', () => {
     if (!details.open || details.childElementCount > 1) return;
     const parts = [h('p', {}, h('a', { href: link({ key }) }, 'Open the key'))];
-    if (pair.lease && pair.lease !== '0') parts.push(h('p', { class: 'muted' }, `Lease ${idToHex(pair.lease)}`));
+    if (pair.lease && pair.lease !== '0') parts.push(h('p', { class: 'muted' }, `Lease ${leaseName(pair.lease)}`));
     if (event.prev_kv && !gone) {
       parts.push(h('h4', {}, 'Changes'), valueDiff(fromBase64(event.prev_kv.value), value));
     }

@@ -58,6 +58,7 @@ pub const ASSETS: &[Asset] = &[
     asset!("session.js", JS),
     asset!("theme.js", JS),
     asset!("times.js", JS),
+    asset!("undo.js", JS),
     asset!("users.js", JS),
     asset!("value.js", JS),
     asset!("watch.js", JS),

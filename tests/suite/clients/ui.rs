@@ -9,6 +9,7 @@ mod modules;
 mod ports;
 mod quotas;
 mod tenant;
+mod undo;
 mod users;
 mod views;
 

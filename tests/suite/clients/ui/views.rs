@@ -307,7 +307,12 @@ async fn broken_json(browser: &Browser) -> Result<()> {
     browser.click("dialog button", "Review…")?;
     browser.until_shown("the new one is not:").await?;
     look(browser, "broken-json")?;
-    browser.press(&keys::ESCAPE.to_string())?;
+    for answer in ["Cancel", "Discard"] {
+        browser.until("document.querySelectorAll('dialog').length === 1").await?;
+        browser.press(&keys::ESCAPE.to_string())?;
+        browser.until_shown("Discard your changes?").await?;
+        browser.click("button", answer)?;
+    }
     browser.until("!document.querySelector('dialog')").await?;
     Ok(())
 }

@@ -1,0 +1,169 @@
+//! An undo touches only the change that it names, and either completes or says how to finish it.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn};
+use kvd_tests::browser::Browser;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::printed;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::{look, no_complaints, turn};
+
+const FOLDER: &str = "it's $a/";
+const KEYS: usize = 120;
+
+/// Holds the page's second write until `release(true)`, or fails it at `release(false)`.
+const GATE: &str = "
+const send = fetch;
+let writes = 0;
+window.release = null;
+window.fetch = async (url, init) => {
+  const isWrite = String(init.body).includes('request_put');
+  if (isWrite && writes === 1) {
+    window.fetch = send;
+    if (!(await new Promise((resolve) => (window.release = resolve)))) throw new Error('cut');
+  }
+  const response = await send(url, init);
+  if (isWrite && (await response.clone().json()).succeeded) writes++;
+  return response;
+};";
+
+/// Another client, and the keys that the store must have after the undo.
+struct Model {
+    client: Client,
+    values: BTreeMap<String, String>,
+    random: StdRng,
+}
+
+impl Model {
+    /// Writes keys inside and outside of the folder, and returns the revision.
+    async fn write(&mut self, numbers: impl Iterator<Item = usize>, bytes: usize) -> Result<i64> {
+        let value = self.random.random::<u32>().to_string() + &"x".repeat(bytes);
+        let keys =
+            numbers.map(|number| format!("{}{number:03}", if number < 200 { FOLDER } else { "" }));
+        let values = BTreeMap::from_iter(keys.map(|key| (key, value.clone())));
+        let puts = values.iter().map(|(key, value)| Op::put(key, value, PutOptions::new()));
+        let response = self.client.txn(Txn::new().and_then(puts)).await?;
+        self.values.extend(values);
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    async fn write_at_random(&mut self) -> Result<i64> {
+        let numbers =
+            [0..50, 60..KEYS - 2, KEYS..200, 200..300].map(|range| self.random.random_range(range));
+        self.write(numbers.into_iter(), 0).await
+    }
+
+    async fn missing_keys(&self) -> Result<usize> {
+        let response = self.client.get("", GetOptions::new().prefix()).await?;
+        for kv in &response.kvs {
+            let key = str::from_utf8(&kv.key)?;
+            ensure!(self.values.get(key).is_some_and(|value| kv.value == *value), "{key} is wrong");
+        }
+        Ok(self.values.len() - response.kvs.len())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn undos_beside_another_writer_match_a_model() -> Result<()> {
+    let turn = turn().await?;
+    let browser = &turn.browser;
+    let cluster = Cluster::start(1, &["--max-txn-ops=60"]).await?;
+    let member = &cluster.members[0];
+    let mut model = Model {
+        client: Client::builder(cluster.client_urls()).build()?,
+        values: BTreeMap::new(),
+        random: StdRng::seed_from_u64(kvd_base::seed::seed()),
+    };
+    for (numbers, bytes) in [(0..60, 0), (60..118, 0), (118..119, 800_000), (119..KEYS, 800_000)] {
+        model.write(numbers, bytes).await?;
+    }
+    printed::at(member, r#"kvctl put "it's \$a/lock" 1 --ttl=1h"#)?;
+    browser.open(&format!("{}/ui/", member.client_url()))?;
+
+    delete_and_begin_undo(browser, &mut model, KEYS + 1).await?;
+    browser.click("nav a", "Watch")?;
+    browser.until_shown("Undoing: 69 of 120 keys left").await?;
+    browser.eval("release(true)")?;
+    browser.until_shown("118 keys restored. Skipped 1 key with a lease. Skipped 2 keys").await?;
+    assert_eq!(model.missing_keys().await?, 0);
+    browser.click("button", "Dismiss")?;
+
+    delete_and_begin_undo(browser, &mut model, KEYS + 1).await?;
+    browser.eval("release(false)")?;
+    browser.until_shown("The undo stopped with up to 70 of 121 keys left").await?;
+    look(browser, "undo-stopped")?;
+    browser.reload()?;
+    finish_in_a_shell(browser, &mut model).await?;
+
+    let revision = model.write_at_random().await?;
+    model.client.delete(FOLDER, DeleteOptions::new().prefix()).await?;
+    browser.eval(&format!("location.hash = \"#/changes?p={FOLDER}&since={revision}\""))?;
+    browser.click("button", "Undo these changes…")?;
+    model.write(70..71, 0).await?;
+    browser.click("dialog button", "Undo")?;
+    browser.until_shown("070 was changed in the meantime").await?;
+    browser.until_shown(&format!("stopped with {} of", model.missing_keys().await? + 1)).await?;
+    finish_in_a_shell(browser, &mut model).await?;
+
+    a_single_key(browser, &model.client).await?;
+    no_complaints(browser)
+}
+
+async fn delete_and_begin_undo(browser: &Browser, model: &mut Model, keys: usize) -> Result<()> {
+    browser.eval(&format!("location.hash = \"#/keys?p={FOLDER}\""))?;
+    browser.click("button", "Delete this folder…")?;
+    browser.click("dialog button", &format!("Delete {keys} keys"))?;
+    browser.until_shown("keys deleted.").await?;
+    model.write_at_random().await?;
+    browser.run(GATE)?;
+    browser.click("#toasts button", "Undo")?;
+    browser.until("window.release !== null").await?;
+    Ok(())
+}
+
+async fn finish_in_a_shell(browser: &Browser, model: &mut Model) -> Result<()> {
+    let command = browser.until("document.querySelector('#toasts pre')?.innerText.trim()").await?;
+    model.write_at_random().await?;
+    ensure!(model.missing_keys().await? > 0);
+    let line =
+        format!("KVCTL_ENDPOINTS=unix:none {} --yes", command.as_str().context("a command")?);
+    printed::succeed(&mut printed::shell(&line)?)?;
+    assert_eq!(model.missing_keys().await?, 0);
+    browser.click("button", "Dismiss")
+}
+
+/// Deletes and restores a key, and edits it with a lease whose ID looks like a time.
+async fn a_single_key(browser: &Browser, client: &Client) -> Result<()> {
+    client.put("one", "first", PutOptions::new()).await?;
+    browser.eval("location.hash = '#/keys?as=containing&p=ONE'")?;
+    browser.until_shown("only names, in their exact case").await?;
+    browser.eval("location.hash = '#/keys?p=one&k=one'")?;
+    browser.click(".detail button", "Delete…")?;
+    browser.click("dialog button", "Delete")?;
+    browser.click("#toasts button", "Undo")?;
+    browser.until_shown("1 key restored.").await?;
+    browser.until("document.querySelector('.value')?.innerText.trim() === 'first'").await?;
+    client.lease_grant(900, 0x1d).await?;
+    client.put("one", "second", PutOptions::new().lease(0x1d)).await?;
+    browser.click(".detail .notice button", "Reload")?;
+    browser.until_shown("by lease 0x1d").await?;
+    for (version, input, seconds) in
+        [(3, None, 900), (4, Some("1d"), 86_400), (5, Some("600"), 600)]
+    {
+        browser.press_until("e", "document.querySelector('dialog[open]') !== null").await?;
+        if let Some(text) = input {
+            browser.eval(&format!("document.querySelector('[name=lease]').value = '{text}'"))?;
+        }
+        browser.click("dialog button", "Review…")?;
+        browser.click("dialog button", "Save")?;
+        browser.until_shown(&format!("version {version}, now")).await?;
+        let lease = client.get("one", GetOptions::new()).await?.kvs[0].lease;
+        assert_eq!(client.lease_time_to_live(lease, false).await?.granted_ttl, seconds);
+    }
+    Ok(())
+}
