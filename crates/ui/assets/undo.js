@@ -246,7 +246,7 @@ function prefixesOf(entries) {
 /** Returns a `kvctl revert` command for this cluster and user. */
 function revertCommand(prefixes, target) {
   const words = prefixes.filter((prefix) => prefix.length).map(shellWord);
-  const flags = [target, `--endpoints=${shellWord(location.origin)}`];
+  const flags = [target, '--show-values=false', `--endpoints=${shellWord(location.origin)}`];
   if (session.user) flags.push(`--user=${shellWord(session.user)}`);
   const looksLikeFlag = prefixes.some((prefix) => escape(prefix).startsWith('-'));
   return ['kvctl revert', ...(looksLikeFlag ? [...flags, '--', ...words] : [...words, ...flags])].join(' ');

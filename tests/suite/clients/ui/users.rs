@@ -101,6 +101,7 @@ async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
     browser.press(&keys::ENTER.to_string())?;
     browser.until("document.querySelector('dialog [role=alert]:not([hidden])')?.textContent.startsWith('Permission denied')").await?;
     browser.press(&keys::ESCAPE.to_string())?;
+    browser.click("button", "Discard")?;
     browser.until("!document.querySelector('dialog[open]')").await?;
     browser.eval("location.hash = '#/watch?k=/secret'")?;
     browser.until_shown("Permission denied: none of your roles allows this.").await
