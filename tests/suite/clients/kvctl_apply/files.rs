@@ -55,7 +55,7 @@ async fn huge_input_is_refused_within_a_gibibyte() -> Result<()> {
     let shell = Shell(Cluster::start(1, &[]).await?);
     shell.run("truncate -s 2G zeros; mkdir config; cd config; truncate -s 60M $(seq 20)")?;
     for (script, error) in [
-        ("kvctl import zeros", "line 1"),
+        ("(printf [; yes {}, | tr -d '\\n') | kvctl import", "this list exceeds"),
         ("kvctl apply zeros", "line 1"),
         ("kvctl import .", "limit of 64.0 MiB"),
         ("kvctl apply config", "limit of 256"),

@@ -30,8 +30,10 @@ pub(super) const RECORD_BYTES_MAX: usize = 64 << 20;
 const LIST_BYTES_MAX: usize = 512 << 20;
 /// Maximum size of UTF-16 input, which is converted as a whole.
 const UTF16_BYTES_MAX: u64 = 250 << 20;
-/// A longer line is read in pieces.
-const PIECE_BYTES_MAX: u64 = 64 << 10;
+/// A longer line is read in pieces. One piece reveals a record that is too long, before it is parsed.
+const PIECE_BYTES_MAX: u64 = RECORD_BYTES_MAX as u64 + (1 << 20);
+/// The memory for a parsed object without its text, including the overhead of two allocations.
+const OBJECT_BYTES: usize = size_of::<InputObject>() + 64;
 const TEXT_REMEDY: &str = "add --encoding=text if it is already decoded";
 
 /// A key-value pair parsed from the input of `import`.
@@ -147,7 +149,6 @@ impl RecordReader {
             else {
                 break;
             };
-            self.input.sizes.list_bytes = 0;
             let mut json = serde_json::Deserializer::from_reader(&mut self.input);
             let objects = match first_byte {
                 b'[' => Vec::deserialize(&mut json),
@@ -327,30 +328,42 @@ impl TextOrBase64 {
 /// Limits what the JSON parser is about to load. It has no such limit itself.
 #[derive(Default)]
 struct SizeMeter {
-    /// The number of bytes since an object began.
+    /// The number of bytes since the last opening bracket.
     record_bytes: usize,
     /// The estimated memory of the current top-level value.
     list_bytes: usize,
+    open_brackets: usize,
     is_in_string: bool,
     is_escaped: bool,
 }
 
 impl SizeMeter {
     fn add(&mut self, input: &[u8]) -> io::Result<()> {
-        self.record_bytes += input.len();
-        self.list_bytes += input.len();
         for byte in input {
+            self.record_bytes += 1;
+            self.list_bytes += 1;
             match byte {
                 _ if self.is_escaped => self.is_escaped = false,
                 b'\\' => self.is_escaped = true,
                 b'"' => self.is_in_string = !self.is_in_string,
-                b'{' if !self.is_in_string => {
+                _ if self.is_in_string => {}
+                b'{' | b'[' => {
+                    self.check()?;
+                    if self.open_brackets == 0 {
+                        self.list_bytes = 0;
+                    }
+                    self.open_brackets += 1;
                     self.record_bytes = 0;
-                    self.list_bytes += size_of::<InputObject>();
+                    self.list_bytes += OBJECT_BYTES;
                 }
+                b'}' | b']' => self.open_brackets = self.open_brackets.saturating_sub(1),
                 _ => {}
             }
         }
+        self.check()
+    }
+
+    fn check(&self) -> io::Result<()> {
         if self.record_bytes > RECORD_BYTES_MAX {
             return Err(io::Error::other(format!(
                 "a record exceeds the limit of {}: check that this is the right file",
