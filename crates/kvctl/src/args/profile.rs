@@ -118,7 +118,9 @@ pub(super) fn connection_flags(
     let endpoints = Vec::from_iter(globals.endpoints().into_iter().map(without_login));
     flags.insert("endpoints".to_owned(), endpoints.join(","));
     let names = CLUSTER_FLAGS.into_iter().chain(profiles::PATH_FLAGS).chain(TLS_SWITCHES);
-    let flags = names.filter_map(|name| Some((name, flags.get(name)?.as_str())));
+    let flags = names
+        .chain(["max-request-bytes"])
+        .filter_map(|name| Some((name, flags.get(name)?.as_str())));
     let profile = globals.profile().or(globals.used_profile.as_deref());
     let flags = profile.map(|name| ("profile", name)).into_iter().chain(flags);
     Vec::from_iter(flags.map(|(name, value)| format!(" --{name}={}", shell_word(value)))).concat()

@@ -23,7 +23,7 @@ use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
 use crate::commands::output::{confirm, key_excerpt};
 use crate::commands::progress;
-use crate::commands::transfer::txn_limits::DEFAULT_REQUEST_BYTES_MAX;
+use crate::commands::transfer::txn_limits::{DEFAULT_REQUEST_BYTES_MAX, exceeds_limits};
 use crate::commands::{Session, bytes, parse_prefix_argument};
 use crate::failure::{self, Failure, Outcome, is_unanswered};
 use crate::print::Streams;
@@ -281,18 +281,26 @@ async fn make_plan(
 /// `apply`. That transaction also requires the keys of `undone` to be unchanged.
 async fn undo_changes(client: &Client, changes: &[Change], undone: &[Change]) -> Outcome {
     let mut is_whole = changes.iter().map(size_in_txn).sum::<usize>() <= DEFAULT_REQUEST_BYTES_MAX;
+    let mut keys_max = TXN_KEYS_MAX;
     let mut written = 0;
     while written < changes.len() {
-        let part = if is_whole { changes } else { first_part(&changes[written..]) };
+        let part = if is_whole { changes } else { first_part(&changes[written..], keys_max) };
         let guards = if is_whole { undone } else { &[] };
         let done = format!("{written} of {} keys were written", changes.len());
         let response = match client.txn(guarded_txn(part, guards)).await {
             Ok(response) => response,
             // The server, a quota and a proxy each refuse a large request in their own way.
             Err(error)
-                if !is_unanswered(&error) && first_part(part).len() < part.len() + guards.len() =>
+                if !is_unanswered(&error)
+                    && first_part(part, keys_max).len() < part.len() + guards.len() =>
             {
                 is_whole = false;
+                continue;
+            }
+            // The server's limits may be lower than the defaults.
+            Err(error) if part.len() > 1 && exceeds_limits(&error) => {
+                is_whole = false;
+                keys_max = part.len() / 2;
                 continue;
             }
             Err(error) => {
@@ -312,9 +320,9 @@ async fn undo_changes(client: &Client, changes: &[Change], undone: &[Change]) ->
 }
 
 /// Returns the changes for the next transaction of a split revert. `changes` must not be empty.
-fn first_part(changes: &[Change]) -> &[Change] {
+fn first_part(changes: &[Change], keys_max: usize) -> &[Change] {
     let mut bytes = 0;
-    let fitting = changes.iter().take(TXN_KEYS_MAX).take_while(|change| {
+    let fitting = changes.iter().take(keys_max).take_while(|change| {
         bytes += size_in_txn(change);
         bytes <= TXN_BYTES_MAX
     });

@@ -16,7 +16,8 @@ use serde_json::json;
 use super::directory::is_hidden;
 use super::source::Source;
 use super::txn_limits::{
-    DEFAULT_REQUEST_BYTES_MAX, check_key_count, import_advice, is_too_large, size_advice,
+    DEFAULT_REQUEST_BYTES_MAX, check_key_count, exceeds_limits, import_advice, is_too_large,
+    size_advice,
 };
 use super::undo_scope::{common_prefix, readable_prefixes};
 use crate::args::{ApplyArgs, Globals, KubernetesViewArgs};
@@ -145,11 +146,7 @@ async fn read_keys(client: &Client, mut keys: &[&Bytes]) -> kvd_client::Result<V
         let response = match client.txn(Txn::new().and_then(reads)).await {
             Err(error)
                 if count > 1
-                    && (is_too_large(&error)
-                        || matches!(
-                            error.wire(),
-                            Some(WireError::TooManyOps | WireError::NoMemory)
-                        )) =>
+                    && (exceeds_limits(&error) || error.wire() == Some(WireError::NoMemory)) =>
             {
                 count /= 2;
                 continue;

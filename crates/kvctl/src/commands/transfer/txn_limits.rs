@@ -65,11 +65,14 @@ pub(super) async fn check_key_count(
 async fn accepts(client: &Client, key: &[u8], count: usize) -> Result<bool, Error> {
     match client.txn(Txn::new().when(vec![Compare::version(key).less(0); count])).await {
         Ok(_) => Ok(true),
-        Err(error) if error.wire() == Some(WireError::TooManyOps) || is_too_large(&error) => {
-            Ok(false)
-        }
+        Err(error) if exceeds_limits(&error) => Ok(false),
         Err(error) => Err(error),
     }
+}
+
+/// Returns true if a transaction was refused because it has too many operations or bytes.
+pub(crate) fn exceeds_limits(error: &Error) -> bool {
+    error.wire() == Some(WireError::TooManyOps) || is_too_large(error)
 }
 
 /// Returns true if kvctl, the server's transport or the server refused a request because of its size.
