@@ -61,7 +61,7 @@ enum FinalFrame {
     Data,
     /// A HEADERS frame with these trailers ends the stream.
     Trailers(HeaderMap),
-    /// A HEADERS frame with only the trailer `grpc-status: 0` ends the stream.
+    /// A HEADERS frame with the trailers of a successful gRPC call ends the stream.
     GrpcOk,
 }
 

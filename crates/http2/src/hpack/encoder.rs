@@ -1,13 +1,16 @@
 //! Encodes HPACK header blocks.
 
-use http::{HeaderMap, StatusCode};
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderValue, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 
 use super::{DEFAULT_TABLE_BYTES, FIELD_OVERHEAD_BYTES};
 use crate::head::is_connection_specific;
 
 /// The fields of every successful gRPC response. They go into the dynamic table, so each then takes one byte.
-const GRPC_SUCCESS_FIELDS: [(&str, &str); 2] =
-    [("content-type", "application/grpc"), ("grpc-status", "0")];
+const GRPC_SUCCESS_FIELDS: [(&str, &str); 3] =
+    [("content-type", "application/grpc"), ("grpc-status", "0"), ("grpc-message", "")];
 /// Index of the newest entry in the dynamic table, which follows the 61 static entries.
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
@@ -51,8 +54,17 @@ impl Encoder {
             self.write_status(status, out);
         }
         for (name, value) in headers {
-            if !is_connection_specific(name.as_str()) {
-                self.write_field(name.as_str(), value.as_bytes(), out);
+            match name.as_str() {
+                // As in grpc-go, the message follows the status, even if it is empty. eetcd relies on that.
+                "grpc-status" => {
+                    let message =
+                        headers.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
+                    self.write_field("grpc-status", value.as_bytes(), out);
+                    self.write_field("grpc-message", &unescape_printable(message), out);
+                }
+                "grpc-message" => {}
+                name if is_connection_specific(name) => {}
+                name => self.write_field(name, value.as_bytes(), out),
             }
         }
     }
@@ -68,6 +80,7 @@ impl Encoder {
     pub(crate) fn write_grpc_trailers(&mut self, out: &mut Vec<u8>) {
         self.write_pending_size_update(out);
         self.write_grpc_field(1, out);
+        self.write_grpc_field(2, out);
     }
 
     fn write_pending_size_update(&mut self, out: &mut Vec<u8>) {
@@ -117,6 +130,21 @@ impl Encoder {
         write_string(name.as_bytes(), out);
         write_string(value, out);
     }
+}
+
+/// Escapes a `grpc-message` as grpc-go does, because some clients compare it without decoding it. A space at
+/// either end stays escaped, since HTTP/2 forbids it there.
+fn unescape_printable(message: &[u8]) -> Vec<u8> {
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    let bytes = Cow::from(percent_decode(message));
+    let mut text = percent_encode(&bytes, ESCAPED).to_string();
+    if text.ends_with(' ') {
+        text.replace_range(text.len() - 1.., "%20");
+    }
+    if text.starts_with(' ') {
+        text.replace_range(..1, "%20");
+    }
+    text.into_bytes()
 }
 
 fn field_size((name, value): &(&str, &str)) -> usize {

@@ -101,10 +101,15 @@ fn old_headers_make_room_for_new_ones() {
 fn writes_what_it_reads() {
     let mut answer = HeaderMap::new();
     answer.insert("content-type", HeaderValue::from_static("application/grpc"));
-    answer.insert("grpc-message", HeaderValue::from_static("no"));
+    answer.insert("grpc-message", HeaderValue::from_static("%20a%20%22b%22%25%0A%C3%A4%20"));
+    answer.insert("grpc-status", HeaderValue::from_static("3"));
     answer.insert("connection", HeaderValue::from_static("close"));
-    let expected =
-        [(":other", "200"), ("content-type", "application/grpc"), ("grpc-message", "no")];
+    let expected = [
+        (":other", "200"),
+        ("content-type", "application/grpc"),
+        ("grpc-status", "3"),
+        ("grpc-message", "%20a \"b\"%25%0A%C3%A4%20"),
+    ];
     for table in [4096, 100, 0] {
         let mut encoder = Encoder::default();
         let mut decoder = Decoder::default();
@@ -119,11 +124,11 @@ fn writes_what_it_reads() {
             assert_eq!(headers(&mut decoder, &short), pairs(&expected[..2]), "{table}");
             short.clear();
             encoder.write_grpc_trailers(&mut short);
-            let end = [("grpc-status", "0")];
+            let end = [("grpc-status", "0"), ("grpc-message", "")];
             assert_eq!(headers(&mut decoder, &short), pairs(&end), "{table}");
             lengths.push(short.len());
         }
         let is_short = table == 4096;
-        assert_eq!(lengths[1] == 1, is_short, "{table}: {lengths:?}");
+        assert_eq!(lengths[1] == 2, is_short, "{table}: {lengths:?}");
     }
 }

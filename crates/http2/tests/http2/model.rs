@@ -275,10 +275,10 @@ async fn answer(request: Request<h2::RecvStream>, mut reply: h2::server::SendRes
             Ok(trailers) => trailers,
             Err(_) => return,
         },
-        "/quick" => Some(HeaderMap::from_iter([(
-            http::HeaderName::from_static("grpc-status"),
-            HeaderValue::from_static("0"),
-        )])),
+        "/quick" => Some(HeaderMap::from_iter([
+            (http::HeaderName::from_static("grpc-status"), HeaderValue::from_static("0")),
+            (http::HeaderName::from_static("grpc-message"), HeaderValue::from_static("")),
+        ])),
         _ => None,
     };
     let mut sending = match sending {
