@@ -36,6 +36,7 @@ mod freshness;
 pub mod history;
 pub mod hosts;
 pub mod http;
+pub mod json_stream;
 pub mod kvctl;
 pub mod linearizable;
 pub mod member;

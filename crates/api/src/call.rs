@@ -22,6 +22,8 @@ pub struct PeerInfo {
     /// True if the common name of the client's certificate may log a user in, although the request came
     /// through the HTTP gateway. As in etcd, this is false for gateway paths under `/v3`.
     pub logs_in_by_certificate: bool,
+    /// Size up to which the gateway needs a watch response in one piece, in bytes.
+    pub joined_bytes_max: usize,
     /// A sequence number that distinguishes connections without an address, such as those on a Unix socket.
     pub serial: u32,
 }

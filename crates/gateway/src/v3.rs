@@ -15,13 +15,14 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::request::Parts;
 use http::{HeaderMap, Method, header};
-use kvd_api::call::parse_timeout;
+use kvd_api::call::{PeerInfo, parse_timeout};
 use kvd_api::error::WireError;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
 
+use self::lines::Transport;
 use self::stream::JsonRequestReader;
-use self::transcoder::Transcoder;
+use self::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder};
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
 use crate::login::basic_credentials;
@@ -63,9 +64,14 @@ impl Gateway {
         }
     }
 
-    /// Returns the member's RPCs.
-    pub(crate) fn rpcs(&self) -> Arc<dyn Rpcs> {
-        Arc::clone(&self.rpcs)
+    /// Returns the size up to which a watch response is converted as a whole.
+    fn joined_bytes_max(&self, transport: Transport) -> usize {
+        match transport {
+            // This covers any put with its previous value, and any response of a catch-up.
+            Transport::Http1 => self.max_message_bytes.saturating_mul(2),
+            Transport::Http2 => RECLAIMABLE_BYTES_MIN,
+            Transport::WebSocket => usize::MAX,
+        }
     }
 
     /// Maximum size of one JSON request.
@@ -131,7 +137,10 @@ impl Gateway {
             return Err(Error::BadReply("the gRPC call ended without a reply".into()));
         };
         let text = transcoder.encode(&rpc.output, message, ["", ""]).await?;
-        let mut response = transcoder.respond(text);
+        let mut response = match Transport::of(&parts) {
+            Transport::WebSocket => Response::new(text.into()),
+            Transport::Http1 | Transport::Http2 => transcoder.respond(text),
+        };
         stream::set_headers(&mut response);
         Ok(response)
     }
@@ -141,18 +150,21 @@ impl Gateway {
         let (parts, transcoder, body) = self.open(request);
         let message = transcoder.decode(&rpc.input, body.read_all().await?).await?;
         let replies = self.call(rpc, &parts, call::single_message(message)).await;
-        Ok(stream::respond(transcoder, rpc.output.clone(), replies).await)
+        Ok(stream::respond(transcoder, Transport::of(&parts), rpc.output.clone(), replies).await)
     }
 
     /// Handles an RPC with a stream of requests and a stream of replies.
     async fn bidi_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
-        let (parts, transcoder, mut requests) = self.open(request);
+        let (mut parts, transcoder, mut requests) = self.open(request);
+        let transport = Transport::of(&parts);
+        parts.extensions.get_or_insert_default::<PeerInfo>().joined_bytes_max =
+            self.joined_bytes_max(transport);
         // Decode the first request before the call starts, so that an invalid one gets an ordinary error
         // response.
         let first_request = requests.message(&rpc.input).await?;
         let messages = stream::messages(rpc.input.clone(), first_request, requests);
         let replies = self.call(rpc, &parts, messages).await;
-        Ok(stream::respond(transcoder, rpc.output.clone(), replies).await)
+        Ok(stream::respond(transcoder, transport, rpc.output.clone(), replies).await)
     }
 }
 

@@ -37,6 +37,7 @@ mod refusal;
 mod server;
 mod services;
 mod stop;
+mod unread;
 mod workers;
 
 pub use body::{ReplyBody, RequestBody};

@@ -7,6 +7,7 @@ mod bounds;
 mod bulk;
 mod client;
 mod drain;
+mod framing;
 mod hogs;
 mod http;
 mod kvctl;

@@ -548,7 +548,7 @@ async fn the_peer_port_answers_tools_as_etcds_does() -> Result<()> {
     let answer = hash.json()?;
     ensure!(answer["hash"] == expected.hash, "{answer}, not {expected:?}");
     ensure!(answer["hash_revision"] == 2, "{answer}");
-    ensure!(hash.headers.contains("x-etcd-cluster-id: "), "{hash:?}");
+    ensure!(hash.headers.contains("X-Etcd-Cluster-Id: "), "{hash:?}");
     let future = ask("/members/hashkv", "{\"revision\":9}")?;
     ensure!(future.status == 400 && future.body.contains("future"), "{future:?}");
     let downgrade = ask("/downgrade/enabled", "")?;

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::mvccpb::Event;
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::json_stream::{JsonStream, Protocol};
 use kvd_tests::member::Member;
 use kvd_tests::requests::put;
 use kvd_tests::wait::{DEADLINE, until};
@@ -215,5 +216,31 @@ async fn a_watcher_that_stops_reading_leaves_little_in_its_socket() -> Result<()
     })
     .await?;
     ensure!(bytes < 512 << 10, "{bytes} bytes wait in the socket");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_json_watchers_are_disconnected_so_that_a_reader_gets_its_events() -> Result<()> {
+    const LIMIT: u64 = 192 << 20;
+    for protocol in [Protocol::Http, Protocol::WebSocket] {
+        let cluster = Cluster::start(1, &[&format!("--memory-limit={LIMIT}")]).await?;
+        let member = &cluster.members[0];
+        // The key is `k` in Base64.
+        let create = r#"{"create_request":{"key":"aw=="}}"#;
+        let mut watchers = Vec::new();
+        for _ in 0..60 {
+            let mut watcher = JsonStream::open(member, protocol, "/v3/watch", create).await?;
+            ensure!(watcher.message().await?["result"]["created"] == true);
+            watchers.push(watcher);
+        }
+        let mut reader = watchers.pop().context("a watcher")?;
+        member.put("k", vec![0; 1_400_000]).await?;
+        reader.expect_events(1).await?;
+        member.wait_log("closed a slow client's stream", DEADLINE).await?;
+        member.put("k", vec![1; 1_400_000]).await?;
+        reader.expect_events(1).await?;
+        let peak = member.peak_memory()?;
+        ensure!(peak < LIMIT + LIMIT / 10, "{protocol:?} took {} MiB", peak >> 20);
+    }
     Ok(())
 }

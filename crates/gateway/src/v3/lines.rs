@@ -1,8 +1,10 @@
 //! Writes the replies of a stream as lines of JSON.
 //!
-//! A large reply arrives as [several messages](SPLIT_RESPONSE_MARKER). Each is converted only when the client
-//! is ready to receive it, and the JSON fragments are joined into one line. A watch therefore holds only one
-//! such message in memory, however large the revision is.
+//! Each line is one HTTP chunk, because many clients parse chunk by chunk.
+//!
+//! Only a reply that is too large for that arrives as [several messages](SPLIT_RESPONSE_MARKER). Each is
+//! converted when the client is ready to receive it, and the JSON fragments form one line. A watch therefore
+//! holds only one such message in memory, however large the revision is.
 //!
 //! ```text
 //!   mark        {"header":…}    {"events":[a,b]}   {"events":[c]}   mark
@@ -13,8 +15,12 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, TryStreamExt};
+use http::Version;
+use http::request::Parts;
 use kvd_api::call::SPLIT_RESPONSE_MARKER;
+use kvd_api::error::WireError;
 use prost_reflect::MessageDescriptor;
+use tonic::Status;
 
 use crate::call::{Messages, Replies};
 use crate::error::{Error, Result};
@@ -23,8 +29,28 @@ use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder};
 /// The prefix and suffix that wrap each reply's JSON to form one line of the stream.
 const LINE_WRAPPER: [&str; 2] = ["{\"result\":", "}\n"];
 
+/// The protocol that carries the lines.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Http1,
+    /// Splits a large line into frames in any case.
+    Http2,
+    /// Cannot split a line. The request has this value as an extension.
+    WebSocket,
+}
+
+impl Transport {
+    pub(crate) fn of(head: &Parts) -> Transport {
+        match head.extensions.get() {
+            Some(transport) => *transport,
+            None if head.version == Version::HTTP_2 => Transport::Http2,
+            None => Transport::Http1,
+        }
+    }
+}
+
 /// The kind of message that comes next.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum ExpectedMessage {
     Reply,
     Head,
@@ -34,6 +60,7 @@ enum ExpectedMessage {
 
 struct LineEncoder {
     transcoder: Transcoder,
+    transport: Transport,
     reply_type: MessageDescriptor,
     first_reply: Option<Bytes>,
     replies: Replies,
@@ -48,12 +75,14 @@ struct LineEncoder {
 /// error becomes the last line.
 pub(crate) fn lines(
     transcoder: Transcoder,
+    transport: Transport,
     reply_type: MessageDescriptor,
     first_reply: Bytes,
     replies: Replies,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
     let lines = LineEncoder {
         transcoder,
+        transport,
         reply_type,
         first_reply: Some(first_reply),
         replies,
@@ -95,7 +124,10 @@ impl LineEncoder {
                 return Ok(None);
             };
             let (separator, text) = self.convert(message).await?;
-            if separator.is_empty() && text.len() <= RECLAIMABLE_BYTES_MIN {
+            // To reclaim a whole line, the member closes its connection.
+            let is_whole =
+                self.expected == ExpectedMessage::Reply && self.transport != Transport::Http2;
+            if is_whole || (separator.is_empty() && text.len() <= RECLAIMABLE_BYTES_MIN) {
                 return Ok(Some(text));
             }
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
@@ -110,6 +142,9 @@ impl LineEncoder {
     async fn convert(&mut self, message: Bytes) -> Result<(&'static str, Bytes)> {
         let expected = self.expected;
         if message == SPLIT_RESPONSE_MARKER {
+            if self.transport == Transport::WebSocket {
+                return Err(Status::from(WireError::NoMemory).into());
+            }
             let (next, text) = match expected {
                 ExpectedMessage::Reply => (ExpectedMessage::Head, LINE_WRAPPER[0]),
                 _ => (ExpectedMessage::Reply, "]}}\n"),

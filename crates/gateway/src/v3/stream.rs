@@ -25,7 +25,7 @@ use tonic::Status;
 use crate::call::{MemoryReservation, Messages, Replies};
 use crate::error::{Error, JSON, Result};
 use crate::json::ObjectScanner;
-use crate::v3::lines::lines;
+use crate::v3::lines::{Transport, lines};
 use crate::v3::transcoder::{INLINE_BYTES_MAX, Transcoder};
 
 /// Name that grpc-gateway gives to the header with the RPC's content type.
@@ -204,6 +204,7 @@ pub(crate) fn messages(
 /// Answers with the replies of a call, each as a line with a message of type `output`.
 pub(crate) async fn respond(
     transcoder: Transcoder,
+    transport: Transport,
     output: MessageDescriptor,
     replies: Result<Replies>,
 ) -> Response {
@@ -218,7 +219,7 @@ pub(crate) async fn respond(
     let Some(first) = first else {
         return Response::new(Body::empty());
     };
-    let lines = lines(transcoder, output, first, replies);
+    let lines = lines(transcoder, transport, output, first, replies);
     let mut response = Response::new(Body::from_stream(lines));
     set_headers(&mut response);
     response

@@ -8,33 +8,40 @@
 //! Source: github.com/tmc/grpc-websocket-proxy, which etcd puts before its gateway.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{FromRequestParts, Request};
 use axum::response::{IntoResponse, Response};
-use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, SplitSink, SplitStream};
-use futures_util::{SinkExt, StreamExt};
+use bytes::{Buf, Bytes};
+use futures_util::{FutureExt, SinkExt, StreamExt, stream};
 use http::request::Parts;
-use http::{HeaderValue, Method, header};
-use http_body_util::BodyExt;
-use kvd_api::call::PeerInfo;
+use http::{HeaderValue, Method, StatusCode, header};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Message, Result};
 
-use crate::call::{Rpcs, Stage};
-use crate::error::Error;
-use crate::v3::transcoder::RECLAIMABLE_BYTES_MIN;
+use crate::v3::lines::Transport;
 use crate::v3::{self, Gateway};
+
+type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// The subprotocol with which a web page sends a token, because it cannot set headers: `Bearer,
 /// TOKEN`.
 const BEARER: &str = "Bearer";
-/// A WebSocket message must be buffered whole. Any part beyond this size needs a memory reservation.
-const UNRESERVED_BYTES_MAX: usize = 4 << 20;
+/// Size of the read buffer that every connection keeps. It grows for a larger request.
+const READ_BUFFER_BYTES: usize = 4096;
 /// How long to wait for the client to accept the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -49,22 +56,36 @@ pub(crate) fn is_upgrade_request(request: &Request) -> bool {
 /// Upgrades the connection to a WebSocket, and passes its messages to `gateway`.
 pub(crate) async fn serve(gateway: Arc<Gateway>, request: Request) -> Response {
     let (mut parts, _) = request.into_parts();
+    // axum validates the request, but its socket hides the stream that `send` needs.
+    let on_upgrade = parts.extensions.get::<OnUpgrade>().cloned();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
-        Ok(upgrade) => upgrade,
+        Ok(upgrade) => upgrade.protocols([BEARER]),
         Err(refusal) => return refusal.into_response(),
     };
-    let limit = gateway.max_body_bytes();
-    upgrade
-        .protocols([BEARER])
-        .max_message_size(limit)
-        .max_frame_size(limit)
-        .on_upgrade(move |socket| run_connection(gateway, to_post_request(parts), socket))
+    let (Some(on_upgrade), Some(key)) = (on_upgrade, parts.headers.get(header::SEC_WEBSOCKET_KEY))
+    else {
+        return StatusCode::BAD_REQUEST.into_response();
+    };
+    let response = (
+        StatusCode::SWITCHING_PROTOCOLS,
+        [(header::UPGRADE, "websocket"), (header::CONNECTION, "Upgrade")],
+        [(header::SEC_WEBSOCKET_ACCEPT, derive_accept_key(key.as_bytes()))],
+        upgrade.selected_protocol().map(|name| [(header::SEC_WEBSOCKET_PROTOCOL, name.clone())]),
+        (),
+    );
+    tokio::spawn(async move {
+        if let Ok(stream) = on_upgrade.await {
+            run_connection(gateway, to_post_request(parts), stream).await;
+        }
+    });
+    response.into_response()
 }
 
 /// Turns the upgrade request into the equivalent POST, moving a token from the subprotocol to
 /// `Authorization`.
 fn to_post_request(mut parts: Parts) -> Parts {
     parts.method = Method::POST;
+    parts.extensions.insert(Transport::WebSocket);
     let token = parts
         .headers
         .get(header::SEC_WEBSOCKET_PROTOCOL)
@@ -76,103 +97,68 @@ fn to_post_request(mut parts: Parts) -> Parts {
     parts
 }
 
-async fn run_connection(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
-    let (mut to_client, from_client) = socket.split();
+async fn run_connection(gateway: Arc<Gateway>, parts: Parts, stream: Upgraded) {
+    let limit = Some(gateway.max_body_bytes());
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .max_message_size(limit)
+        .max_frame_size(limit);
+    let mut socket =
+        WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config)).await;
+    match run_call(gateway, parts, &mut socket).await {
+        // An error means that the client has gone.
+        Ok(()) => drop(timeout(CLOSE_TIMEOUT, SinkExt::close(&mut socket)).await),
+        // A close frame could land in the middle of a message.
+        Err(error) => tracing::debug!(%error, "cannot write to a WebSocket"),
+    }
+}
+
+/// Passes messages in both directions until the call ends or the client leaves. Fails if a write fails.
+async fn run_call(gateway: Arc<Gateway>, parts: Parts, socket: &mut WebSocket) -> Result<()> {
     let (request_sender, mut receiver) = mpsc::channel(1);
-    let is_stream = gateway.takes_stream(parts.uri.path());
-    let body = stream::poll_fn(move |context| receiver.poll_recv(context));
-    let request = Request::from_parts(parts, Body::from_stream(body.map(Ok::<_, Infallible>)));
-    tokio::select! {
-        () = forward_requests(from_client, request_sender, is_stream) => {}
-        () = respond(gateway, request, &mut to_client) => {}
-    }
-    // An error means that the client has gone.
-    let _close_result = timeout(CLOSE_TIMEOUT, to_client.close()).await;
-}
-
-/// Forwards the client's messages to `request_sender` until the client disconnects. If `is_stream` is false,
-/// all messages after the first are discarded.
-async fn forward_requests(
-    mut from_client: SplitStream<WebSocket>,
-    request_sender: mpsc::Sender<Bytes>,
-    is_stream: bool,
-) {
-    let mut request_sender = Some(request_sender);
-    while let Some(Ok(message)) = from_client.next().await {
-        let mut request_json = match message {
-            Message::Text(text) => BytesMut::from(text.as_bytes()),
-            Message::Binary(bytes) => BytesMut::from(bytes),
-            Message::Ping(_) | Message::Pong(_) => continue,
-            Message::Close(_) => return,
-        };
-        request_json.extend_from_slice(b"\n");
-        if let Some(sender) = &request_sender {
-            // Ignore a failed send. It means that the call has ended, so `respond` returns and the connection
-            // is closed.
-            let _send_result = sender.send(request_json.freeze()).await;
-        }
-        if !is_stream {
-            request_sender = None;
+    let requests_max = if gateway.takes_stream(parts.uri.path()) { usize::MAX } else { 1 };
+    let requests = stream::poll_fn(move |context| receiver.poll_recv(context)).take(requests_max);
+    let request = Request::from_parts(parts, Body::from_stream(requests.map(Ok::<_, Infallible>)));
+    let response = v3::respond(gateway, request);
+    let mut lines = pin!(response.map(|it| it.into_body().into_data_stream()).flatten_stream());
+    loop {
+        tokio::select! {
+            is_open = forward_request(socket, &request_sender) => if !is_open {
+                return Ok(());
+            },
+            line = lines.next() => match line {
+                Some(Ok(line)) => send(socket, line.strip_suffix(b"\n").unwrap_or(&line)).await?,
+                _ => return Ok(()),
+            },
         }
     }
 }
 
-/// Sends the response, each line as a message.
-async fn respond(
-    gateway: Arc<Gateway>,
-    request: Request,
-    to_client: &mut SplitSink<WebSocket, Message>,
-) {
-    let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
-    let rpcs = gateway.rpcs();
-    let mut body = v3::respond(gateway, request).await.into_body();
-    let mut line = BytesMut::new();
-    let mut reservations = Vec::new();
-    while let Some(Ok(frame)) = body.frame().await {
-        let Ok(data) = frame.into_data() else {
-            continue;
-        };
-        if line.len() > UNRESERVED_BYTES_MAX {
-            // Reserve twice the size, because the socket copies the line.
-            match rpcs.reserve(&peer, Stage::Decoding, 2 * data.len() as u64).await {
-                Ok(reservation) => reservations.push(reservation),
-                Err(refusal) => {
-                    line = BytesMut::from(Error::from(refusal).to_stream_line().trim_end());
-                    break;
-                }
+/// Passes the client's next message to the call, or discards it if the call takes no more. Returns false if
+/// the client has left. Cancelling this loses no message.
+async fn forward_request(socket: &mut WebSocket, request_sender: &mpsc::Sender<Bytes>) -> bool {
+    let permit = request_sender.reserve().await;
+    match socket.next().await {
+        None | Some(Err(_) | Ok(Message::Close(_))) => return false,
+        Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
+        Some(Ok(message)) => {
+            if let Ok(permit) = permit {
+                permit.send([&message.into_data()[..], b"\n"].concat().into());
             }
         }
-        // A unary reply has no trailing newline, and is sent after the loop.
-        let final_part = data.strip_suffix(b"\n");
-        line.extend_from_slice(final_part.unwrap_or(&data));
-        if final_part.is_some() {
-            if !send(&*rpcs, &peer, to_client, std::mem::take(&mut line).freeze()).await {
-                return;
-            }
-            reservations.clear();
-        }
     }
-    if !line.is_empty() {
-        send(&*rpcs, &peer, to_client, line.freeze()).await;
-    }
+    true
 }
 
-/// Sends a message. Returns false if the client has disconnected, or stalls on a large message while memory
-/// is short.
-async fn send(
-    rpcs: &dyn Rpcs,
-    peer: &PeerInfo,
-    to_client: &mut SplitSink<WebSocket, Message>,
-    line: Bytes,
-) -> bool {
-    let length = line.len();
-    // JSON is always UTF-8.
-    let Ok(text) = line.try_into() else {
-        return false;
-    };
-    tokio::select! {
-        biased;
-        sent = to_client.send(Message::Text(text)) => sent.is_ok(),
-        _ = rpcs.reclaimed(peer, length), if length > RECLAIMABLE_BYTES_MIN => false,
-    }
+/// Sends `text` as one frame, because some clients do not join fragments. It bypasses the library, which would
+/// copy the text into a buffer that never shrinks.
+async fn send(socket: &mut WebSocket, text: &[u8]) -> Result<()> {
+    // The library may have written only a part of a pong.
+    socket.flush().await?;
+    let mut header = Vec::new();
+    FrameHeader { opcode: OpCode::Data(Data::Text), ..FrameHeader::default() }
+        .format(text.len() as u64, &mut header)?;
+    let stream = socket.get_mut();
+    stream.write_all_buf(&mut Buf::chain(&header[..], text)).await?;
+    Ok(stream.flush().await?)
 }

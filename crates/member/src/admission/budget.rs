@@ -51,7 +51,7 @@ const OVERDRAFT_PART: u64 = 32;
 const OVERDRAFT_MIN: u64 = 4 << 20;
 /// Largest reservation that may be granted above the memory limit, in bytes. This does not apply to a
 /// `Purpose::List` response, which may use all of the machine's available memory.
-const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
+pub const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
 /// Memory that deleting a key adds, in bytes: its tombstone's place in a segment and in the key's history.
 /// Both take 16, but count twice, because the allocator keeps the old copy of a growing list for a while.
 const DELETED_KEY_BYTES: u64 = 64;

@@ -23,11 +23,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::body::{BoxError, RequestBody};
-use super::greeting::{DetectedProtocol, detect_protocol};
+use super::greeting::{DetectedProtocol, detect_protocol, is_v1_request};
 use super::http2::ConnectionHandler;
 use super::pending::{PendingConnectionGuard, PendingConnectionLimiter};
 use super::services::{Serve, ServedProtocols, Services};
 use super::stop::ShutdownSignals;
+use super::unread::ReclaimableStream;
 use super::{hangup, limits, refusal};
 use crate::opening::StartupGate;
 use crate::rewind::RewoundStream;
@@ -211,6 +212,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
         }
         _ => {
             let connection = SniffedConnection {
+                begins_with_v1: is_v1_request(&first_bytes),
                 stream: RewoundStream::new(first_bytes, stream),
                 protocol,
                 peer: PeerInfo::for_new_connection(address),
@@ -281,6 +283,7 @@ impl PendingTlsHandshake<'_> {
         };
         let stream: Box<dyn Connection> = Box::new(accepted.stream);
         let connection = SniffedConnection {
+            begins_with_v1: is_v1_request(&first_bytes),
             stream: RewoundStream::new(first_bytes, stream),
             protocol,
             peer: PeerInfo {
@@ -302,6 +305,8 @@ struct SniffedConnection<S> {
     /// The stream, rewound to its first byte.
     stream: S,
     protocol: DetectedProtocol,
+    /// True if the first request is for one of kvd's own routes.
+    begins_with_v1: bool,
     peer: PeerInfo,
     /// Counts this connection towards `pending_max` until its first request. `None` on a port that counts
     /// connections only until their first bytes arrive.
@@ -332,8 +337,16 @@ impl<S: Connection> SniffedConnection<S> {
             DetectedProtocol::Http2 => self.serve_http2(services, options).await,
             _ => {
                 // Boxed, so that the HTTP/1 server is compiled for only one stream type.
-                let connection: SniffedConnection<Box<dyn Connection>> = SniffedConnection {
-                    stream: Box::new(self.stream),
+                let stream: Box<dyn Connection> = match &options.budget {
+                    Some(budget) => {
+                        let resources = budget.reclaimer.for_client(&self.peer);
+                        Box::new(ReclaimableStream::new(self.stream, resources))
+                    }
+                    None => Box::new(self.stream),
+                };
+                let connection = SniffedConnection {
+                    stream,
+                    begins_with_v1: self.begins_with_v1,
                     protocol,
                     peer: self.peer,
                     pending_guard: self.pending_guard,
@@ -391,7 +404,7 @@ impl SniffedConnection<Box<dyn Connection>> {
         services: Services<G, H>,
         options: &Options,
     ) -> Result<(), BoxError> {
-        let SniffedConnection { stream, peer, pending_guard, stop, .. } = self;
+        let SniffedConnection { stream, peer, pending_guard, stop, begins_with_v1, .. } = self;
         let protocols = options.protocols;
         let (first_request, request_arrived) = oneshot::channel::<()>();
         let evicted = wait_for_eviction(pending_guard.as_ref());
@@ -421,6 +434,9 @@ impl SniffedConnection<Box<dyn Connection>> {
         // hyper's header timeout is not used, because it would also close idle keep-alive connections.
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.half_close(true).max_buf_size(options.head_bytes_max as usize);
+        // Some of etcd's clients match Go's spelling of header names, whereas scripts for `/v1` match lower
+        // case. hyper decides this for the whole connection.
+        builder.title_case_headers(!begins_with_v1);
         let mut connection = hangup::with_hangup_detection(stream, hangup_sender, |stream| {
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             connection.with_upgrades()

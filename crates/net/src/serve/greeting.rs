@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::Uri;
 use kvd_http2::PREFACE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tracing::debug;
@@ -12,6 +13,9 @@ use super::stop::ShutdownSignals;
 
 /// The first two bytes of a TLS handshake record: its content type and major version (RFC 8446, section 5.1).
 const TLS_HANDSHAKE_PREFIX: [u8; 2] = [0x16, 0x03];
+
+/// The start of the path is expected within this many bytes of an HTTP/1 request.
+const PATH_START_BYTES_MAX: usize = 512;
 
 /// The protocol that a client speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +58,9 @@ async fn read_protocol_prefix(
         if stream.read_buf(&mut first_bytes).await? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
-        if let Some(protocol) = protocol_from_prefix(&first_bytes) {
+        if let Some(protocol) = protocol_from_prefix(&first_bytes)
+            && (protocol != DetectedProtocol::Http1 || shows_path(&first_bytes))
+        {
             return Ok((protocol, first_bytes.freeze()));
         }
     }
@@ -77,6 +83,20 @@ fn protocol_from_prefix(first_bytes: &[u8]) -> Option<DetectedProtocol> {
     } else {
         DetectedProtocol::Unknown
     })
+}
+
+/// Returns true if `first_bytes` suffice for [`is_v1_request`], or cannot begin a valid request.
+fn shows_path(first_bytes: &[u8]) -> bool {
+    let mut separators = first_bytes.iter().filter(|byte| !byte.is_ascii_graphic());
+    first_bytes.len() >= PATH_START_BYTES_MAX
+        || separators.next().is_some_and(|byte| *byte != b' ')
+        || separators.next().is_some()
+}
+
+/// Returns true if `first_bytes` begin an HTTP/1 request for one of kvd's own routes.
+pub(super) fn is_v1_request(first_bytes: &[u8]) -> bool {
+    let target = first_bytes.split(|byte| !byte.is_ascii_graphic()).nth(1).unwrap_or_default();
+    Uri::try_from(target).is_ok_and(|uri| uri.path().split('/').nth(1) == Some("v1"))
 }
 
 #[cfg(test)]

@@ -32,8 +32,20 @@ struct ReadAheadStream<S> {
     is_hyper_reading: bool,
     /// True once the stream has reached end of file, or the server has forced the connection to close.
     is_eof: bool,
+    /// True once the server has forced the connection to close.
+    is_cut: bool,
     /// The reader to wake when the server forces the connection to close.
     reader: Waker,
+}
+
+impl<S> ReadAheadStream<S> {
+    /// Turns a blocked write into an error once the server has forced the connection to close.
+    fn fail_if_cut<T>(&self, write: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if write.is_pending() && self.is_cut {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        write
+    }
 }
 
 impl<S: AsyncRead + Unpin> ReadAheadStream<S> {
@@ -85,6 +97,7 @@ pub(super) fn with_hangup_detection<S, C>(
         ahead: BytesMut::new(),
         is_hyper_reading: false,
         is_eof: false,
+        is_cut: false,
         reader: Waker::noop().clone(),
     }));
     let (open, closed) = oneshot::channel();
@@ -103,7 +116,7 @@ impl<S, C> HangupDetectingConnection<S, C> {
     }
 
     /// If the connection was upgraded to a WebSocket, waits until that closes. If `force_close` resolves
-    /// first, makes the WebSocket's reader see end of file.
+    /// first, makes the WebSocket's reader see end of file, and its blocked writes fail.
     pub(super) async fn wait_for_websocket_close(self, force_close: impl Future<Output = ()>) {
         let HangupDetectingConnection { input, connection, closed, .. } = self;
         drop(connection);
@@ -113,6 +126,7 @@ impl<S, C> HangupDetectingConnection<S, C> {
             () = force_close => {
                 let mut input = input.lock();
                 input.is_eof = true;
+                input.is_cut = true;
                 input.reader.wake_by_ref();
             }
         }
@@ -176,7 +190,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HangupDetectingStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.input.lock().stream).poll_write(context, bytes)
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -184,7 +198,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HangupDetectingStream<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.input.lock().stream).poll_write_vectored(context, slices)
+        let input = &mut *self.input.lock();
+        let result = Pin::new(&mut input.stream).poll_write_vectored(context, slices);
+        input.fail_if_cut(result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -192,7 +208,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HangupDetectingStream<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.input.lock().stream).poll_flush(context)
+        let input = &mut *self.input.lock();
+        let result = Pin::new(&mut input.stream).poll_flush(context);
+        input.fail_if_cut(result)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

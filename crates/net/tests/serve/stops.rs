@@ -21,7 +21,7 @@ async fn a_request_on_an_idle_connection_is_answered_while_the_server_stops() {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         let (first, mut stream) = blocking(move || (ask(&mut stream), stream)).await;
-        assert!(!first.contains("connection: close"), "{first}");
+        assert!(!first.contains("Connection: close"), "{first}");
         let before_stop = Instant::now();
         let stopping = tokio::spawn(serving.stop(TEST_TIMEOUT));
         until("closed listeners", || TcpStream::connect(address).is_err()).await;
@@ -32,7 +32,7 @@ async fn a_request_on_an_idle_connection_is_answered_while_the_server_stops() {
         .await;
         let took = before_stop.elapsed();
         assert_eq!(stopping.await.expect("stopped"), 0);
-        if last.as_ref().is_ok_and(|it| it.contains("connection: close") && it.ends_with("hello")) {
+        if last.as_ref().is_ok_and(|it| it.contains("Connection: close") && it.ends_with("hello")) {
             break;
         }
         // Try again only if a busy machine has delayed the request for too long.

@@ -1,12 +1,12 @@
 //! Writes the gRPC messages of a stream of replies.
 //!
-//! Small messages that are ready together are sent as one frame. A [long](crate::services::responses::long)
-//! message is sent in pieces, and its stream is closed if the client stalls while others need the memory.
-//! Large messages are compressed on another thread.
+//! Messages never share a DATA frame, because some clients read only one message per frame. A
+//! [long](crate::services::responses::long) message is sent in pieces, and its stream is closed if the client
+//! stalls while others need the memory. Large messages are compressed on another thread.
 
 use std::io::Write;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -25,9 +25,6 @@ use prost::Message;
 use tonic::Status;
 
 use crate::services::responses::long::Payload;
-
-/// Once a frame has this many bytes, no further messages are added to it.
-const FRAME_BYTES: usize = 32 * 1024;
 
 /// Appends the gRPC prefix and `message`, whose encoded size is `length`. Fails if that is too long for gRPC.
 pub(super) fn frame(
@@ -65,10 +62,10 @@ fn gzip(framed: Bytes) -> Result<Bytes, Status> {
     Ok(unread::attach_guard(bytes, framed))
 }
 
-/// Encodes a stream of replies as gRPC frames. The stream yields nothing after an error.
+/// Encodes a stream of replies as gRPC frames. The caller must stop at the first error.
 pub(super) struct Framed<S> {
-    /// The replies with their encoded lengths. `None` once they are exhausted.
-    replies: Option<S>,
+    /// The replies with their encoded lengths.
+    replies: S,
     /// The client on whose behalf replies are compressed, for fair queuing. `None` if they are not
     /// compressed.
     compresses_for: Option<ClientId>,
@@ -83,41 +80,38 @@ impl<S> Framed<S> {
         compresses_for: Option<ClientId>,
         resources: ClientResources,
     ) -> Framed<S> {
-        Framed { replies: Some(replies), compresses_for, pending: None, resources }
+        Framed { replies, compresses_for, pending: None, resources }
     }
 
-    /// Appends a small, uncompressed reply to `out`. Any other reply goes into `pending`, to be sent
-    /// separately.
-    fn add<M: Message>(
+    /// Returns the bytes of an uncompressed, whole reply. Any other reply goes into `pending`.
+    fn encode<M: Message>(
         &mut self,
         reply: Payload<M>,
         length: usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), Status> {
+    ) -> Result<Option<Bytes>, Status> {
         let (message, reservation) = match reply {
-            Payload::Whole(message, None) if self.compresses_for.is_none() => {
-                return frame(&message, length, out);
-            }
             Payload::Whole(message, reservation) => (message, reservation),
             Payload::Long(pieces) => {
                 self.pending = Some(pieces.framed(&self.resources));
-                return Ok(());
+                return Ok(None);
             }
         };
         let mut framed = Vec::new();
         frame(&message, length, &mut framed)?;
-        let framed = unread::attach_guard(framed, reservation);
-        let client = self.compresses_for;
-        let sending = async move {
-            let Some(client) = client else {
-                return Ok(framed);
-            };
+        let framed = match reservation {
+            Some(reservation) => reservation.attach(framed),
+            None => framed.into(),
+        };
+        let Some(client) = self.compresses_for else {
+            return Ok(Some(framed));
+        };
+        let compression = async move {
             // Yield explicitly: data that compresses well never fills the socket, and would hog the thread.
             tokio::task::yield_now().await;
             compress(client, framed).await
         };
-        self.pending = Some(stream::once(sending).boxed());
-        Ok(())
+        self.pending = Some(stream::once(compression).boxed());
+        Ok(None)
     }
 }
 
@@ -128,39 +122,20 @@ where
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut out = Vec::new();
-        while out.is_empty() || (self.pending.is_none() && out.len() < FRAME_BYTES) {
-            if let Some(pending) = &mut self.pending {
-                match std::task::ready!(pending.poll_next_unpin(context)) {
-                    Some(Ok(piece)) => return Poll::Ready(Some(Ok(piece))),
-                    Some(Err(status)) => {
-                        (self.replies, self.pending) = (None, None);
-                        return Poll::Ready(Some(Err(status)));
-                    }
-                    None => self.pending = None,
-                }
+        loop {
+            if let Some(pending) = &mut self.pending
+                && let Some(piece) = ready!(pending.poll_next_unpin(context))
+            {
+                return Poll::Ready(Some(piece));
             }
-            let reply = match &mut self.replies {
-                Some(replies) => replies.poll_next_unpin(context),
-                None => Poll::Ready(None),
+            self.pending = None;
+            let Some((reply, length)) = ready!(self.replies.poll_next_unpin(context)?) else {
+                return Poll::Ready(None);
             };
-            let added = match reply {
-                Poll::Ready(Some(reply)) => {
-                    reply.and_then(|(reply, length)| self.add(reply, length, &mut out))
-                }
-                Poll::Ready(None) if out.is_empty() => return Poll::Ready(None),
-                Poll::Pending if out.is_empty() => return Poll::Pending,
-                Poll::Ready(None) => {
-                    self.replies = None;
-                    break;
-                }
-                Poll::Pending => break,
-            };
-            if let Err(status) = added {
-                self.pending = Some(stream::iter([Err(status)]).boxed());
+            if let Some(framed) = self.encode(reply, length)? {
+                return Poll::Ready(Some(Ok(framed)));
             }
         }
-        Poll::Ready(Some(Ok(out.into())))
     }
 }
 
@@ -173,7 +148,7 @@ pub(super) fn with_trailers(
         let Some(rest) = &mut bytes else {
             return Poll::Ready(None);
         };
-        let failure = match std::task::ready!(rest.poll_next_unpin(context)) {
+        let failure = match ready!(rest.poll_next_unpin(context)) {
             Some(Ok(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
             end => end.and_then(Result::err),
         };

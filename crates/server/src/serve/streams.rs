@@ -30,7 +30,7 @@ use super::outgoing::Framed;
 use super::unary::{only, whole};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
-use crate::services::responses::long::Payload;
+use crate::services::responses::long::{Payload, Pieces};
 
 /// This RPC keeps memory reserved between replies, so the member may close it if the client reads too slowly.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
@@ -159,21 +159,31 @@ where
     }
 }
 
-/// Encodes a reply for the HTTP gateway. A small reply is one item. A large one is a series of partial
+/// Encodes a reply for the HTTP gateway. A small or joined reply is one item. Any other is a series of partial
 /// messages, with a [marker](SPLIT_RESPONSE_MARKER) before and after them.
 fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
-    let one = |message| stream::iter([Ok(message)]);
     match reply {
-        Payload::Whole(message, None) => one(message.encode_to_vec().into()).boxed(),
+        Payload::Whole(message, None) => one(message.encode_to_vec().into()),
         Payload::Whole(message, Some(reservation)) => {
-            one(reservation.attach(message.encode_to_vec())).boxed()
+            one(reservation.attach(message.encode_to_vec()))
         }
-        Payload::Long(pieces) => {
-            let mark = || one(Bytes::from_static(SPLIT_RESPONSE_MARKER));
-            let pieces = pieces.unframed().map_err(Status::from);
-            mark().chain(pieces).chain(mark()).boxed()
-        }
+        Payload::Long(pieces) => stream::once(mark_if_split(pieces)).try_flatten().boxed(),
     }
+}
+
+async fn mark_if_split(pieces: Pieces) -> Result<Replies<Bytes>, Status> {
+    let length = pieces.length;
+    let mut pieces = pieces.unframed().map_err(Status::from).boxed();
+    let first_piece = pieces.try_next().await?.unwrap_or_default();
+    if first_piece.len() as u64 == length {
+        return Ok(one(first_piece));
+    }
+    let marker = Bytes::from_static(SPLIT_RESPONSE_MARKER);
+    Ok(one(marker.clone()).chain(one(first_piece)).chain(pieces).chain(one(marker)).boxed())
+}
+
+fn one(message: Bytes) -> Replies<Bytes> {
+    stream::iter([Ok(message)]).boxed()
 }
 
 impl Opening {

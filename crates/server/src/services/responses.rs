@@ -2,6 +2,7 @@
 
 pub(crate) mod events;
 pub(crate) mod fragments;
+pub(crate) mod joined;
 pub(crate) mod layout;
 pub(crate) mod long;
 pub(crate) mod reads;

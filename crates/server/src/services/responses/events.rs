@@ -8,17 +8,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use kvd_api::unread::attach_guard;
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::budget::Purpose;
 use kvd_member::admission::reclaim::Reclaimable;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::{read_from_disk, run_long_read};
 use kvd_mvcc::{Event, Hold, LongRange, Store, cached_only};
-use prost::Message;
 
 use super::fragments::fragments;
-use super::long::{Payload, Pieces, begin_field, cuts, explain_reclaimed, field_length};
+use super::joined::{PieceMemory, watch_response};
+use super::long::{Payload, begin_field, cuts, explain_reclaimed, field_length};
 use crate::error::{Error, Result};
 use crate::services::call::Call;
 
@@ -29,11 +29,6 @@ const PREV_KV: u32 = 3;
 /// Up to this many previous values (`prev_kv`) are read on the connection's own thread. More go to the
 /// low-priority reader threads, which would slow a watcher down if it used them for every few events.
 const INLINE_PAIRS: usize = 256;
-
-/// Returns how many times its size a piece needs in memory until it has been sent.
-pub(crate) fn copies(call: &Call) -> u64 {
-    if call.peer.gateway { limits::JSON_RESPONSE_FACTOR } else { 1 }
-}
 
 /// The events' previous key-value pairs, which are kept from compaction until they have been sent.
 struct PreviousPairs {
@@ -162,36 +157,35 @@ impl LongEvents {
             let lengths = long.lengths[positions.clone()].iter().copied();
             for (fragment, cut) in fragments(&empty, lengths, fragment_limit) {
                 let cut = positions.start + cut.start..positions.start + cut.end;
-                let head = fragment.encode_to_vec();
-                let length = head.len() + long.lengths[cut.clone()].iter().sum::<usize>();
-                let pieces = Arc::clone(&long).pieces(call, client, cut);
-                let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
-                responses.push(Payload::Long(Pieces::new(length as u64, pieces, None)?));
+                let bytes = long.lengths[cut.clone()].iter().sum::<usize>() as u64;
+                let long = Arc::clone(&long);
+                let sender = call.clone();
+                responses.push(watch_response(call, client, &fragment, bytes, move |memory| {
+                    long.pieces(sender, client, cut, memory)
+                })?);
             }
         }
         Ok(responses)
     }
 
-    /// Encodes the events at `positions`, in pieces. Each piece waits for a memory reservation first.
+    /// Encodes the events at `positions`, in pieces. Each piece waits for its `memory` first.
     fn pieces(
         self: Arc<Self>,
-        call: &Call,
+        call: Call,
         client: ClientId,
         positions: Range<usize>,
+        memory: PieceMemory,
     ) -> BoxStream<'static, Result<Bytes>> {
-        let copies = copies(call);
         let lengths = self.lengths[positions.clone()].iter().copied();
         let cuts = cuts(lengths, limits::EVENTS_PIECE_BYTES);
-        let budget = Arc::clone(&call.member.budget);
         let pieces = stream::iter(cuts).then(move |cut| {
             let cut = positions.start + cut.start..positions.start + cut.end;
             let long = Arc::clone(&self);
-            let budget = Arc::clone(&budget);
+            let call = call.clone();
             async move {
                 let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
-                let reservation =
-                    budget.reserve_eventually(client, Purpose::Events, bytes as u64 * copies).await;
-                Ok(reservation.attach(long.piece(client, cut, bytes).await?))
+                let reservation = memory.reserve(&call, client, bytes).await;
+                Ok(attach_guard(long.piece(client, cut, bytes).await?, reservation))
             }
         });
         pieces.boxed()

@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::grpc_prefix;
 use kvd_api::error::WireError;
@@ -69,12 +69,16 @@ impl Pieces {
     }
 
     /// Streams the gRPC prefix and the pieces. The member may reclaim the stream's memory if the client is
-    /// slow.
+    /// slow. A short message is one item, so that it is sent in as few frames as possible.
     pub(crate) fn framed(self, resources: &ClientResources) -> ResponseStream<Bytes> {
         let piece = self.length.min(limits::EVENTS_PIECE_BYTES as u64);
         let memory = self.reservation.as_ref().map_or(piece, Reservation::bytes);
         let prefix = grpc_prefix(self.length).map(|prefix| Ok(Bytes::from_owner(prefix)));
-        let framed = futures_util::stream::iter(prefix).chain(self.unframed());
+        let is_short = self.length <= limits::SHORT_RESPONSE_BYTES as u64;
+        let mut framed = stream::iter(prefix).chain(self.unframed()).boxed();
+        if is_short {
+            framed = stream::once(framed.try_collect()).map_ok(BytesMut::freeze).boxed();
+        }
         resources.bytes(memory, framed.err_into().boxed())
     }
 

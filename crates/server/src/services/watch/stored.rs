@@ -15,8 +15,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt};
+use futures_util::stream::{self, Stream};
 use kvd_api::error::with_code;
+use kvd_api::unread::attach_guard;
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::Purpose;
@@ -24,14 +25,14 @@ use kvd_member::admission::reclaim::{Reclaimable, Resource};
 use kvd_member::limits;
 use kvd_member::replica::off_thread::run_long_read;
 use kvd_mvcc::{Event, Hold, StoredEvents};
-use prost::Message;
 use tonic::{Code, Status};
 
 use super::{Session, Work};
 use crate::error::{Error, Result};
 use crate::services::call::Call;
-use crate::services::responses::events::{LongEvents, copies};
-use crate::services::responses::long::{Payload, Pieces, cuts, explain_reclaimed};
+use crate::services::responses::events::LongEvents;
+use crate::services::responses::joined::{PieceMemory, memory_for, watch_response};
+use crate::services::responses::long::{cuts, explain_reclaimed};
 
 /// Maximum number of pieces that are planned at once. With large previous values, each event is a piece.
 const PLANNED_MAX: usize = 32;
@@ -78,10 +79,6 @@ impl Reader {
         Ok(self.measure(events.read(&self.call.member.store)?))
     }
 
-    fn memory_for(&self, bytes: usize) -> u64 {
-        bytes as u64 * copies(&self.call)
-    }
-
     /// Removes up to a page from the start of `events`, and returns it as pieces. Blocks.
     fn plan(&self, events: &mut StoredEvents) -> Result<VecDeque<Piece>> {
         let page = self.read_page(&mut events.clone())?;
@@ -94,8 +91,10 @@ impl Reader {
                 bytes: page.lengths()[cut.clone()].iter().sum(),
                 encoded: None,
             };
-            let memory = self.memory_for(piece.bytes);
+            let memory = memory_for(&self.call, piece.bytes as u64);
+            // A response that may be joined must hold no reservation before it has its own.
             if pieces.is_empty()
+                && self.call.peer.joined_bytes_max == 0
                 && let Some(reservation) = budget.try_reserve(self.client, Purpose::Events, memory)
             {
                 let encoded = reservation.attach(page.encode(cut, piece.bytes)?);
@@ -110,16 +109,14 @@ impl Reader {
 
     /// Returns the encoded piece with its reservation, for which it may wait.
     ///
-    /// Await this only in the stream of a [`Pieces`]. Anywhere else, a client that stops reading could leave
+    /// Await this only in the stream of a response. Anywhere else, a client that stops reading could leave
     /// it suspended, with a reservation that the member cannot reclaim.
-    async fn encode(self: Arc<Self>, piece: Piece) -> Result<Bytes> {
+    async fn encode(self: Arc<Self>, piece: Piece, memory: PieceMemory) -> Result<Bytes> {
         let Piece { mut events, bytes, encoded } = piece;
         if let Some(encoded) = encoded {
             return encoded.get();
         }
-        let budget = &self.call.member.budget;
-        let memory = self.memory_for(bytes);
-        let reservation = budget.reserve_eventually(self.client, Purpose::Events, memory).await;
+        let reservation = memory.reserve(&self.call, self.client, bytes).await;
         self.run(move |reader| {
             let mut all = Vec::with_capacity(events.remaining());
             while events.remaining() > 0 {
@@ -129,7 +126,7 @@ impl Reader {
             if page.bytes() != bytes as u64 {
                 return Err(changed_by_compaction());
             }
-            Ok(reservation.attach(page.encode(0..page.events().len(), bytes)?))
+            Ok(attach_guard(page.encode(0..page.events().len(), bytes)?, reservation))
         })
         .await
     }
@@ -181,13 +178,17 @@ impl Pages {
 
     /// Streams the encoded events. Fails unless they add up to `bytes`, the length already sent to the
     /// client.
-    fn encode(self, bytes: u64) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
-        stream::try_unfold((self, bytes), |(mut pages, left)| async move {
+    fn encode(
+        self,
+        bytes: u64,
+        memory: PieceMemory,
+    ) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
+        stream::try_unfold((self, bytes), move |(mut pages, left)| async move {
             match pages.next().await? {
                 None if left == 0 => Ok(None),
                 Some(piece) if piece.bytes as u64 <= left => {
                     let left = left - piece.bytes as u64;
-                    let encoded = Arc::clone(&pages.reader).encode(piece).await?;
+                    let encoded = Arc::clone(&pages.reader).encode(piece, memory).await?;
                     Ok(Some((encoded, (pages, left))))
                 }
                 _ => Err(changed_by_compaction()),
@@ -242,37 +243,33 @@ impl Session {
     /// fragments, and otherwise the whole revision as one streamed response.
     pub(super) async fn send_stored(&mut self, mut pages: Box<Pages>) -> Result<(), Status> {
         let id = pages.id;
+        let client = pages.reader.client;
         let mut empty = WatchResponse { watch_id: id, ..self.response(pages.events.revision()) };
         if !self.watchers.get(&id).is_some_and(|watcher| watcher.fragment) {
             let bytes = pages.measure().await?;
             self.count(id, pages.events.remaining(), || bytes);
-            return Ok(self.queue_long(&empty, bytes, pages.encode(bytes))?);
+            self.long.push_back(watch_response(
+                &self.call,
+                client,
+                &empty,
+                bytes,
+                move |memory| pages.encode(bytes, memory),
+            )?);
+            return Ok(());
         }
         let Some(piece) = pages.next().await? else {
             return Ok(());
         };
         let bytes = piece.bytes as u64;
         self.count(id, piece.events.remaining(), || bytes);
-        let encoded = stream::once(Arc::clone(&pages.reader).encode(piece));
+        let reader = Arc::clone(&pages.reader);
         if !pages.is_finished() {
             empty.fragment = true;
             self.unfinished = Some(pages);
         }
-        Ok(self.queue_long(&empty, bytes, encoded)?)
-    }
-
-    /// Queues a response with the fields of `empty` and `bytes` of encoded events. Fails if it is too long
-    /// for gRPC.
-    fn queue_long(
-        &mut self,
-        empty: &WatchResponse,
-        bytes: u64,
-        events: impl Stream<Item = Result<Bytes>> + Send + 'static,
-    ) -> Result<()> {
-        let head = Bytes::from(empty.encode_to_vec());
-        let length = head.len() as u64 + bytes;
-        let pieces = stream::iter([Ok(head)]).chain(events);
-        self.long.push_back(Payload::Long(Pieces::new(length, pieces, None)?));
+        self.long.push_back(watch_response(&self.call, client, &empty, bytes, move |memory| {
+            stream::once(reader.encode(piece, memory))
+        })?);
         Ok(())
     }
 }
