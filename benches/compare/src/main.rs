@@ -9,6 +9,7 @@ mod cloud;
 mod control_plane;
 mod disk;
 mod disk_speed;
+mod distance;
 mod failover;
 mod fleet;
 mod follow;
@@ -50,7 +51,7 @@ use crate::watch::Audience;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The last one needs root, so it runs only on request.
-const WORKLOADS: [&str; 25] = [
+const WORKLOADS: [&str; 26] = [
     "put",
     "range",
     "range1000",
@@ -71,6 +72,7 @@ const WORKLOADS: [&str; 25] = [
     "passed-on",
     "take-over",
     "failover",
+    "distance",
     "fleet",
     "neighbours",
     "nodes",
@@ -109,9 +111,9 @@ struct Arguments {
     /// Sizes of the Kubernetes cluster in the workload `nodes`, ascending and comma-separated.
     #[arg(long, value_delimiter = ',', default_values_t = [1000, 2500, 5000, 7500, 10_000, 15_000, 20_000])]
     nodes: Vec<usize>,
-    /// Adds 2 ms to each sync and 1 ms to each round trip between members. Needs strace.
-    #[arg(long)]
-    cloud: bool,
+    /// Delays syncs and the traffic between members. Needs strace.
+    #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "nearby")]
+    cloud: Option<cloud::Cloud>,
     /// Workloads to run, comma-separated.
     #[arg(long, value_delimiter = ',', value_parser = WORKLOADS)]
     #[arg(default_values = &WORKLOADS[..WORKLOADS.len() - 1])]
@@ -229,14 +231,14 @@ fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
     let has_users = start.security.auth != Auth::None;
     match workload {
         "store" | "growth" | "disk" | "scale" if start.members != 1 => Some("with one member"),
-        "failover" | "fleet" | "leases" | "nodes" if start.members < 3 => {
+        "distance" | "failover" | "fleet" | "leases" | "nodes" if start.members < 3 => {
             Some("with three members or more")
         }
         // Only root may compact, and Kubernetes has no users.
         "nodes" if has_users => Some("without users; --tls is mTLS"),
         // The tables of these workloads have no column for security, and a restart logs users out.
         "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
-        | "scale" | "leases" | "surge"
+        | "scale" | "leases" | "surge" | "distance"
             if has_users || start.security.tls() =>
         {
             Some("without TLS and users")
@@ -300,6 +302,7 @@ async fn one_workload(
         "peak" => peaks(arguments, start, &Case::PEAK, report).await?,
         "http" => peaks(arguments, start, &Case::HTTP, report).await?,
         "failover" => failovers(arguments, start, report).await?,
+        "distance" => distances(arguments, start, report).await?,
         "fleet" => fleets(arguments, start, report).await?,
         "surge" => surges(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
@@ -353,6 +356,16 @@ async fn failovers(arguments: &Arguments, start: Start<'_>, report: &mut Report)
         for kind in kinds(arguments, false) {
             let failover = failover::measure(&kind, start, fault, arguments.rounds).await?;
             report.failovers.push(failover);
+        }
+    }
+    Ok(())
+}
+
+async fn distances(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    let length = Duration::from_secs(arguments.seconds);
+    for _ in 0..arguments.rounds {
+        for kind in kinds(arguments, false) {
+            report.distances.push(distance::measure(&kind, start, length).await?);
         }
     }
     Ok(())

@@ -149,7 +149,7 @@ impl NodeLoad {
 
 /// Returns the name of a server with the settings of its runs.
 pub fn label(kind: &Kind, start: Start<'_>) -> String {
-    let cloud = if start.cloud { " +cloud" } else { "" };
+    let cloud = if start.cloud.is_some() { " +cloud" } else { "" };
     let memory = start.limits.memory_mib.map_or(String::new(), |mib| format!(" {mib} MiB"));
     let is_cold = start.limits.cold_reads && !matches!(kind, Kind::Etcd(_));
     let cold = if is_cold { " +cold" } else { "" };

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::disk::Disk;
 use crate::disk_speed::DiskSpeed;
+use crate::distance::Distance;
 use crate::failover::Failover;
 use crate::fleet;
 use crate::follow::TakeOver;
@@ -64,6 +65,8 @@ pub struct Report {
     pub take_overs: Vec<TakeOver>,
     /// The pauses after the end of a leader.
     pub failovers: Vec<Failover>,
+    /// Results of the workload `distance`.
+    pub distances: Vec<Distance>,
     /// The runs with a lease for each key.
     pub leases: Vec<ManyLeases>,
     /// The losses of many applications while members restart.
@@ -123,6 +126,7 @@ impl Report {
             disks: Vec::new(),
             take_overs: Vec::new(),
             failovers: Vec::new(),
+            distances: Vec::new(),
             leases: Vec::new(),
             fleets: Vec::new(),
             neighbours: Vec::new(),
@@ -226,6 +230,7 @@ impl Report {
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
         text.extend(self.leases.iter().map(|it| format!("\n{it}\n")));
         text.extend(self.fleets.iter().map(|it| format!("\n{it}\n")));
+        text.extend(self.distances.iter().map(|it| format!("\n{it}")));
         text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text
     }

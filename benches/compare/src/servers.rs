@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::cloud;
+use crate::cloud::{self, Cloud};
 use crate::limits::{self, Limits};
 use crate::secure::{Auth, Connection, Security, Setup, Socket};
 
@@ -73,7 +73,7 @@ pub struct Start<'a> {
     /// Reserves core 0 for the servers.
     pub pin: bool,
     /// Slows the syncs and the network between members.
-    pub cloud: bool,
+    pub cloud: Option<Cloud>,
     /// Memory limit and cold reads.
     pub limits: Limits,
     /// TLS and users.
@@ -89,8 +89,9 @@ pub struct Cluster {
     folder: TempDir,
     pin: bool,
     setup: Setup,
+    cloud: Option<Cloud>,
     /// The relays of a [`cloud`], or none.
-    relays: JoinSet<std::io::Result<()>>,
+    _relays: JoinSet<std::io::Result<()>>,
     /// The members' cgroups by client port, if their memory is limited.
     cgroups: HashMap<u16, Cgroup>,
     /// The library for `LD_PRELOAD`.
@@ -140,14 +141,14 @@ impl Cluster {
             Kind::Noop => std::env::current_exe()?,
         };
         let mut relays = JoinSet::new();
-        if start.cloud {
+        if let Some(cloud) = start.cloud {
             for (_, peer) in &ports {
                 let listener = tokio::net::TcpListener::bind(("127.0.0.1", *peer)).await?;
-                relays.spawn(cloud::relay(listener));
+                relays.spawn(cloud::relay(listener, cloud));
             }
         }
         let commands = (0..members)
-            .map(|index| command(kind, index, &ports, folder.path(), &setup, start.cloud))
+            .map(|index| command(kind, index, &ports, folder.path(), &setup, start.cloud.is_some()))
             .collect();
         let mut cluster = Cluster {
             processes: Vec::new(),
@@ -156,7 +157,8 @@ impl Cluster {
             ports,
             folder,
             pin: start.pin,
-            relays,
+            cloud: start.cloud,
+            _relays: relays,
             setup,
             cgroups: HashMap::new(),
             preload: None,
@@ -199,10 +201,9 @@ impl Cluster {
         }
         let (port, _) = self.ports[number];
         let log = File::create(self.folder.path().join(format!("log.{port}")))?;
-        let mut command = if self.relays.is_empty() {
-            Command::new(&self.program)
-        } else {
-            cloud::with_slow_syncs(&self.program)
+        let mut command = match self.cloud {
+            Some(cloud) => cloud::with_slow_syncs(&self.program, cloud),
+            None => Command::new(&self.program),
         };
         if let Some(cgroup) = self.cgroups.get(&port) {
             command = cgroup.wrap(&command);
@@ -402,7 +403,8 @@ impl Cluster {
             ports: vec![ports],
             folder,
             pin: self.pin,
-            relays: JoinSet::new(),
+            cloud: None,
+            _relays: JoinSet::new(),
             setup,
             cgroups: HashMap::new(),
             preload: None,
