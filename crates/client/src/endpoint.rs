@@ -151,9 +151,9 @@ impl Endpoint {
         let mut dialer = tonic::transport::Endpoint::from_shared(self.uri())
             .map_err(|error| self.refuse(root_cause(&error)))?
             .origin(origin)
-            // One large range fills the default 64 KiB window at once.
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(8 << 20)
+            // A stream carries one window per round trip. A few unread streams must not block the others.
+            .initial_stream_window_size(8 << 20)
+            .initial_connection_window_size(64 << 20)
             .user_agent(concat!("kvd-client/", env!("CARGO_PKG_VERSION")))
             .map_err(|error| self.refuse(root_cause(&error)))?;
         if let Some((interval, timeout)) = keep_alive {

@@ -13,6 +13,7 @@ mod http;
 mod kvctl;
 mod kvctl_apply;
 mod kvctl_daily;
+mod kvctl_distance;
 mod kvctl_hints;
 mod kvctl_incidents;
 mod kvctl_lock;

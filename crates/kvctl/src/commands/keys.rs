@@ -8,6 +8,7 @@ pub(crate) mod find;
 pub(crate) mod format;
 pub(crate) mod kv;
 pub(crate) mod lease;
+pub(crate) mod lease_cache;
 pub(crate) mod lock;
 pub(crate) mod mirror;
 mod ownership;

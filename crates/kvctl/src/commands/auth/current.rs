@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_api::access::KeyRange;
 use kvd_api::error::{ErrorKind, WireError};
 use kvd_api::pb::authpb;
@@ -14,6 +15,8 @@ use super::file::DesiredAuthState;
 use super::model::{Permissions, rate_limit_key};
 use crate::commands::cluster::metrics::Metrics;
 use crate::failure::{Failure, error_kind};
+
+const CONCURRENT_READS_MAX: usize = 16;
 
 /// The users, roles, quotas and rate limits that the cluster currently has.
 #[derive(Default)]
@@ -35,14 +38,14 @@ impl CurrentAuthState {
             is_enabled: is_auth_enabled(client).await?,
             ..CurrentAuthState::default()
         };
-        for user in client.user_list().await?.users {
-            let roles = client.user_get(&user).await?.roles;
-            current.users.insert(user, roles.into_iter().collect());
-        }
-        for role in client.role_list().await?.roles {
-            let permissions = fetch_permissions(client, &role).await?;
-            current.roles.insert(role, permissions);
-        }
+        let users = stream::iter(client.user_list().await?.users).map(|user| async move {
+            client.user_get(&user).await.map(|it| (user, BTreeSet::from_iter(it.roles)))
+        });
+        current.users = users.buffered(CONCURRENT_READS_MAX).try_collect().await?;
+        let roles = stream::iter(client.role_list().await?.roles).map(|role| async move {
+            fetch_permissions(client, &role).await.map(|permissions| (role, permissions))
+        });
+        current.roles = roles.buffered(CONCURRENT_READS_MAX).try_collect().await?;
         let has_limits = desired.quotas.iter().any(|it| !it.is_empty())
             || desired.limits.iter().any(|it| !it.is_empty());
         match tokio::try_join!(client.quota_list(false), client.rate_limit_list(false)) {

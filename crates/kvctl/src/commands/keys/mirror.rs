@@ -12,11 +12,12 @@
 use std::time::Duration;
 
 use kvd_client::{
-    Client, DeleteOptions, Error, EventType, GetOptions, KeyValue, Op, PutOptions, Txn,
-    WatchOptions, WatchResponse,
+    Client, DeleteOptions, Error, EventType, KeyValue, Op, PutOptions, Txn, WatchOptions,
+    WatchResponse,
 };
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
+use super::pages::KeyPager;
 use super::resuming_watch::ResumingWatch;
 use crate::args::{Globals, MirrorArgs};
 use crate::commands::child::SignalListener;
@@ -25,8 +26,6 @@ use crate::commands::session::{self, Session};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
-/// Number of key-value pairs per range request during the initial copy.
-const KEYS_PER_PAGE: i64 = 1000;
 /// Interval at which the number of copied keys is printed.
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a write to an unavailable destination is retried.
@@ -123,24 +122,14 @@ impl Mirror {
         to: &mut Streams<'_>,
         reports: &mut Interval,
     ) -> Result<i64, Failure> {
-        let end = match &self.prefix[..] {
-            b"" => b"\0".to_vec(),
-            prefix => kvd_client::prefix_end(prefix).to_vec(),
-        };
-        let mut from = match &self.prefix[..] {
-            b"" => b"\0".to_vec(),
-            prefix => prefix.to_vec(),
-        };
-        let mut revision = 0;
+        let mut pages = KeyPager::new(&self.source, &self.prefix, 0);
         loop {
-            let options =
-                GetOptions::new().range(end.clone()).limit(KEYS_PER_PAGE).revision(revision);
-            let page = self.source.get(from, options).await?;
-            if revision == 0 {
-                revision = page.header.map_or(0, |header| header.revision);
+            let page = pages.next().await?;
+            if page.is_empty() {
+                self.next_revision = Some(pages.revision + 1);
+                return Ok(pages.revision + 1);
             }
-            let last = page.kvs.last().map(|kv| kv.key.to_vec());
-            for kv in page.kvs {
+            for kv in page {
                 let op = [self.build_put_op(&kv)];
                 self.write_to_destination(&op).await?;
             }
@@ -148,16 +137,6 @@ impl Mirror {
                 biased;
                 _ = reports.tick() => self.report_progress(to)?,
                 () = std::future::ready(()) => {}
-            }
-            match last {
-                Some(mut last) if page.more => {
-                    last.push(0);
-                    from = last;
-                }
-                _ => {
-                    self.next_revision = Some(revision + 1);
-                    return Ok(revision + 1);
-                }
             }
         }
     }

@@ -1,12 +1,20 @@
 //! Reads all pairs of a prefix or range at one revision, page by page.
+//!
+//! Each page must arrive within the request timeout, but the API limits only its number of keys. Pages
+//! therefore start small, and grow while they arrive quickly.
+
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvd_client::pb::ResponseHeader;
-use kvd_client::{Client, GetOptions, KeyValue, Span};
+use kvd_client::{Client, Error, GetOptions, GetResponse, KeyValue, Span};
 
 use crate::failure::Failure;
 
-const KEYS_PER_PAGE: i64 = 2_000;
+const FIRST_PAGE_KEYS: i64 = 128;
+const PAGE_KEYS_MAX: i64 = 2_000;
+/// If a page below this size is slow, its size is not the reason.
+const SMALL_PAGE_BYTES: usize = 128 << 10;
 
 pub(crate) struct KeyPager {
     client: Client,
@@ -14,6 +22,8 @@ pub(crate) struct KeyPager {
     next: Option<Bytes>,
     end: Bytes,
     keys_only: bool,
+    /// The number of keys to request for the next page.
+    page_keys: i64,
     /// The revision at which every page is read. If 0, the first page determines it.
     pub(crate) revision: i64,
     /// The header of the latest page.
@@ -34,6 +44,7 @@ impl KeyPager {
             next: Some(first),
             end,
             keys_only: false,
+            page_keys: FIRST_PAGE_KEYS,
             revision: 0,
             header: ResponseHeader::default(),
         }
@@ -42,6 +53,7 @@ impl KeyPager {
     /// Leaves out the values.
     pub(crate) fn keys_only(mut self) -> Self {
         self.keys_only = true;
+        self.page_keys = PAGE_KEYS_MAX;
         self
     }
 
@@ -54,12 +66,14 @@ impl KeyPager {
         let Some(first) = self.next.take() else {
             return Ok(Vec::new());
         };
-        let mut options =
-            GetOptions::new().range(&self.end).limit(KEYS_PER_PAGE).revision(self.revision);
-        if self.keys_only {
-            options = options.keys_only();
-        }
-        let page = self.client.get(first, options).await?;
+        let page = match self.read_page(&first).await {
+            // If even one key times out, no page size can help.
+            Err(Error::DeadlineExceeded) if self.page_keys > 1 => {
+                self.page_keys = 1;
+                self.read_page(&first).await?
+            }
+            page => page?,
+        };
         self.header = page.header.unwrap_or_default();
         if self.revision == 0 {
             self.revision = self.header.revision;
@@ -68,6 +82,23 @@ impl KeyPager {
             self.next = Some([&last.key[..], &[0]].concat().into());
         }
         Ok(page.kvs)
+    }
+
+    /// Reads the page that begins at `first`, and chooses the size of the next one.
+    async fn read_page(&mut self, first: &[u8]) -> Result<GetResponse, Error> {
+        let mut options =
+            GetOptions::new().range(&self.end).limit(self.page_keys).revision(self.revision);
+        if self.keys_only {
+            options = options.keys_only();
+        }
+        let start = Instant::now();
+        let page = self.client.get(first, options).await?;
+        let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        // Aim for half of the timeout.
+        let headroom = (self.client.request_timeout() / 2).div_duration_f64(start.elapsed());
+        let factor = if bytes < SMALL_PAGE_BYTES { 4 } else { (headroom as i64).clamp(1, 4) };
+        self.page_keys = (self.page_keys * factor).min(PAGE_KEYS_MAX);
+        Ok(page)
     }
 
     /// Reads all remaining pages, and returns the pairs that `is_wanted` selects.

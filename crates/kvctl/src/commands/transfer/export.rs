@@ -3,7 +3,6 @@
 //! A line looks like `{"key": "a", "value": "1"}`, with `{"base64": …}` for binary data. A key with a lease
 //! also gets the lease's ID and its TTL in seconds, which is 0 if the lease has expired.
 
-use std::collections::HashMap;
 use std::io::IsTerminal as _;
 
 use indicatif::ProgressBar;
@@ -11,6 +10,7 @@ use kvd_base::amounts::counted;
 use serde_json::json;
 
 use crate::args::{ExportArgs, Globals};
+use crate::commands::keys::lease_cache::LeaseCache;
 use crate::commands::keys::pages::KeyPager;
 use crate::commands::output::{bytes_to_json, notify};
 use crate::commands::progress;
@@ -22,8 +22,7 @@ pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Stream
     let prefix = parse_prefix_argument(&args.words)?;
     let session = Session::open(globals, to).await?;
     let mut pages = KeyPager::new(&session.client, &prefix, args.rev);
-    // The granted TTL of each lease, or 0 if it has expired.
-    let mut leases: HashMap<i64, i64> = HashMap::new();
+    let mut leases = LeaseCache::default();
     let mut keys = 0;
     // On a terminal, the output itself shows the progress.
     let bar = if std::io::stdout().is_terminal() {
@@ -36,20 +35,13 @@ pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Stream
         if page.is_empty() {
             break;
         }
+        leases.load(&session.client, page.iter().map(|kv| kv.lease)).await?;
         for kv in page {
             let mut line =
                 json!({ "key": bytes_to_json(&kv.key), "value": bytes_to_json(&kv.value) });
             if kv.lease != 0 {
-                let ttl = match leases.get(&kv.lease) {
-                    Some(ttl) => *ttl,
-                    None => {
-                        let lease = session.client.lease_time_to_live(kv.lease, false).await?;
-                        leases.insert(kv.lease, lease.granted_ttl);
-                        lease.granted_ttl
-                    }
-                };
                 line["lease"] = json!(format!("{:x}", kv.lease));
-                line["ttl"] = json!(ttl.max(0));
+                line["ttl"] = json!(leases.granted_ttl(kv.lease).unwrap_or(0));
             }
             writeln!(to.out, "{line}")?;
             keys += 1;

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_base::amounts::counted;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
@@ -77,18 +78,13 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     if let Err(failure) = write_absent_keys(client, input, &mut tally).await {
         return Err(if tally.has_sent_keys { stopped_half_way(failure) } else { failure });
     }
-    let ImportCounts { new, same, conflicts, expired, mut unleased, flagged, permanent, .. } =
-        tally;
+    let ImportCounts { new, same, conflicts, expired, unleased, flagged, permanent, .. } = tally;
     print_key_summary(
         to,
         &expired,
         "skipped, because the lease had already expired at the time of the export",
     )?;
-    print_key_summary(
-        to,
-        &std::mem::take(&mut unleased),
-        "had a lease without \"ttl\", and will not expire",
-    )?;
+    print_key_summary(to, &unleased, "had a lease without \"ttl\", and will not expire")?;
     print_key_summary(to, &flagged, "had Consul flags, which kvd does not store")?;
     print_key_summary(to, &permanent, "had \"ttl\" without \"lease\", and will not expire")?;
     let replaced = conflicts.len();
@@ -110,17 +106,8 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
             return Err(Failure::error(message));
         }
     }
-    for pair in conflicts {
-        let options = PutOptions::new().lease(pair.lease);
-        let before = client
-            .put(&pair.key, &pair.value, options.prev_kv())
-            .await
-            .map_err(|error| stopped_half_way(error.into()))?
-            .prev_kv;
-        if pair.has_dropped_lease || pair.lease == 0 && before.is_some_and(|kv| kv.lease != 0) {
-            unleased.push(pair.key);
-        }
-    }
+    let unleased =
+        overwrite(client, &conflicts).await.map_err(|error| stopped_half_way(error.into()))?;
     print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
     writeln!(to.err, "{new} written, {replaced} replaced, {same} already there")?;
     Ok(())
@@ -199,10 +186,12 @@ async fn write_absent_keys(client: &Client, mut input: Input, tally: &mut Import
             if pair.has_dropped_flags {
                 tally.flagged.push(pair.key.clone());
             }
-            if pair.lease != 0 && leases.insert(pair.lease) {
-                ensure_lease_exists(client, pair).await?;
-            }
         }
+        stream::iter(batch.iter().filter(|pair| pair.lease != 0 && leases.insert(pair.lease)))
+            .map(|pair| ensure_lease_exists(client, pair))
+            .buffered(CONCURRENT_WRITES_MAX)
+            .try_collect::<()>()
+            .await?;
         for pair in batch {
             // Before writing a key a second time, wait for all requests, so that the writes stay in order.
             let in_flight_max =
@@ -214,6 +203,30 @@ async fn write_absent_keys(client: &Client, mut input: Input, tally: &mut Import
         }
         wait_for_writes(&mut running, 0, tally).await?;
     }
+}
+
+/// Replaces existing keys, and returns those that lost their lease.
+async fn overwrite(client: &Client, pairs: &[Record]) -> kvd_client::Result<Vec<Vec<u8>>> {
+    let mut unleased = Vec::new();
+    for batch in pairs.chunks(CONCURRENT_WRITES_MAX) {
+        // Writes to the same key must stay in order.
+        let keys: HashSet<_> = batch.iter().map(|pair| &pair.key).collect();
+        let concurrency = if keys.len() == batch.len() { batch.len() } else { 1 };
+        let responses: Vec<_> = stream::iter(batch)
+            .map(|pair| {
+                client.put(&pair.key, &pair.value, PutOptions::new().lease(pair.lease).prev_kv())
+            })
+            .buffered(concurrency)
+            .try_collect()
+            .await?;
+        for (pair, response) in batch.iter().zip(responses) {
+            let had_lease = response.prev_kv.is_some_and(|kv| kv.lease != 0);
+            if pair.has_dropped_lease || pair.lease == 0 && had_lease {
+                unleased.push(pair.key.clone());
+            }
+        }
+    }
+    Ok(unleased)
 }
 
 /// Waits until at most `in_flight_max` requests are in flight.
