@@ -19,9 +19,12 @@
 //! smaller than a batch, so [`FlowControl::take_stream_window_update`] restores it when the handler runs out
 //! of data.
 
+mod rate;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use self::rate::ConsumptionRate;
 use crate::error::{Error, Reason};
 
 /// The initial receive window of a stream, in bytes.
@@ -44,6 +47,10 @@ pub(crate) struct StreamWindows {
     /// Bytes that the client may send on this stream. Throttling does not lower this value: the server
     /// announces a smaller window to the client, but does not enforce it.
     receive_window: i64,
+    /// The receive window when nothing is unread and every update has been sent.
+    receive_size: u32,
+    /// Exists from the first window update on, if windows may grow.
+    rate: Option<Box<ConsumptionRate>>,
     /// This stream's send window minus [`FlowControl::initial_send_window`]. Storing only the difference lets
     /// a SETTINGS frame resize all send windows without visiting the streams.
     send_window_offset: i64,
@@ -57,6 +64,8 @@ impl StreamWindows {
     pub(crate) fn new() -> StreamWindows {
         StreamWindows {
             receive_window: STREAM_RECEIVE_WINDOW.into(),
+            receive_size: STREAM_RECEIVE_WINDOW,
+            rate: None,
             send_window_offset: 0,
             is_restored_after_throttling: false,
         }
@@ -78,6 +87,8 @@ pub(crate) struct FlowControl {
     receive_window: i64,
     /// The receive window when nothing is unread and every update has been sent.
     receive_window_max: u32,
+    /// See [`Options::stream_window_max`](crate::Options).
+    stream_window_max: Option<u32>,
     /// Request bytes that were read or discarded since the connection's last window update. Shared with the
     /// request bodies, which other tasks may read.
     consumed: Arc<AtomicUsize>,
@@ -87,7 +98,7 @@ pub(crate) struct FlowControl {
 
 impl FlowControl {
     /// Starts a connection whose preface announces a receive window of `unread_max` bytes.
-    pub(crate) fn new(unread_max: u32) -> FlowControl {
+    pub(crate) fn new(unread_max: u32, stream_window_max: Option<u32>) -> FlowControl {
         // The protocol has no way to shrink a connection's window below the default.
         let receive_window_max = unread_max.max(PROTOCOL_DEFAULT_WINDOW);
         FlowControl {
@@ -95,6 +106,7 @@ impl FlowControl {
             initial_send_window: PROTOCOL_DEFAULT_WINDOW.into(),
             receive_window: receive_window_max.into(),
             receive_window_max,
+            stream_window_max,
             consumed: Arc::default(),
             withheld: 0,
         }
@@ -232,7 +244,7 @@ impl FlowControl {
         consumed_bytes: Option<u32>,
         reader_wants_data: impl FnOnce() -> bool,
     ) -> Option<u32> {
-        let mut increment = consumed_bytes.unwrap_or(0);
+        let mut increment = consumed_bytes.map_or(0, |bytes| self.resize(stream, bytes));
         if self.withheld > 0 && !stream.is_restored_after_throttling && reader_wants_data() {
             stream.is_restored_after_throttling = true;
             increment += self.withheld;
@@ -240,10 +252,23 @@ impl FlowControl {
         stream.receive_window += i64::from(increment);
         debug_assert!(
             stream.is_restored_after_throttling
-                || stream.receive_window <= i64::from(STREAM_RECEIVE_WINDOW),
+                || stream.receive_window <= i64::from(stream.receive_size),
             "consumed more than the stream received"
         );
         (increment > 0).then_some(increment)
+    }
+
+    /// Adapts the stream's receive window to its [rate], and returns the increment for `consumed_bytes`. A
+    /// window can shrink only by bytes that are not returned to it.
+    fn resize(&self, stream: &mut StreamWindows, consumed_bytes: u32) -> u32 {
+        let Some(size_max) = self.stream_window_max else {
+            return consumed_bytes;
+        };
+        let rate = stream.rate.get_or_insert_with(|| Box::new(ConsumptionRate::new()));
+        let target = rate.add(consumed_bytes).min(size_max).max(STREAM_RECEIVE_WINDOW);
+        let outstanding = stream.receive_size.saturating_sub(consumed_bytes);
+        stream.receive_size = target.max(outstanding);
+        stream.receive_size - outstanding
     }
 
     /// Returns the increment of the window update for a unary request that is buffered until it is complete,
@@ -336,5 +361,44 @@ impl ConsumedBytesCounter {
 
     fn is_window_update_due(&self) -> bool {
         self.consumed >= WINDOW_UPDATE_THRESHOLD_BYTES as usize
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Sends 100 MiB over a link that carries `link_bytes` per round trip of 80 ms. Returns the round trips.
+    async fn transfer(flow: &FlowControl, stream: &mut StreamWindows, link_bytes: i64) -> u32 {
+        let mut counter = flow.new_consumed_counter(0);
+        let mut remaining: usize = 100 << 20;
+        let mut round_trips = 0;
+        while remaining > 0 {
+            assert!(stream.receive_window > 0, "the sender is blocked");
+            let bytes = remaining.min(stream.receive_window.min(link_bytes) as usize);
+            assert!(FlowControl::record_stream_received(stream, bytes, bytes).is_ok());
+            counter.consume_and_check_update_due(bytes);
+            flow.take_stream_window_update(stream, counter.take_window_increment(), || true);
+            tokio::time::advance(Duration::from_millis(80)).await;
+            remaining -= bytes;
+            round_trips += 1;
+        }
+        round_trips
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_window_grows_on_a_fast_link_and_shrinks_on_a_slow_one() {
+        let fixed = FlowControl::new(1 << 30, None);
+        assert_eq!(transfer(&fixed, &mut StreamWindows::new(), WINDOW_MAX).await, 100);
+
+        let growing = FlowControl::new(1 << 30, Some(6 << 20));
+        let mut stream = StreamWindows::new();
+        assert_eq!(transfer(&growing, &mut stream, WINDOW_MAX).await, 20);
+        assert_eq!(stream.receive_size, 6 << 20);
+        let ten_mbit_per_second = 100_000;
+        transfer(&growing, &mut stream, ten_mbit_per_second).await;
+        assert!(stream.receive_size < STREAM_RECEIVE_WINDOW * 5 / 4, "{}", stream.receive_size);
     }
 }

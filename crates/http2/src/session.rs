@@ -102,7 +102,7 @@ impl<H: Handler> Session<H> {
             reset_streams: BTreeSet::new(),
             shutdown: ShutdownPhase::NotStarted,
             has_new_initial_window: false,
-            flow: FlowControl::new(options.unread_max),
+            flow: FlowControl::new(options.unread_max, options.stream_window_max),
             time_slice: TimeSlice::default(),
             throttled_at: None,
             memory_usage: MemoryUsage::default(),

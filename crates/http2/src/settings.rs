@@ -25,6 +25,9 @@ pub struct Options {
     pub head_bytes_max: u32,
     /// The connection's receive window: how many request bytes may be unread on all streams together.
     pub unread_max: u32,
+    /// The size to which the receive window of a fast stream may grow. With `None`, it stays at 1 MiB. Do not
+    /// combine this with `throttle`.
+    pub stream_window_max: Option<u32>,
     /// Maximum size of a unary request that is buffered whole for
     /// [`call_fast_path`](crate::Handler::call_fast_path), in bytes. A larger one is streamed.
     pub fast_path_bytes_max: usize,
@@ -46,6 +49,7 @@ impl Default for Options {
             streams_max: u32::MAX,
             head_bytes_max: 16 * 1024,
             unread_max: 1 << 20,
+            stream_window_max: None,
             fast_path_bytes_max: 1 << 20,
             ping_interval: None,
             ping_timeout: Duration::from_secs(20),

@@ -150,8 +150,8 @@ async fn forward_request(socket: &mut WebSocket, request_sender: &mpsc::Sender<B
     true
 }
 
-/// Sends `text` as one frame, because some clients do not join fragments. It bypasses the library, which would
-/// copy the text into a buffer that never shrinks.
+/// Sends `text` as one frame, because some clients do not join fragments. It bypasses the library, which
+/// would copy the text into a buffer that never shrinks.
 async fn send(socket: &mut WebSocket, text: &[u8]) -> Result<()> {
     // The library may have written only a part of a pong.
     socket.flush().await?;

@@ -37,6 +37,9 @@ use crate::tls::{CloseSignals, Handshake, HandshakeOptions, ReloadableTls};
 /// The receive window of an HTTP/2 connection, in bytes. Nothing is allocated for it. It is large so that a
 /// few slow streams, each with a 1 MiB window, cannot block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024 * 1024;
+/// The most that a peer's stream carries per round trip. Together with the chunks in both members' buffers,
+/// it must stay below the 12 MiB that the sender of a snapshot keeps for resuming.
+const PEER_STREAM_WINDOW_BYTES: u32 = 6 << 20;
 /// Number of unread request bytes above which an HTTP/2 connection is throttled.
 const UPLOAD_THROTTLE_THRESHOLD_BYTES: usize = 1024 * 1024;
 
@@ -91,6 +94,8 @@ pub struct Options {
     pub head_bytes_max: u32,
     /// True if HTTP/2 clients may send frames of 64 KiB instead of 16 KiB.
     pub allows_large_frames: bool,
+    /// The size to which the receive window of a fast HTTP/2 stream may grow, in bytes.
+    pub stream_window_max: Option<u32>,
     /// If set, HTTP/2 connections wait until the starting member begins to serve client requests.
     pub startup_gate: Option<Arc<StartupGate>>,
     /// The memory budget for clients. With `None`, uploads are never throttled, and no stream is aborted to
@@ -105,6 +110,7 @@ impl Options {
             budget: None,
             pending_max: limits::PENDING_PEER_CONNECTIONS_MAX,
             allows_large_frames: true,
+            stream_window_max: Some(PEER_STREAM_WINDOW_BYTES),
             pending_until_request: true,
             ..self
         }
@@ -153,6 +159,7 @@ impl Default for Options {
             head_timeout: FIRST_REQUEST_TIMEOUT,
             head_bytes_max: 64 * 1024,
             allows_large_frames: false,
+            stream_window_max: None,
             budget: None,
             startup_gate: None,
         }
@@ -379,6 +386,7 @@ impl<S: Connection> SniffedConnection<S> {
             head_bytes_max: options.head_bytes_max,
             unread_max: CONNECTION_WINDOW_BYTES,
             allows_large_frames: options.allows_large_frames,
+            stream_window_max: options.stream_window_max,
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
             fast_path_bytes_max: kvd_member::limits::SHORT_REQUEST_BYTES,

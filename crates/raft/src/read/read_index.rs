@@ -4,9 +4,8 @@
 //! asks the leader. A read index always refers to a committed entry, so a reader never waits for an entry
 //! that could be lost with its leader.
 //!
-//! One round is in flight at a time, and all callers that asked before it began share its result. Callers
-//! that ask during a round share the next one, because a round that began earlier might miss a write that has
-//! been acknowledged since.
+//! All callers that asked before a round began share its result. Callers that ask during a round share a
+//! later one, because a round that began earlier might miss a write that has been acknowledged since.
 //!
 //! A leader that is the only member needs no confirmation, because no other leader can be elected without it.
 
@@ -21,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::context::{Confirmation, NodeContext, ReadFailure};
 use crate::error::{Error, Result};
 use crate::read::leadership::{self, Witness};
-use crate::read::rounds::Rounds;
+use crate::read::rounds::{Network, Rounds};
 use crate::status::Status;
 
 /// Delay before retrying when the leader returns no read index.
@@ -48,6 +47,29 @@ impl ReadIndex {
             ReadFailure::Stopped => context.stopped(),
         })
     }
+}
+
+impl Network for NodeContext {
+    /// Returns the round trip to the nearest majority or to the leader, whichever is longer.
+    fn round_trip(&self) -> Duration {
+        let (leader, voters) = {
+            let status = self.status.borrow();
+            (status.leader, status.voters.clone())
+        };
+        let mut to_voters = Vec::from_iter(voters.iter().filter_map(|id| round_trip_to(self, *id)));
+        to_voters.sort_unstable();
+        let to_majority = to_voters.get(voters.len() / 2).copied();
+        let to_leader = leader.and_then(|id| round_trip_to(self, id));
+        to_majority.zip(to_leader).map_or(Duration::ZERO, |(one, other)| one.max(other))
+    }
+}
+
+/// Returns `None` if the member is unreachable.
+fn round_trip_to(context: &NodeContext, id: MemberId) -> Option<Duration> {
+    if id == context.options.member_id {
+        return Some(Duration::ZERO);
+    }
+    context.peers.current(id).filter(|peer| peer.is_connected())?.round_trip()
 }
 
 /// Obtains one read index. Retries until the deadline, which is safe because the request changes nothing.

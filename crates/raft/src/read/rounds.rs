@@ -1,6 +1,9 @@
-//! Lets concurrent callers share one request, called a *round*. One round runs at a time. Callers that arrive
-//! during a round share the next one, because the result of an earlier request might be stale. After a round
-//! with many callers, the next one waits briefly for more.
+//! Lets concurrent callers share one request, called a *round*. Callers that arrive during a round share the
+//! next one, because the result of an earlier request might be stale. After a round with many callers, the
+//! next one waits briefly for more.
+//!
+//! On a fast network, one shared round runs at a time. Between distant members, that would add half a round
+//! trip to the average read, so shared rounds overlap. Clocks decide only when a round begins.
 //!
 //! A caller that finds no round in progress runs one itself, which saves waking a task. Other callers must
 //! not depend on that round: its caller may be a stream whose client is not reading, and which is not polled
@@ -9,9 +12,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// If at least this many callers shared a request, the next request waits briefly so that more callers can
 /// share it. That saves a quarter of the CPU time when 100 clients read.
@@ -20,6 +26,21 @@ const MANY: usize = 16;
 /// How long a shared request is delayed under load, so that more callers can join it. tokio's timers may add
 /// up to a millisecond to this.
 const GATHER_DELAY: Duration = Duration::from_micros(500);
+
+/// Maximum number of shared rounds in flight. They are spread evenly over a round trip.
+const OVERLAP: u32 = 4;
+
+/// With a shorter round trip, overlapping would cost more CPU time than it is worth.
+const DISTANT: Duration = Duration::from_millis(8);
+
+/// A round that takes this many round trips is waiting for a CPU or a quorum, so more rounds would not help.
+const SLOW_ROUND_TRIPS: u32 = 3;
+
+/// The network over which rounds travel.
+pub(crate) trait Network: Send + Sync + 'static {
+    /// Returns the shortest time in which a round can be answered, or zero if that is unknown.
+    fn round_trip(&self) -> Duration;
+}
 
 struct Schedule<T> {
     /// True while a caller makes an unshared request on its own task, bypassing the background task.
@@ -55,7 +76,7 @@ impl<T: Copy + Send + 'static> Rounds<T> {
         ask: F,
     ) -> Option<T>
     where
-        C: Send + Sync + 'static,
+        C: Network,
         F: Fn(Arc<C>) -> A + Copy + Send + 'static,
         A: Future<Output = T> + Send + 'static,
     {
@@ -72,7 +93,7 @@ impl<T: Copy + Send + 'static> Rounds<T> {
         ask: F,
     ) -> Participation<'_, T>
     where
-        C: Send + Sync + 'static,
+        C: Network,
         F: Fn(Arc<C>) -> A + Copy + Send + 'static,
         A: Future<Output = T> + Send + 'static,
     {
@@ -120,33 +141,65 @@ impl<T> Drop for Inline<'_, T> {
     }
 }
 
-/// Calls `ask` once for all waiting callers and sends them the result. Repeats until no caller is waiting.
+/// Runs rounds until no caller is waiting.
 async fn run<T, C, F, A>(schedule: &Mutex<Schedule<T>>, context: &Arc<C>, ask: F)
 where
     T: Copy,
+    C: Network,
     F: Fn(Arc<C>) -> A,
     A: Future<Output = T>,
 {
+    let mut in_flight = FuturesUnordered::new();
+    let mut last_duration = Duration::ZERO;
     loop {
         let waiting = {
             let mut schedule = schedule.lock();
             debug_assert!(schedule.running, "a second task could start rounds");
-            if schedule.waiting.is_empty() {
+            if schedule.waiting.is_empty() && in_flight.is_empty() {
                 schedule.running = false;
                 return;
             }
             std::mem::take(&mut schedule.waiting)
         };
-        let result = ask(context.clone()).await;
-        let are_many = waiting.len() >= MANY;
-        for sender in waiting {
-            // The caller may have stopped waiting.
-            let _ = sender.send(result);
+        let round_trip = context.round_trip();
+        let is_distant = round_trip >= DISTANT;
+        if !is_distant && in_flight.is_empty() {
+            serve(waiting, ask(context.clone())).await;
+            continue;
         }
-        if are_many {
-            tokio::time::sleep(GATHER_DELAY).await;
+        if !waiting.is_empty() {
+            in_flight.push(serve(waiting, ask(context.clone())));
+        }
+        let next_start = Instant::now() + round_trip / OVERLAP;
+        while !in_flight.is_empty() {
+            let may_overlap = is_distant
+                && last_duration < round_trip * SLOW_ROUND_TRIPS
+                && in_flight.len() < OVERLAP as usize;
+            tokio::select! {
+                biased;
+                Some(duration) = in_flight.next() => last_duration = duration,
+                () = sleep_until(next_start), if may_overlap => break,
+            }
         }
     }
+}
+
+/// Runs one round, and sends its result to the `waiting` callers. Returns how long that took.
+async fn serve<T: Copy>(
+    waiting: Vec<oneshot::Sender<T>>,
+    round: impl Future<Output = T>,
+) -> Duration {
+    let start = Instant::now();
+    let result = round.await;
+    let are_many = waiting.len() >= MANY;
+    for sender in waiting {
+        // The caller may have stopped waiting.
+        let _ = sender.send(result);
+    }
+    if are_many {
+        sleep(GATHER_DELAY).await;
+    }
+    start.elapsed()
 }
 
 #[cfg(test)]
@@ -162,6 +215,65 @@ mod tests {
     struct Held {
         begun: AtomicU32,
         go: Semaphore,
+    }
+
+    impl Network for Held {
+        fn round_trip(&self) -> Duration {
+            Duration::ZERO
+        }
+    }
+
+    /// A network on which each round takes `duration`.
+    struct Link {
+        round_trip: Duration,
+        duration: Duration,
+        rounds: AtomicU32,
+    }
+
+    impl Network for Link {
+        fn round_trip(&self) -> Duration {
+            self.round_trip
+        }
+    }
+
+    /// Reads once per millisecond for 8 s. Returns the mean wait in rounds, and the number of rounds.
+    async fn read_steadily(round_trip_ms: u64, duration_ms: u64) -> (f64, u32) {
+        let duration = Duration::from_millis(duration_ms);
+        let round_trip = Duration::from_millis(round_trip_ms);
+        let link = Arc::new(Link { round_trip, duration, rounds: AtomicU32::new(0) });
+        let rounds = Rounds::default();
+        let runtime = Handle::current();
+        let mut reads = FuturesUnordered::from_iter((0..8_000).map(async |number| {
+            sleep(Duration::from_millis(number)).await;
+            let arrival = Instant::now();
+            let start = rounds.join(&runtime, &link, |link| async move {
+                let start = Instant::now();
+                link.rounds.fetch_add(1, Ordering::SeqCst);
+                sleep(link.duration).await;
+                start
+            });
+            assert!(start.await >= Some(arrival), "the round began before its caller arrived");
+            arrival.elapsed()
+        }));
+        let mut total = Duration::ZERO;
+        while let Some(wait) = tokio::task::unconstrained(reads.next()).await {
+            total += wait;
+        }
+        (total.div_duration_f64(duration * 8_000), link.rounds.load(Ordering::SeqCst))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_readers_wait_for_little_more_than_one_round_trip() {
+        let (wait, rounds) = read_steadily(80, 80).await;
+        assert!(wait < 1.15 && rounds <= 402, "{wait} round trips, {rounds} rounds");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fast_network_or_slow_rounds_do_not_multiply_the_rounds() {
+        for (round_trip_ms, duration_ms) in [(4, 4), (1, 40), (80, 400)] {
+            let (_, rounds) = read_steadily(round_trip_ms, duration_ms).await;
+            assert!(u64::from(rounds) <= 8_000 / duration_ms + 5, "{rounds} of {duration_ms} ms");
+        }
     }
 
     async fn ask(held: Arc<Held>) -> u32 {

@@ -270,7 +270,9 @@ where
                 }
                 Some(log_id) => {
                     self.finish();
-                    Ok(Err(AppendError::Conflict { log_id, hint: None }))
+                    let hint =
+                        reply.conflict_hint.and_then(|it| codec::conflict_hint_in(it, log_id));
+                    Ok(Err(AppendError::Conflict { log_id, hint }))
                 }
                 None => {
                     let what = "the peer reported a conflict before the first log entry";

@@ -8,8 +8,8 @@ use bytes::{Bytes, BytesMut};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_base::ids::MemberId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use prost::Message;
@@ -164,16 +164,31 @@ pub(crate) fn append_reply_out(
     result: Result<AppendResult<TypeConfig>, String>,
 ) -> pb::AppendReply {
     use pb::append_reply::Result as Out;
+    let mut conflict_hint = None;
     let result = match result {
         // openraft stores all entries of a request, or none.
         Ok(Ok(_)) => Out::Success(true),
-        Ok(Err(AppendError::Conflict { .. })) => Out::Conflict(true),
+        Ok(Err(AppendError::Conflict { hint, .. })) => {
+            conflict_hint = hint.map(|hint| pb::ConflictHint {
+                log_ids: hint.log_ids.iter().map(log_id_out).collect(),
+            });
+            Out::Conflict(true)
+        }
         Ok(Err(AppendError::HigherVote(vote))) => {
             Out::HigherVote(vote_out(&vote_for_reply(vote, leader)))
         }
         Err(text) => Out::Failed(text),
     };
-    pb::AppendReply { sequence, result: Some(result), in_doubt: false }
+    pb::AppendReply { sequence, result: Some(result), in_doubt: false, conflict_hint }
+}
+
+/// Returns `None` unless the hint describes a log that ends before the `conflict`.
+pub(crate) fn conflict_hint_in(
+    pb: pb::ConflictHint,
+    conflict: LogId,
+) -> Option<ConflictHint<TypeConfig>> {
+    let indexes = pb.log_ids.iter().map(|id| id.index).chain([conflict.index]);
+    indexes.is_sorted().then(|| ConflictHint::new(pb.log_ids.into_iter().map(log_id_in).collect()))
 }
 
 /// The phase of an election that a vote request belongs to.

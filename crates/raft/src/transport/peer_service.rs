@@ -380,7 +380,7 @@ fn confirm_leader(context: &NodeContext, term: u64, sequence: u64) -> InFlight {
     let reply = pb::AppendReply {
         sequence,
         result: Some(later.map_or(Success(true), |vote| HigherVote(codec::vote_out(&vote)))),
-        in_doubt: false,
+        ..pb::AppendReply::default()
     };
     Box::pin(std::future::ready(Some(reply)))
 }

@@ -104,6 +104,9 @@ async fn connect(url: &str, hints: &Hints) -> io::Result<Box<dyn Connection>> {
     }
 }
 
+/// Bytes that may wait unsent in a socket. Pings and small calls queue behind them.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
 /// Connects to `host:port` with `TCP_NODELAY`.
 async fn connect_tcp(host_and_port: &str, hints: &Hints) -> io::Result<TcpStream> {
     let stream = if let Ok(address) = host_and_port.parse() {
@@ -114,7 +117,12 @@ async fn connect_tcp(host_and_port: &str, hints: &Hints) -> io::Result<TcpStream
         stream
     };
     stream.set_nodelay(true)?;
-    Ok(stream)
+    let stream = stream.into_std()?;
+    // A sandbox may lack this socket option, and the connection works without it.
+    if let Err(error) = kvd_os::limit_unsent(&stream, UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "cannot limit the unsent data of a peer connection");
+    }
+    TcpStream::from_std(stream)
 }
 
 async fn attempt(address: SocketAddr) -> (SocketAddr, io::Result<TcpStream>) {

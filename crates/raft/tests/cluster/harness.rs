@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::disk::{Disk, RealDisk};
-use kvd_raft::{Change, Error, Member, NoEvents, Node, Options, ProposeFailure, Status};
+use kvd_raft::{Change, Error, Events, Member, NoEvents, Node, Options, ProposeFailure, Status};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -51,6 +51,7 @@ pub(crate) struct Setup {
     pub(crate) force_new_cluster: bool,
     pub(crate) was_recovered: bool,
     pub(crate) protocol_level: u32,
+    pub(crate) events: Arc<dyn Events>,
     pub(crate) free_bytes: fn(&Path) -> Option<u64>,
 }
 
@@ -58,6 +59,7 @@ impl Default for Setup {
     fn default() -> Setup {
         Setup {
             cluster_id: CLUSTER_ID,
+            events: Arc::new(NoEvents),
             election: ELECTION,
             pre_vote: true,
             snapshot_count: 10_000,
@@ -141,7 +143,7 @@ impl TestMember {
                 Arc::new(move |id| state.removed.lock().contains(&id))
             },
             stall: Default::default(),
-            events: Arc::new(NoEvents),
+            events: self.setup.events.clone(),
             disk: self.disk.clone(),
             dialer: self.net.dialer(self.id),
         }

@@ -1,5 +1,6 @@
 //! Whole nodes: clusters of one and three members over loopback, killed, cut off and brought back.
 
+mod conflicts;
 mod doubt;
 mod failover;
 mod failures;

@@ -159,8 +159,8 @@ where
     }
 }
 
-/// Encodes a reply for the HTTP gateway. A small or joined reply is one item. Any other is a series of partial
-/// messages, with a [marker](SPLIT_RESPONSE_MARKER) before and after them.
+/// Encodes a reply for the HTTP gateway. A small or joined reply is one item. Any other is a series of
+/// partial messages, with a [marker](SPLIT_RESPONSE_MARKER) before and after them.
 fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
     match reply {
         Payload::Whole(message, None) => one(message.encode_to_vec().into()),

@@ -1,8 +1,8 @@
 //! Decides if a long watch response is sent in pieces or joined, and reserves its memory accordingly.
 //!
-//! Many JSON clients parse each HTTP chunk on its own, and a WebSocket message must begin with its length. For
-//! them, one reservation covers the whole response and replaces those of its pieces. Watchers that held some
-//! pieces while they waited for more would block each other forever.
+//! Many JSON clients parse each HTTP chunk on its own, and a WebSocket message must begin with its length.
+//! For them, one reservation covers the whole response and replaces those of its pieces. Watchers that held
+//! some pieces while they waited for more would block each other forever.
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
