@@ -122,28 +122,49 @@ async fn without_space_a_holder_keeps_its_key_and_a_waiter_can_leave() -> Result
     Ok(())
 }
 
-/// A member of 0.7.0 grants a repeated call without rewriting the key.
+/// A member that has never responded may run 0.7.0, which grants a repeated call without rewriting the key.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_cleanup_spares_the_first_key_while_a_member_may_be_older() -> Result<()> {
+    // Five members keep their quorum with one absent and one paused.
+    let mut cluster = Cluster::prepare(5, &[LONG_ELECTION_TIMEOUT])?;
+    (0..4).try_for_each(|index| cluster.spawn(index))?;
+    for member in &mut cluster.members[..4] {
+        member.wait_ready(DEADLINE).await?;
+    }
+    let leader = &cluster.members[0];
+    clean_up_late(&cluster, async { Ok(read(leader, "l/2").await?.create_revision) }).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
 async fn a_late_cleanup_spares_a_lock_that_the_last_release_has_granted() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &[LONG_ELECTION_TIMEOUT])?;
     cluster.members[0].set_program(Some(&programs::released()?.join("kvd")));
     cluster.start_all().await?;
-    cluster.move_leader(0).await?;
-    let old = &cluster.members[0];
-    let new = &cluster.members[1];
-    hold(new).await?;
-    cancel(new, start_waiting(new, 2).await?).await?;
-    wait_keys(old, "l/", 1).await?;
+    clean_up_late(&cluster, acquire(&cluster.members[0], 2)).await
+}
 
-    let first = start_waiting(new, 2).await?;
-    new.pause()?;
+/// Cancels a call at the paused second member, frees the lock, and then awaits the next holder's
+/// `fencing_token`. That holder's key must survive the call's cleanup.
+async fn clean_up_late(
+    cluster: &Cluster,
+    fencing_token: impl Future<Output = Result<i64>>,
+) -> Result<()> {
+    cluster.move_leader(0).await?;
+    let leader = &cluster.members[0];
+    let follower = &cluster.members[1];
+    hold(follower).await?;
+    cancel(follower, start_waiting(follower, 2).await?).await?;
+    wait_keys(leader, "l/", 1).await?;
+
+    let first = start_waiting(follower, 2).await?;
+    follower.pause()?;
     first.abort();
-    unlock(old, "l/1".into()).await?;
-    let token = acquire(old, 2).await?;
-    let transactions = old.metric(TRANSACTIONS)?;
-    new.signal(Signal::CONT)?;
-    wait_for_metric(old, TRANSACTIONS, transactions + 1.0).await?;
-    assert_eq!(read(old, "l/2").await?.create_revision, token);
+    unlock(leader, "l/1".into()).await?;
+    let token = fencing_token.await?;
+    let transactions = leader.metric(TRANSACTIONS)?;
+    follower.signal(Signal::CONT)?;
+    wait_for_metric(leader, TRANSACTIONS, transactions + 1.0).await?;
+    assert_eq!(read(leader, "l/2").await?.create_revision, token);
     Ok(())
 }

@@ -26,6 +26,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         ("0.6.0-fa9f61e", "encrypted", 1_621_692_450),
         ("0.7.0-2c7d5ff", "plain", 435_084_688),
         ("0.7.0-2c7d5ff", "encrypted", 1_359_456_914),
+        ("0.8.0-02b6633", "plain", 863_584_325),
+        ("0.8.0-02b6633", "encrypted", 4_149_200_209),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -1,6 +1,6 @@
 //! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
-//! An upgrade from a lower protocol level has to be finalized. The tests of that require the last release
-//! to have [`PREVIOUS_PROTOCOL_LEVEL`].
+//! An upgrade from a lower protocol level has to be finalized. The last release may have
+//! [`PREVIOUS_PROTOCOL_LEVEL`] or [`PROTOCOL_LEVEL`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -110,10 +110,21 @@ async fn restart_with(cluster: &mut Cluster, index: usize, program: Option<&Path
     cluster.members[index].put("key", "value").await.map(drop)
 }
 
-async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
+async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<String> {
     wait::until(text, DEADLINE, || async {
         let status = Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "status"])?;
         ensure!(status.contains(text), "{status}");
+        Ok(status)
+    })
+    .await
+}
+
+async fn expect_old_members_to_prevent_finalizing(cluster: &Cluster) -> Result<()> {
+    wait_upgrade_status(cluster, &format!("supports level {PREVIOUS_PROTOCOL_LEVEL}")).await?;
+    ensure!(Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"]).is_err());
+    wait::until("the note on an old member's status", DEADLINE, || async {
+        let note = String::from_utf8(cluster.members[1].kvctl(&["upgrade", "status"])?.stderr)?;
+        ensure!(note.contains(&format!("level {PROTOCOL_LEVEL} has not been finalized")), "{note}");
         Ok(())
     })
     .await
@@ -121,21 +132,19 @@ async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
-async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
+async fn an_upgrade_can_be_rolled_back_until_it_raises_the_level() -> Result<()> {
     let old = programs::released()?.join("kvd");
     let destination = tempfile::tempdir()?;
     let to = format!("--backup-to=file://{}", destination.path().display());
     let mut cluster =
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
-    restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, &format!("supports level {PREVIOUS_PROTOCOL_LEVEL}")).await?;
-    ensure!(Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"]).is_err());
-    wait::until("the note on an old member's status", DEADLINE, || async {
-        let note = String::from_utf8(cluster.members[1].kvctl(&["upgrade", "status"])?.stderr)?;
-        ensure!(note.contains(&format!("level {PROTOCOL_LEVEL} has not been finalized")), "{note}");
-        Ok(())
-    })
-    .await?;
+    // The founders raise the cluster to their own level.
+    let status = wait_upgrade_status(&cluster, "finalized: only releases").await?;
+    let has_same_level = status.starts_with(&finalized_status());
+    if !has_same_level {
+        restart_with(&mut cluster, 0, None).await?;
+        expect_old_members_to_prevent_finalizing(&cluster).await?;
+    }
     for program in [None, Some(&*old), None] {
         for index in 0..3 {
             restart_with(&mut cluster, index, program).await?;
@@ -143,6 +152,10 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
         Kvctl::of(&cluster.members[0]).succeed(&["quota", "set", "a/", "--keys=5"])?;
         wait_fresh(&cluster.members[0]).await?;
         Kvctl::of(&cluster.members[0]).succeed(&["backup", "verify"])?;
+    }
+    if has_same_level {
+        finalize(&cluster)?;
+        return restart_with(&mut cluster, 0, Some(&old)).await;
     }
     wait_upgrade_status(&cluster, "or wait 23h").await?;
     finalize(&cluster)?;
@@ -169,25 +182,9 @@ async fn an_operator_can_finalize_once_all_members_are_upgraded() -> Result<()> 
     finalize(&cluster)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Result<()> {
-    let old = programs::released()?.join("kvd");
-    let mut cluster = Cluster::start_program(Some(&old), 3, &[]).await?;
-    for (index, wait) in ["0", "1ms", "1ms"].into_iter().enumerate() {
-        cluster.members[index].add_arguments(&["--auto-finalize-upgrade-after", wait]);
-        restart_with(&mut cluster, index, None).await?;
-    }
-    serve_under_each_leader(&cluster, &Histories::new()).await?;
-    wait_upgrade_status(&cluster, "--auto-finalize-upgrade-after=0").await?;
-    cluster.members[0].add_arguments(&["--auto-finalize-upgrade-after=1s"]);
-    restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, &finalized_status()).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() -> Result<()> {
+/// Founds a cluster with two members of the last release, upgrades them, and only then starts the third.
+/// Its absence keeps the level low, so the upgrade needs finalizing whichever level that release has.
+async fn upgrade_with_a_late_founder() -> Result<Cluster> {
     let old = programs::released()?.join("kvd");
     let mut cluster = Cluster::prepare(3, &[])?;
     let founders = cluster.initial_cluster().to_owned();
@@ -202,8 +199,32 @@ async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() ->
         cluster.restart(index).await?;
     }
     cluster.restart(2).await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Result<()> {
+    let mut cluster = upgrade_with_a_late_founder().await?;
+    for (index, wait) in ["0", "1ms", "1ms"].into_iter().enumerate() {
+        cluster.members[index].add_arguments(&["--auto-finalize-upgrade-after", wait]);
+        restart_with(&mut cluster, index, None).await?;
+    }
     serve_under_each_leader(&cluster, &Histories::new()).await?;
-    wait_upgrade_status(&cluster, "or wait 23h").await
+    wait_upgrade_status(&cluster, "--auto-finalize-upgrade-after=0").await?;
+    cluster.members[0].add_arguments(&["--auto-finalize-upgrade-after=1s"]);
+    restart_with(&mut cluster, 0, None).await?;
+    wait_upgrade_status(&cluster, &finalized_status()).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() -> Result<()> {
+    let cluster = upgrade_with_a_late_founder().await?;
+    serve_under_each_leader(&cluster, &Histories::new()).await?;
+    wait_upgrade_status(&cluster, "or wait 23h").await?;
+    Ok(())
 }
 
 /// Lets each member lead while clients use all of them. Returns the checked histories.
