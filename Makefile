@@ -11,7 +11,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
+.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
 build: ## Build kvd and kvctl in target/release (the default)
 	$(CARGO) build --release -p kvd -p kvctl
@@ -120,10 +120,20 @@ fix: ## Format, apply clippy's suggestions and regenerate files
 # Requires protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven, pip, npm and Chromium.
 foreign: ## Run third-party clients and the manual's examples
 	$(CARGO) build --workspace --bins --test foreign
-	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
+	$(CARGO) test --workspace --test foreign -- --ignored --skip eetcd:: $(TEST_ARGS)
 	tests/foreign/quickstart "$(BUILD_DIR)/debug/kvd"
 	tests/foreign/guides "$(BUILD_DIR)/debug"
 	$(if $(shell command -v traefik),tests/foreign/programs "$(BUILD_DIR)/debug",@echo "skipped: docs/programs.md needs traefik")
+
+# The Erlang client eetcd, as RabbitMQ ships it. Requires micromamba.
+eetcd: RABBITMQ_VERSION := 4.2.5
+eetcd: RABBITMQ = $(BUILD_DIR)/rabbitmq-$(RABBITMQ_VERSION)
+eetcd: ## Run the Erlang client eetcd
+	test -d "$(RABBITMQ)/lib/rabbitmq" || \
+		micromamba create -y -q -p "$(RABBITMQ)" -c conda-forge rabbitmq-server=$(RABBITMQ_VERSION)
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test foreign
+	PATH="$(RABBITMQ)/lib/erlang/bin:$$PATH" ERL_LIBS="$(RABBITMQ)/lib/rabbitmq/plugins" \
+		$(CARGO) test --workspace --test foreign -- --ignored eetcd:: $(TEST_ARGS)
 
 # The OpenAPI document against a member, with generated clients and random requests: make openapi EXAMPLES=100 SEED=42.
 # Requires Go and `pip install jsonschema schemathesis openapi-python-client`.

@@ -28,14 +28,10 @@ use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, printed};
 
 use self::holders::{Holders, Library};
-use crate::go;
+use crate::{go, install};
 
 /// The value of `--auth-token-ttl`. An idle token ends after at most one and a half lifetimes.
 const LIFETIME: Duration = Duration::from_secs(10);
-
-/// Downloads jetcd, and writes the file `classpath`.
-pub const INSTALL_JETCD: &str = r#"mvn -q -B -f "$SOURCES/java/pom.xml" exec:exec -Dexec.executable=echo \
-    -Dexec.args=%classpath -Dexec.outputFile="$PWD/classpath""#;
 
 const LIBRARIES: [Library; 6] = [
     Library {
@@ -46,29 +42,25 @@ const LIBRARIES: [Library; 6] = [
     },
     Library {
         name: "jetcd",
-        install: INSTALL_JETCD,
+        install: install::JETCD,
         run: r#"java -XX:TieredStopAtLevel=1 -cp "$(cat classpath)" "$SOURCES/java/Holder.java""#,
         lock: "app/locks/jetcd/",
     },
     Library {
         name: "python-etcd3",
-        // The library's generated code and its lock do not work with later protobuf and tenacity.
-        install: "python3 -m pip install -q --no-compile --target . \
-            etcd3==0.12.0 grpcio==1.62.3 protobuf==3.20.3 tenacity==6.3.1",
+        install: install::PYTHON_ETCD3,
         run: r#"env PYTHONPATH=. python3 -u "$SOURCES/python/holder_etcd3.py""#,
         lock: "/locks/python-etcd3",
     },
     Library {
         name: "etcd3gw",
-        install: "python3 -m pip install -q --no-compile --target . etcd3gw==2.8.0",
+        install: install::ETCD3GW,
         run: r#"env PYTHONPATH=. python3 -u "$SOURCES/python/holder_etcd3gw.py""#,
         lock: "/locks/etcd3gw",
     },
     Library {
         name: "node-etcd3",
-        // Node looks for packages beside the program.
-        install: r#"npm install --silent --no-audit --prefix . etcd3@1.1.2 @grpc/grpc-js@1.14.7
-            cp "$SOURCES/node/holder.mjs" ."#,
+        install: install::NODE_ETCD3,
         run: "node holder.mjs",
         lock: "app/locks/node-etcd3",
     },

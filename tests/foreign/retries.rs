@@ -7,7 +7,7 @@ use kvd_tests::process::Process;
 use kvd_tests::wait::{self, LONG_DEADLINE};
 use rustix::process::Signal;
 
-use crate::logins::INSTALL_JETCD;
+use crate::install;
 use crate::logins::holders::shell;
 
 /// The number of queues in `java/Contenders.java`. Each has two contenders.
@@ -38,7 +38,7 @@ fn has_every_queue_moved(log: &str) -> bool {
 #[ignore = "needs programs beside Rust: make foreign"]
 async fn jetcd_clients_that_retry_never_share_a_lock() -> Result<()> {
     let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT]).await?;
-    printed::succeed(shell(INSTALL_JETCD).current_dir(cluster.folder()))?;
+    printed::succeed(shell(install::JETCD).current_dir(cluster.folder()))?;
     let mut command = shell(RUN);
     command.env("KVD_ENDPOINTS", cluster.client_urls().join(","));
     let contenders = Process::start(command, cluster.folder(), "contenders.log")?;

@@ -14,7 +14,7 @@ use kvd_tests::process::Process;
 use super::balancer;
 
 /// Longest time until all holders have printed a line. A JVM on a busy machine starts slowly.
-const PATIENCE: Duration = Duration::from_secs(120);
+pub const PATIENCE: Duration = Duration::from_secs(120);
 const REFUSALS: [WireError; 3] =
     [WireError::InvalidAuthToken, WireError::RevisionOfAuthStoreIsOld, WireError::UserNameIsEmpty];
 
